@@ -150,9 +150,7 @@ fn needs_operator(state: &ClusterState, node: NodeId, what: &str) -> AdminError 
         ),
         _ => {
             // The command has to survive a shell.
-            let is_plain = name
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+            let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
             let argument = if is_plain { name.clone() } else { node.to_string() };
             format!(
                 "{what} needs an operator, and {name} has no operator grant: run it on {machines}, or grant access there with `pomona operator add NAME --node {argument}`"

@@ -58,12 +58,7 @@ pub struct Facts<'a> {
 
 impl Item {
     fn new(severity: Severity, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self {
-            severity,
-            node: None,
-            problem: problem.into(),
-            remedy: remedy.into(),
-        }
+        Self { severity, node: None, problem: problem.into(), remedy: remedy.into() }
     }
 
     fn on(mut self, node: NodeId) -> Self {

@@ -106,9 +106,7 @@ pub struct JobMachine {
 pub fn list(state: &ClusterState, waiting: impl Fn(&JobRecord) -> Option<String>) -> Vec<ListedJob> {
     let mut jobs = Vec::from_iter(&state.batches.jobs);
     jobs.sort_by_key(|(_, job)| (job.status.has_ended(), Reverse(job.number)));
-    jobs.into_iter()
-        .map(|(id, job)| listed(state, *id, job, waiting(job)))
-        .collect()
+    jobs.into_iter().map(|(id, job)| listed(state, *id, job, waiting(job))).collect()
 }
 
 pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
@@ -180,11 +178,7 @@ mod tests {
     #[test]
     fn jobs_are_listed_with_names_and_without_unmeasured_values() {
         let (laptop, mini, now_s) = (NodeId::from_bits(1), NodeId::from_bits(2), 5);
-        let admit = |id, name: &str| Command::AdmitNode {
-            id,
-            name: name.into(),
-            now_s,
-        };
+        let admit = |id, name: &str| Command::AdmitNode { id, name: name.into(), now_s };
         let create = |number, input| {
             let spec = JobSpec {
                 owner: BatchOwner::Keyless(IngressId::Node(laptop)),
@@ -201,16 +195,9 @@ mod tests {
             let id = BatchId::from_bits(number);
             Command::from(BatchCommand::CreateJob(NewJob { id, spec, input }))
         };
-        let input = BlobRef {
-            digest: BlobDigest([1; 32]),
-            bytes: 9,
-        };
-        let error = JobError {
-            code: "invalid".into(),
-            message: "not JSON".into(),
-            param: None,
-            line: Some(3),
-        };
+        let input = BlobRef { digest: BlobDigest([1; 32]), bytes: 9 };
+        let error =
+            JobError { code: "invalid".into(), message: "not JSON".into(), param: None, line: Some(3) };
         let mut state = ClusterState::default();
         for command in [
             Command::Found(ClusterId::from_bits(1)),

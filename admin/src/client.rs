@@ -92,10 +92,7 @@ pub struct Client {
 impl Client {
     /// `user` is the name for the audit log.
     pub fn new(socket: impl Into<PathBuf>, user: impl Into<String>) -> Self {
-        Self {
-            socket: socket.into(),
-            user: user.into(),
-        }
+        Self { socket: socket.into(), user: user.into() }
     }
 
     pub async fn call<Q: Serialize, R: DeserializeOwned, const N: usize>(
@@ -177,8 +174,7 @@ impl Client {
         request: Request<Body>,
         limit: Duration,
     ) -> Result<(StatusCode, Bytes), ClientError> {
-        self.within(limit, async { read(self.open(request).await?).await })
-            .await
+        self.within(limit, async { read(self.open(request).await?).await }).await
     }
 
     /// A router that forwards requests to the socket, for the page on a node. It carries no streams.
@@ -241,13 +237,11 @@ impl Client {
 
     /// Returns the response's head. Its body owns the connection, so dropping it closes that.
     async fn open(&self, mut request: Request<Body>) -> Result<Response<Body>, ClientError> {
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .map_err(|error| match error.kind() {
-                // The backlog is full: nothing accepts.
-                io::ErrorKind::WouldBlock => ClientError::Unresponsive,
-                _ => ClientError::Connect(error),
-            })?;
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| match error.kind() {
+            // The backlog is full: nothing accepts.
+            io::ErrorKind::WouldBlock => ClientError::Unresponsive,
+            _ => ClientError::Connect(error),
+        })?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(disconnected)?;
         let mut driver = tokio::task::JoinSet::new();
@@ -279,9 +273,7 @@ pub struct BlockingClient {
 
 impl BlockingClient {
     pub fn new(client: Client) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { client, runtime })
     }
 

@@ -165,10 +165,7 @@ impl<Request, Response, const N: usize> Endpoint<Request, Response, N> {
             timeout: DEFAULT_TIMEOUT,
             max_body_bytes: limits::ADMIN_BODY_BYTES,
         };
-        Self {
-            route,
-            types: PhantomData,
-        }
+        Self { route, types: PhantomData }
     }
 
     /// The path with its parameters, percent-encoded.
@@ -214,10 +211,7 @@ mod tests {
             let parameters = KILLS.route.parameters(&KILLS.path([&node, &model]));
             assert_eq!(parameters.unwrap(), [node, model]);
         }
-        assert_eq!(
-            KILLS.route.parameters("/nodes/a/kills/org/m").unwrap(),
-            ["a", "org/m"]
-        );
+        assert_eq!(KILLS.route.parameters("/nodes/a/kills/org/m").unwrap(), ["a", "org/m"]);
     }
 
     #[test]
@@ -231,12 +225,7 @@ mod tests {
 
     #[test]
     fn other_paths_do_not_match() {
-        for path in [
-            "/nodes/a/kills",
-            "/nodes/a/kills/",
-            "/nodes//kills/m",
-            "/nodes/%FF/kills/m",
-        ] {
+        for path in ["/nodes/a/kills", "/nodes/a/kills/", "/nodes//kills/m", "/nodes/%FF/kills/m"] {
             assert_eq!(KILLS.route.parameters(path), None, "{path}");
         }
         assert!(Route::find("GET", "/admin/v1/ping?x").is_some());
@@ -251,10 +240,7 @@ mod tests {
             assert!(seen.insert((route.method, route.path)), "{route:?}");
             let path = route.path.replace(['{', '}', '*'], "x");
             assert_eq!(Route::find(route.method.as_str(), &path).unwrap().0, route);
-            assert!(
-                route.access != Access::OwnNode || route.path.contains("{node}"),
-                "{route:?}"
-            );
+            assert!(route.access != Access::OwnNode || route.path.contains("{node}"), "{route:?}");
         }
     }
 }

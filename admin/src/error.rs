@@ -86,10 +86,7 @@ impl AdminError {
         match serde_json::from_slice::<Sent>(body) {
             Ok(sent) => Self::new(sent.code.unwrap_or(code), sent.error),
             Err(_) if matches!(status.as_u16(), 404 | 405) => Self::unknown_route(),
-            Err(_) => Self::new(
-                code,
-                format!("{status}: {}", String::from_utf8_lossy(body).trim()),
-            ),
+            Err(_) => Self::new(code, format!("{status}: {}", String::from_utf8_lossy(body).trim())),
         }
     }
 
@@ -128,11 +125,7 @@ mod tests {
             (409, r#"{"error":"x","code":"new","more":1}"#, ErrorCode::Other),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            assert_eq!(
-                AdminError::from_response(status, body.as_bytes()).code,
-                code,
-                "{body}"
-            );
+            assert_eq!(AdminError::from_response(status, body.as_bytes()).code, code, "{body}");
         }
     }
 }

@@ -45,12 +45,7 @@ impl HistoryPoint {
 
 impl From<PointArray> for HistoryPoint {
     fn from((age_s, step_s, mean, max): PointArray) -> Self {
-        Self {
-            age_s,
-            step_s,
-            mean,
-            max,
-        }
+        Self { age_s, step_s, mean, max }
     }
 }
 

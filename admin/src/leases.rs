@@ -62,10 +62,7 @@ mod tests {
 
     #[test]
     fn short_lease_is_too_short_to_fetch_a_large_model() {
-        let terms = |ends_in_s| LeaseTerms {
-            ends_in_s,
-            drain_s: 600,
-        };
+        let terms = |ends_in_s| LeaseTerms { ends_in_s, drain_s: 600 };
         assert!(terms(3600).leave_time_to_copy(20_000_000_000));
         assert!(!terms(600).leave_time_to_copy(20_000_000_000));
         assert!(!terms(100).leave_time_to_copy(1), "the eviction begins at once");

@@ -163,10 +163,7 @@ impl PullWatch {
     pub fn has_ended(&mut self, nodes: &[NodeProgress]) -> bool {
         let stages = || nodes.iter().map(|node| &node.stage);
         let is_active = stages().any(|stage| {
-            matches!(
-                stage,
-                Stage::Downloading { .. } | Stage::Copying { .. } | Stage::Loading { .. }
-            )
+            matches!(stage, Stage::Downloading { .. } | Stage::Copying { .. } | Stage::Loading { .. })
         });
         self.idle_polls = if is_active { 0 } else { self.idle_polls + 1 };
         self.idle_polls > MAX_IDLE_POLLS
@@ -225,30 +222,17 @@ mod tests {
     use super::*;
 
     fn polls_until_the_end(stages: &[Stage]) -> Option<u32> {
-        let on_node = |stage: &Stage| NodeProgress {
-            node: "mini".into(),
-            stage: stage.clone(),
-        };
+        let on_node = |stage: &Stage| NodeProgress { node: "mini".into(), stage: stage.clone() };
         let (nodes, mut watch) = (Vec::from_iter(stages.iter().map(on_node)), PullWatch::default());
         (0..1000).find(|_| watch.has_ended(&nodes))
     }
 
     #[test]
     fn a_pull_waits_for_active_nodes_and_briefly_for_blocked_ones() {
-        let (blocked, failed) = (
-            Stage::Blocked {
-                reason: "disk".into(),
-            },
-            Stage::Failed { reason: "hub".into() },
-        );
+        let (blocked, failed) =
+            (Stage::Blocked { reason: "disk".into() }, Stage::Failed { reason: "hub".into() });
         assert_eq!(polls_until_the_end(&[Stage::Ready, failed]), Some(0));
-        assert_eq!(
-            polls_until_the_end(&[Stage::Ready, blocked.clone()]),
-            Some(MAX_IDLE_POLLS)
-        );
-        assert_eq!(
-            polls_until_the_end(&[Stage::Copying { done: 1, total: 2 }, blocked]),
-            None
-        );
+        assert_eq!(polls_until_the_end(&[Stage::Ready, blocked.clone()]), Some(MAX_IDLE_POLLS));
+        assert_eq!(polls_until_the_end(&[Stage::Copying { done: 1, total: 2 }, blocked]), None);
     }
 }

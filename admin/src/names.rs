@@ -42,9 +42,8 @@ fn is_typo(typed: &str, name: &str) -> bool {
     let digits = |text: &str| text.matches(char::is_numeric).collect::<String>();
     let is_tag = |part: &str| part.matches(char::is_alphabetic).count() <= 2;
     let mut parts = typed.split(SEPARATORS).zip(name.split(SEPARATORS));
-    let is_variant = parts
-        .find(|(one, other)| one != other)
-        .is_some_and(|(one, other)| is_tag(one) && is_tag(other));
+    let is_variant =
+        parts.find(|(one, other)| one != other).is_some_and(|(one, other)| is_tag(one) && is_tag(other));
     distance(typed, name) <= 1 && digits(typed) == digits(name) && !is_variant
 }
 

@@ -94,11 +94,7 @@ pub struct Stalled {
 
 impl From<StalledBatch> for Stalled {
     fn from(batch: StalledBatch) -> Self {
-        Self {
-            requests: batch.requests,
-            reason: batch.reason,
-            next: batch.next.to_owned(),
-        }
+        Self { requests: batch.requests, reason: batch.reason, next: batch.next.to_owned() }
     }
 }
 
@@ -149,38 +145,27 @@ pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
 
 fn crashing(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
     let crashes = engine_crashes(facts.report?)?;
-    Some((
-        NodeState::Crashing,
-        format!("{crashes}: run `pomona doctor` there"),
-    ))
+    Some((NodeState::Crashing, format!("{crashes}: run `pomona doctor` there")))
 }
 
 fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
     const STOPPED: &str = "Pomona or the machine was shut down: run `pomona up` there, or `pomona up --service` if it has a service";
     if !facts.approved {
-        let reason = format!(
-            "it awaits approval: `pomona node approve {}`",
-            shell_word(facts.name)
-        );
+        let reason = format!("it awaits approval: `pomona node approve {}`", shell_word(facts.name));
         return Some((NodeState::Unapproved, reason));
     }
     let (state, reason) = match facts.presence {
         Presence::Here => return None,
-        Presence::Suspected => (
-            NodeState::Suspected,
-            "its report is late, so it gets no new requests",
-        ),
+        Presence::Suspected => (NodeState::Suspected, "its report is late, so it gets no new requests"),
         Presence::Away if facts.stopped => (NodeState::Away, STOPPED),
         Presence::Lost if facts.stopped => (NodeState::Lost, STOPPED),
-        Presence::Away | Presence::Lost if facts.planned.is_none() => (
-            NodeState::NotStarted,
-            "it has joined but never connected: run `pomona node` there",
-        ),
+        Presence::Away | Presence::Lost if facts.planned.is_none() => {
+            (NodeState::NotStarted, "it has joined but never connected: run `pomona node` there")
+        }
         Presence::Away => (NodeState::Away, "it is asleep or unreachable"),
-        Presence::Lost => (
-            NodeState::Lost,
-            "it is not connected to this coordinator: run `pomona doctor` there",
-        ),
+        Presence::Lost => {
+            (NodeState::Lost, "it is not connected to this coordinator: run `pomona doctor` there")
+        }
     };
     Some((state, reason.to_owned()))
 }
@@ -201,14 +186,8 @@ fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
             _ => (NodeState::Draining, "its models move to other nodes".to_owned()),
         });
     }
-    if let Some(shed) = facts
-        .shed
-        .filter(|shed| shed.shedding.shed_level > ShedLevel::Normal)
-    {
-        let reason = format!(
-            "it sheds batch work ({}): {}",
-            shed.shedding.shed_level, shed.reason
-        );
+    if let Some(shed) = facts.shed.filter(|shed| shed.shedding.shed_level > ShedLevel::Normal) {
+        let reason = format!("it sheds batch work ({}): {}", shed.shedding.shed_level, shed.reason);
         return Some((NodeState::Shedding, reason));
     }
     if facts.availability == Availability::Cordoned {
@@ -218,10 +197,7 @@ fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
         );
         return Some((NodeState::Cordoned, reason));
     }
-    let (watts, budget) = (
-        facts.report?.machine.power.value()?.get(),
-        facts.power_budget?.get(),
-    );
+    let (watts, budget) = (facts.report?.machine.power.value()?.get(), facts.power_budget?.get());
     (watts > budget).then(|| {
         let reason = format!("it draws {watts:.0} W, over its power budget of {budget:.0} W");
         (NodeState::Hot, reason)
@@ -236,9 +212,8 @@ fn serving(facts: NodeFacts<'_>) -> (NodeState, String) {
         return (NodeState::Degraded, format!("it failed to load {blocked}"));
     }
     if let Some(model) = report.failed.first() {
-        let model = model
-            .next_version_of()
-            .map_or(model.to_string(), |model| format!("the new version of {model}"));
+        let model =
+            model.next_version_of().map_or(model.to_string(), |model| format!("the new version of {model}"));
         let reason = format!("it failed to copy {model}: `pomona logs` there says why");
         return (NodeState::Degraded, reason);
     }
@@ -251,10 +226,7 @@ fn serving(facts: NodeFacts<'_>) -> (NodeState, String) {
             );
             (NodeState::Empty, reason)
         }
-        (0, _) => (
-            NodeState::Preparing,
-            "it copies or loads its first model".to_owned(),
-        ),
+        (0, _) => (NodeState::Preparing, "it copies or loads its first model".to_owned()),
         _ if classes.any(|class| class.running > 0) => (NodeState::Working, "it answers requests".to_owned()),
         _ => (NodeState::Idle, "it is ready for requests".to_owned()),
     }
@@ -278,10 +250,7 @@ mod tests {
     use super::*;
 
     fn report(running: u32) -> NodeReport {
-        let class = ClassReport {
-            running,
-            ..ClassReport::default()
-        };
+        let class = ClassReport { running, ..ClassReport::default() };
         let mut report = NodeReport::default();
         report.machine.power = Reading::Measured(Watts(60.0));
         report.engine = Some(EngineReport {
@@ -325,15 +294,8 @@ mod tests {
         let (idle, busy) = (report(0), report(2));
         let mut shed = ShedRecord::default();
         let calm = shed.clone();
-        shed.shedding = Shedding {
-            shed_level: ShedLevel::Pause,
-            frees_memory: false,
-        };
-        let stalled = Stalled {
-            requests: 1,
-            reason: String::new(),
-            next: String::new(),
-        };
+        shed.shedding = Shedding { shed_level: ShedLevel::Pause, frees_memory: false };
+        let stalled = Stalled { requests: 1, reason: String::new(), next: String::new() };
         let mut facts = facts(&idle);
         (facts.shed, facts.power_budget) = (Some(&calm), Some(Watts(60.0)));
         assert_eq!(node_state(facts).0, Idle);
@@ -349,10 +311,7 @@ mod tests {
         assert_eq!(node_state(facts).0, Draining);
         facts.stalled = Some(&stalled);
         assert_eq!(node_state(facts).0, NodeState::Stalled);
-        facts.lease = Some(Lease {
-            evicting: true,
-            ..Lease::until(9, 1)
-        });
+        facts.lease = Some(Lease { evicting: true, ..Lease::until(9, 1) });
         assert_eq!(node_state(facts).0, Leaving);
         facts.presence = Presence::Suspected;
         assert_eq!(node_state(facts).0, Suspected);
@@ -377,15 +336,9 @@ mod tests {
         let mut report = report(0);
         report.failed.push("large".parse().unwrap());
         let (state, reason) = node_state(facts(&report));
-        assert!(
-            state == NodeState::Degraded && reason.contains("copy large"),
-            "{reason}"
-        );
+        assert!(state == NodeState::Degraded && reason.contains("copy large"), "{reason}");
         report.blocked = Some("large: bad weights".into());
-        assert_eq!(
-            node_state(facts(&report)).1,
-            "it failed to load large: bad weights"
-        );
+        assert_eq!(node_state(facts(&report)).1, "it failed to load large: bad weights");
     }
 
     #[test]

@@ -17,13 +17,8 @@ pub const REVOKE_ON_NODE: Endpoint<(), Changed, 2> =
 pub const REVOKE: Endpoint<(), Changed, 1> = Endpoint::delete("/admin/v1/operators/{name}", Access::Operator);
 pub const WHOAMI: Endpoint<(), Identity> = Endpoint::get("/admin/v1/whoami", Access::AnyNode);
 
-pub(crate) const ROUTES: &[Route] = &[
-    LIST.route,
-    GRANT.route,
-    REVOKE_ON_NODE.route,
-    REVOKE.route,
-    WHOAMI.route,
-];
+pub(crate) const ROUTES: &[Route] =
+    &[LIST.route, GRANT.route, REVOKE_ON_NODE.route, REVOKE.route, WHOAMI.route];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -63,18 +58,10 @@ impl OperatorList {
         });
         let tokens = state.operators.of_tokens.iter().filter_map(|(id, name)| {
             let expires_s = state.tokens.get(id)?.expires_s;
-            (expires_s > now_s).then(|| OperatorToken {
-                name: name.clone(),
-                id: *id,
-                expires_s,
-            })
+            (expires_s > now_s).then(|| OperatorToken { name: name.clone(), id: *id, expires_s })
         });
-        let mut list = Self {
-            grants: grants.collect(),
-            tokens: tokens.collect(),
-        };
-        list.grants
-            .sort_by(|a, b| (&a.name, &a.node_name).cmp(&(&b.name, &b.node_name)));
+        let mut list = Self { grants: grants.collect(), tokens: tokens.collect() };
+        list.grants.sort_by(|a, b| (&a.name, &a.node_name).cmp(&(&b.name, &b.node_name)));
         list.tokens.sort_by(|a, b| a.name.cmp(&b.name));
         list
     }

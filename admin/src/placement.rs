@@ -194,11 +194,7 @@ impl fmt::Display for LastCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let gib = self.bytes as f64 / (1u64 << 30) as f64;
         let nodes = self.nodes.join(", ");
-        write!(
-            f,
-            "the last copy of `{}` ({gib:.1} GiB) is on {nodes}",
-            self.model
-        )?;
+        write!(f, "the last copy of `{}` ({gib:.1} GiB) is on {nodes}", self.model)?;
         match (&self.blocked, &self.copying_to) {
             (Some(why), _) => write!(f, ", and is not being copied: {why}"),
             (None, Some(node)) => write!(f, ", and is being copied to {node}"),

@@ -25,12 +25,7 @@ pub struct UnavailableModel {
 
 impl fmt::Display for UnavailableModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            model,
-            expected,
-            cause,
-            advice,
-        } = self;
+        let Self { model, expected, cause, advice } = self;
         write!(f, "{model} ({expected}) cannot answer: {cause}; {advice}")
     }
 }
@@ -58,27 +53,20 @@ pub fn unavailable_models(
         let is_stopped_in_reach = connected.iter().any(|(id, _)| state.is_stopped_on(model, *id));
         let (cause, advice) = match pending_load(state, connected, model) {
             Some(pending) => pending,
-            None if !state.catalogue.contains_key(model) => (
-                "no node stores it".to_owned(),
-                format!("`pomona model pull {model}`, or change the alias"),
-            ),
+            None if !state.catalogue.contains_key(model) => {
+                ("no node stores it".to_owned(), format!("`pomona model pull {model}`, or change the alias"))
+            }
             None => match absent_holder(state, model).filter(|_| !is_stopped_in_reach) {
                 Some(node) => (
                     format!("{node} holds it and is not connected"),
                     format!("start {node}, or pull the model on another node"),
                 ),
-                None => (
-                    unplaced(model)?,
-                    format!("`pomona plan explain {model}` says what each node lacks"),
-                ),
+                None => {
+                    (unplaced(model)?, format!("`pomona plan explain {model}` says what each node lacks"))
+                }
             },
         };
-        Some(UnavailableModel {
-            model: model.clone(),
-            expected,
-            cause,
-            advice,
-        })
+        Some(UnavailableModel { model: model.clone(), expected, cause, advice })
     };
     expected.take(MAX_EXAMINED).filter_map(examine).collect()
 }
@@ -92,10 +80,7 @@ fn expectation(state: &ClusterState, model: &ModelName, now_s: u64) -> Option<St
         Replicas::Count(0) => None,
         Replicas::Count(1) => Some("1 replica".to_owned()),
         Replicas::Count(count) => Some(format!("{count} replicas")),
-        Replicas::Everywhere => state
-            .placement
-            .is_in_demand(model, now_s)
-            .then(|| "in demand".to_owned()),
+        Replicas::Everywhere => state.placement.is_in_demand(model, now_s).then(|| "in demand".to_owned()),
     }
 }
 
@@ -109,25 +94,12 @@ fn pending_load(
     let (id, report) = holders.min_by_key(|(_, report)| has_failed(report, model))?;
     let node = &state.nodes.get(id)?.name;
     if let Some(crashes) = engine_crashes(report) {
-        return Some((
-            format!("on {node}, {crashes}"),
-            format!("run `pomona doctor` on {node}"),
-        ));
+        return Some((format!("on {node}, {crashes}"), format!("run `pomona doctor` on {node}")));
     }
-    let detail = report
-        .blocked
-        .as_ref()
-        .map(|why| format!(" ({why})"))
-        .unwrap_or_default();
+    let detail = report.blocked.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     Some(match report.failed.contains(model) {
-        true => (
-            format!("{node} failed to load it{detail}"),
-            format!("see `pomona logs` on {node}"),
-        ),
-        false => (
-            format!("{node} has not loaded it yet"),
-            "wait until `pomona ps` lists it".to_owned(),
-        ),
+        true => (format!("{node} failed to load it{detail}"), format!("see `pomona logs` on {node}")),
+        false => (format!("{node} has not loaded it yet"), "wait until `pomona ps` lists it".to_owned()),
     })
 }
 
@@ -138,10 +110,7 @@ pub(crate) fn has_failed(report: &NodeReport, model: &ModelName) -> bool {
 
 /// Name of a planned holder, for a model that has no connected one.
 fn absent_holder<'a>(state: &'a ClusterState, model: &ModelName) -> Option<&'a str> {
-    let (_, node) = state
-        .nodes
-        .iter()
-        .find(|(id, _)| is_planned(state, **id, model))?;
+    let (_, node) = state.nodes.iter().find(|(id, _)| is_planned(state, **id, model))?;
     Some(&node.name)
 }
 
@@ -177,21 +146,14 @@ mod tests {
             created_s: 0,
         };
         state.catalogue.insert(coder(), record);
-        let node = NodeRecord {
-            name: "mini-9".into(),
-            ..NodeRecord::default()
-        };
+        let node = NodeRecord { name: "mini-9".into(), ..NodeRecord::default() };
         state.nodes.insert(MINI, node);
         state
     }
 
     fn with_policy(replicas: Replicas, pins: &[NodeId], used_s: u64) -> ClusterState {
         let mut state = stored();
-        let policy = ModelPolicy {
-            replicas,
-            pins: pins.iter().copied().collect(),
-            ..ModelPolicy::default()
-        };
+        let policy = ModelPolicy { replicas, pins: pins.iter().copied().collect(), ..ModelPolicy::default() };
         state.placement.policies.insert(coder(), policy);
         state.placement.used_s.insert(coder(), used_s);
         state
@@ -245,10 +207,7 @@ mod tests {
         target.models.insert(coder(), String::new());
         assert!(lines(&state, &[])[0].contains("start mini-9"));
         let report = NodeReport::default();
-        assert_eq!(
-            unavailable_models(&state, &[(laptop, &report)], NOW_S, |_| None),
-            []
-        );
+        assert_eq!(unavailable_models(&state, &[(laptop, &report)], NOW_S, |_| None), []);
     }
 
     #[test]

@@ -49,9 +49,7 @@ impl AdminSocket {
             }
             let service = TowerToHyperService::new(router.clone());
             let mut builder = http1::Builder::new();
-            builder
-                .timer(TokioTimer::new())
-                .header_read_timeout(limits::HEADER_READ_TIMEOUT);
+            builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_READ_TIMEOUT);
             connections.spawn(builder.serve_connection(TokioIo::new(socket), service));
         }
     }

@@ -159,9 +159,7 @@ impl Status {
     }
 
     pub fn model(&self, name: &str) -> Option<&ModelStatus> {
-        self.models
-            .iter()
-            .find(|model| model.record.name.as_str() == name)
+        self.models.iter().find(|model| model.record.name.as_str() == name)
     }
 
     /// Whether the cluster lacks nothing but its first model.
@@ -175,10 +173,7 @@ impl Status {
         let mut own = self.nodes.into_iter().find(|node| node.id == id);
         if let Some(node) = &mut own {
             // Reasons of placement name other nodes and their models.
-            let reasons = node
-                .target
-                .iter_mut()
-                .flat_map(|target| target.models.values_mut());
+            let reasons = node.target.iter_mut().flat_map(|target| target.models.values_mut());
             reasons.for_each(String::clear);
             node.derive_state();
         }
@@ -188,21 +183,12 @@ impl Status {
             let (node, name) = (own.as_ref()?, &model.record.name);
             let is_planned = node.target.iter().any(|target| target.models.contains_key(name));
             let usable_context = node.context(name);
-            (is_planned || node.has_loaded(name)).then_some(ModelStatus {
-                usable_context,
-                ..model
-            })
+            (is_planned || node.has_loaded(name)).then_some(ModelStatus { usable_context, ..model })
         });
         let models = models.collect();
         let engine = own.as_ref().and_then(NodeStatus::engine);
-        let loaded = Vec::from_iter(
-            engine
-                .into_iter()
-                .flat_map(|engine| engine.models.keys().cloned()),
-        );
-        let not_ready = loaded
-            .is_empty()
-            .then(|| "no model is loaded on this machine".to_owned());
+        let loaded = Vec::from_iter(engine.into_iter().flat_map(|engine| engine.models.keys().cloned()));
+        let not_ready = loaded.is_empty().then(|| "no model is loaded on this machine".to_owned());
         Self {
             version: self.version,
             cluster: self.cluster,
@@ -276,9 +262,7 @@ impl NodeStatus {
     }
 
     pub fn state_reason(&self) -> String {
-        self.state_reason
-            .clone()
-            .unwrap_or_else(|| node_state(self.facts()).1)
+        self.state_reason.clone().unwrap_or_else(|| node_state(self.facts()).1)
     }
 
     /// Sets the state and its reason from the other fields.
@@ -292,8 +276,7 @@ impl NodeStatus {
     }
 
     pub fn has_loaded(&self, model: &ModelName) -> bool {
-        self.engine()
-            .is_some_and(|engine| engine.models.contains_key(model))
+        self.engine().is_some_and(|engine| engine.models.contains_key(model))
     }
 
     /// Usable context of a loaded model on this node, in tokens.

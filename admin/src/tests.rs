@@ -6,10 +6,8 @@ use serde_json::{Value, json};
 
 use crate::{Endpoint, Events, Route};
 
-const GOLDENS: [(&str, &str); 2] = [
-    ("0.2.0", include_str!("../golden/0.2.0.jsonl")),
-    ("0.3.0", include_str!("../golden/0.3.0.jsonl")),
-];
+const GOLDENS: [(&str, &str); 2] =
+    [("0.2.0", include_str!("../golden/0.2.0.jsonl")), ("0.3.0", include_str!("../golden/0.3.0.jsonl"))];
 
 #[derive(Deserialize)]
 struct Exchange {
@@ -105,15 +103,12 @@ fn checks() -> Vec<Check> {
 /// The places where `new` lacks or changes something of `old`. It may add fields.
 fn losses(at: &str, old: &Value, new: Option<&Value>) -> Vec<String> {
     match (old, new) {
-        (Value::Object(old), Some(Value::Object(new))) => old
-            .iter()
-            .flat_map(|(name, old)| losses(&format!("{at}.{name}"), old, new.get(name)))
-            .collect(),
-        (Value::Array(old), Some(Value::Array(new))) if old.len() == new.len() => old
-            .iter()
-            .zip(new)
-            .flat_map(|(old, new)| losses(&format!("{at}[]"), old, Some(new)))
-            .collect(),
+        (Value::Object(old), Some(Value::Object(new))) => {
+            old.iter().flat_map(|(name, old)| losses(&format!("{at}.{name}"), old, new.get(name))).collect()
+        }
+        (Value::Array(old), Some(Value::Array(new))) if old.len() == new.len() => {
+            old.iter().zip(new).flat_map(|(old, new)| losses(&format!("{at}[]"), old, Some(new))).collect()
+        }
         (old, Some(new)) if old == new || are_close(old, new) => Vec::new(),
         (old, Some(new)) => vec![format!("{at}: {old} became {new}")],
         (old, None) => vec![format!("{at}: {old} is missing")],
@@ -123,9 +118,7 @@ fn losses(at: &str, old: &Value, new: Option<&Value>) -> Vec<String> {
 /// The JSON parser may be off in a float's last bit.
 fn are_close(old: &Value, new: &Value) -> bool {
     let float = |value: &Value| value.as_f64().filter(|_| value.is_f64());
-    float(old)
-        .zip(float(new))
-        .is_some_and(|(old, new)| (old - new).abs() <= old.abs() * 1e-14)
+    float(old).zip(float(new)).is_some_and(|(old, new)| (old - new).abs() <= old.abs() * 1e-14)
 }
 
 #[test]

@@ -17,11 +17,7 @@ pub struct Change<V> {
 
 impl<V> Default for Change<V> {
     fn default() -> Self {
-        Self {
-            set: BTreeMap::new(),
-            to_version: None,
-            by: String::new(),
-        }
+        Self { set: BTreeMap::new(), to_version: None, by: String::new() }
     }
 }
 

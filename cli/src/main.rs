@@ -51,12 +51,7 @@ fn main() -> ExitCode {
     if let Command::EchoEngine { step_ms } = arguments.command {
         return finish(pomona_node::echo::run(std::time::Duration::from_millis(step_ms)).map_err(Into::into));
     }
-    if let Command::AdoptedEngine {
-        progress_s,
-        batch_progress_s,
-        min_prefill_tok_s,
-    } = arguments.command
-    {
+    if let Command::AdoptedEngine { progress_s, batch_progress_s, min_prefill_tok_s } = arguments.command {
         return finish(run::adopted_engine(ProgressTimeouts {
             progress_s,
             batch_progress_s,
@@ -64,20 +59,11 @@ fn main() -> ExitCode {
         }));
     }
     if let Command::Selftest = arguments.command {
-        return finish(selftest::run(
-            arguments.config.as_deref(),
-            &Process,
-            arguments.json,
-        ));
+        return finish(selftest::run(arguments.config.as_deref(), &Process, arguments.json));
     }
     if let Command::Config { command } = &arguments.command {
         let file = arguments.config.as_deref();
-        return finish(config_command::run(
-            file,
-            &Process,
-            command.as_ref(),
-            arguments.json,
-        ));
+        return finish(config_command::run(file, &Process, command.as_ref(), arguments.json));
     }
     let config = match settings::load(arguments.config.as_deref(), &Process) {
         Ok(config) => config,
@@ -137,13 +123,9 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Uninstall(options) => uninstall::run(config, &options, json),
         Command::Init => run::init(config, json),
         Command::Coordinator { command: None } => run::run(config, file, run::Parts::Coordinator, progress),
-        Command::Coordinator {
-            command: Some(command),
-        } => coordinators::run(config, file, &command, json),
+        Command::Coordinator { command: Some(command) } => coordinators::run(config, file, &command, json),
         Command::Node { command: None } => run::run(config, file, run::Parts::Node, progress),
-        Command::Node {
-            command: Some(command),
-        } => node_commands::run(config, file, &command, json),
+        Command::Node { command: Some(command) } => node_commands::run(config, file, &command, json),
         Command::Token { command } => membership::token(config, &command, json),
         Command::Audit { last, noted } => audit::changes(config, last, noted.as_deref(), json),
         Command::Operator { command } => operators::run(config, &command, json),
@@ -211,11 +193,9 @@ fn dispatch_model(
         ModelCommand::Alias { alias, model, remove } => {
             aliases::run(config, alias.as_deref(), model.as_deref(), remove, json)
         }
-        ModelCommand::Sampling {
-            model,
-            settings,
-            reset,
-        } => sampling::run(config, model.as_deref(), &settings, reset, json),
+        ModelCommand::Sampling { model, settings, reset } => {
+            sampling::run(config, model.as_deref(), &settings, reset, json)
+        }
         ModelCommand::Truncate { model, setting } => {
             truncate::run(config, model.as_deref(), setting.as_deref(), json)
         }

@@ -253,10 +253,7 @@ mod tests {
         assert_eq!(cloud.address.to_string(), "https://api.example.com/v1");
         assert_eq!(cloud.key, CloudKey::Variable("EXAMPLE_KEY".into()));
         let model = &cloud.models[&"org/a".parse::<ModelName>()?];
-        let prices = Prices {
-            input: "0.15".parse()?,
-            output: "0.6".parse()?,
-        };
+        let prices = Prices { input: "0.15".parse()?, output: "0.6".parse()? };
         assert_eq!((model.name.as_str(), model.prices), ("big-1", Some(prices)));
         assert_eq!(cloud.models[&"c".parse::<ModelName>()?].prices, None);
         assert_eq!(cloud.models.len(), 3);
@@ -267,51 +264,24 @@ mod tests {
     fn invalid_cloud_config_is_reported() {
         for (change, to, why) in [
             ("https://api", "http://api", "unencrypted"),
-            (
-                "https://api.example.com/v1/",
-                "ftp://a/",
-                "neither https nor http",
-            ),
-            (
-                "https://api.example.com/v1/",
-                "api.example.com",
-                "not a valid URL",
-            ),
-            (
-                "https://api",
-                "https://me:secret@api",
-                "must not contain credentials",
-            ),
+            ("https://api.example.com/v1/", "ftp://a/", "neither https nor http"),
+            ("https://api.example.com/v1/", "api.example.com", "not a valid URL"),
+            ("https://api", "https://me:secret@api", "must not contain credentials"),
             ("/v1/", "/v1?key=1", "must end with its path"),
-            (
-                "input = 0.15",
-                "input = -1",
-                "cloud.openai.models.org/a.input: `-1` is not an amount",
-            ),
+            ("input = 0.15", "input = -1", "cloud.openai.models.org/a.input: `-1` is not an amount"),
             ("input = 0.15, ", "", "needs `input` and `output`"),
             ("input = 0.15", "input = nan", "`NaN` is not an amount"),
             ("\"big-1\"", "\"\"", "the model's name at the cloud"),
             ("parallel = 4", "parallel = 0", "must be 1 to 256"),
             ("parallel = 4", "tokens_per_minute = 0", "must be at least 1"),
-            (
-                "parallel = 4",
-                "paralel = 4",
-                "cloud.openai.paralel: no such setting",
-            ),
+            ("parallel = 4", "paralel = 4", "cloud.openai.paralel: no such setting"),
             ("parallel = 4", "key_file = \"/k\"", "both key_env and key_file"),
-            (
-                "max_completion_tokens",
-                "tokens",
-                "max_tokens or max_completion_tokens",
-            ),
+            ("max_completion_tokens", "tokens", "max_tokens or max_completion_tokens"),
             ("[cloud.openai]", "[cloud.Open_AI]", "invalid cloud name"),
         ] {
             let problems =
                 load(&GOOD.replace(change, to)).map_or_else(|error| error.problems, |_| Vec::new());
-            assert!(
-                problems.iter().any(|problem| problem.contains(why)),
-                "{to}: {problems:?}"
-            );
+            assert!(problems.iter().any(|problem| problem.contains(why)), "{to}: {problems:?}");
         }
         let local = GOOD.replace("https://api.example.com", "http://127.0.0.1:4000");
         assert!(load(&local).is_ok());

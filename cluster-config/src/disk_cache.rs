@@ -46,12 +46,11 @@ impl DiskCacheConfig {
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        [
-            ("daily_write_mib", self.daily_write_mib),
-            ("max_age_days", u64::from(self.max_age_days)),
-        ]
-        .into_iter()
-        .filter(|(_, value)| *value == 0)
-        .map(|(name, _)| format!("disk_cache.{name}: must be at least 1; max_mib = 0 switches the cache off"))
+        [("daily_write_mib", self.daily_write_mib), ("max_age_days", u64::from(self.max_age_days))]
+            .into_iter()
+            .filter(|(_, value)| *value == 0)
+            .map(|(name, _)| {
+                format!("disk_cache.{name}: must be at least 1; max_mib = 0 switches the cache off")
+            })
     }
 }

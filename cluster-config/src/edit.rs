@@ -114,13 +114,9 @@ fn path(key: &str) -> Vec<String> {
         ["models", model @ .., leaf] if !model.is_empty() => {
             vec!["models".into(), model.join("."), (*leaf).into()]
         }
-        ["cloud", cloud, "models", model @ .., leaf] if !model.is_empty() => vec![
-            "cloud".into(),
-            (*cloud).into(),
-            "models".into(),
-            model.join("."),
-            (*leaf).into(),
-        ],
+        ["cloud", cloud, "models", model @ .., leaf] if !model.is_empty() => {
+            vec!["cloud".into(), (*cloud).into(), "models".into(), model.join("."), (*leaf).into()]
+        }
         other => other.iter().map(|part| (*part).to_owned()).collect(),
     }
 }
@@ -152,17 +148,10 @@ fn default(key: &str) -> Result<Option<Json>, EditError> {
         let of = |text: &str| strsim::normalized_damerau_levenshtein(key, text);
         of(known).max(of(leaf))
     };
-    let scored = values
-        .iter()
-        .map(|(known, _)| (similarity(known), known.as_str()));
-    let nearest = scored
-        .filter(|(score, _)| *score >= MIN_SIMILARITY)
-        .max_by(|a, b| a.0.total_cmp(&b.0));
+    let scored = values.iter().map(|(known, _)| (similarity(known), known.as_str()));
+    let nearest = scored.filter(|(score, _)| *score >= MIN_SIMILARITY).max_by(|a, b| a.0.total_cmp(&b.0));
     Err(match nearest.map(|(_, known)| known).or(key_of_variable(key)) {
-        Some(nearest) => EditError::Misspelt {
-            key: key.to_owned(),
-            nearest: nearest.to_owned(),
-        },
+        Some(nearest) => EditError::Misspelt { key: key.to_owned(), nearest: nearest.to_owned() },
         None => EditError::Unknown(key.to_owned()),
     })
 }
@@ -222,10 +211,7 @@ mod tests {
 
     #[test]
     fn inline_tables_and_dotted_keys_are_edited_in_place() {
-        for file in [
-            "node = { name = 'a', offload = false }\n",
-            "node.name = 'a'\nnode.offload = false",
-        ] {
+        for file in ["node = { name = 'a', offload = false }\n", "node.name = 'a'\nnode.offload = false"] {
             assert_eq!(load(&set(file, "node.name", "b").unwrap()).node_name, "b");
             let config = load(&unset(file, "node.name").unwrap());
             assert!(config.node_name.is_empty() && !config.offload, "{file}");

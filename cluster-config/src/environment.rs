@@ -75,10 +75,7 @@ pub const VARIABLES: &[&str] = &[
 
 /// Applies the variables; problems are added to `problems`.
 pub(crate) fn apply(mut config: Config, environment: &dyn Environment, problems: &mut Vec<String>) -> Config {
-    let mut reader = Reader {
-        environment,
-        problems,
-    };
+    let mut reader = Reader { environment, problems };
     if let Some(state) = reader.text("POMONA_STATE") {
         config.state = PathBuf::from(state);
     }
@@ -129,11 +126,7 @@ pub(crate) fn apply(mut config: Config, environment: &dyn Environment, problems:
     reader.parse("MLX_BATCH_BATCH_WINDOW_MS", number, &mut batch.window_ms);
     reader.parse("MAX_BATCH_SIZE", number, &mut batch.max_slots);
     reader.parse("MLX_BATCH_MAX_BATCH_SIZE", number, &mut batch.max_slots);
-    reader.parse(
-        "MLX_BATCH_BATCH_PREFILL_STEP_SIZE",
-        number,
-        &mut batch.prefill_chunk,
-    );
+    reader.parse("MLX_BATCH_BATCH_PREFILL_STEP_SIZE", number, &mut batch.prefill_chunk);
     let mut interval_ms = config.probe_interval.as_millis() as u64;
     reader.parse("POMONA_PROBE_INTERVAL_MS", number, &mut interval_ms);
     config.probe_interval = std::time::Duration::from_millis(interval_ms);
@@ -170,10 +163,9 @@ impl Reader<'_> {
     }
 
     fn tls(&mut self, tls: &mut TlsConfig) {
-        for (name, target) in [
-            ("POMONA_TLS_CERTIFICATE", &mut tls.certificate),
-            ("POMONA_TLS_KEY", &mut tls.key),
-        ] {
+        for (name, target) in
+            [("POMONA_TLS_CERTIFICATE", &mut tls.certificate), ("POMONA_TLS_KEY", &mut tls.key)]
+        {
             if let Some(path) = self.text(name) {
                 *target = Some(path.into());
             }
@@ -184,16 +176,8 @@ impl Reader<'_> {
     fn routing(&mut self, config: &mut Config) {
         self.parse("POMONA_OFFLOAD", "true or false", &mut config.offload);
         self.laptop(&mut config.laptop);
-        self.parse(
-            "POMONA_STANDBY_COPIES",
-            "true or false",
-            &mut config.standby_copies,
-        );
-        self.parse(
-            "POMONA_SHARED_PREFILL",
-            "auto, off or always",
-            &mut config.shared_prefill,
-        );
+        self.parse("POMONA_STANDBY_COPIES", "true or false", &mut config.standby_copies);
+        self.parse("POMONA_SHARED_PREFILL", "auto, off or always", &mut config.shared_prefill);
     }
 
     fn laptop(&mut self, config: &mut LaptopConfig) {
@@ -201,9 +185,7 @@ impl Reader<'_> {
         if let Some(text) = self.text(SLOWDOWN_VARIABLE) {
             match text.trim().parse().ok().filter(|factor| is_slowdown(*factor)) {
                 Some(factor) => config.max_slowdown = Some(factor),
-                None => self
-                    .problems
-                    .push(format!("{SLOWDOWN_VARIABLE}: `{text}` is not {SLOWDOWN}")),
+                None => self.problems.push(format!("{SLOWDOWN_VARIABLE}: `{text}` is not {SLOWDOWN}")),
             }
         }
         self.parse("POMONA_PREFER_FASTER", "true or false", &mut config.prefer_faster);
@@ -239,11 +221,7 @@ impl Reader<'_> {
 
     fn disk_cache(&mut self, expected: &str, cache: &mut DiskCacheConfig) {
         self.parse("POMONA_DISK_CACHE_MIB", expected, &mut cache.max_mib);
-        self.parse(
-            "POMONA_DISK_CACHE_MIN_FREE_MIB",
-            expected,
-            &mut cache.min_free_mib,
-        );
+        self.parse("POMONA_DISK_CACHE_MIN_FREE_MIB", expected, &mut cache.min_free_mib);
     }
 
     fn timeouts(&mut self, expected: &str, timeouts: &mut ProgressTimeouts) {

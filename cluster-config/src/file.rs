@@ -123,12 +123,7 @@ fn coordinator(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
         match name {
             "coordinator.shared_prefill" => {
                 let mode = value.as_str().and_then(|text| text.parse().ok());
-                reader.expect(
-                    name,
-                    mode,
-                    "\"auto\", \"off\" or \"always\"",
-                    &mut config.shared_prefill,
-                );
+                reader.expect(name, mode, "\"auto\", \"off\" or \"always\"", &mut config.shared_prefill);
             }
             _ => return false,
         }
@@ -177,9 +172,9 @@ fn security(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
                 match policy.as_str() {
                     "token" => config.approve_manually = false,
                     "manual" => config.approve_manually = true,
-                    other => reader
-                        .problems
-                        .push(format!("{name}: `{other}` is neither `token` nor `manual`")),
+                    other => {
+                        reader.problems.push(format!("{name}: `{other}` is neither `token` nor `manual`"))
+                    }
                 }
             }
             "security.metrics_keys" => {
@@ -287,9 +282,7 @@ fn engine(reader: &mut Reader<'_>, value: &Value, config: &mut Config) {
                 )),
             },
             _ => {
-                let class = Class::ALL
-                    .into_iter()
-                    .find(|class| name == format!("engine.{class}"));
+                let class = Class::ALL.into_iter().find(|class| name == format!("engine.{class}"));
                 let Some(class) = class else {
                     return false;
                 };
@@ -324,13 +317,9 @@ pub(crate) fn engine_kind(text: &str) -> Result<EngineKind, String> {
         None if text == "none" => Ok(EngineKind::None),
         None if text == "echo" => Ok(EngineKind::Echo { step_ms: 0 }),
         Some(("echo", ms)) => {
-            let step_ms = ms
-                .parse()
-                .map_err(|_| format!("`{ms}` is not a number of milliseconds"))?;
+            let step_ms = ms.parse().map_err(|_| format!("`{ms}` is not a number of milliseconds"))?;
             Ok(EngineKind::Echo { step_ms })
         }
-        _ => Err(format!(
-            "`{text}` is not an engine: use mlx, echo, echo:MILLISECONDS or none"
-        )),
+        _ => Err(format!("`{text}` is not an engine: use mlx, echo, echo:MILLISECONDS or none")),
     }
 }

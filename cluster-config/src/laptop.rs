@@ -35,10 +35,7 @@ mod tests {
     fn bounds(text: &str) -> [Result<Option<f64>, String>; 2] {
         let file = edit::set("", "node.max_slowdown", text).unwrap();
         let variable = BTreeMap::from([("POMONA_MAX_SLOWDOWN".to_owned(), text.to_owned())]);
-        let configs = [
-            Config::load(&file, &BTreeMap::<String, String>::new()),
-            Config::load("", &variable),
-        ];
+        let configs = [Config::load(&file, &BTreeMap::<String, String>::new()), Config::load("", &variable)];
         configs.map(|config| match config {
             Ok(config) => Ok(config.laptop.max_slowdown),
             Err(error) => Err(error.to_string()),

@@ -145,11 +145,7 @@ impl Config {
     /// Every problem found.
     pub fn load(file: &str, environment: &dyn Environment) -> Result<Self, ConfigError> {
         let (config, problems) = Self::inspect(file, environment);
-        if problems.is_empty() {
-            Ok(config)
-        } else {
-            Err(ConfigError { problems })
-        }
+        if problems.is_empty() { Ok(config) } else { Err(ConfigError { problems }) }
     }
 
     /// Like [`Config::load`], but returns what could be read beside the problems.
@@ -170,10 +166,7 @@ impl Config {
         let of_timeouts = config.timeouts.problems().into_iter();
         problems.extend(of_timeouts.map(|problem| format!("timeouts.{problem}")));
         if config.coordinator_http == config.node_http && config.node_http.port() != 0 {
-            problems.push(format!(
-                "http.coordinator and http.node are both {}",
-                config.node_http
-            ));
+            problems.push(format!("http.coordinator and http.node are both {}", config.node_http));
         }
         if config.probe_interval < Duration::from_millis(100)
             || config.probe_interval > Duration::from_secs(60)
@@ -242,10 +235,8 @@ mod tests {
     use super::*;
 
     fn load(file: &str, variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
-        let environment: BTreeMap<String, String> = variables
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect();
+        let environment: BTreeMap<String, String> =
+            variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         Config::load(file, &environment)
     }
 
@@ -261,20 +252,10 @@ mod tests {
     fn env_overrides_file_and_long_name_overrides_short() -> Result<(), ConfigError> {
         let file = "[engine.batch]\nwindow_ms = 70\nmax_slots = 3\n";
         assert_eq!(load(file, &[])?.knobs.batch.window_ms, 70);
-        assert_eq!(
-            load(file, &[("BATCH_WINDOW_MS", "80")])?.knobs.batch.window_ms,
-            80
-        );
-        let both = [
-            ("BATCH_WINDOW_MS", "80"),
-            ("MLX_BATCH_BATCH_WINDOW_MS", "90"),
-            ("MAX_BATCH_SIZE", "12"),
-        ];
+        assert_eq!(load(file, &[("BATCH_WINDOW_MS", "80")])?.knobs.batch.window_ms, 80);
+        let both = [("BATCH_WINDOW_MS", "80"), ("MLX_BATCH_BATCH_WINDOW_MS", "90"), ("MAX_BATCH_SIZE", "12")];
         let config = load(file, &both)?;
-        assert_eq!(
-            (config.knobs.batch.window_ms, config.knobs.batch.max_slots),
-            (90, 12)
-        );
+        assert_eq!((config.knobs.batch.window_ms, config.knobs.batch.max_slots), (90, 12));
         Ok(())
     }
 
@@ -293,10 +274,7 @@ mod tests {
             let mib = (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes >> 20);
             assert_eq!(mib, fixed_mib, "{in_file:?} {variable}");
         }
-        let refused = load(
-            "[engine]\nkv_budget_mib = \"all\"\n",
-            &[("POMONA_KV_BUDGET_MIB", "-1")],
-        );
+        let refused = load("[engine]\nkv_budget_mib = \"all\"\n", &[("POMONA_KV_BUDGET_MIB", "-1")]);
         let problems = refused.map_or_else(|error| error.problems, |_| Vec::new());
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert!(problems.iter().all(|problem| problem.contains("auto")));
@@ -331,10 +309,7 @@ mod tests {
             ("POMONA_SPECULATION", "true"),
         ];
         assert_eq!(values(load(file, &variables)?), ([0, 5, 3], 4, true));
-        let refused = load(
-            "[disk_cache]\nmax_age_days = 0\n",
-            &[("POMONA_DISK_CACHE_MIB", "off")],
-        );
+        let refused = load("[disk_cache]\nmax_age_days = 0\n", &[("POMONA_DISK_CACHE_MIB", "off")]);
         assert_eq!(refused.map_err(|error| error.problems.len()).err(), Some(2));
         Ok(())
     }
@@ -344,11 +319,7 @@ mod tests {
         let file = "[timeouts]\nprogress_s = 5\nbatch_progress_s = 6\nmin_prefill_tok_s = 7\n";
         let values = |config: Config| {
             let timeouts = config.timeouts;
-            [
-                timeouts.progress_s,
-                timeouts.batch_progress_s,
-                timeouts.min_prefill_tok_s,
-            ]
+            [timeouts.progress_s, timeouts.batch_progress_s, timeouts.min_prefill_tok_s]
         };
         assert_eq!(values(load(file, &[])?), [5, 6, 7]);
         let variables = [
@@ -373,10 +344,7 @@ mod tests {
             ("[engine]\nslice_ms = -1", "not negative"),
         ] {
             let problems = load(file, &[]).map_or_else(|error| error.problems, |_| Vec::new());
-            assert!(
-                problems.len() == 1 && problems[0].contains(advice),
-                "{problems:?}"
-            );
+            assert!(problems.len() == 1 && problems[0].contains(advice), "{problems:?}");
         }
     }
 
@@ -386,23 +354,14 @@ mod tests {
         let (certificate, key) = (std::path::Path::new("/a.crt"), std::path::Path::new("/a.key"));
         assert_eq!(files.tls.source(), Some(TlsSource::Files { certificate, key }));
         let lan = SocketAddr::from(([10, 0, 0, 1], 7711));
-        assert_eq!(
-            [files.scheme(lan), files.scheme(files.node_http)],
-            ["https", "http"]
-        );
+        assert_eq!([files.scheme(lan), files.scheme(files.node_http)], ["https", "http"]);
         let issued = "[tls]\nissuer = \"cluster\"";
         assert_eq!(load(issued, &[])?.tls.source(), Some(TlsSource::Cluster));
-        assert_eq!(
-            load(issued, &[("POMONA_TLS_ISSUER", "none")])?.scheme(lan),
-            "http"
-        );
+        assert_eq!(load(issued, &[("POMONA_TLS_ISSUER", "none")])?.scheme(lan), "http");
         for (section, advice) in [
             ("key = '/a.key'", "both or neither"),
             ("certificate = 'a.crt'\nkey = '/a.key'", "absolute"),
-            (
-                "certificate = '/a.crt'\nkey = '/a.key'\nissuer = 'cluster'",
-                "excludes",
-            ),
+            ("certificate = '/a.crt'\nkey = '/a.key'\nissuer = 'cluster'", "excludes"),
             ("issuer = 'acme'", "\"cluster\" or"),
         ] {
             let error = load(&format!("[tls]\n{section}"), &[]).unwrap_err();
@@ -422,10 +381,7 @@ mod tests {
     #[test]
     fn all_config_errors_are_reported_together() {
         let file = "colour = 1\n[http]\nnode = \"here\"\ncoordinator = \"nowhere\"\n[engine.batch]\nwindow_ms = -1\n";
-        let result = load(
-            file,
-            &[("MLX_BATCH_MAX_BATCH_SIZE", "many"), ("POMONA_ENGINE", "abacus")],
-        );
+        let result = load(file, &[("MLX_BATCH_MAX_BATCH_SIZE", "many"), ("POMONA_ENGINE", "abacus")]);
         let problems = result.map_or_else(|error| error.problems, |_| Vec::new());
         for word in [
             "colour",
@@ -435,10 +391,7 @@ mod tests {
             "MLX_BATCH_MAX_BATCH_SIZE",
             "POMONA_ENGINE",
         ] {
-            assert!(
-                problems.iter().any(|problem| problem.contains(word)),
-                "{word}: {problems:#?}"
-            );
+            assert!(problems.iter().any(|problem| problem.contains(word)), "{word}: {problems:#?}");
         }
     }
 }

@@ -27,11 +27,7 @@ const PROVIDERS: &[(&str, &str, &str)] = &[
     ("deepseek", "https://api.deepseek.com/v1", "DEEPSEEK_API_KEY"),
     ("together_ai", "https://api.together.xyz/v1", "TOGETHERAI_API_KEY"),
     ("openrouter", "https://openrouter.ai/api/v1", "OPENROUTER_API_KEY"),
-    (
-        "fireworks_ai",
-        "https://api.fireworks.ai/inference/v1",
-        "FIREWORKS_AI_API_KEY",
-    ),
+    ("fireworks_ai", "https://api.fireworks.ai/inference/v1", "FIREWORKS_AI_API_KEY"),
     ("xai", "https://api.x.ai/v1", "XAI_API_KEY"),
 ];
 /// Prefixes of servers that speak OpenAI's API wherever `api_base` says.
@@ -48,16 +44,8 @@ const COMPATIBLE: &[&str] = &[
 const OLLAMA: [&str; 2] = ["ollama", "ollama_chat"];
 const OLLAMA_ADDRESS: &str = "http://localhost:11434";
 /// Beginnings of names that OpenAI's models have. LiteLLM has a list of all.
-const OPENAI_MODEL_PREFIXES: [&str; 8] = [
-    "gpt-",
-    "chatgpt-",
-    "o1",
-    "o3",
-    "o4",
-    "ft:gpt-",
-    "text-embedding-",
-    "davinci-",
-];
+const OPENAI_MODEL_PREFIXES: [&str; 8] =
+    ["gpt-", "chatgpt-", "o1", "o3", "o4", "ft:gpt-", "text-embedding-", "davinci-"];
 /// Price settings, in `litellm_params` or `model_info`.
 const PRICES: [&str; 2] = ["input_cost_per_token", "output_cost_per_token"];
 /// Limits of an entry.
@@ -205,9 +193,7 @@ impl Import<'_> {
     fn deployment(&mut self, at: &str, entry: &Value) -> Result<(), String> {
         let entry = &self.with_credential(entry)?;
         let group = entry["model_name"].as_str().unwrap_or_default().to_owned();
-        let params = entry["litellm_params"]
-            .as_object()
-            .ok_or("has no litellm_params")?;
+        let params = entry["litellm_params"].as_object().ok_or("has no litellm_params")?;
         let model = params.get("model").filter(|model| model.is_string());
         let model = self.expanded(model.ok_or("names no model")?);
         let model = model.map_err(|why| format!("its model {why}"))?;
@@ -237,10 +223,7 @@ impl Import<'_> {
         let deployment = Deployment {
             group,
             upstream_name: full_model_name(provider, upstream_name),
-            order: params
-                .get("order")
-                .and_then(|order| self.parsed(order))
-                .unwrap_or(i64::MAX),
+            order: params.get("order").and_then(|order| self.parsed(order)).unwrap_or(i64::MAX),
             pricing: self.pricing(at, entry),
         };
         if !self.places.contains(&place) {
@@ -271,11 +254,8 @@ impl Import<'_> {
     /// Reports other settings of an entry.
     fn rest(&mut self, at: &str, entry: &Value, params: &Map<String, Value>) {
         const KNOWN: &[&str] = &["model", "api_key", "order", "custom_llm_provider"];
-        let is_known = |name: &str| {
-            [KNOWN, &ADDRESS_FIELDS, &LIMITS, &PRICES]
-                .iter()
-                .any(|names| names.contains(&name))
-        };
+        let is_known =
+            |name: &str| [KNOWN, &ADDRESS_FIELDS, &LIMITS, &PRICES].iter().any(|names| names.contains(&name));
         for name in params.keys().filter(|name| !is_known(name)) {
             let why = match name.as_str() {
                 "weight" => "clouds are tried in order",
@@ -291,9 +271,7 @@ impl Import<'_> {
         }
         let info = entry["model_info"].as_object().into_iter().flat_map(Map::keys);
         for name in info.filter(|name| !PRICES.contains(&name.as_str())) {
-            self.left.push(format!(
-                "{at}.model_info.{name}: Pomona reads this from the model"
-            ));
+            self.left.push(format!("{at}.model_info.{name}: Pomona reads this from the model"));
         }
     }
 
@@ -305,33 +283,22 @@ impl Import<'_> {
                 for other in others.as_array().into_iter().flatten() {
                     match other.as_str() {
                         Some(other) => pairs.push((group.clone(), other.to_owned())),
-                        None => self
-                            .left
-                            .push(format!("{path}[{i}]: {} is not a name", shown(other))),
+                        None => self.left.push(format!("{path}[{i}]: {} is not a name", shown(other))),
                     }
                 }
             }
         }
         if pairs.is_empty() {
-            self.left
-                .push(format!("{path}: is not a list of models and their fallbacks"));
+            self.left.push(format!("{path}: is not a list of models and their fallbacks"));
         }
         pairs
     }
 
     fn budget(&mut self, settings: &Map<String, Value>, value: &Value) -> Option<Money> {
-        let lasts = settings
-            .get("budget_duration")
-            .and_then(Value::as_str)
-            .unwrap_or("30d");
-        let money = self
-            .parsed::<f64>(value)
-            .and_then(|money| format!("{money}").parse().ok());
+        let lasts = settings.get("budget_duration").and_then(Value::as_str).unwrap_or("30d");
+        let money = self.parsed::<f64>(value).and_then(|money| format!("{money}").parse().ok());
         let Some(money) = money else {
-            self.left.push(format!(
-                "litellm_settings.max_budget: {} is not an amount",
-                shown(value)
-            ));
+            self.left.push(format!("litellm_settings.max_budget: {} is not an amount", shown(value)));
             return None;
         };
         if !["30d", "1mo", "31d"].contains(&lasts) {
@@ -361,11 +328,7 @@ impl Import<'_> {
         let taken = |place: &Place| Some((place.clone(), self.clouds.remove(place)?, ""));
         let mut sections: Vec<(Place, Cloud, &str)> = self.places.iter().filter_map(taken).collect();
         self.report_order_conflicts(&sections);
-        sections.extend(
-            answering
-                .into_iter()
-                .map(|(place, cloud)| (place, cloud, "-for-others")),
-        );
+        sections.extend(answering.into_iter().map(|(place, cloud)| (place, cloud, "-for-others")));
         let (mut toml, mut clouds, mut taken) = (String::new(), Vec::new(), BTreeSet::new());
         for (place, cloud, suffix) in sections {
             let hint = self.hints.get(&place).cloned().unwrap_or_default();
@@ -375,13 +338,7 @@ impl Import<'_> {
             self.section(&mut toml, &name, &place, cloud, names);
             clouds.push(name);
         }
-        Imported {
-            toml,
-            clouds,
-            monthly,
-            changed: self.changed,
-            left: self.left,
-        }
+        Imported { toml, clouds, monthly, changed: self.changed, left: self.left }
     }
 
     /// Reports models with another order of clouds in the file: the list has one order for all.
@@ -429,14 +386,8 @@ impl Import<'_> {
                 };
                 found = true;
                 let group = group.clone();
-                let deployment = Deployment {
-                    group,
-                    ..of_other.clone()
-                };
-                let nothing = Cloud {
-                    deployments: Vec::new(),
-                    ..cloud
-                };
+                let deployment = Deployment { group, ..of_other.clone() };
+                let nothing = Cloud { deployments: Vec::new(), ..cloud };
                 let clouds = answering.entry((*rank, i)).or_insert(nothing);
                 clouds.deployments.push(deployment);
             }
@@ -454,9 +405,7 @@ impl Import<'_> {
             }
         }
         let placed = answering.into_iter();
-        placed
-            .map(|((_, i), cloud)| (self.places[i].clone(), cloud))
-            .collect()
+        placed.map(|((_, i), cloud)| (self.places[i].clone(), cloud)).collect()
     }
 }
 

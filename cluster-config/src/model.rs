@@ -59,14 +59,8 @@ mod tests {
     fn model_settings_are_read_by_name() -> Result<(), Box<dyn std::error::Error>> {
         let file =
             "[models.\"a/large-3.5\"]\nkv_bits = 8\ndraft_model = \"a/small\"\n[models.b]\nkv_bits = 16";
-        let large = ModelConfig {
-            kv_bits: Some(8),
-            draft_model: Some("a/small".parse()?),
-        };
-        let expected = [
-            ("a/large-3.5".parse()?, large),
-            ("b".parse()?, ModelConfig::default()),
-        ];
+        let large = ModelConfig { kv_bits: Some(8), draft_model: Some("a/small".parse()?) };
+        let expected = [("a/large-3.5".parse()?, large), ("b".parse()?, ModelConfig::default())];
         assert_eq!(load(file)?.models, BTreeMap::from(expected));
         Ok(())
     }
@@ -84,10 +78,7 @@ mod tests {
             ("[models]\nkv_bits = 8", "models.kv_bits: must be a table"),
         ] {
             let problems = load(file).map_or_else(|error| error.problems, |_| Vec::new());
-            assert!(
-                problems.len() == 1 && problems[0].contains(expected),
-                "{file}: {problems:?}"
-            );
+            assert!(problems.len() == 1 && problems[0].contains(expected), "{file}: {problems:?}");
         }
     }
 }

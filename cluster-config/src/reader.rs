@@ -20,11 +20,7 @@ impl Reader<'_> {
         mut entry: impl FnMut(&mut Self, &str, &Value) -> bool,
     ) {
         for (key, value) in table {
-            let name = if prefix.is_empty() {
-                key.clone()
-            } else {
-                format!("{prefix}.{key}")
-            };
+            let name = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
             if !entry(self, &name, value) {
                 self.problems.push(format!("{name}: no such setting"));
             }
@@ -52,16 +48,11 @@ impl Reader<'_> {
     ) -> BTreeMap<ModelName, T> {
         let mut models = BTreeMap::new();
         if value.as_table().is_some_and(|table| table.len() > limits::MODELS) {
-            self.problems
-                .push(format!("{section}: has more models than the catalogue can hold"));
+            self.problems.push(format!("{section}: has more models than the catalogue can hold"));
             return models;
         }
         self.nested(section, value, |reader, name, value| {
-            match name
-                .get(section.len() + 1..)
-                .unwrap_or_default()
-                .parse::<ModelName>()
-            {
+            match name.get(section.len() + 1..).unwrap_or_default().parse::<ModelName>() {
                 Ok(model) => {
                     let read = entry(reader, name, &model, value);
                     models.insert(model, read);
@@ -103,40 +94,23 @@ impl Reader<'_> {
     }
 
     pub(crate) fn optional_path(&mut self, name: &str, value: &Value, target: &mut Option<PathBuf>) {
-        self.expect(
-            name,
-            value.as_str().map(|path| Some(path.into())),
-            "a path",
-            target,
-        );
+        self.expect(name, value.as_str().map(|path| Some(path.into())), "a path", target);
     }
 
     pub(crate) fn address(&mut self, name: &str, value: &Value, target: &mut SocketAddr) {
         let address = value.as_str().and_then(|text| text.parse().ok());
-        self.expect(
-            name,
-            address,
-            "an address and port like \"127.0.0.1:7710\"",
-            target,
-        );
+        self.expect(name, address, "an address and port like \"127.0.0.1:7710\"", target);
     }
 
     pub(crate) fn origins(&mut self, name: &str, value: &Value, target: &mut Vec<String>) {
         let text = |item: &Value| item.as_str().and_then(origin);
         let origins = value.as_array().and_then(|list| list.iter().map(text).collect());
-        self.expect(
-            name,
-            origins,
-            "a list of origins like [\"http://localhost:3000\"]",
-            target,
-        );
+        self.expect(name, origins, "a list of origins like [\"http://localhost:3000\"]", target);
     }
 
     pub(crate) fn addresses(&mut self, name: &str, value: &Value, target: &mut Vec<HostPort>) {
         let addresses = value.as_array().filter(|list| !list.is_empty()).and_then(|list| {
-            list.iter()
-                .map(|item| HostPort::parse(item.as_str()?, HostPort::COORDINATOR_PORT).ok())
-                .collect()
+            list.iter().map(|item| HostPort::parse(item.as_str()?, HostPort::COORDINATOR_PORT).ok()).collect()
         });
         self.expect(
             name,
@@ -152,10 +126,7 @@ pub(crate) fn origin(text: &str) -> Option<String> {
     let text = text.trim().trim_end_matches('/');
     let (scheme, host) = text.split_once("://")?;
     let is_plain = |part: &str, more: &str| {
-        !part.is_empty()
-            && part
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+        !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
     };
     (is_plain(scheme, "+.-") && is_plain(host, ".-:[]_")).then(|| text.to_owned())
 }

@@ -46,10 +46,7 @@ pub enum TlsRecord {
 
 impl TlsRecord {
     pub(crate) fn files(certificate: &Path, key: &Path) -> Self {
-        Self::Files {
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
-        }
+        Self::Files { certificate: certificate.to_owned(), key: key.to_owned() }
     }
 
     fn source(&self) -> TlsSource<'_> {
@@ -89,15 +86,12 @@ impl FromStr for Issuer {
 impl TlsConfig {
     /// The coordinator's source, or else the node's; `None` if neither serves TLS.
     pub fn source(&self) -> Option<TlsSource<'_>> {
-        HttpEndpoint::ALL
-            .into_iter()
-            .find_map(|endpoint| self.source_of(endpoint))
+        HttpEndpoint::ALL.into_iter().find_map(|endpoint| self.source_of(endpoint))
     }
 
     /// The configured source, or else the endpoint's recorded one.
     pub fn source_of(&self, endpoint: HttpEndpoint) -> Option<TlsSource<'_>> {
-        self.configured()
-            .or_else(|| self.record(endpoint).map(TlsRecord::source))
+        self.configured().or_else(|| self.record(endpoint).map(TlsRecord::source))
     }
 
     pub fn record(&self, endpoint: HttpEndpoint) -> Option<&TlsRecord> {

@@ -68,10 +68,9 @@ impl Config {
         let (certificate, setting) = match self.tls.records.get(&endpoint)? {
             TlsRecord::Chosen => return None,
             TlsRecord::Cluster => ("the cluster's certificate".to_owned(), "tls.issuer cluster"),
-            TlsRecord::Files { certificate, .. } => (
-                certificate.display().to_string(),
-                "tls.certificate FILE tls.key FILE",
-            ),
+            TlsRecord::Files { certificate, .. } => {
+                (certificate.display().to_string(), "tls.certificate FILE tls.key FILE")
+            }
         };
         // Without `--off` the command would also open a coordinator's endpoint to the network.
         let off = match self.coordinator_http.ip().is_loopback() {

@@ -75,9 +75,7 @@ pub enum Source {
 /// The variable of this environment that overrides a key.
 pub fn overriding_variable(key: &str, environment: &dyn Environment) -> Option<&'static str> {
     let names = OVERRIDES.iter().filter(|(own, _)| *own == key);
-    names
-        .map(|(_, name)| *name)
-        .find(|name| environment.get(name).is_some_and(|value| !value.is_empty()))
+    names.map(|(_, name)| *name).find(|name| environment.get(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// The names of all variables that are read.
@@ -268,16 +266,7 @@ mod tests {
 
     #[test]
     fn each_variable_changes_the_key_that_it_is_listed_for() {
-        let texts = [
-            "200",
-            "true",
-            "false",
-            "127.0.0.1:9",
-            "cluster",
-            "echo",
-            "off",
-            "http://a",
-        ];
+        let texts = ["200", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "http://a"];
         for (key, name) in OVERRIDES {
             let default = setting("", &[], key).0;
             let changes = |text: &&str| setting("", &[(*name, *text)], key).0 != default;

@@ -40,13 +40,8 @@ pub enum BatchEndpoint {
 }
 
 impl BatchEndpoint {
-    pub const ALL: [Self; 5] = [
-        Self::Chat,
-        Self::Completions,
-        Self::Responses,
-        Self::Messages,
-        Self::Embeddings,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::Chat, Self::Completions, Self::Responses, Self::Messages, Self::Embeddings];
 
     pub fn path(self) -> &'static str {
         match self {

@@ -66,12 +66,7 @@ mod tests {
         let digest = BlobDigest(std::array::from_fn(|index| index as u8 * 7));
         let text = digest.to_string();
         assert_eq!(text.parse(), Ok(digest));
-        for bad in [
-            &text[1..],
-            &text.to_uppercase(),
-            &"+f".repeat(32),
-            &"ä".repeat(32),
-        ] {
+        for bad in [&text[1..], &text.to_uppercase(), &"+f".repeat(32), &"ä".repeat(32)] {
             assert_eq!(bad.parse::<BlobDigest>(), Err(InvalidDigest), "{bad}");
         }
     }

@@ -160,10 +160,7 @@ mod tests {
 
     #[test]
     fn score_is_the_logit_or_its_sigmoid() {
-        let spec = |has_sigmoid| EncoderSpec {
-            has_sigmoid,
-            ..EncoderSpec::default()
-        };
+        let spec = |has_sigmoid| EncoderSpec { has_sigmoid, ..EncoderSpec::default() };
         assert_eq!(spec(false).score(-3.0), -3.0);
         let scores = [-200.0, 0.0, 200.0].map(|logit| spec(true).score(logit));
         assert_eq!(scores, [0.0, 0.5, 1.0]);

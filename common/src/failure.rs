@@ -138,9 +138,7 @@ impl Failure {
 
     /// No model of this name, which is a client's text and may be long.
     pub fn unknown_model(name: &str) -> Self {
-        Failure::UnknownModel {
-            model: name.chars().take(limits::MODEL_NAME_CHARS).collect(),
-        }
+        Failure::UnknownModel { model: name.chars().take(limits::MODEL_NAME_CHARS).collect() }
     }
 
     /// The refusal of images by programs that cannot see. `machines` is empty if their names are not known.
@@ -157,10 +155,7 @@ impl Failure {
                 format!("Pomona or its engine on {names} is {TOO_OLD_FOR_IMAGES}: run `pomona update` there")
             }
         };
-        Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail,
-        }
+        Failure::ModelNotLoaded { model: model.to_string(), detail }
     }
 
     /// No machine can say at the moment whether a model sees.
@@ -215,17 +210,11 @@ impl Failure {
         let (detail, retry_after_s) = match self {
             // Requests that end engines are not retried.
             Failure::EngineLost => return self,
-            Failure::Overloaded {
-                detail,
-                retry_after_s: before,
-            } => (detail, before.min(retry_after_s)),
+            Failure::Overloaded { detail, retry_after_s: before } => (detail, before.min(retry_after_s)),
             other if other.may_spill() => (other.to_string(), retry_after_s),
             other => return other,
         };
-        Failure::Overloaded {
-            detail: with_no_cloud(&detail, why),
-            retry_after_s,
-        }
+        Failure::Overloaded { detail: with_no_cloud(&detail, why), retry_after_s }
     }
 
     /// Whether another replica, or the same one a moment later, may answer instead, given that
@@ -260,22 +249,13 @@ mod tests {
     fn a_refusal_of_images_is_recognised_and_names_a_bounded_number_of_machines() {
         let model: ModelName = "m".parse().unwrap();
         let machines: Vec<String> = (1..=10).map(|number| format!("n{number}")).collect();
-        for (count, expected) in [
-            (0, "pomona doctor"),
-            (2, "on n1, n2 is"),
-            (10, "n8 and 2 more is"),
-        ] {
+        for (count, expected) in [(0, "pomona doctor"), (2, "on n1, n2 is"), (10, "n8 and 2 more is")] {
             let refusal = Failure::too_old_for_images(&model, &machines[..count]).and_no_cloud("none is up");
-            assert!(
-                refusal.update_for_images().unwrap().contains(expected),
-                "{refusal}"
-            );
+            assert!(refusal.update_for_images().unwrap().contains(expected), "{refusal}");
             assert!(refusal.is_retryable());
         }
-        let loading = Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail: "a node is loading it".to_owned(),
-        };
+        let loading =
+            Failure::ModelNotLoaded { model: model.to_string(), detail: "a node is loading it".to_owned() };
         assert_eq!(loading.update_for_images(), None);
     }
 }

@@ -19,11 +19,7 @@ pub struct Histogram {
 impl Histogram {
     /// Empty, with this first upper bound and number of buckets.
     pub fn new(first: f64, buckets: usize) -> Self {
-        Self {
-            first,
-            counts: vec![0; buckets.max(1)],
-            sum: 0.0,
-        }
+        Self { first, counts: vec![0; buckets.max(1)], sum: 0.0 }
     }
 
     /// For latencies: 1 ms to 65 s.
@@ -70,11 +66,7 @@ impl Histogram {
     pub fn buckets(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         let last = self.counts.len() - 1;
         self.counts.iter().enumerate().map(move |(i, count)| {
-            let bound = if i == last {
-                f64::INFINITY
-            } else {
-                self.first * 2f64.powi(i as i32)
-            };
+            let bound = if i == last { f64::INFINITY } else { self.first * 2f64.powi(i as i32) };
             (bound, *count)
         })
     }

@@ -54,10 +54,8 @@ impl HostPort {
     }
 
     fn read(text: &str, default_port: Option<u16>) -> Result<Self, InvalidHostPort> {
-        let invalid = |reason| InvalidHostPort {
-            text: text.escape_debug().take(MAX_NAME_BYTES).collect(),
-            reason,
-        };
+        let invalid =
+            |reason| InvalidHostPort { text: text.escape_debug().take(MAX_NAME_BYTES).collect(), reason };
         let (host, port) = split(text).map_err(invalid)?;
         let port = match port {
             None => default_port.ok_or("the port is missing"),
@@ -76,21 +74,15 @@ fn split(text: &str) -> Result<(String, Option<&str>), &'static str> {
     if let Some(rest) = text.strip_prefix('[') {
         let (ip, rest) = rest.split_once(']').ok_or("the closing bracket is missing")?;
         // As a socket address, which may have a numeric zone.
-        let address: SocketAddrV6 = format!("[{ip}]:1")
-            .parse()
-            .map_err(|_| "the brackets hold no IPv6 address")?;
+        let address: SocketAddrV6 =
+            format!("[{ip}]:1").parse().map_err(|_| "the brackets hold no IPv6 address")?;
         let port = match rest {
             "" => None,
-            _ => Some(
-                rest.strip_prefix(':')
-                    .ok_or("only :PORT may follow the brackets")?,
-            ),
+            _ => Some(rest.strip_prefix(':').ok_or("only :PORT may follow the brackets")?),
         };
         return Ok((HostPort::from(SocketAddr::V6(address)).host, port));
     }
-    let (host, port) = text
-        .split_once(':')
-        .map_or((text, None), |(host, port)| (host, Some(port)));
+    let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
     if port.is_some_and(|port| port.contains(':')) {
         return Err("write an IPv6 address in brackets, as in [fd00::1]:7712");
     }
@@ -134,10 +126,7 @@ impl From<SocketAddr> for HostPort {
             SocketAddr::V6(v6) if v6.scope_id() != 0 => format!("{}%{}", v6.ip(), v6.scope_id()),
             SocketAddr::V4(_) | SocketAddr::V6(_) => address.ip().to_string(),
         };
-        Self {
-            host,
-            port: address.port(),
-        }
+        Self { host, port: address.port() }
     }
 }
 

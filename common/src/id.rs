@@ -177,9 +177,7 @@ impl FromStr for ModelName {
             part.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && !part.contains("..")
                 && !part.contains("--")
-                && part
-                    .bytes()
-                    .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+                && part.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
         };
         if text.split('/').count() > 2 || !text.split('/').all(part_is_sound) {
             return Err(refused());
@@ -214,13 +212,7 @@ mod tests {
 
     #[test]
     fn ids_of_the_wrong_length_are_refused() {
-        for text in [
-            "",
-            "ab",
-            &"g".repeat(32),
-            &"a".repeat(33),
-            "+0000000000000000000000000000001",
-        ] {
+        for text in ["", "ab", &"g".repeat(32), &"a".repeat(33), "+0000000000000000000000000000001"] {
             assert!(text.parse::<NodeId>().is_err(), "{text}");
         }
     }
@@ -257,10 +249,7 @@ mod tests {
         for text in ["o/m", "m-", "m.", &"m".repeat(limits::MODEL_NAME_CHARS)] {
             let name: ModelName = text.parse()?;
             let next: ModelName = name.next_version().as_str().parse()?;
-            assert_eq!(
-                (name.next_version_of(), next.next_version_of()),
-                (None, Some(name))
-            );
+            assert_eq!((name.next_version_of(), next.next_version_of()), (None, Some(name)));
         }
         Ok(())
     }

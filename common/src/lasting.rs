@@ -26,9 +26,6 @@ impl Drop for EndOnPanic {
     reason = "an orderly stop may wait for the dead task, and engines end with their pipes"
 )]
 pub fn end_process() -> ! {
-    let _ = writeln!(
-        std::io::stderr(),
-        "error: a task has panicked, so this process ends"
-    );
+    let _ = writeln!(std::io::stderr(), "error: a task has panicked, so this process ends");
     std::process::exit(EXIT_PANICKED)
 }

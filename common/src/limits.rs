@@ -126,10 +126,7 @@ pub const REQUESTS_OF_CLASS: usize = 512;
 /// Files and sockets that a process may open: all connections of two listeners, and what else it needs.
 pub const OPEN_FILES: u64 = 2 * HTTP_CONNECTIONS as u64 + 1024;
 /// Requests waiting for a slot in one process, and how long one waits before its 429.
-pub const QUEUE: QueueBound = QueueBound {
-    capacity: 256,
-    wait: Duration::from_secs(30),
-};
+pub const QUEUE: QueueBound = QueueBound { capacity: 256, wait: Duration::from_secs(30) };
 /// Events buffered for one stream before its sequence is cancelled: at one token an event this
 /// is several times the 256 KiB a client may lag behind.
 pub const STREAM_EVENTS: usize = 4096;

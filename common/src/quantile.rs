@@ -11,10 +11,7 @@ pub fn quantile(samples: &[f64], q: f64) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
     let rank = sorted.len().saturating_sub(1) as f64 * q;
-    match (
-        sorted.get(rank.floor() as usize),
-        sorted.get(rank.ceil() as usize),
-    ) {
+    match (sorted.get(rank.floor() as usize), sorted.get(rank.ceil() as usize)) {
         // Interpolating an infinite sample with itself would give NaN.
         (Some(low), Some(high)) if low == high => *low,
         (Some(low), Some(high)) => low + (high - low) * rank.fract(),

@@ -88,10 +88,7 @@ pub struct PromptImage {
 
 impl PromptImage {
     pub fn size(&self) -> ImageSize {
-        ImageSize {
-            width: self.width,
-            height: self.height,
-        }
+        ImageSize { width: self.width, height: self.height }
     }
 }
 
@@ -196,11 +193,7 @@ impl Request {
 
     /// The health check of a node for its own engine.
     pub fn canary(model: ModelName) -> Self {
-        Self {
-            class_reason: ClassReason::Canary,
-            task: Task::Canary,
-            ..Self::new(model)
-        }
+        Self { class_reason: ClassReason::Canary, task: Task::Canary, ..Self::new(model) }
     }
 
     /// Whether nothing chose its class, as for most agents' requests.

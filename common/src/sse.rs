@@ -72,10 +72,7 @@ mod tests {
     fn events_do_not_depend_on_chunk_boundaries() {
         let stream = ": ping\r\n\r\nevent: x\ndata: ä\r\ndata:b\r\n\r\ndata:  c\n\ndata: incomplete\n";
         for chunk_bytes in 1..=stream.len() {
-            assert_eq!(
-                decode(stream.as_bytes(), chunk_bytes),
-                Ok(vec!["ä\nb".to_owned(), " c".to_owned()])
-            );
+            assert_eq!(decode(stream.as_bytes(), chunk_bytes), Ok(vec!["ä\nb".to_owned(), " c".to_owned()]));
         }
     }
 

@@ -37,9 +37,7 @@ impl Turnover {
     pub fn seconds_for(&self, places: usize, now: Duration) -> u32 {
         let still = self.last.map_or(Duration::ZERO, |last| now.saturating_sub(last));
         // A queue that has stalled longer than usual may well stay stalled.
-        let one = self
-            .mean
-            .map_or(DEFAULT_ESTIMATE.max(still), |mean| mean.max(still));
+        let one = self.mean.map_or(DEFAULT_ESTIMATE.max(still), |mean| mean.max(still));
         let places = u32::try_from(places.max(1)).unwrap_or(u32::MAX);
         let all = one.saturating_mul(places).min(MAX_ESTIMATE);
         all.as_millis().div_ceil(1000).max(1) as u32
@@ -66,10 +64,7 @@ mod tests {
         for i in 0..50 {
             queue.left(at(700 + i * 2));
         }
-        assert_eq!(
-            (queue.seconds_for(0, at(798)), queue.seconds_for(3, at(798))),
-            (3, 7)
-        );
+        assert_eq!((queue.seconds_for(0, at(798)), queue.seconds_for(3, at(798))), (3, 7));
     }
 
     #[test]

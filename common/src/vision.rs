@@ -78,27 +78,18 @@ impl VisionSpec {
     pub fn is_valid(&self) -> bool {
         let (units, has_enough_tokens) = match self.family {
             VisionFamily::Qwen { cell } => (self.max_tokens(), cell > 0),
-            VisionFamily::Gemma4 {
-                cell,
-                tokens,
-                max_tokens,
-            } => {
+            VisionFamily::Gemma4 { cell, tokens, max_tokens } => {
                 // Rounding down to whole rows leaves at least half of a budget.
                 let fewest = tokens.min(max_tokens) / 2;
                 (max_tokens, cell > 0 && fewest >= MIN_IMAGE_TOKENS)
             }
             VisionFamily::Gemma3 { side, tokens } => (1, side > 0 && tokens >= MIN_IMAGE_TOKENS),
-            VisionFamily::Pixtral { cell, .. } => (
-                self.max_tokens(),
-                cell > 0 && self.max_units() >= MIN_IMAGE_TOKENS,
-            ),
-            VisionFamily::SmolVlm {
-                tile_side,
-                tile_tokens,
-            } => (
-                self.max_units().pow(2),
-                tile_side > 0 && tile_tokens >= MIN_IMAGE_TOKENS,
-            ),
+            VisionFamily::Pixtral { cell, .. } => {
+                (self.max_tokens(), cell > 0 && self.max_units() >= MIN_IMAGE_TOKENS)
+            }
+            VisionFamily::SmolVlm { tile_side, tile_tokens } => {
+                (self.max_units().pow(2), tile_side > 0 && tile_tokens >= MIN_IMAGE_TOKENS)
+            }
         };
         let pixels = u64::from(self.unit()).pow(2).saturating_mul(u64::from(units));
         has_enough_tokens
@@ -112,19 +103,16 @@ impl VisionSpec {
         let unit = self.unit();
         let (rows, columns) = match self.family {
             VisionFamily::Qwen { .. } => sizing::qwen(original, unit, detail),
-            VisionFamily::Gemma4 {
-                tokens, max_tokens, ..
-            } => sizing::gemma4(original, unit, tokens.min(max_tokens), max_tokens, detail),
+            VisionFamily::Gemma4 { tokens, max_tokens, .. } => {
+                sizing::gemma4(original, unit, tokens.min(max_tokens), max_tokens, detail)
+            }
             VisionFamily::Gemma3 { .. } => (1, 1),
             VisionFamily::Pixtral { longest_side, .. } => {
                 sizing::pixtral(original, unit, longest_side, detail)
             }
             VisionFamily::SmolVlm { .. } => sizing::smolvlm(original, unit, detail),
         };
-        ImageSize {
-            width: columns.saturating_mul(unit),
-            height: rows.saturating_mul(unit),
-        }
+        ImageSize { width: columns.saturating_mul(unit), height: rows.saturating_mul(unit) }
     }
 
     /// Image ids of a resized image, without the text tokens between its rows or tiles.

@@ -22,10 +22,7 @@ pub(crate) fn reachable(listens: SocketAddr, toward: Option<IpAddr>) -> SocketAd
 
 /// For networks without a default route, such as a switch of their own.
 fn first_interface() -> Option<IpAddr> {
-    let mut addresses = if_addrs::get_if_addrs()
-        .ok()?
-        .into_iter()
-        .map(|interface| interface.ip());
+    let mut addresses = if_addrs::get_if_addrs().ok()?.into_iter().map(|interface| interface.ip());
     addresses.find(|ip| ip.is_ipv4() && !ip.is_loopback())
 }
 

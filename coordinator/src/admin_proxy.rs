@@ -56,10 +56,8 @@ pub(crate) async fn serve_query(
 }
 
 async fn route(backend: &CoordinatorBackend, node: NodeId, call: AdminCall) -> Response {
-    let mut request = Request::builder()
-        .method(call.method.as_str())
-        .uri(call.path)
-        .extension(Caller::Node(node));
+    let mut request =
+        Request::builder().method(call.method.as_str()).uri(call.path).extension(Caller::Node(node));
     if let Some(id) = call.last_event_id {
         request = request.header("last-event-id", id);
     }

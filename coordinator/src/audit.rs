@@ -10,15 +10,9 @@ use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
 /// Room for some ten thousand changes.
-const CHANGE_LOG_SIZE: Bounds = Bounds {
-    file_bytes: 1 << 20,
-    files: 8,
-};
+const CHANGE_LOG_SIZE: Bounds = Bounds { file_bytes: 1 << 20, files: 8 };
 /// Room for some twenty thousand requests to clouds. Checking the log reads all of it.
-const SPILL_LOG_SIZE: Bounds = Bounds {
-    file_bytes: 1 << 20,
-    files: 16,
-};
+const SPILL_LOG_SIZE: Bounds = Bounds { file_bytes: 1 << 20, files: 16 };
 /// Pause after a failed write, as on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -150,17 +144,11 @@ mod tests {
         let mut state = ClusterState::default();
         apply(&mut state, &Command::Found(ClusterId::from_bits(1)));
         for version in 1..=times {
-            let set = pomona_common::Fallbacks {
-                version,
-                ..pomona_common::Fallbacks::default()
-            };
+            let set = pomona_common::Fallbacks { version, ..pomona_common::Fallbacks::default() };
             let (by, at_s) = ("ann".into(), at_s(version));
             let command = Command::SetFallbacks(pomona_decide::Revision { set, by, at_s });
             let record = record(at_s);
-            apply(
-                &mut state,
-                &Command::Audited(Box::new(Audited { record, command })),
-            );
+            apply(&mut state, &Command::Audited(Box::new(Audited { record, command })));
         }
         state.audit
     }

@@ -117,11 +117,7 @@ impl CoordinatorBackend {
     ) -> Result<Response<Body>, ErrorReply> {
         let request = pomona_api::batch_request(call, ingress, body)?;
         self.batch_routes.call(request).await.ok_or_else(|| {
-            ErrorReply::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "no_coordinator",
-                RouterSlot::EMPTY_REASON,
-            )
+            ErrorReply::new(StatusCode::SERVICE_UNAVAILABLE, "no_coordinator", RouterSlot::EMPTY_REASON)
         })
     }
 
@@ -167,9 +163,7 @@ impl CoordinatorBackend {
     pub(crate) fn length_refusals(&self) -> LengthRefusals {
         let mut refusals = self.ingress_stats.length_refusals();
         let state = self.replica.known();
-        refusals
-            .0
-            .retain(|model, _| state.catalogue.contains_key(model) && !self.truncates(model));
+        refusals.0.retain(|model, _| state.catalogue.contains_key(model) && !self.truncates(model));
         refusals.made_by(&format!("coordinator {}", self.replica.number()))
     }
 
@@ -177,8 +171,7 @@ impl CoordinatorBackend {
     pub(crate) fn learn_length_refusals(&self, mut refusals: LengthRefusals, node: NodeId) {
         let state = self.replica.known();
         refusals.0.retain(|model, _| state.catalogue.contains_key(model));
-        self.ingress_stats
-            .learn_length_refusals(refusals.made_by(&state.node_name(node)));
+        self.ingress_stats.learn_length_refusals(refusals.made_by(&state.node_name(node)));
     }
 
     /// A model's own sampling defaults; `None` while no node that stores it can send them.

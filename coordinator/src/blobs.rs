@@ -61,11 +61,7 @@ impl Drop for Committed {
 
 impl Blobs {
     pub(crate) fn new(replica: Replica, peers: Peers, sessions: Arc<Sessions>) -> Self {
-        Self {
-            replica,
-            holders: Holders::new(peers, sessions),
-            counts: Arc::default(),
-        }
+        Self { replica, holders: Holders::new(peers, sessions), counts: Arc::default() }
     }
 
     pub(crate) fn create(&self) -> Result<BlobWriter, BlobError> {

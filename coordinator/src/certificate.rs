@@ -126,9 +126,10 @@ async fn approved_again(state: &ClusterState, node: NodeId, replica: &Replica) -
     }
     match replica.write(Command::DoubtNode(node)).await {
         Ok(Reply::Refused(why)) => Err(why),
-        Ok(_) => Err(
-            "its certificate had expired, so an operator must approve it again: `pomona node approve`".into(),
-        ),
+        Ok(_) => {
+            Err("its certificate had expired, so an operator must approve it again: `pomona node approve`"
+                .into())
+        }
         Err(error) => Err(error.to_string()),
     }
 }

@@ -52,17 +52,10 @@ impl Clouds {
             if let Err(why) = &client {
                 tracing::warn!(cloud = %name, why, "cloud is misconfigured, and will not be used");
             }
-            let cloud = Cloud {
-                address: config.address.to_string(),
-                client,
-                models: config.models.clone(),
-            };
+            let cloud = Cloud { address: config.address.to_string(), client, models: config.models.clone() };
             (name.clone(), cloud)
         };
-        Self {
-            known: configured.iter().map(open).collect(),
-            replica,
-        }
+        Self { known: configured.iter().map(open).collect(), replica }
     }
 
     pub(crate) fn known(&self) -> &BTreeMap<CloudName, Cloud> {
@@ -89,11 +82,7 @@ impl Clouds {
                 Ok(Err(not_asked)) => not_asked,
                 Err(_) => NotAnswered::asked("the deadline passed before it was tried"),
             };
-            let NotAnswered {
-                why,
-                was_asked,
-                retry_after,
-            } = not_asked;
+            let NotAnswered { why, was_asked, retry_after } = not_asked;
             soonest = soonest.into_iter().chain(retry_after).min();
             tracing::info!(cloud = %name, request = %ask.request, why, was_asked, "cloud request failed");
             reasons.push(format!("cloud:{name}: {why}"));
@@ -104,9 +93,7 @@ impl Clouds {
             // Temporary: the request is held, like one that finds no free machine.
             Some(soonest) => Failure::Overloaded {
                 detail,
-                retry_after_s: u32::try_from(soonest.as_millis().div_ceil(1000))
-                    .unwrap_or(u32::MAX)
-                    .max(1),
+                retry_after_s: u32::try_from(soonest.as_millis().div_ceil(1000)).unwrap_or(u32::MAX).max(1),
             },
             None => Failure::NoCloud { detail, asked },
         })
@@ -124,9 +111,7 @@ impl Clouds {
         let model = model.ok_or_else(|| not(&format!("it is not configured for `{}`", ask.model)))?;
         let has_budget = |key| self.replica.known().clouds.budgets.contains_key(&key);
         if model.prices.is_none() && ask.key.is_some_and(has_budget) {
-            return Err(not(
-                "the API key has a cloud budget, but the model has no prices configured",
-            ));
+            return Err(not("the API key has a cloud budget, but the model has no prices configured"));
         }
         let spill = self.spill(name, cloud, model, ask).map_err(|why| not(&why))?;
         // Checked here first, so that most refusals need no log entry.
@@ -147,11 +132,7 @@ impl Clouds {
         tracing::info!(cloud = %name, request = %ask.request, model = %ask.model, "answered by a cloud");
         // Clouds handle stop strings themselves.
         let (stop_handle, _) = pomona_api::stop_pair();
-        Ok(GenerationStream {
-            source: AnswerSource::Cloud(name.clone()),
-            events,
-            stop_handle,
-        })
+        Ok(GenerationStream { source: AnswerSource::Cloud(name.clone()), events, stop_handle })
     }
 
     /// Record that is committed before anything is sent.
@@ -214,27 +195,15 @@ struct NotAnswered {
 
 impl NotAnswered {
     fn from_upstream(error: &UpstreamError) -> Self {
-        Self {
-            why: error.to_string(),
-            was_asked: !error.made_nothing(),
-            retry_after: error.retry_after(),
-        }
+        Self { why: error.to_string(), was_asked: !error.made_nothing(), retry_after: error.retry_after() }
     }
 
     fn not_asked(why: &str) -> Self {
-        Self {
-            why: why.to_owned(),
-            was_asked: false,
-            retry_after: None,
-        }
+        Self { why: why.to_owned(), was_asked: false, retry_after: None }
     }
 
     fn asked(why: &str) -> Self {
-        Self {
-            why: why.to_owned(),
-            was_asked: true,
-            retry_after: None,
-        }
+        Self { why: why.to_owned(), was_asked: true, retry_after: None }
     }
 }
 
@@ -256,9 +225,7 @@ fn client(config: &CloudConfig) -> Result<Client, String> {
         key,
         parallel: config.parallel,
         rate: Rate::new(config.requests_per_minute, config.tokens_per_minute),
-        timeouts: Timeouts::Cloud {
-            first_text: config.first_text,
-        },
+        timeouts: Timeouts::Cloud { first_text: config.first_text },
         left_alone: true,
         authorities: config.authorities.as_deref().map(read).transpose()?,
         proxy: Proxy::from_env(),
@@ -311,18 +278,13 @@ impl CloudRequest {
                 ),
             }
         });
-        started_rx
-            .await
-            .unwrap_or_else(|_| Err(NotAnswered::asked("the connection closed mid-response")))
+        started_rx.await.unwrap_or_else(|_| Err(NotAnswered::asked("the connection closed mid-response")))
     }
 
     async fn reserve(&self, spill: Spill) -> Result<(), NotReserved> {
         match self.replica.write(Command::ReserveSpill(Box::new(spill))).await {
             Ok(Reply::Done | Reply::Unchanged) => Ok(()),
-            Ok(Reply::Refused(why)) => Err(NotReserved {
-                why,
-                may_be_committed: false,
-            }),
+            Ok(Reply::Refused(why)) => Err(NotReserved { why, may_be_committed: false }),
             Err(error) => Err(NotReserved {
                 why: format!("cloud requests need a quorum of coordinators to reserve their budget: {error}"),
                 may_be_committed: true,
@@ -416,10 +378,7 @@ impl CloudRequest {
                 Ok(next) => next,
                 Err(error) => {
                     tracing::warn!(cloud = %self.cloud, %error, "cloud request failed mid-response");
-                    let failure = Failure::CloudLost {
-                        cloud: self.cloud.clone(),
-                        detail: error.to_string(),
-                    };
+                    let failure = Failure::CloudLost { cloud: self.cloud.clone(), detail: error.to_string() };
                     let _ = sender.try_send(GenerationEvent::Failed(failure));
                     return None;
                 }
@@ -465,7 +424,4 @@ struct NotReserved {
     may_be_committed: bool,
 }
 
-const NO_USAGE: CloudUsage = CloudUsage {
-    money: Money(0),
-    tokens: 0,
-};
+const NO_USAGE: CloudUsage = CloudUsage { money: Money(0), tokens: 0 };

@@ -105,10 +105,7 @@ impl Connected {
             since: Instant::now(),
             in_flight: AtomicU32::new(0),
             give: tokio::sync::Notify::new(),
-            soft: Mutex::new(SoftState {
-                stored: bounded(hello.models),
-                ..SoftState::default()
-            }),
+            soft: Mutex::new(SoftState { stored: bounded(hello.models), ..SoftState::default() }),
         }
     }
 
@@ -120,9 +117,7 @@ impl Connected {
         let gone = known.filter(|name| soft.stored.iter().all(|record| record.name != *name));
         let removed = gone.take(limits::MODELS).collect();
         soft.removed = removed;
-        let SoftState {
-            stored, requested, ..
-        } = &mut *soft;
+        let SoftState { stored, requested, .. } = &mut *soft;
         requested.retain(|name, _| stored.iter().all(|record| record.name != *name));
     }
 
@@ -147,20 +142,12 @@ impl Connected {
     pub(crate) fn find(&self, model: &ModelName, digests: &ModelDigests) -> Option<(ModelName, String)> {
         let soft = self.soft();
         let Some(versions) = soft.versions.get(model) else {
-            let is_stored = soft
-                .stored
-                .iter()
-                .any(|own| own.name == *model && own.digests == *digests);
+            let is_stored = soft.stored.iter().any(|own| own.name == *model && own.digests == *digests);
             return is_stored.then(|| (model.clone(), String::new()));
         };
-        let slots = [
-            (&versions.current, model.clone()),
-            (&versions.next, model.next_version()),
-        ];
+        let slots = [(&versions.current, model.clone()), (&versions.next, model.next_version())];
         slots.into_iter().find_map(|(version, name)| {
-            let version = version
-                .as_ref()
-                .filter(|version| version.record.digests == *digests)?;
+            let version = version.as_ref().filter(|version| version.record.digests == *digests)?;
             Some((name, version.files.clone()))
         })
     }
@@ -188,8 +175,7 @@ impl Connected {
 
     pub(crate) fn requested_copies(&self) -> Vec<ModelName> {
         let mut soft = self.soft();
-        soft.requested
-            .retain(|_, since| since.elapsed() < REQUESTED_COPY_TIMEOUT);
+        soft.requested.retain(|_, since| since.elapsed() < REQUESTED_COPY_TIMEOUT);
         soft.requested.keys().cloned().collect()
     }
 
@@ -341,9 +327,7 @@ impl Connected {
     /// The last report and its age.
     pub(crate) fn report(&self) -> Option<(Duration, Arc<NodeReport>)> {
         let soft = self.soft();
-        soft.report
-            .as_ref()
-            .map(|(at, report)| (at.elapsed(), report.clone()))
+        soft.report.as_ref().map(|(at, report)| (at.elapsed(), report.clone()))
     }
 
     /// Time for which its batch work has been paused.
@@ -361,10 +345,7 @@ impl Connected {
 
     /// Age of its last report, and the line of its session.
     pub(crate) fn report_age(&self) -> ReportAge {
-        ReportAge {
-            age_ms: self.heard_ago().as_millis() as u64,
-            line: self.session.line(),
-        }
+        ReportAge { age_ms: self.heard_ago().as_millis() as u64, line: self.session.line() }
     }
 
     /// Free bytes of the disk with its store, if reported.
@@ -427,11 +408,7 @@ pub(crate) struct InFlight {
 impl InFlight {
     pub(crate) fn new(connected: Arc<Connected>) -> Self {
         connected.in_flight.fetch_add(1, Ordering::Relaxed);
-        Self {
-            connected,
-            kv_request: None,
-            is_rival: false,
-        }
+        Self { connected, kv_request: None, is_rival: false }
     }
 
     pub(crate) fn granted(mut self, class: Class) -> Self {
@@ -455,10 +432,7 @@ impl Drop for InFlight {
         }
         if let Some(request) = &self.kv_request {
             // By identity: a warm-up and the answer that follows it ask for the same KV.
-            self.connected
-                .soft()
-                .kv_requests
-                .retain(|given| !Arc::ptr_eq(given, request));
+            self.connected.soft().kv_requests.retain(|given| !Arc::ptr_eq(given, request));
         }
     }
 }

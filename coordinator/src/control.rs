@@ -85,11 +85,7 @@ async fn exchange_messages(
         let key = authority.store_key(id, key)?;
         send.send(&CoordinatorMessage::StoreKey(key)).await?;
         let sessions = backend.sessions.clone();
-        requests.spawn(private_copies::delete(
-            replica.clone(),
-            sessions,
-            connected.clone(),
-        ));
+        requests.spawn(private_copies::delete(replica.clone(), sessions, connected.clone()));
     }
     tracing::info!(node = %id, name = connected.name, "node connected");
     let mut sent = SentState::default();
@@ -235,18 +231,8 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
 async fn accept_hello(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
     let (send, mut receive) = session.accept().await?;
     match receive.expect(HELLO_TIMEOUT).await? {
-        NodeMessage::Hello {
-            name,
-            version,
-            instance,
-            models,
-        } => {
-            let hello = Hello {
-                name,
-                version,
-                instance,
-                models,
-            };
+        NodeMessage::Hello { name, version, instance, models } => {
+            let hello = Hello { name, version, instance, models };
             Ok((hello, send, receive))
         }
         _ => Err(LinkError::Closed("no hello".into())),

@@ -99,10 +99,7 @@ impl Dispatcher {
 
     /// Dispatcher for requests that this node forwards.
     pub(crate) fn of(&self, node: NodeId) -> Self {
-        Self {
-            ingress: Some(node),
-            ..self.clone()
-        }
+        Self { ingress: Some(node), ..self.clone() }
     }
 
     /// Like [`generate`](Self::generate), for a client of this coordinator: clouds may answer what no machine does, and
@@ -140,11 +137,7 @@ impl Dispatcher {
             return;
         }
         let asked = self.demand(model).await;
-        let timeout = if self.is_planned(model) {
-            REPLICA_TIMEOUT
-        } else {
-            asked
-        };
+        let timeout = if self.is_planned(model) { REPLICA_TIMEOUT } else { asked };
         wait_until(timeout, || self.is_expected(model)).await;
     }
 
@@ -172,11 +165,7 @@ impl Dispatcher {
         }
         let asked_s = self.replica.known().placement.used_s(model);
         // If the demand was recorded earlier, no new plan is coming.
-        if now_s.saturating_sub(asked_s) <= PLAN_TIMEOUT.as_secs() {
-            PLAN_TIMEOUT
-        } else {
-            Duration::ZERO
-        }
+        if now_s.saturating_sub(asked_s) <= PLAN_TIMEOUT.as_secs() { PLAN_TIMEOUT } else { Duration::ZERO }
     }
 
     /// Why no node can answer for a model now.
@@ -187,9 +176,7 @@ impl Dispatcher {
     fn not_loaded_for(&self, request: &Request) -> Failure {
         let state = self.replica.known();
         let cluster = self.snapshot(&state, request);
-        let refusal = cluster
-            .restriction(request)
-            .or_else(|| cluster.refusal_of_images(request));
+        let refusal = cluster.restriction(request).or_else(|| cluster.refusal_of_images(request));
         refusal.unwrap_or_else(|| self.with_obstacle(request, self.not_loaded(&request.model)))
     }
 
@@ -233,19 +220,12 @@ impl Dispatcher {
                 });
             }
         }
-        Cluster {
-            state,
-            nodes,
-            now_s: wall_s(),
-        }
+        Cluster { state, nodes, now_s: wall_s() }
     }
 
     async fn worth_asking(&self, search: Search<'_>, hashes: &PrefixHashes) -> Vec<Candidate> {
         let mut found = self.worth_asking_now(search, hashes);
-        let fits = found
-            .iter()
-            .flatten()
-            .any(|candidate| candidate.context.refusal().is_none());
+        let fits = found.iter().flatten().any(|candidate| candidate.context.refusal().is_none());
         if !fits && self.resume_if_unserved(search.request).await {
             found = self.worth_asking_now(search, hashes);
         }
@@ -282,30 +262,17 @@ impl Dispatcher {
             true => self.snapshot(&state, request).rendezvous_order(request),
             false => Vec::new(),
         };
-        let is_live = |node| {
-            self.kv_source(node)
-                .is_some_and(|source| !source.report_age.is_late())
-        };
-        let holders = Holders {
-            replicas: &replicas,
-            is_live: &is_live,
-        };
+        let is_live = |node| self.kv_source(node).is_some_and(|source| !source.report_age.is_late());
+        let holders = Holders { replicas: &replicas, is_live: &is_live };
         let now = self.began.elapsed();
-        let nodes = self
-            .affinity
-            .lock()
-            .kv_sources_among((request, hashes), target, holders, now);
+        let nodes = self.affinity.lock().kv_sources_among((request, hashes), target, holders, now);
         let sources = nodes.into_iter().filter_map(|node| self.kv_source(node));
         search.request_for(&state, target, protocol, sources)
     }
 
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
         let connected = self.sessions.get(node)?;
-        Some(KvSource {
-            node,
-            protocol: connected.session.version(),
-            report_age: connected.report_age(),
-        })
+        Some(KvSource { node, protocol: connected.session.version(), report_age: connected.report_age() })
     }
 }
 
@@ -321,19 +288,13 @@ impl Targets for Dispatcher {
     type Target = NodeId;
 
     async fn select(&self, request: &Request, avoid: &[NodeId]) -> Result<(NodeId, GrantedStream), Failure> {
-        let search = Search {
-            request,
-            avoid,
-            ingress: self.ingress,
-        };
+        let search = Search { request, avoid, ingress: self.ingress };
         self.require_majority(request).await?;
         self.resume_at_ingress(request).await;
         let hashes = PrefixHashes::of(request);
         let candidates = self.worth_asking(search, &hashes).await;
         // Nodes that cannot hold the prompt are not asked, and count as having refused.
-        let too_small = candidates
-            .iter()
-            .filter_map(|candidate| candidate.context.refusal());
+        let too_small = candidates.iter().filter_map(|candidate| candidate.context.refusal());
         let mut refusal = too_small.reduce(soonest_retry);
         for route in search.tries(candidates) {
             let Some(connected) = self.sessions.get(route.node) else {
@@ -348,14 +309,9 @@ impl Targets for Dispatcher {
                 .await
             {
                 Ok(granted) => {
-                    self.affinity
-                        .lock()
-                        .note(&hashes, route.node, self.began.elapsed());
+                    self.affinity.lock().note(&hashes, route.node, self.began.elapsed());
                     let in_flight = in_flight.granted(request.class);
-                    let flow = self
-                        .sessions
-                        .flows
-                        .begin((self.ingress, route.node, request.class));
+                    let flow = self.sessions.flows.begin((self.ingress, route.node, request.class));
                     // The maker is the node that was asked, whatever it reports.
                     let granted = granted.made_by(route.node).holding((in_flight, flow));
                     return Ok((route.node, granted.with_stages(stages)));
@@ -387,9 +343,7 @@ impl Targets for Dispatcher {
     async fn sheds(&self, node: NodeId, from: ShedLevel) {
         let mut state = self.replica.state();
         // Fails only when this coordinator ends.
-        let _ = state
-            .wait_for(|state| state.shedding(node).shed_level >= from)
-            .await;
+        let _ = state.wait_for(|state| state.shedding(node).shed_level >= from).await;
     }
 
     async fn drains(&self, node: NodeId) {

@@ -16,10 +16,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// one accepts sessions.
 pub(crate) async fn find_original(endpoint: &Endpoint, replica: &Replica) -> Option<SocketAddr> {
     let address = replica.known().coordinators.get(&replica.number())?.address?;
-    let session = timeout(PROBE_TIMEOUT, endpoint.dial(address, Purpose::Raft))
-        .await
-        .ok()?
-        .ok()?;
+    let session = timeout(PROBE_TIMEOUT, endpoint.dial(address, Purpose::Raft)).await.ok()?.ok()?;
     session.close("it was only a probe");
     (session.peer().role.coordinator() == Some(replica.number())).then_some(address)
 }
@@ -34,11 +31,8 @@ pub(crate) async fn are_different_processes(first: &Session, second: &Session) -
 }
 
 async fn instance(session: &Session) -> Option<Vec<u8>> {
-    let answer = timeout(
-        PROBE_TIMEOUT,
-        raft_link::call(session, raft_link::code(RpcKind::Instance), &[]),
-    )
-    .await;
+    let answer =
+        timeout(PROBE_TIMEOUT, raft_link::call(session, raft_link::code(RpcKind::Instance), &[])).await;
     // Version 0.1.0 ends the stream of a call that it does not know.
     answer.ok()?.ok().filter(|answer| !answer.is_empty())
 }

@@ -74,10 +74,7 @@ impl Flows {
             counts.retain(|_, count| count.peak(now) > 0);
         }
         counts.entry(key).or_default().running += 1;
-        FlowGuard {
-            flows: self.clone(),
-            key,
-        }
+        FlowGuard { flows: self.clone(), key }
     }
 
     pub(crate) fn dispatched(&self) -> Vec<Dispatched> {
@@ -106,12 +103,8 @@ pub(crate) fn merge(dispatched: &[Dispatched], mut reported: BTreeMap<(NodeId, C
         *sum = sum.saturating_add(local);
     }
     let running = sums.into_iter().filter(|(_, requests)| *requests > 0);
-    let mut flows = Vec::from_iter(running.map(|((from, to, class), requests)| Flow {
-        from,
-        to,
-        class,
-        requests,
-    }));
+    let mut flows =
+        Vec::from_iter(running.map(|((from, to, class), requests)| Flow { from, to, class, requests }));
     flows.sort_by_key(|flow| Reverse(flow.requests));
     flows.truncate(MAX_FLOWS);
     flows
@@ -141,10 +134,7 @@ mod tests {
             second.begin((Some(LAPTOP), MINI, CLASS)),
         ];
         let dispatched = [first.dispatched(), second.dispatched()].concat();
-        assert_eq!(
-            shown(&dispatched, 6),
-            [(Some(MINI), 3), (None, 2), (Some(LAPTOP), 1)]
-        );
+        assert_eq!(shown(&dispatched, 6), [(Some(MINI), 3), (None, 2), (Some(LAPTOP), 1)]);
         assert_eq!(shown(&dispatched, 0), [(None, 2), (Some(LAPTOP), 1)]);
     }
 
@@ -158,19 +148,12 @@ mod tests {
     #[test]
     fn an_ended_answer_in_a_late_report_is_not_taken_for_a_local_one() {
         let (began, second) = (Instant::now(), Duration::from_secs(1));
-        let mut count = Count {
-            running: 2,
-            ..Count::default()
-        };
+        let mut count = Count { running: 2, ..Count::default() };
         count.end(began);
         count.end(began + second);
         let peaks = [second, REPORT_LAG, REPORT_LAG + second].map(|later| count.peak(began + later));
         assert_eq!(peaks, [2, 1, 0]);
-        let ended = Dispatched {
-            key: (None, MINI, CLASS),
-            running: 0,
-            peak: 2,
-        };
+        let ended = Dispatched { key: (None, MINI, CLASS), running: 0, peak: 2 };
         assert_eq!(shown(&[ended], 3), [(Some(MINI), 1)]);
     }
 }

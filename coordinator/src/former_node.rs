@@ -34,28 +34,15 @@ mod tests {
 
     /// Coordinator 1 is the founder `studio`. Coordinator 2, unless removed, joined under node id 2.
     fn cluster(nodes: &[(u128, &str, Option<KeyPrint>)], has_second: bool) -> ClusterState {
-        let mut state = ClusterState {
-            last_coordinator: 2,
-            ..ClusterState::default()
-        };
-        let record = |joined_as| CoordinatorRecord {
-            name: "studio".into(),
-            address: None,
-            laptop: false,
-            joined_as,
-        };
+        let mut state = ClusterState { last_coordinator: 2, ..ClusterState::default() };
+        let record =
+            |joined_as| CoordinatorRecord { name: "studio".into(), address: None, laptop: false, joined_as };
         state.coordinators.insert(1, record(None));
         if has_second {
-            state
-                .coordinators
-                .insert(2, record(Some((NodeId::from_bits(2), KEY))));
+            state.coordinators.insert(2, record(Some((NodeId::from_bits(2), KEY))));
         }
         for &(id, name, key) in nodes {
-            let record = NodeRecord {
-                name: name.into(),
-                key,
-                ..NodeRecord::default()
-            };
+            let record = NodeRecord { name: name.into(), key, ..NodeRecord::default() };
             state.nodes.insert(NodeId::from_bits(id), record);
         }
         state
@@ -63,20 +50,14 @@ mod tests {
 
     #[test]
     fn only_a_coordinators_own_node_is_beside_it() {
-        let state = cluster(
-            &[(1, "studio", None), (2, "mini", None), (3, "laptop", Some(KEY))],
-            true,
-        );
+        let state = cluster(&[(1, "studio", None), (2, "mini", None), (3, "laptop", Some(KEY))], true);
         let beside = [1, 2, 3, 4].map(|id| state.coordinator_beside(NodeId::from_bits(id)));
         assert_eq!(beside, [Some(1), Some(2), None, None]);
     }
 
     #[test]
     fn each_coordinator_finds_its_own_node_even_after_a_rename() {
-        let state = cluster(
-            &[(2, "studio", None), (3, "mini", Some(KEY)), (4, "renamed", None)],
-            true,
-        );
+        let state = cluster(&[(2, "studio", None), (3, "mini", Some(KEY)), (4, "renamed", None)], true);
         let found = [1, 2, 3].map(|number| former_node(&state, number).map(NodeId::bits));
         assert_eq!(found, [Some(4), Some(2), None]);
     }

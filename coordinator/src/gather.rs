@@ -42,11 +42,8 @@ impl Gatherer {
         tasks: &mut JoinSet<()>,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let gatherer = Arc::new(Self {
-            backend: backend.clone(),
-            peers: peers.clone(),
-            ledger: peers.ledger().clone(),
-        });
+        let gatherer =
+            Arc::new(Self { backend: backend.clone(), peers: peers.clone(), ledger: peers.ledger().clone() });
         let (this, stop) = (gatherer.clone(), stop.clone());
         tasks.spawn(async move {
             tokio::select! {
@@ -66,10 +63,7 @@ impl Gatherer {
             for (source, _) in unread {
                 // Rented machines always go offline before their lease ends.
                 if source.knows_keys && members.iter().all(|member| member.origin != source.origin) {
-                    let fact = Fact::RemovedUnread {
-                        name: source.name,
-                        at_s: pomona_clocks::wall_s(),
-                    };
+                    let fact = Fact::RemovedUnread { name: source.name, at_s: pomona_clocks::wall_s() };
                     let _logged = self.ledger.call(|ledger| ledger.add_facts(&[fact])).await;
                 }
             }
@@ -84,9 +78,7 @@ impl Gatherer {
         loop {
             let now = facts(&state.borrow_and_update());
             if now != written {
-                let added = self
-                    .ledger
-                    .call(move |ledger| ledger.add_facts(&now).map(|()| now));
+                let added = self.ledger.call(move |ledger| ledger.add_facts(&now).map(|()| now));
                 written = added.await.unwrap_or_default();
             }
             if state.changed().await.is_err() {
@@ -113,10 +105,7 @@ impl Gatherer {
     /// Fetches the last records of a node, which cannot deliver them once it is removed.
     pub(crate) async fn read_before_removal(&self, node: NodeId) {
         let [_, nodes] = self.sources();
-        let Some(source) = nodes
-            .into_iter()
-            .find(|source| source.origin == Origin::Node(node))
-        else {
+        let Some(source) = nodes.into_iter().find(|source| source.origin == Origin::Node(node)) else {
             return;
         };
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
@@ -134,11 +123,7 @@ impl Gatherer {
     fn sources(&self) -> [Vec<Source>; 2] {
         let state = self.backend.replica.known();
         let coordinators = state.coordinators.keys().map(|&number| Source {
-            origin: if number == self.peers.number() {
-                Origin::Own
-            } else {
-                Origin::Coordinator(number)
-            },
+            origin: if number == self.peers.number() { Origin::Own } else { Origin::Coordinator(number) },
             name: format!("coordinator {number}"),
             knows_keys: true,
         });
@@ -174,32 +159,18 @@ impl Gatherer {
     }
 
     async fn read_node(&self, node: NodeId, source: Source) -> io::Result<bool> {
-        let connected = self
-            .backend
-            .sessions
-            .get(node)
-            .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
-        let cursor = self
-            .ledger
-            .call(move |ledger| Ok(ledger.usage_cursor(Origin::Node(node))))
-            .await?;
+        let connected = self.backend.sessions.get(node).ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
+        let cursor = self.ledger.call(move |ledger| Ok(ledger.usage_cursor(Origin::Node(node)))).await?;
         // JSON escapes the quotes of each record.
-        let page = connected
-            .call(&StreamRequest::FetchUsage(cursor), 4 * PAGE_BYTES)
-            .await;
+        let page = connected.call(&StreamRequest::FetchUsage(cursor), 4 * PAGE_BYTES).await;
         let page: Page = serde_json::from_slice(&page.map_err(io::Error::other)?)?;
         let is_full = page.is_full();
-        self.ledger
-            .call(move |ledger| ledger.add_usage(&source, page))
-            .await?;
+        self.ledger.call(move |ledger| ledger.add_usage(&source, page)).await?;
         Ok(is_full)
     }
 
     async fn read_peer(&self, number: u64) -> io::Result<bool> {
-        let session = self
-            .peers
-            .session(number)
-            .ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
+        let session = self.peers.session(number).ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
         let origin = Origin::Coordinator(number);
         let cursors = self.ledger.call(move |ledger| Ok(ledger.cursors(origin))).await?;
         let answer = raft_link::call(&session, raft_link::LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
@@ -208,9 +179,7 @@ impl Gatherer {
         let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
         let is_full = pages.iter().any(|(_, page)| page.is_full());
         let is_behind = pages.iter().any(|(_, page)| page.is_behind);
-        self.ledger
-            .call(move |ledger| ledger.add_pages(origin, pages))
-            .await?;
+        self.ledger.call(move |ledger| ledger.add_pages(origin, pages)).await?;
         if is_behind && !is_full {
             return Err(io::Error::other("cannot write its ledger (check its disk)"));
         }
@@ -219,10 +188,7 @@ impl Gatherer {
 }
 
 pub(crate) fn facts(state: &ClusterState) -> Vec<Fact> {
-    let keys = state.keys.keys.iter().map(|(&id, key)| Fact::Key {
-        id,
-        name: key.name.clone(),
-    });
+    let keys = state.keys.keys.iter().map(|(&id, key)| Fact::Key { id, name: key.name.clone() });
     let joined = state.nodes.iter().map(|(&id, node)| Fact::Joined {
         id,
         name: node.name.clone(),

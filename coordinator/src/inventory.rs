@@ -17,11 +17,8 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
         .filter_map(|(id, connected)| {
             let (_, report) = connected.report()?;
             let joules = sessions.collector.joules_per_token(*id);
-            let store = StoreInventory {
-                stored: connected.stored(),
-                serves: true,
-                disk_free: connected.disk_free(),
-            };
+            let store =
+                StoreInventory { stored: connected.stored(), serves: true, disk_free: connected.disk_free() };
             let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
             node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
             node.versions = connected.versions();
@@ -75,8 +72,7 @@ impl Usage {
         now_s: u64,
     ) -> Option<(Vec<ModelName>, u64)> {
         self.observe(sessions, now_s);
-        self.used_s
-            .retain(|name, used_s| state.placement.used_s(name) < *used_s);
+        self.used_s.retain(|name, used_s| state.placement.used_s(name) < *used_s);
         let due = |(name, _): &(&ModelName, &u64)| is_stale(state, name, now_s);
         let due: Vec<(&ModelName, &u64)> = self.used_s.iter().filter(due).collect();
         // Of several times the earliest: a step later the others are due again.

@@ -39,9 +39,7 @@ pub(crate) async fn serve(joining: Joining, admission: &Admission, joins: &Semap
 }
 
 async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -> JoinAnswer {
-    let Admission {
-        replica, authority, ..
-    } = admission;
+    let Admission { replica, authority, .. } = admission;
     let refused = |why: &str| JoinAnswer::Refused(why.to_owned());
     if request.name.len() > 4 * limits::NODE_NAME_CHARS {
         return refused("the name is too long: give a shorter one with --name");

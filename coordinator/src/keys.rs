@@ -67,11 +67,7 @@ pub(crate) async fn report_usage(replica: Replica, access: Access, stop: Cancell
             let now_s = wall_s();
             let written = replica.write(Command::ChargeKeys { charges, now_s });
             match tokio::time::timeout(
-                if is_last {
-                    FINAL_REPORT_TIMEOUT
-                } else {
-                    USAGE_REPORT_TIMEOUT
-                },
+                if is_last { FINAL_REPORT_TIMEOUT } else { USAGE_REPORT_TIMEOUT },
                 written,
             )
             .await

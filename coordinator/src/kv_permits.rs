@@ -45,11 +45,7 @@ async fn grant(
     target: NodeId,
     request: KvRequest,
 ) -> Result<KvVerdict, String> {
-    let connected = |node| {
-        sessions
-            .get(node)
-            .ok_or_else(|| KvRefusal::Absent(node).to_string())
-    };
+    let connected = |node| sessions.get(node).ok_or_else(|| KvRefusal::Absent(node).to_string());
     let (source, asker) = (connected(request.source)?, connected(target)?);
     // Otherwise it came from the node's own endpoint, or from another coordinator.
     let was_dispatched = asker.take_kv_request(&request);
@@ -57,11 +53,8 @@ async fn grant(
     if let Some(refusal) = refusal(state, sessions, &request, claimant, target) {
         return Err(refusal.to_string());
     }
-    let ticket = KvTicket {
-        nonce: random().map_err(|error| error.to_string())?,
-        source: request.source,
-        target,
-    };
+    let ticket =
+        KvTicket { nonce: random().map_err(|error| error.to_string())?, source: request.source, target };
     let order = StreamRequest::ExpectKv(Box::new(KvPermit { ticket, request }));
     let reply = source.call(&order, 1).await;
     let is_port_open = reply.map_err(|why| format!("the source {why}"))? == [1];

@@ -32,8 +32,6 @@ impl LastCopyOrders {
             (Instant::now(), copies)
         });
         let own = copies.iter().filter(|copy| copy.destinations.contains(&node));
-        own.map(|copy| copy.model.clone())
-            .take(MAX_ORDERS_PER_NODE)
-            .collect()
+        own.map(|copy| copy.model.clone()).take(MAX_ORDERS_PER_NODE).collect()
     }
 }

@@ -61,10 +61,7 @@ struct LeaderState {
 
 impl LeaderState {
     fn new(choices: GateOptions) -> Self {
-        Self {
-            gates: GateWatch::new(choices),
-            ..Self::default()
-        }
+        Self { gates: GateWatch::new(choices), ..Self::default() }
     }
 
     /// Commits the commands of gates or ladder.
@@ -99,12 +96,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         let (instance, total) = (connected.instance, report.engine_kills);
         let counted = replica.known().nodes.get(id).map(|record| record.kills_counted);
         if total > 0 && counted != Some((instance, total)) {
-            let command = Command::RecordKills {
-                node: *id,
-                instance,
-                total,
-                now_s,
-            };
+            let command = Command::RecordKills { node: *id, instance, total, now_s };
             commit(replica, command).await?;
         }
     }
@@ -120,10 +112,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
     shed_work(replica, sessions, leading, now_s).await?;
     let seen = replica.known();
     let inventory = inventory(sessions);
-    if leading
-        .patience
-        .waits(&seen, &inventory, pomona_clocks::read().awake)
-    {
+    if leading.patience.waits(&seen, &inventory, pomona_clocks::read().awake) {
         return Ok(());
     }
     // Not before the wait: holders that have yet to reconnect would be passed over.
@@ -170,13 +159,8 @@ async fn admit(replica: &Replica, id: NodeId, connected: &Connected, now_s: u64)
     match unknown_node::verdict(peer.standing, epoch::was_restored(replica)) {
         Verdict::BesideCoordinator => return admit_own(replica, id, connected, now_s).await,
         Verdict::Readmit(role) => {
-            let command = Command::ReadmitNode {
-                id,
-                name: connected.name.clone(),
-                key: peer.key,
-                role,
-                now_s,
-            };
+            let command =
+                Command::ReadmitNode { id, name: connected.name.clone(), key: peer.key, role, now_s };
             commit(replica, command).await?;
         }
         Verdict::Refuse(why) => connected.session.close(why),
@@ -280,13 +264,7 @@ fn log_step(step: &Command) {
             let to = shed.shedding.shed_level;
             tracing::info!(node = %node.short(), from = %seen, %to, why = shed.reason, "offload");
         }
-        Command::Unload {
-            node,
-            model,
-            seen,
-            shed,
-            ..
-        } => {
+        Command::Unload { node, model, seen, shed, .. } => {
             let to = shed.shedding.shed_level;
             tracing::info!(node = %node.short(), from = %seen, %to, %model, why = shed.reason, "offload");
         }

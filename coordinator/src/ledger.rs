@@ -18,10 +18,7 @@ pub(crate) struct AsyncLedger {
 
 impl AsyncLedger {
     pub(crate) fn new(ledger: Ledger) -> Self {
-        Self {
-            ledger,
-            threads: Arc::new(Semaphore::new(MAX_THREADS)),
-        }
+        Self { ledger, threads: Arc::new(Semaphore::new(MAX_THREADS)) }
     }
 
     pub(crate) async fn call<T: Send + 'static>(
@@ -63,12 +60,7 @@ mod tests {
         let disk = Arc::new(RwLock::new(()));
         let _stuck = disk.write().unwrap();
         for disk in vec![disk.clone(); 8] {
-            assert!(
-                ledger
-                    .call(move |_| Ok(disk.read().is_ok()))
-                    .now_or_never()
-                    .is_none()
-            );
+            assert!(ledger.call(move |_| Ok(disk.read().is_ok())).now_or_never().is_none());
         }
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         runtime.spawn_blocking(move || sender.send(()));

@@ -194,11 +194,7 @@ impl Coordinator {
         let (name, laptop) = machine;
         let listens = endpoint.local_address()?;
         let quic = watch::Sender::new(listens);
-        let announcement = Announcement {
-            name,
-            laptop,
-            listens: quic.subscribe(),
-        };
+        let announcement = Announcement { name, laptop, listens: quic.subscribe() };
         if replica.is_alone().await? && !replica.is_catching_up() {
             lead_alone(&replica, &authority).await?;
             members::announce_once(&replica, &announcement, &peers).await;
@@ -230,9 +226,7 @@ impl Coordinator {
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
         let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
-        let access = access
-            .with_origins(&config.origins)
-            .with_metrics_keys(config.metrics_keys.as_deref());
+        let access = access.with_origins(&config.origins).with_metrics_keys(config.metrics_keys.as_deref());
         keys::learn(&access, replica);
         tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
@@ -252,27 +246,15 @@ impl Coordinator {
     fn start_membership(&mut self, config: &Config, peers: &Peers, announcement: Announcement) {
         let (replica, stop, tasks) = (&self.replica, &self.stop, &mut self.tasks);
         tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
-        let (given, configured) = (
-            GivenAddresses::in_state(&config.state),
-            config.coordinators.clone(),
-        );
+        let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
         tasks.spawn(peers.clone().follow_given(given, configured, stop.clone()));
         if replica.is_catching_up() {
             tasks.spawn(catch_up(replica.clone(), stop.clone()));
         }
         tasks.spawn(stopped_writing::run(replica.clone(), stop.clone()));
         tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
-        tasks.spawn(members::announce(
-            replica.clone(),
-            announcement,
-            peers.clone(),
-            stop.clone(),
-        ));
-        tasks.spawn(members::record_removal(
-            replica.clone(),
-            authority_folder(config),
-            stop.clone(),
-        ));
+        tasks.spawn(members::announce(replica.clone(), announcement, peers.clone(), stop.clone()));
+        tasks.spawn(members::record_removal(replica.clone(), authority_folder(config), stop.clone()));
         tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
     }
 
@@ -287,18 +269,8 @@ impl Coordinator {
             stop.clone(),
         ));
         let all = (sessions.clone(), peers.clone());
-        tasks.spawn(wake::watch(
-            endpoint.clone(),
-            authority.clone(),
-            all,
-            stop.clone(),
-        ));
-        tasks.spawn(dial_back::run(
-            endpoint.clone(),
-            replica.clone(),
-            sessions.clone(),
-            stop.clone(),
-        ));
+        tasks.spawn(wake::watch(endpoint.clone(), authority.clone(), all, stop.clone()));
+        tasks.spawn(dial_back::run(endpoint.clone(), replica.clone(), sessions.clone(), stop.clone()));
     }
 
     fn spawn_tasks(
@@ -388,10 +360,7 @@ impl Coordinator {
     pub async fn stop(mut self) {
         self.stop.cancel();
         let finish = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(Duration::from_secs(8), finish)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(Duration::from_secs(8), finish).await.is_err() {
             self.tasks.shutdown().await;
         }
         self.replica.stop().await;

@@ -62,11 +62,7 @@ impl HttpPort {
         authority: &Arc<Authority>,
         machine: &str,
     ) -> Result<Self, CoordinatorError> {
-        let mut tls = HttpTls {
-            current: None,
-            authority: authority.clone(),
-            machine: machine.to_owned(),
-        };
+        let mut tls = HttpTls { current: None, authority: authority.clone(), machine: machine.to_owned() };
         if let Some(notice) = config.tls_notice(HttpEndpoint::Coordinator) {
             tracing::warn!("{notice}");
         }
@@ -320,9 +316,7 @@ impl Bound {
     /// Stores the choice, and returns whether it changes what `/v1` serves.
     fn store_tls(&mut self, is_on: bool) -> Result<bool, String> {
         let mut config = self.parts.config.clone();
-        config
-            .choose_tls(is_on)
-            .map_err(|error| format!("the state folder is not writable ({error})"))?;
+        config.choose_tls(is_on).map_err(|error| format!("the state folder is not writable ({error})"))?;
         let endpoint = HttpEndpoint::Coordinator;
         let is_changed = config.tls.source_of(endpoint) != self.parts.config.tls.source_of(endpoint);
         if is_changed {
@@ -349,9 +343,7 @@ impl Bound {
         if let Err(why) = moved {
             let network = !request.network;
             let _ = store_listen_choice(&self.parts.config, ListenRequest { network, ..request });
-            return Err(failed(format!(
-                "{why}; check whether another program uses the port"
-            )));
+            return Err(failed(format!("{why}; check whether another program uses the port")));
         }
         tracing::info!(listener = ?request.listener, %from, %to, "listener moved");
         Ok(())
@@ -380,14 +372,8 @@ impl Bound {
 
     fn serve_http(&mut self, address: SocketAddr) -> io::Result<()> {
         let listener = pomona_api::listen(address)?;
-        self.parts
-            .access
-            .set_required(self.parts.config.needs_keys(address));
-        self.http = HttpServer::start(
-            listener,
-            self.parts.router.clone(),
-            self.parts.tls.current.clone(),
-        );
+        self.parts.access.set_required(self.parts.config.needs_keys(address));
+        self.http = HttpServer::start(listener, self.parts.router.clone(), self.parts.tls.current.clone());
         self.http_address = address;
         Ok(())
     }
@@ -400,11 +386,7 @@ mod tests {
     use super::*;
 
     fn request(listener: Listener, network: bool) -> ListenRequest {
-        ListenRequest {
-            listener,
-            network,
-            tls: None,
-        }
+        ListenRequest { listener, network, tls: None }
     }
 
     #[test]
@@ -416,12 +398,7 @@ mod tests {
             apply_listen_choices(&mut config);
             config
         };
-        let addresses = |file: &str| {
-            [
-                load(file).quic.to_string(),
-                load(file).coordinator_http.to_string(),
-            ]
-        };
+        let addresses = |file: &str| [load(file).quic.to_string(), load(file).coordinator_http.to_string()];
         let store = |listener, network| store_listen_choice(&load(""), request(listener, network)).unwrap();
         fs::create_dir(authority_folder(&load(""))).unwrap();
         assert_eq!(addresses(""), ["127.0.0.1:7712", "127.0.0.1:7711"]);
@@ -475,17 +452,10 @@ mod tests {
             (Listener::Quic, false, true, true, 3, Some("coordinator move")),
             (Listener::Quic, false, true, true, 1, None),
         ] {
-            let conditions = Conditions {
-                has_marker,
-                has_keys,
-                coordinators,
-            };
+            let conditions = Conditions { has_marker, has_keys, coordinators };
             let why = refusal(request(listener, network), conditions);
             assert_eq!(why.is_some(), advice.is_some(), "{conditions:?}");
-            assert!(
-                why.unwrap_or_default().contains(advice.unwrap_or_default()),
-                "{why:?}"
-            );
+            assert!(why.unwrap_or_default().contains(advice.unwrap_or_default()), "{why:?}");
         }
     }
 }

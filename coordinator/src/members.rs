@@ -105,12 +105,7 @@ pub(crate) async fn announce_once(replica: &Replica, own: &Announcement, peers: 
         if is_said || state.has_removed_coordinator(number) {
             return None;
         }
-        Command::AnnounceCoordinator {
-            number,
-            name: own.name.clone(),
-            laptop: own.laptop,
-            address,
-        }
+        Command::AnnounceCoordinator { number, name: own.name.clone(), laptop: own.laptop, address }
     };
     match replica.write(command).await {
         Ok(Reply::Refused(why)) => Some(why),

@@ -34,11 +34,7 @@ pub(crate) fn with_updates<T>(
 ) -> T {
     let nodes = inventory.keys().copied();
     let operators: BTreeSet<NodeId> = nodes.filter(|node| is_operator(state, *node)).collect();
-    read(Updates {
-        state,
-        inventory,
-        operators: &operators,
-    })
+    read(Updates { state, inventory, operators: &operators })
 }
 
 /// The changes of the catalogue that are ready, each with its audit record.

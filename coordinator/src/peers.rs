@@ -116,11 +116,7 @@ impl Peers {
     /// Ends all sessions; they are dialled anew.
     pub(crate) fn close_all(&self, why: &str) {
         let table = self.table();
-        table
-            .sessions
-            .values()
-            .flatten()
-            .for_each(|session| session.close(why));
+        table.sessions.values().flatten().for_each(|session| session.close(why));
     }
 
     /// Adds a coordinator's address that was announced on the LAN.
@@ -144,8 +140,7 @@ impl Peers {
             self.0.wake_dialer.notify_one();
         };
         let is_connected = || !self.table().sessions.is_empty();
-        stop.run_until_cancelled(given.follow(&configured, is_connected, learn))
-            .await;
+        stop.run_until_cancelled(given.follow(&configured, is_connected, learn)).await;
     }
 
     /// Address of the connected coordinator with the lowest number, as reached from here.
@@ -213,12 +208,7 @@ impl Peers {
     pub(crate) async fn serve(&self, session: Session, replica: &Replica) {
         // The peer would count as connected, and never be dialled again.
         let _lasting = EndOnPanic;
-        let Some(peer) = session
-            .peer()
-            .role
-            .coordinator()
-            .filter(|peer| *peer != self.0.number)
-        else {
+        let Some(peer) = session.peer().role.coordinator().filter(|peer| *peer != self.0.number) else {
             session.close("it is this coordinator itself");
             return;
         };

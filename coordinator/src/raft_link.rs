@@ -58,9 +58,7 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
         send.finish();
         receive.rest(MAX_MESSAGE_BYTES).await
     };
-    tokio::time::timeout(CALL_TIMEOUT, exchange)
-        .await
-        .map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
+    tokio::time::timeout(CALL_TIMEOUT, exchange).await.map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
 }
 
 /// Answers the calls of another coordinator until its session ends.
@@ -95,9 +93,7 @@ async fn answer(
     let late = |_| LinkError::Deadline(CALL_TIMEOUT);
     let bad = || LinkError::Closed("not a raft message".into());
     let mut first = [0];
-    timeout_at(deadline, receive.fill(&mut first))
-        .await
-        .map_err(late)??;
+    timeout_at(deadline, receive.fill(&mut first)).await.map_err(late)??;
     if first[0] == blobs::PEER_CODE {
         let StreamRequest::Blob(request) = receive.expect::<StreamRequest>(CALL_TIMEOUT).await? else {
             return Err(bad());
@@ -105,16 +101,10 @@ async fn answer(
         // Boxed, so that the task of each heartbeat stays small.
         return Box::pin(blobs::serve(&served.blobs, *request, (send, receive))).await;
     }
-    let body = timeout_at(deadline, receive.rest(MAX_MESSAGE_BYTES))
-        .await
-        .map_err(late)??;
+    let body = timeout_at(deadline, receive.rest(MAX_MESSAGE_BYTES)).await.map_err(late)??;
     let answer = match first[0] {
-        LEDGER_CODE => read_ledger(served.ledger, &body)
-            .await
-            .map_err(|error| error.to_string()),
-        RECORDS_CODE => add_records(served.ledger, &body)
-            .await
-            .map_err(|error| error.to_string()),
+        LEDGER_CODE => read_ledger(served.ledger, &body).await.map_err(|error| error.to_string()),
+        RECORDS_CODE => add_records(served.ledger, &body).await.map_err(|error| error.to_string()),
         JOB_WAITS_CODE => serde_json::to_vec(&served.job_waits.all()).map_err(|error| error.to_string()),
         FLOWS_CODE => serde_json::to_vec(&served.flows.dispatched()).map_err(|error| error.to_string()),
         OPEN_ENDPOINT_CODE => {
@@ -122,10 +112,7 @@ async fn answer(
             let url = Box::pin(open_endpoint(&served.admin, has_tls)).await;
             serde_json::to_vec(&url).map_err(|error| error.to_string())
         }
-        code => replica
-            .serve(kind(code).ok_or_else(bad)?, &body)
-            .await
-            .map_err(|error| error.to_string()),
+        code => replica.serve(kind(code).ok_or_else(bad)?, &body).await.map_err(|error| error.to_string()),
     };
     send.send_bytes(&answer.map_err(LinkError::Closed)?).await?;
     send.finish();
@@ -134,17 +121,12 @@ async fn answer(
 
 /// As `pomona listen --http` here. It never turns TLS off.
 async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
-    let request = ListenRequest {
-        listener: Listener::Http,
-        network: true,
-        tls: has_tls.then_some(true),
-    };
+    let request = ListenRequest { listener: Listener::Http, network: true, tls: has_tls.then_some(true) };
     let opened = admin.call_path(&LISTEN, LISTEN.route.path, &request).await;
     opened.map_err(|error| error.to_string())?;
     let status = admin.call_path(&STATUS, STATUS.route.path, &()).await;
     let team = status.map_err(|error| error.to_string())?.value.team;
-    team.and_then(|team| team.url)
-        .ok_or_else(|| "its endpoint was closed again".to_owned())
+    team.and_then(|team| team.url).ok_or_else(|| "its endpoint was closed again".to_owned())
 }
 
 async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -19,10 +19,7 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
         let others = state.coordinators.keys().filter(|other| **other != number);
         lost.extend(others.copied());
         let remove = |other: &u64| {
-            let command = Command::RetireCoordinator {
-                number: *other,
-                heir: state.node_beside(*other),
-            };
+            let command = Command::RetireCoordinator { number: *other, heir: state.node_beside(*other) };
             let record = record_of(state, &command, by);
             Command::Audited(Box::new(Audited { record, command }))
         };
@@ -39,8 +36,5 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
 /// It runs, or its files cannot be read.
 pub fn stored_state(config: &Config) -> Result<(u64, ClusterState), CoordinatorError> {
     let number = coordinator_credentials::read_number(&authority_folder(config))?.unwrap_or(FOUNDER);
-    Ok((
-        number,
-        pomona_raft::stored_state(&config.state.join("coordinator"))?,
-    ))
+    Ok((number, pomona_raft::stored_state(&config.state.join("coordinator"))?))
 }

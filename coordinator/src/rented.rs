@@ -31,10 +31,7 @@ pub(crate) fn may_know(state: &ClusterState, node: NodeId, model: &ModelName) ->
 /// The models that a node must not learn of.
 pub(crate) fn hidden_models(state: &ClusterState, node: NodeId) -> BTreeSet<ModelName> {
     let private = state.clouds.private.iter();
-    private
-        .filter(|model| !may_know(state, node, model))
-        .cloned()
-        .collect()
+    private.filter(|model| !may_know(state, node, model)).cloned().collect()
 }
 
 /// Whether `asker` may connect to `holder` for weights and KV. A node sends any model to a peer that it admits, so

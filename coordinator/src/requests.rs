@@ -230,9 +230,7 @@ impl Requests {
     async fn send_sampling(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {
         match self.backend.own_sampling(&self.record(model)?).await {
             Some(defaults) => pomona_dispatch::send_last(send, &defaults).await,
-            None => Err(LinkError::Closed(format!(
-                "no node sent the sampling defaults of `{model}`"
-            ))),
+            None => Err(LinkError::Closed(format!("no node sent the sampling defaults of `{model}`"))),
         }
     }
 
@@ -280,11 +278,7 @@ impl Requests {
             ..Sampling::default()
         };
         // Prompts of models that take text cannot be counted here.
-        let prompt = if record.digests.is_adopted() {
-            0
-        } else {
-            u64::from(ask.prompt_tokens)
-        };
+        let prompt = if record.digests.is_adopted() { 0 } else { u64::from(ask.prompt_tokens) };
         let length = prompt + u64::from(ask.max_tokens);
         let is_sound = (1..=limits::MESSAGES).contains(&parts)
             && ask.stops.len() <= limits::STOP_STRINGS
@@ -302,11 +296,7 @@ impl Requests {
     /// Repeats the API's checks of a client's request, as far as token ids allow.
     fn check(&self, request: &Request) -> Result<(), Failure> {
         let model = self.backend.model(request.model.as_str());
-        let is_replaced = self
-            .backend
-            .replica
-            .known()
-            .is_replaced(&request.model, &request.digests);
+        let is_replaced = self.backend.replica.known().is_replaced(&request.model, &request.digests);
         let Some(record) = model.filter(|record| record.digests == request.digests || is_replaced) else {
             return Err(Failure::unknown_model(request.model.as_str()));
         };

@@ -91,12 +91,7 @@ impl SentState {
                 self.coordinators.clone_from(&coordinators);
                 updates.push(CoordinatorMessage::Coordinators(coordinators));
             }
-            let listed = || {
-                state
-                    .catalogue
-                    .values()
-                    .filter(|model| may_know(state, node, &model.name))
-            };
+            let listed = || state.catalogue.values().filter(|model| may_know(state, node, &model.name));
             let known = self.catalogue.as_ref();
             if known.is_none_or(|known| !known.iter().eq(listed())) {
                 let models: Vec<ModelRecord> = listed().cloned().collect();
@@ -168,11 +163,7 @@ impl SentState {
             return None;
         }
         let epoch = state.epoch;
-        *self = Self {
-            epoch,
-            orders: std::mem::take(&mut self.orders),
-            ..Self::default()
-        };
+        *self = Self { epoch, orders: std::mem::take(&mut self.orders), ..Self::default() };
         let names = [
             name_if_set(&state.knobs),
             name_if_set(&state.fallbacks),
@@ -251,9 +242,7 @@ impl SentState {
         if listed().eq(&self.contexts) {
             return None;
         }
-        self.contexts = listed()
-            .map(|(model, context)| (model.clone(), *context))
-            .collect();
+        self.contexts = listed().map(|(model, context)| (model.clone(), *context)).collect();
         Some(CoordinatorMessage::Contexts(self.contexts.clone()))
     }
 
@@ -340,8 +329,7 @@ impl SentState {
                 fetch_orders.push(CoordinatorMessage::Through(record.clone()));
             }
             let (record, sources) = (record.clone(), has);
-            self.orders
-                .insert(record.name.clone(), SentOrder { record, sources });
+            self.orders.insert(record.name.clone(), SentOrder { record, sources });
         }
         fetch_orders
     }
@@ -351,10 +339,10 @@ impl SentState {
         let mut cancellations = Vec::new();
         self.orders.retain(|name, sent| {
             let is_missing = missing.iter().any(|record| record.name == *name);
-            cancellations.extend((!is_missing).then(|| CoordinatorMessage::Fetch {
-                record: sent.record.clone(),
-                sources: Vec::new(),
-            }));
+            cancellations.extend(
+                (!is_missing)
+                    .then(|| CoordinatorMessage::Fetch { record: sent.record.clone(), sources: Vec::new() }),
+            );
             is_missing
         });
         cancellations
@@ -372,10 +360,7 @@ mod tests {
     #[test]
     fn batch_commits_send_nothing_to_nodes() {
         let (node, name) = (NodeId::from_bits(7), "mini".to_owned());
-        let blob = BlobRef {
-            digest: BlobDigest([1; 32]),
-            bytes: 9,
-        };
+        let blob = BlobRef { digest: BlobDigest([1; 32]), bytes: 9 };
         let upload = BatchCommand::AddFile(NewFile {
             id: FileId::from_bits(1),
             owner: BatchOwner::Keyless(IngressId::Node(node)),
@@ -386,25 +371,12 @@ mod tests {
         });
         let (mut state, mut sent) = (ClusterState::default(), SentState::default());
         let mut commit = |index: u64, command| {
-            let proposal = Proposal {
-                id: index.into(),
-                seen: index - 1,
-                command,
-            };
+            let proposal = Proposal { id: index.into(), seen: index - 1, command };
             assert_eq!(apply_proposal(&mut state, index, &proposal), Reply::Done);
             sent.updates(&Arc::new(state.clone()), node, 1).len()
         };
         commit(1, Command::Found(ClusterId::from_bits(1)));
-        assert!(
-            commit(
-                2,
-                Command::AdmitNode {
-                    id: node,
-                    name,
-                    now_s: 1
-                }
-            ) > 0
-        );
+        assert!(commit(2, Command::AdmitNode { id: node, name, now_s: 1 }) > 0);
         assert_eq!(commit(3, upload.into()), 0);
     }
 
@@ -420,10 +392,7 @@ mod tests {
             created_s: 0,
         };
         let mut sent = SentState::default();
-        let order = SentOrder {
-            record: record.clone(),
-            sources: (Vec::new(), true),
-        };
+        let order = SentOrder { record: record.clone(), sources: (Vec::new(), true) };
         sent.orders.insert(record.name.clone(), order);
         assert!(sent.cancel_orders_except(&[&record]).is_empty());
         assert!(matches!(

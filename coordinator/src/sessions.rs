@@ -36,11 +36,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub(crate) fn new(copy_on_demand: bool, flows: Flows) -> Self {
-        Self {
-            flows,
-            copy_on_demand,
-            ..Self::default()
-        }
+        Self { flows, copy_on_demand, ..Self::default() }
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, Arc<Connected>> {
@@ -90,9 +86,7 @@ impl Sessions {
     /// Whether an answer of any node passes through here.
     pub(crate) fn any_in_flight(&self) -> bool {
         let nodes = self.lock();
-        nodes
-            .values()
-            .any(|node| node.in_flight.load(Ordering::Relaxed) > 0)
+        nodes.values().any(|node| node.in_flight.load(Ordering::Relaxed) > 0)
     }
 
     /// Ends all sessions; the nodes dial anew.
@@ -134,11 +128,7 @@ impl Sessions {
             older.session.close("replaced by a newer session");
         }
         self.changed.notify_one();
-        Ok(Registered {
-            sessions: self,
-            id,
-            connected,
-        })
+        Ok(Registered { sessions: self, id, connected })
     }
 }
 
@@ -160,10 +150,7 @@ pub(crate) struct Registered<'a> {
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
         let mut nodes = self.sessions.lock();
-        if nodes
-            .get(&self.id)
-            .is_some_and(|now| Arc::ptr_eq(now, &self.connected))
-        {
+        if nodes.get(&self.id).is_some_and(|now| Arc::ptr_eq(now, &self.connected)) {
             nodes.remove(&self.id);
             if self.connected.session.close_code() == Some(CloseCode::Stopped) {
                 self.sessions.note_stop(self.id);

@@ -15,10 +15,7 @@ pub(crate) struct Collector {
 
 impl Default for Collector {
     fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            telemetry: Mutex::new(Telemetry::new(limits::NODES)),
-        }
+        Self { began: Instant::now(), telemetry: Mutex::new(Telemetry::new(limits::NODES)) }
     }
 }
 
@@ -36,10 +33,7 @@ impl Collector {
     pub(crate) fn points(&self, series: Series, span_s: u64) -> Vec<(NodeId, Vec<Point>)> {
         let now_s = self.began.elapsed().as_secs();
         self.with(|telemetry| {
-            telemetry
-                .nodes()
-                .map(|node| (node, telemetry.points(node, series, now_s, span_s)))
-                .collect()
+            telemetry.nodes().map(|node| (node, telemetry.points(node, series, now_s, span_s))).collect()
         })
     }
 

@@ -28,11 +28,7 @@ impl Port {
         let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
         let identity = authority.issue(Role::Coordinator(1)).unwrap();
         let endpoint = Arc::new(Endpoint::server(loopback(), identity).unwrap());
-        Self {
-            folder,
-            authority,
-            endpoint,
-        }
+        Self { folder, authority, endpoint }
     }
 
     /// Returns the dialler's end of a session, and the coordinator's.
@@ -50,12 +46,7 @@ impl Port {
 
     pub(crate) async fn control(&self, node: NodeId) -> (Session, Arc<Connected>) {
         let (own, accepted) = self.connect(Role::Node(node), Purpose::Control).await;
-        let hello = Hello {
-            name: node.short(),
-            version: String::new(),
-            instance: 1,
-            models: Vec::new(),
-        };
+        let hello = Hello { name: node.short(), version: String::new(), instance: 1, models: Vec::new() };
         (own, Arc::new(Connected::new(accepted, hello)))
     }
 
@@ -64,14 +55,8 @@ impl Port {
         let folder = self.folder.path().to_owned();
         let ledger = Ledger::new(folder.join("ledger"), folder.join("usage"));
         let blobs = BlobFolder::open(&folder.join("blobs"), |_| None).unwrap();
-        let peers = Peers::new(
-            1,
-            self.endpoint.clone(),
-            &[],
-            ledger,
-            blobs,
-            pomona_admin::Client::new("", ""),
-        );
+        let peers =
+            Peers::new(1, self.endpoint.clone(), &[], ledger, blobs, pomona_admin::Client::new("", ""));
         let replica = Replica::start(ReplicaConfig { id: 1, folder }, peers.clone()).await;
         (peers, replica.unwrap())
     }

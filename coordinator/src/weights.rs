@@ -94,11 +94,7 @@ impl WeightsRelay {
         let Some(node) = session.peer().role.node() else {
             return;
         };
-        let open = Open {
-            session: session.clone(),
-            in_use: Arc::new(()),
-            used: Instant::now(),
-        };
+        let open = Open { session: session.clone(), in_use: Arc::new(()), used: Instant::now() };
         if let Some(older) = self.open().insert(node, open) {
             older.session.close("replaced by a newer session");
         }
@@ -111,10 +107,7 @@ impl WeightsRelay {
         };
         self.guard(node, &session, kept).await;
         let mut open = self.open();
-        if open
-            .get(&node)
-            .is_some_and(|now| now.session.stable_id() == session.stable_id())
-        {
+        if open.get(&node).is_some_and(|now| now.session.stable_id() == session.stable_id()) {
             open.remove(&node);
         }
     }
@@ -299,19 +292,13 @@ impl WeightsRelay {
         if !may_know(&state, asker, model) {
             return BTreeMap::new();
         }
-        let updates = self
-            .sessions
-            .version_orders
-            .of(asker, &state, || inventory(&self.sessions));
+        let updates = self.sessions.version_orders.of(asker, &state, || inventory(&self.sessions));
         let update = updates.iter().find(|copy| copy.record.name == *model);
         let mut nodes = self.sessions.all();
         nodes.retain(|id, node| {
             let has_it = match update {
                 Some(copy) => copy.sources.contains(id),
-                None => state
-                    .catalogue
-                    .get(model)
-                    .is_some_and(|record| node.stores(record)),
+                None => state.catalogue.get(model).is_some_and(|record| node.stores(record)),
             };
             has_it && *id != asker && node.gives_through()
         });

@@ -37,14 +37,7 @@ fn run(mut input: &[u8], requests: u32) {
     }
     let (segments, mut results) = (&mut [Cursor::new(segment())], Vec::new());
     let files = ResultFiles::Anthropic(&mut results);
-    write_results(
-        BatchId::from_bits(1),
-        &mut input,
-        segments,
-        Ending::Expired,
-        files,
-    )
-    .expect("valid input");
+    write_results(BatchId::from_bits(1), &mut input, segments, Ending::Expired, files).expect("valid input");
     let lines = results.split_inclusive(|byte| *byte == b'\n');
     let valid = lines.filter(|line| serde_json::from_slice::<Value>(line).is_ok());
     assert_eq!(valid.count(), requests as usize);
@@ -53,12 +46,7 @@ fn run(mut input: &[u8], requests: u32) {
 fn segment() -> Vec<u8> {
     let mut segment = Vec::new();
     for (index, status) in [(2, 400), (0, 200)] {
-        let line = FinishedLine {
-            index,
-            status,
-            body: b"{}".to_vec(),
-            usage: b"usage".to_vec(),
-        };
+        let line = FinishedLine { index, status, body: b"{}".to_vec(), usage: b"usage".to_vec() };
         line.write(&mut segment).expect("a vector");
     }
     segment
@@ -71,12 +59,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let request = |id: &str| format!(r#"{{"custom_id":"{id}","params":{body}}}"#);
     vec![
         format!("\u{feff}{}\r\n\r\n{}\r{}", line("a"), line("b"), line("c")).into_bytes(),
-        format!(
-            "{{\"x\": [1],\n\"requests\": [\n{},\n{}\n]}}",
-            request("a"),
-            request("b")
-        )
-        .into_bytes(),
+        format!("{{\"x\": [1],\n\"requests\": [\n{},\n{}\n]}}", request("a"), request("b")).into_bytes(),
         segment(),
     ]
 }

@@ -21,12 +21,7 @@ pub(crate) const SEEDS: [&str; 8] = [
 
 /// A model with reasoning tags, one with channels, and one with recipients.
 static MODELS: LazyLock<[ModelText; 3]> = LazyLock::new(|| {
-    [
-        "</think>",
-        "<|channel|>final<|message|>",
-        "<|message|><atem:function_calls>",
-    ]
-    .map(|template| {
+    ["</think>", "<|channel|>final<|message|>", "<|message|><atem:function_calls>"].map(|template| {
         let bundle = TextBundle {
             tokenizer_json: TOKENIZER.as_bytes().to_vec(),
             chat_template: template.into(),

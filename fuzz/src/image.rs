@@ -10,10 +10,7 @@ const DECODED_PIXELS: u64 = 1 << 20;
 const FAMILIES: [VisionFamily; 3] = [
     VisionFamily::Qwen { cell: 2 },
     VisionFamily::Gemma3 { side: 12, tokens: 9 },
-    VisionFamily::SmolVlm {
-        tile_side: 12,
-        tile_tokens: 9,
-    },
+    VisionFamily::SmolVlm { tile_side: 12, tile_tokens: 9 },
 ];
 
 /// A file that an endpoint has validated is one that an engine can prepare.
@@ -30,10 +27,7 @@ pub(crate) fn read(data: &[u8]) {
     };
     assert_eq!(validated, size);
     for family in FAMILIES {
-        let spec = VisionSpec {
-            family,
-            image_token: 0,
-        };
+        let spec = VisionSpec { family, image_token: 0 };
         let images = prepare(data, &spec, spec.resized(size, Detail::Auto)).expect("a valid file");
         assert!(!images.is_empty());
         for image in images {

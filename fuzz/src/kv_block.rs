@@ -20,11 +20,9 @@ pub(crate) fn read(data: &[u8]) {
     let Some(id) = BlockId::parse(SCOPE, &name) else {
         return;
     };
-    in_file(parts.next().unwrap_or_default(), |path| {
-        match SealKey::new(&SECRET, SCOPE).read(&id, path) {
-            Ok(payload) => assert!(blocks().contains(&(id, payload)), "a changed block opens"),
-            Err(miss) => assert!(seeds().iter().all(|seed| seed != data), "{miss}"),
-        }
+    in_file(parts.next().unwrap_or_default(), |path| match SealKey::new(&SECRET, SCOPE).read(&id, path) {
+        Ok(payload) => assert!(blocks().contains(&(id, payload)), "a changed block opens"),
+        Err(miss) => assert!(seeds().iter().all(|seed| seed != data), "{miss}"),
     });
 }
 

@@ -20,11 +20,7 @@ fn request() -> Request {
 fn messages() -> [Vec<u8>; 3] {
     [
         serde_json::to_vec(&request()).expect("plain data"),
-        serde_json::to_vec(&Offer {
-            ends: vec![4, 8],
-            has_other_layout: true,
-        })
-        .expect("plain data"),
+        serde_json::to_vec(&Offer { ends: vec![4, 8], has_other_layout: true }).expect("plain data"),
         (0..100).collect(),
     ]
 }

@@ -6,11 +6,7 @@
 //! variations of them in every test run, on stable. `cargo xtask fuzz TARGET` lets libFuzzer look for
 //! more.
 #![forbid(unsafe_code)]
-#![allow(
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a broken promise is a panic here"
-)]
+#![allow(clippy::expect_used, clippy::panic, reason = "a broken promise is a panic here")]
 
 mod batch;
 mod calls;

@@ -18,10 +18,7 @@ pub(crate) fn read(data: &[u8]) {
         return;
     };
     assert!(request.hints.boundaries.is_sorted());
-    let start = EngineCommand::Start {
-        sequence: 1,
-        request: request.clone(),
-    };
+    let start = EngineCommand::Start { sequence: 1, request: request.clone() };
     let run = StreamRequest::Run(request);
     for protocol in [13, 17, 21, 25, PROTOCOL] {
         pass_on(&run, protocol);
@@ -48,14 +45,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Task::Forward(TextRequest::new(model(), prompt, 1).into()),
         Task::WarmUp { max_tokens: 9 },
         Task::Canary,
-        Task::Copy {
-            source: NodeId::from_bits(3),
-        },
-        Task::Stage(Stage {
-            first_layer: 8,
-            end_layer: 16,
-            upstream: Some(NodeId::from_bits(3)),
-        }),
+        Task::Copy { source: NodeId::from_bits(3) },
+        Task::Stage(Stage { first_layer: 8, end_layer: 16, upstream: Some(NodeId::from_bits(3)) }),
     ];
     tasks.into_iter().map(seed).collect()
 }
@@ -67,11 +58,7 @@ fn seed(task: Task) -> Vec<u8> {
         prompt: [1, 300, 70_000].into(),
         grammar: Some("g".into()),
         seek: Seek::At(node),
-        hints: Hints {
-            boundaries: vec![1, 2],
-            kv_source: Some(node),
-            ..Hints::default()
-        },
+        hints: Hints { boundaries: vec![1, 2], kv_source: Some(node), ..Hints::default() },
         ..Request::new(model())
     };
     run_frame(request).split_off(PREFIX_BYTES)

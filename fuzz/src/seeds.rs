@@ -28,9 +28,7 @@ use pomona_wire::{Message, stored};
 pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
     let named = |inputs: Vec<Vec<u8>>| -> Vec<(String, Vec<u8>)> {
         let numbered = inputs.into_iter().enumerate();
-        numbered
-            .map(|(i, bytes)| (format!("seed-{i:02}"), bytes))
-            .collect()
+        numbered.map(|(i, bytes)| (format!("seed-{i:02}"), bytes)).collect()
     };
     let texts = |texts: &[&str]| named(texts.iter().map(|text| text.as_bytes().to_vec()).collect());
     match target {
@@ -100,10 +98,7 @@ fn framed<M: Message>(kind: u8, message: &M) -> Vec<u8> {
 }
 
 fn knob_set() -> KnobSet {
-    KnobSet {
-        version: 1,
-        ..KnobSet::of(&EngineKnobs::default())
-    }
+    KnobSet { version: 1, ..KnobSet::of(&EngineKnobs::default()) }
 }
 
 fn model() -> ModelRecord {
@@ -183,28 +178,16 @@ fn placement_commands(node: NodeId, now_s: u64) -> Vec<Command> {
                 ..ModelPolicy::default()
             },
         },
-        Command::UseModels {
-            models: vec![name.clone()],
-            now_s,
-        },
+        Command::UseModels { models: vec![name.clone()], now_s },
         Command::Replan {
             step: PlanStep {
                 parent: 0,
-                moves: vec![Move {
-                    model: name,
-                    node,
-                    load: true,
-                    reason: "pinned here".into(),
-                }],
+                moves: vec![Move { model: name, node, load: true, reason: "pinned here".into() }],
                 welcome: vec![node],
             },
             now_s,
         },
-        Command::Shed {
-            node,
-            seen: ShedLevel::Normal,
-            shed: ShedRecord::default(),
-        },
+        Command::Shed { node, seen: ShedLevel::Normal, shed: ShedRecord::default() },
         Command::Unload {
             node,
             model: model().name,
@@ -217,100 +200,53 @@ fn placement_commands(node: NodeId, now_s: u64) -> Vec<Command> {
 
 fn setting_commands(node: NodeId) -> Vec<Command> {
     vec![
-        Command::SetComfort {
-            node,
-            comfort: Comfort::Watts(30),
-        },
-        Command::SetKnobs(Revision {
-            set: knob_set(),
-            by: "anna".into(),
-            at_s: 9,
-        }),
+        Command::SetComfort { node, comfort: Comfort::Watts(30) },
+        Command::SetKnobs(Revision { set: knob_set(), by: "anna".into(), at_s: 9 }),
         Command::SetFallbacks(Revision {
             set: pomona_common::Fallbacks::default(),
             by: "anna".into(),
             at_s: 9,
         }),
-        Command::SetSlos(Revision {
-            set: pomona_common::SloSet::default(),
-            by: "anna".into(),
-            at_s: 9,
-        }),
-        Command::SetAliases(Revision {
-            set: pomona_common::Aliases::default(),
-            by: "anna".into(),
-            at_s: 9,
-        }),
+        Command::SetSlos(Revision { set: pomona_common::SloSet::default(), by: "anna".into(), at_s: 9 }),
+        Command::SetAliases(Revision { set: pomona_common::Aliases::default(), by: "anna".into(), at_s: 9 }),
     ]
 }
 
 fn operating_commands(node: NodeId, now_s: u64) -> Vec<Command> {
     vec![
-        Command::CountKills {
-            node,
-            instance: 1,
-            totals: gate_counters().kills,
-            now_s,
-        },
+        Command::CountKills { node, instance: 1, totals: gate_counters().kills, now_s },
         Command::PassGate(Box::new(transition(node, now_s))),
         Command::CloseTicket(1),
-        Command::ForgiveKills {
-            node,
-            model: model().name,
-        },
-        Command::SetAvailability {
-            node,
-            availability: Availability::Draining { until_s: 200 },
-        },
-        Command::RecordKills {
-            node,
-            instance: 1,
-            total: 3,
-            now_s,
-        },
+        Command::ForgiveKills { node, model: model().name },
+        Command::SetAvailability { node, availability: Availability::Draining { until_s: 200 } },
+        Command::RecordKills { node, instance: 1, total: 3, now_s },
         Command::AnnounceCoordinator {
             number: 1,
             name: "rack".into(),
             laptop: false,
             address: ([10, 0, 0, 1], 7712).into(),
         },
-        Command::Evict {
-            node,
-            seen: None,
-            now_s,
-        },
+        Command::Evict { node, seen: None, now_s },
     ]
 }
 
 fn key_commands(now_s: u64) -> Vec<Command> {
     vec![
-        Command::MakeKey {
-            id: KeyId::from_bits(3),
-            record: Box::new(key()),
-        },
-        Command::ChangeKey {
-            id: KeyId::from_bits(3),
-            terms: Box::default(),
-        },
+        Command::MakeKey { id: KeyId::from_bits(3), record: Box::new(key()) },
+        Command::ChangeKey { id: KeyId::from_bits(3), terms: Box::default() },
         Command::RotateKey {
             id: KeyId::from_bits(3),
             secret: KeyHash([4; 32]),
             grace_until_s: now_s + 60,
             now_s,
         },
-        Command::ChargeKeys {
-            charges: vec![(IngressId::Coordinator(1), batch())],
-            now_s,
-        },
+        Command::ChargeKeys { charges: vec![(IngressId::Coordinator(1), batch())], now_s },
     ]
 }
 
 fn cloud_commands(now_s: u64) -> Vec<Command> {
     vec![
-        Command::SetBudget {
-            key: KeyId::from_bits(3),
-            monthly: Some(Money(5_000_000)),
-        },
+        Command::SetBudget { key: KeyId::from_bits(3), monthly: Some(Money(5_000_000)) },
         Command::ApproveCloud {
             cloud: cloud(),
             approval: Approval {
@@ -323,17 +259,8 @@ fn cloud_commands(now_s: u64) -> Vec<Command> {
             },
         },
         Command::ReserveSpill(Box::new(spill(now_s))),
-        Command::SettleSpill {
-            id: spill(now_s).id,
-            took: CloudUsage {
-                money: Money(7),
-                tokens: 7,
-            },
-        },
-        Command::SetPrivate {
-            model: model().name,
-            private: true,
-        },
+        Command::SettleSpill { id: spill(now_s).id, took: CloudUsage { money: Money(7), tokens: 7 } },
+        Command::SetPrivate { model: model().name, private: true },
     ]
 }
 
@@ -348,10 +275,7 @@ fn access_commands(node: NodeId, now_s: u64) -> Vec<Command> {
         Command::ApproveNode(node),
         Command::TrustNode(node),
         Command::RevokeNode { node, now_s },
-        Command::SetRole {
-            node,
-            role: pomona_common::MachineRole::Rack,
-        },
+        Command::SetRole { node, role: pomona_common::MachineRole::Rack },
     ]
 }
 
@@ -384,11 +308,7 @@ fn text_request() -> TextRequest {
 
 fn spill(at_s: u64) -> Spill {
     Spill {
-        id: SpillId {
-            request: RequestId::from_bits(5),
-            choice: 0,
-            attempt: 1,
-        },
+        id: SpillId { request: RequestId::from_bits(5), choice: 0, attempt: 1 },
         reserved: Reserved {
             cloud: cloud(),
             key: Some(KeyId::from_bits(3)),
@@ -411,10 +331,7 @@ fn key() -> KeyRecord {
             class: Some(Class::Batch),
             models: [model().name].into(),
             private: true,
-            limits: KeyLimits {
-                tokens_per_day: Some(1000),
-                ..KeyLimits::default()
-            },
+            limits: KeyLimits { tokens_per_day: Some(1000), ..KeyLimits::default() },
             of_models: [(model().name, KeyLimits::default())].into(),
             ..KeyTerms::default()
         },
@@ -423,23 +340,9 @@ fn key() -> KeyRecord {
 }
 
 fn batch() -> Batch {
-    let account = Account {
-        key: KeyId::from_bits(3),
-        model: None,
-    };
-    let amount = Amount {
-        requests: 1,
-        tokens: 40,
-    };
-    Batch {
-        instance: 1,
-        number: 1,
-        spent: vec![Spent {
-            account,
-            at_s: 5,
-            amount,
-        }],
-    }
+    let account = Account { key: KeyId::from_bits(3), model: None };
+    let amount = Amount { requests: 1, tokens: 40 };
+    Batch { instance: 1, number: 1, spent: vec![Spent { account, at_s: 5, amount }] }
 }
 
 fn gate_counters() -> GateCounters {
@@ -466,10 +369,7 @@ fn transition(node: NodeId, at_s: u64) -> Transition {
         to: Stage::Escalated,
         at_s,
         reason: "83.0 % for 300 s, the limit is 82".into(),
-        samples: vec![Sample {
-            ago_s: 3,
-            value: 83.0,
-        }],
+        samples: vec![Sample { ago_s: 3, value: 83.0 }],
         relocates: Some(model().name),
         ticket: Some("give it smaller models".into()),
     }
@@ -485,11 +385,7 @@ fn states(commands: Vec<Command>) -> Vec<Vec<u8>> {
     let mut state = ClusterState::default();
     let mut states = vec![pomona_raft::encode_state(&state).expect("a state")];
     for (index, command) in (1..).zip(commands) {
-        let proposal = Proposal {
-            id: u128::from(index),
-            seen: index - 1,
-            command,
-        };
+        let proposal = Proposal { id: u128::from(index), seen: index - 1, command };
         apply_proposal(&mut state, index, &proposal);
         states.push(pomona_raft::encode_state(&state).expect("a state"));
     }

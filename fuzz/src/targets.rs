@@ -110,11 +110,7 @@ pub(crate) fn command(mut data: &[u8]) {
         index += 1;
         let reply = apply_proposal(&mut state, index, &proposal);
         let before = state.clone();
-        assert_eq!(
-            apply_proposal(&mut state, index + 1, &proposal),
-            reply,
-            "it acts once"
-        );
+        assert_eq!(apply_proposal(&mut state, index + 1, &proposal), reply, "it acts once");
         assert!(state == before, "it acts once");
     }
     assert!(state.nodes.len() <= pomona_common::limits::NODES);
@@ -127,10 +123,7 @@ pub(crate) fn join_token(data: &[u8]) {
     let Ok(token) = String::from_utf8_lossy(data).parse::<JoinToken>() else {
         return;
     };
-    let again = token
-        .to_string()
-        .parse::<JoinToken>()
-        .expect("a token as it is shown");
+    let again = token.to_string().parse::<JoinToken>().expect("a token as it is shown");
     assert_eq!(again.to_string(), token.to_string());
 }
 
@@ -140,13 +133,8 @@ pub(crate) fn request(data: &[u8]) {
         return;
     };
     // Whether it is accepted does not matter here, and that it is answered does.
-    let paths = [
-        "/v1/chat/completions",
-        "/v1/completions",
-        "/v1/messages",
-        "/v1/responses",
-        "/v1/embeddings",
-    ];
+    let paths =
+        ["/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/v1/embeddings"];
     let _ = pomona_api::check_body(paths[usize::from(*kind) % paths.len()], body);
 }
 
@@ -164,10 +152,7 @@ pub(crate) fn template(data: &[u8]) {
     let Ok(text) = ModelText::new(bundle) else {
         return;
     };
-    let messages = [
-        ChatMessage::new("system", "be brief"),
-        ChatMessage::new("user", "{{ 7 * 7 }}"),
-    ];
+    let messages = [ChatMessage::new("system", "be brief"), ChatMessage::new("user", "{{ 7 * 7 }}")];
     let conversation = Conversation {
         messages: &messages,
         tools: &[],
@@ -217,10 +202,7 @@ pub(crate) fn configuration(data: &[u8]) {
 pub(crate) fn prices(data: &[u8]) {
     if let Ok(list) = PriceList::parse(data) {
         for item in [Item::Energy, Item::Rent, Item::Purchase, Item::Output] {
-            assert!(
-                list.get(item, "")
-                    .is_none_or(|price| price.is_finite() && price >= 0.0)
-            );
+            assert!(list.get(item, "").is_none_or(|price| price.is_finite() && price >= 0.0));
         }
     }
 }

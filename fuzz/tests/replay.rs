@@ -33,11 +33,7 @@ fn vary(input: &[u8], other: &[u8], random: &mut Random) -> Vec<u8> {
     const BOUNDARY_BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xff];
     let mut bytes = input.to_vec();
     for _ in 0..1 + random.draw() % 4 {
-        let at = if bytes.is_empty() {
-            0
-        } else {
-            random.draw() as usize % bytes.len()
-        };
+        let at = if bytes.is_empty() { 0 } else { random.draw() as usize % bytes.len() };
         match random.draw() % 6 {
             0 if !bytes.is_empty() => bytes[at] ^= 1 << (random.draw() % 8),
             1 if !bytes.is_empty() => {
@@ -64,10 +60,7 @@ fn timed(target: &str, name: &str, bytes: &[u8]) {
     let began = Instant::now();
     run(target, bytes);
     let took = began.elapsed();
-    assert!(
-        took < INPUT_TIME_LIMIT,
-        "{target}/{name} took {took:?}: {bytes:02x?}"
-    );
+    assert!(took < INPUT_TIME_LIMIT, "{target}/{name} took {took:?}: {bytes:02x?}");
 }
 
 #[test]

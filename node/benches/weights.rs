@@ -31,10 +31,7 @@ const ROUNDS: usize = 5;
 
 /// Seconds of one stream: written in pieces, read into a buffer and forgotten.
 async fn plain(cluster: &Cluster) -> f64 {
-    let (from, to) = (
-        pomona_common::NodeId::from_bits(1),
-        pomona_common::NodeId::from_bits(2),
-    );
+    let (from, to) = (pomona_common::NodeId::from_bits(1), pomona_common::NodeId::from_bits(2));
     let server = Endpoint::server(([127, 0, 0, 1], 0).into(), cluster.identity(from)).unwrap();
     let address = server.local_address().unwrap();
     let mut sending = tokio::task::JoinSet::new();
@@ -82,16 +79,7 @@ async fn weights(cluster: &Cluster) -> (f64, f64) {
     };
     let sources = WeightSources::Nodes(vec![from.address]);
     let pace = TransferThrottle::new(|| false);
-    fetch(
-        to.models(),
-        &record,
-        &sources,
-        &cluster.identity(to.id),
-        &pace,
-        progress,
-    )
-    .await
-    .unwrap();
+    fetch(to.models(), &record, &sources, &cluster.identity(to.id), &pace, progress).await.unwrap();
     let placed = began.elapsed().as_secs_f64();
     let there = there.lock().unwrap().as_secs_f64();
     (there, placed)

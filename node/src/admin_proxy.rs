@@ -45,8 +45,7 @@ pub(crate) async fn serve(
             return tracing::warn!(%error, "cannot open the admin socket, so commands on this machine cannot reach the cluster");
         }
     };
-    stop.run_until_cancelled(socket.serve(router(coordinators, own)))
-        .await;
+    stop.run_until_cancelled(socket.serve(router(coordinators, own))).await;
     let _ = std::fs::remove_file(&path);
 }
 
@@ -88,11 +87,8 @@ impl Miss {
 async fn forward(coordinators: Coordinators, request: Request) -> Result<Response, AdminError> {
     let is_read = request.method() == Method::GET;
     let route = Route::find(request.method().as_str(), request.uri().path()).map(|(route, _)| route);
-    let call = read_call(
-        request,
-        route.map_or(limits::ADMIN_BODY_BYTES, |route| route.max_body_bytes),
-    )
-    .await?;
+    let call =
+        read_call(request, route.map_or(limits::ADMIN_BODY_BYTES, |route| route.max_body_bytes)).await?;
     let head_timeout = route.map_or(UNKNOWN_ROUTE_TIMEOUT, |route| route.timeout);
     let is_query = is_read && route.is_none_or(older_coordinators_serve);
     let query = is_query.then(|| StreamRequest::AdminQuery(call.path.clone()));
@@ -103,11 +99,7 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
     // Listed anew each time: a coordinator may have reconnected during the wait for another.
     while let [session, others @ ..] = &untried(&coordinators, &tried, request.since())[..] {
         let began = Instant::now();
-        let patience = if others.is_empty() {
-            budget
-        } else {
-            budget.min(READY_TIMEOUT)
-        };
+        let patience = if others.is_empty() { budget } else { budget.min(READY_TIMEOUT) };
         let outcome = match &query {
             _ if session.version() >= request.since() => {
                 send_call(session, &request, patience, head_timeout).await
@@ -160,11 +152,7 @@ async fn read_call(request: Request, max_body_bytes: usize) -> Result<AdminCall,
     let last_event_id = head.headers.get("last-event-id");
     Ok(AdminCall {
         method: head.method.to_string(),
-        path: head
-            .uri
-            .path_and_query()
-            .map_or("/", |path| path.as_str())
-            .to_owned(),
+        path: head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned(),
         body: body.to_vec(),
         last_event_id: last_event_id.and_then(|id| id.to_str().ok()?.parse().ok()),
     })
@@ -216,9 +204,7 @@ fn explain(misses: &[(SocketAddr, Miss)], known: &[SocketAddr], is_read: bool) -
         );
         return AdminError::new(ErrorCode::Forbidden, why);
     }
-    let at = listed(known.iter())
-        .map(|at| format!(" at {at}"))
-        .unwrap_or_default();
+    let at = listed(known.iter()).map(|at| format!(" at {at}")).unwrap_or_default();
     unreachable(format!(
         "no coordinator responds{at}{unchanged}: check the network, and that Pomona is running there"
     ))
@@ -247,21 +233,13 @@ mod tests {
         let [one, two] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         type Misses<'a> = &'a [(SocketAddr, Miss)];
         let cases: [(Misses<'_>, bool, &str); 5] = [
-            (
-                &[],
-                false,
-                "no coordinator responds at 127.0.0.1:1, so nothing was changed",
-            ),
+            (&[], false, "no coordinator responds at 127.0.0.1:1, so nothing was changed"),
             (
                 &[(two, Miss::Silent), (one, Miss::TooOld)],
                 false,
                 ":2 does not respond, so nothing was changed",
             ),
-            (
-                &[(one, Miss::Silent), (two, Miss::Interrupted)],
-                false,
-                "at 127.0.0.1:2 stopped responding",
-            ),
+            (&[(one, Miss::Silent), (two, Miss::Interrupted)], false, "at 127.0.0.1:2 stopped responding"),
             (&[(two, Miss::Interrupted)], true, ":2 does not respond: check"),
             (&[(two, Miss::TooOld)], false, ":2 runs an older version"),
         ];

@@ -251,11 +251,7 @@ mod tests {
 
         let mut other = adopted.clone();
         other.model = "org/other".into();
-        assert!(
-            other
-                .write(models.path(), &"my/model".parse().map_err(io::Error::other)?)
-                .is_err()
-        );
+        assert!(other.write(models.path(), &"my/model".parse().map_err(io::Error::other)?).is_err());
         assert_eq!(GpuLease::read(models.path())?, None);
         let lease = GpuLease { server: adopted.url };
         lease.write(models.path())?;
@@ -268,19 +264,10 @@ mod tests {
 
     #[test]
     fn adopted_servers_must_be_local() {
-        for good in [
-            "http://127.0.0.1:8080/v1",
-            "http://localhost:1234/v1",
-            "http://[::1]:8000/v1",
-        ] {
+        for good in ["http://127.0.0.1:8080/v1", "http://localhost:1234/v1", "http://[::1]:8000/v1"] {
             assert!(adopted(good).address().is_ok(), "{good}");
         }
-        for bad in [
-            "http://10.0.0.1:8080/v1",
-            "https://127.0.0.1/v1",
-            "file:///etc/passwd",
-            "8080",
-        ] {
+        for bad in ["http://10.0.0.1:8080/v1", "https://127.0.0.1/v1", "file:///etc/passwd", "8080"] {
             assert!(adopted(bad).address().is_err(), "{bad}");
         }
     }

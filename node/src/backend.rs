@@ -200,12 +200,7 @@ impl Backend for NodeBackend {
             age: made.elapsed().unwrap_or_default(),
             report,
             shed_level: self.ingress.shed_level(),
-            stalled_for: self
-                .supervisor
-                .view()
-                .borrow()
-                .stalled_since
-                .map(|since| since.elapsed()),
+            stalled_for: self.supervisor.view().borrow().stalled_since.map(|since| since.elapsed()),
             gates: None,
             capacity: self.supervisor.capacity().engine,
         }]
@@ -226,10 +221,7 @@ impl Backend for NodeBackend {
             failing.push("the engine is not running".to_owned());
         }
         if view.loaded.is_empty() {
-            failing.push(
-                view.blocked()
-                    .unwrap_or_else(|| "no model is loaded yet".to_owned()),
-            );
+            failing.push(view.blocked().unwrap_or_else(|| "no model is loaded yet".to_owned()));
         }
         failing
     }

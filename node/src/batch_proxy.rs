@@ -33,11 +33,7 @@ pub(crate) struct BatchProxy {
 
 impl BatchProxy {
     pub(crate) fn new(coordinators: Coordinators, keys: Keys) -> Self {
-        Self {
-            coordinators,
-            keys,
-            transfers: Arc::new(Semaphore::new(limits::NODE_TRANSFERS)),
-        }
+        Self { coordinators, keys, transfers: Arc::new(Semaphore::new(limits::NODE_TRANSFERS)) }
     }
 
     pub(crate) async fn forward(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
@@ -79,11 +75,7 @@ impl BatchProxy {
                 "the coordinator at {} runs an older version without batches: update Pomona on every coordinator",
                 old.remote_address()
             );
-            return Err(ErrorReply::new(
-                StatusCode::NOT_IMPLEMENTED,
-                "coordinator_too_old",
-                message,
-            ));
+            return Err(ErrorReply::new(StatusCode::NOT_IMPLEMENTED, "coordinator_too_old", message));
         }
         sessions.retain(|session| !is_old(session));
         for session in sessions {

@@ -84,11 +84,7 @@ impl Coordinators {
         let peer = session.peer().role.coordinator()?;
         let first = self.contacts().began(peer);
         // If it is not the first, dropping it reverts the count.
-        let live = SessionGuard {
-            coordinators: self.clone(),
-            peer,
-            accepted: None,
-        };
+        let live = SessionGuard { coordinators: self.clone(), peer, accepted: None };
         first.then_some(live)
     }
 
@@ -139,8 +135,7 @@ impl Coordinators {
     /// How long the machine slept, in milliseconds, if it has just woken.
     pub(crate) fn slept_ms(&self) -> Option<u64> {
         let woke = *self.0.woke.lock();
-        woke.filter(|(at, _)| at.elapsed() < RECENT_WAKE_WINDOW)
-            .map(|(_, slept_ms)| slept_ms)
+        woke.filter(|(at, _)| at.elapsed() < RECENT_WAKE_WINDOW).map(|(_, slept_ms)| slept_ms)
     }
 
     /// A coordinator said that this node is revoked.
@@ -173,17 +168,13 @@ impl Coordinators {
         self.0.is_revoked.store(false, Ordering::Relaxed);
         self.0.wrong_clocks.lock().clear();
         let now = self.now();
-        self.contacts()
-            .dialled(address, session.peer().role.coordinator(), now);
+        self.contacts().dialled(address, session.peer().role.coordinator(), now);
     }
 
     /// Records which models the cluster serves.
     pub(crate) fn learn_catalogue(&self, peer: Role, applied: u64, models: Vec<ModelRecord>) {
         if let Some(number) = peer.coordinator() {
-            self.0
-                .catalogues
-                .lock()
-                .insert(number, (applied, Arc::new(models)));
+            self.0.catalogues.lock().insert(number, (applied, Arc::new(models)));
         }
     }
 
@@ -204,10 +195,7 @@ impl Coordinators {
     /// Largest usable context of a model in the cluster, in tokens, if a coordinator in reach knows one.
     pub(crate) fn context(&self, model: &ModelName) -> Option<u32> {
         let contexts = self.0.contexts.lock();
-        contexts
-            .values()
-            .filter_map(|of_one| of_one.get(model).copied())
-            .max()
+        contexts.values().filter_map(|of_one| of_one.get(model).copied()).max()
     }
 
     /// Coordinators that can be asked now.
@@ -277,9 +265,7 @@ impl Coordinators {
             self.contacts().learn_given(addresses, now);
             self.0.contacts_changed.notify_one();
         };
-        stopped
-            .run_until_cancelled(given.follow(&configured, || self.any(), learn))
-            .await;
+        stopped.run_until_cancelled(given.follow(&configured, || self.any(), learn)).await;
     }
 
     /// Records an unverified announcement of a coordinator.
@@ -292,8 +278,7 @@ impl Coordinators {
     /// Records an address that dialled this node. It is a hint, because it lasts only as long as a router's mapping.
     pub(crate) fn dial_back(&self, caller: Caller) {
         let now = self.now();
-        self.contacts()
-            .learn(caller.address, Source::Hint, caller.coordinator, now);
+        self.contacts().learn(caller.address, Source::Hint, caller.coordinator, now);
         self.0.contacts_changed.notify_one();
     }
 
@@ -316,20 +301,11 @@ impl SessionGuard {
     pub(crate) fn mark_accepted(&mut self, session: &Session) {
         let (address, round_trip) = (session.remote_address(), session.round_trip());
         let now = self.coordinators.now();
-        let known = self
-            .coordinators
-            .0
-            .paths
-            .lock()
-            .began(self.peer, address, round_trip, now);
+        let known = self.coordinators.0.paths.lock().began(self.peer, address, round_trip, now);
         if let Some(faster) = known {
             tracing::warn!(coordinator = self.peer, %address, ?faster, "connected over a slower network path than before");
         }
-        self.coordinators
-            .0
-            .sessions
-            .lock()
-            .insert(self.peer, session.clone());
+        self.coordinators.0.sessions.lock().insert(self.peer, session.clone());
         self.accepted = Some(session.clone());
     }
 }

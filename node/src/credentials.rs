@@ -16,15 +16,9 @@ const COORDINATOR_COUNT_FILE: &str = "coordinator-count";
 
 pub(crate) enum Credentials {
     /// The authority itself, kept in a folder: a fresh certificate for every session.
-    Authority {
-        folder: PathBuf,
-        authority: Arc<Authority>,
-    },
+    Authority { folder: PathBuf, authority: Arc<Authority> },
     /// A membership, kept in a folder.
-    Member {
-        folder: PathBuf,
-        membership: Mutex<Membership>,
-    },
+    Member { folder: PathBuf, membership: Mutex<Membership> },
 }
 
 impl Credentials {
@@ -37,15 +31,10 @@ impl Credentials {
     ) -> Result<Option<Self>, LinkError> {
         let folder = membership_folder(node_folder);
         if let Some(membership) = Membership::open(&folder)? {
-            return Ok(Some(Credentials::Member {
-                folder,
-                membership: Mutex::new(membership),
-            }));
+            return Ok(Some(Credentials::Member { folder, membership: Mutex::new(membership) }));
         }
-        Ok(authority.map(|authority| Credentials::Authority {
-            folder: authority_folder.to_owned(),
-            authority,
-        }))
+        Ok(authority
+            .map(|authority| Credentials::Authority { folder: authority_folder.to_owned(), authority }))
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -83,12 +72,7 @@ impl Credentials {
             let given = GivenAddresses::in_state(state);
             given.adopt(&stored, &addresses)?;
             // A released version reads only this list, for example after an update that went back.
-            for address in given
-                .read()
-                .unwrap_or_default()
-                .iter()
-                .filter_map(HostPort::socket_addr)
-            {
+            for address in given.read().unwrap_or_default().iter().filter_map(HostPort::socket_addr) {
                 if stored.contains(&address) && !addresses.contains(&address) {
                     addresses.push(address);
                 }

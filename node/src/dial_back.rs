@@ -79,8 +79,7 @@ pub(crate) fn start(
     let port = DialBackPort::open(address, Some(&credentials.identity(id)?))?;
     tracing::info!(%address, "waiting for coordinators to dial");
     tasks.spawn(async move {
-        stop.run_until_cancelled(serve(&port, (id, &credentials), &coordinators))
-            .await;
+        stop.run_until_cancelled(serve(&port, (id, &credentials), &coordinators)).await;
     });
     Ok(())
 }

@@ -52,9 +52,8 @@ pub fn status(config: &Config) -> io::Result<Status> {
         off: host(config, is_in_cluster, keys::saved_role(&node)?).off(),
         folder,
         usage,
-        limit_bytes: free_disk_bytes.map_or(max_bytes, |free| {
-            blocks::limit_bytes(max_bytes, usage.bytes, free)
-        }),
+        limit_bytes: free_disk_bytes
+            .map_or(max_bytes, |free| blocks::limit_bytes(max_bytes, usage.bytes, free)),
         free_disk_bytes,
         written_today_bytes: summary.written_today_bytes,
         copied_today_bytes: summary.copied_today_bytes,

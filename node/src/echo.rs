@@ -103,15 +103,11 @@ fn build() -> EngineBuild {
 }
 
 fn tokens_only() -> Failure {
-    Failure::Internal {
-        detail: "this engine accepts only token ids".into(),
-    }
+    Failure::Internal { detail: "this engine accepts only token ids".into() }
 }
 
 fn no_kv() -> Failure {
-    Failure::Internal {
-        detail: "this engine has no KV".into(),
-    }
+    Failure::Internal { detail: "this engine has no KV".into() }
 }
 
 /// Token `i` of the answer to a prompt: small ids, which every tokenizer has.
@@ -159,11 +155,8 @@ fn next_output(request: &Request, emitted: u32, width: u32) -> (GenerationEvent,
         let vectors = GenerationEvent::Vectors(Vectors { width, values });
         return (vectors, Some(FinishReason::Stop));
     }
-    let chunk = Chunk {
-        position: emitted,
-        tokens: vec![token(&request.prompt, emitted)],
-        logprobs: Vec::new(),
-    };
+    let chunk =
+        Chunk { position: emitted, tokens: vec![token(&request.prompt, emitted)], logprobs: Vec::new() };
     let (length, reason) = if request.max_tokens > OPEN_TOKENS {
         (OPEN_ANSWER_TOKENS, FinishReason::Stop)
     } else {
@@ -177,8 +170,7 @@ impl Echo {
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
             EngineCommand::Load { model, folder } => {
-                self.widths
-                    .insert(model.clone(), width_of(Path::new(&folder)).unwrap_or(1));
+                self.widths.insert(model.clone(), width_of(Path::new(&folder)).unwrap_or(1));
                 self.models.insert(model.clone(), LoadedModel::default());
                 self.send(&EngineEvent::Loaded { model })
             }
@@ -249,10 +241,8 @@ impl Echo {
         let ended: Vec<u64> = of_it.map(|(sequence, _)| *sequence).collect();
         for sequence in ended {
             self.running.remove(&sequence);
-            let failure = Failure::ModelNotLoaded {
-                model: model.to_string(),
-                detail: "it was unloaded".into(),
-            };
+            let failure =
+                Failure::ModelNotLoaded { model: model.to_string(), detail: "it was unloaded".into() };
             self.send_event(sequence, GenerationEvent::Failed(failure))?;
         }
         self.send(&EngineEvent::Unloaded(model))
@@ -294,11 +284,7 @@ impl Echo {
         Accounting {
             step_share_ms: f64::from(made) * step.as_secs_f64() * 1e3,
             prompt_tokens: request.prompt.len() as u32,
-            completion_tokens: if request.task.encoding().is_some() {
-                0
-            } else {
-                emitted
-            },
+            completion_tokens: if request.task.encoding().is_some() { 0 } else { emitted },
             knob_version: knobs.version,
             build: "echo".into(),
             ..Accounting::default()
@@ -364,10 +350,7 @@ mod tests {
         let (first, second) = (vector(&[7], 4), vector(&[8, 9], 4));
         assert_ne!(first, second);
         assert!((first.iter().map(|value| value * value).sum::<f32>() - 1.0).abs() < 1e-6);
-        let vectors = Vectors {
-            width: 4,
-            values: [first, second].concat(),
-        };
+        let vectors = Vectors { width: 4, values: [first, second].concat() };
         let expected = (GenerationEvent::Vectors(vectors), Some(FinishReason::Stop));
         assert_eq!(next_output(&request, 0, 4), expected);
         Ok(())

@@ -48,10 +48,7 @@ pub(crate) async fn check(program: &Path, stored: Option<Record>) -> Result<Reco
     let identity = Identity::of(program, &info);
     // An older node cannot read a result that names a newer fast path.
     let is_misread = |stored: &Record| stored.outcome == Outcome::Unsupported && info.protocol > 0;
-    if let Some(stored) = stored
-        .as_ref()
-        .filter(|stored| stored.settles(&identity) && !is_misread(stored))
-    {
+    if let Some(stored) = stored.as_ref().filter(|stored| stored.settles(&identity) && !is_misread(stored)) {
         return Ok(stored.clone());
     }
     tracing::info!(backend = info.backend, "testing a new engine build");
@@ -149,10 +146,7 @@ mod tests {
                 mlx_version: "1".into(),
                 gpu_limit: None,
                 elapsed_ms: 1,
-                checks: vec![
-                    failed("rope/a", Some(FastPath::FusedRope)),
-                    failed("norm/b", None),
-                ],
+                checks: vec![failed("rope/a", Some(FastPath::FusedRope)), failed("norm/b", None)],
             };
             let result = serde_json::to_string(&result).unwrap();
             this.write("selftest", &format!("echo '{result}'"));
@@ -174,13 +168,7 @@ mod tests {
                 &format!("#!/bin/sh\ncd \"${{0%/*}}\"\necho $1 >>calls\n. ./$1\n#{comment}\n"),
             );
             let mut install = std::process::Command::new("install");
-            assert!(
-                install
-                    .args([self.path("source"), self.path("engine")])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
+            assert!(install.args([self.path("source"), self.path("engine")]).status().unwrap().success());
         }
 
         fn set_backend(&self, backend: &str) {
@@ -195,10 +183,7 @@ mod tests {
                 record.write(self.0.path()).unwrap();
             }
             let calls = fs::read_to_string(self.path("calls")).unwrap_or_default();
-            (
-                record.map(|record| record.outcome),
-                calls.matches("selftest").count(),
-            )
+            (record.map(|record| record.outcome), calls.matches("selftest").count())
         }
     }
 
@@ -258,10 +243,7 @@ mod tests {
                 format!("[ \"${DISABLE_VARIABLE}\" = delta-kernel ] || kill -9 $$"),
                 vec![FastPath::FusedRope, FastPath::DeltaKernel],
             ),
-            (
-                "[ -e crashed ] || { touch crashed; kill -9 $$; }".to_owned(),
-                vec![FastPath::FusedRope],
-            ),
+            ("[ -e crashed ] || { touch crashed; kill -9 $$; }".to_owned(), vec![FastPath::FusedRope]),
         ] {
             let engine = StandIn::new();
             let answer = fs::read_to_string(engine.path("selftest")).unwrap();
@@ -320,10 +302,7 @@ mod tests {
     #[tokio::test]
     async fn progress_arrives_while_the_test_runs() {
         let engine = StandIn::new();
-        let (seen, result) = (
-            engine.path("seen"),
-            fs::read_to_string(engine.path("selftest")).unwrap(),
-        );
+        let (seen, result) = (engine.path("seen"), fs::read_to_string(engine.path("selftest")).unwrap());
         let progress = r#"{"checked":{"name":"norm/a","passed":true,"error":0.0,"tolerance":1.0}}"#;
         let wait = format!("until [ -e '{}' ]; do sleep 0.05; done", seen.display());
         engine.write("selftest", &format!("echo '{progress}'\n{wait}\n{result}"));
@@ -337,9 +316,6 @@ mod tests {
     fn user_disabled_paths_stay_disabled() {
         let paths = [FastPath::FusedRope].into();
         assert_eq!(with_paths("", &paths), "fused-rope");
-        assert_eq!(
-            with_paths("fused-rope, delta-kernel", &paths),
-            "delta-kernel,fused-rope"
-        );
+        assert_eq!(with_paths("fused-rope, delta-kernel", &paths), "delta-kernel,fused-rope");
     }
 }

@@ -90,11 +90,7 @@ impl Fetcher {
                 () = stop.cancelled() => {}
             }
         });
-        Self {
-            orders,
-            failed,
-            progress,
-        }
+        Self { orders, failed, progress }
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
@@ -300,27 +296,14 @@ impl FetchWorker {
         let shown = self.progress.clone();
         let last_logged = Mutex::new(Instant::now());
         let progress = move |done: u64, total: u64| {
-            shown.send_replace(Some(ModelProgress {
-                model: model.clone(),
-                is_copy: true,
-                done,
-                total,
-            }));
+            shown.send_replace(Some(ModelProgress { model: model.clone(), is_copy: true, done, total }));
             let mut last_logged = last_logged.lock();
             if last_logged.elapsed() > PROGRESS_LOG_INTERVAL {
                 *last_logged = Instant::now();
                 tracing::info!(%model, done, total, "model copy progress");
             }
         };
-        fetch(
-            &self.models,
-            &order.record,
-            &sources,
-            identity,
-            &self.pace,
-            progress,
-        )
-        .await
+        fetch(&self.models, &order.record, &sources, identity, &self.pace, progress).await
     }
 }
 

@@ -136,27 +136,16 @@ impl Ingress {
     pub(crate) async fn generate_here(&self, request: Request) -> Result<GenerationStream, Failure> {
         self.check_digests(&request)?;
         let (events, stop_handle) = self.supervisor.generate(request).await?;
-        Ok(GenerationStream {
-            source: AnswerSource::Node(self.id),
-            events,
-            stop_handle,
-        })
+        Ok(GenerationStream { source: AnswerSource::Node(self.id), events, stop_handle })
     }
 
     /// Largest usable context of a model on this node or any other, in tokens.
     pub(crate) fn usable_context(&self, model: &ModelName) -> Option<u32> {
-        self.supervisor
-            .context(model)
-            .max(self.coordinators.context(model))
+        self.supervisor.context(model).max(self.coordinators.context(model))
     }
 
     pub(crate) fn aliases(&self) -> Aliases {
-        self.instructions
-            .borrow()
-            .agreed
-            .aliases
-            .clone()
-            .unwrap_or_default()
+        self.instructions.borrow().agreed.aliases.clone().unwrap_or_default()
     }
 
     pub(crate) fn truncates(&self, model: &ModelName) -> bool {
@@ -179,13 +168,7 @@ impl Ingress {
 
     fn attempts(&self, class: Class, here: LocalModel, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let state = (here, self.shed_level());
-        attempts(
-            class,
-            state,
-            &self.list(class),
-            &self.coordinators.reachable(),
-            avoid,
-        )
+        attempts(class, state, &self.list(class), &self.coordinators.reachable(), avoid)
     }
 
     /// The targets of a class, in order.
@@ -287,10 +270,7 @@ impl Ingress {
                 LocalModel::Busy => OFFLOAD_TIMEOUT,
                 _ => FASTER_NODE_TIMEOUT,
             });
-            let mut attempt = Request {
-                seek,
-                ..request.clone()
-            };
+            let mut attempt = Request { seek, ..request.clone() };
             if seek == Seek::Better {
                 attempt.hints.finish_within_ms = self.finish_within_ms(request, entry);
             }
@@ -367,9 +347,7 @@ impl Ingress {
 
     /// Explains why no target could be asked.
     fn not_answered(&self, request: &Request) -> Failure {
-        let Request {
-            model, class, pools, ..
-        } = request;
+        let Request { model, class, pools, .. } = request;
         let list = self.list(*class);
         let detail = if self.coordinators.any() {
             return self.not_in_reach(model);
@@ -433,9 +411,7 @@ impl Targets for Ingress {
             }
         }
         entry.locate(Location::Pending);
-        Err(refusals
-            .into_failure()
-            .unwrap_or_else(|| self.not_answered(request)))
+        Err(refusals.into_failure().unwrap_or_else(|| self.not_answered(request)))
     }
 
     fn tries_others(target: IngressTarget) -> bool {
@@ -504,8 +480,5 @@ impl Targets for Ingress {
 }
 
 fn not_loaded(model: &ModelName, detail: &str) -> Failure {
-    Failure::ModelNotLoaded {
-        model: model.to_string(),
-        detail: detail.to_owned(),
-    }
+    Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() }
 }

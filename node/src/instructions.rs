@@ -122,9 +122,8 @@ impl Instructed {
         }
         received.applied = applied;
         received.reached = Instant::now();
-        let changed = self
-            .now
-            .send_if_modified(|now| std::mem::replace(&mut now.shedding, shedding) != shedding);
+        let changed =
+            self.now.send_if_modified(|now| std::mem::replace(&mut now.shedding, shedding) != shedding);
         if changed {
             tracing::info!(shed_level = %shedding.shed_level, "shed level changed");
         }
@@ -137,8 +136,7 @@ impl Instructed {
             return;
         }
         received.comfort_applied = applied;
-        self.now
-            .send_if_modified(|now| std::mem::replace(&mut now.comfort, watts) != watts);
+        self.now.send_if_modified(|now| std::mem::replace(&mut now.comfort, watts) != watts);
     }
 
     /// Applies the begin or end of a drain, as said by a coordinator that knows the log up to `applied`.
@@ -148,8 +146,7 @@ impl Instructed {
             return;
         }
         received.draining_applied = applied;
-        self.now
-            .send_if_modified(|now| std::mem::replace(&mut now.is_draining, is_draining) != is_draining);
+        self.now.send_if_modified(|now| std::mem::replace(&mut now.is_draining, is_draining) != is_draining);
     }
 
     /// Applies the kept models, as said by a coordinator that knows the log up to `applied`.
@@ -159,13 +156,11 @@ impl Instructed {
             return;
         }
         received.kept_applied = applied;
-        self.now
-            .send_if_modified(|now| now.kept.replace(models) != now.kept);
+        self.now.send_if_modified(|now| now.kept.replace(models) != now.kept);
     }
 
     pub(crate) fn set_catalogue(&self, catalogue: Arc<Vec<ModelRecord>>) {
-        self.now
-            .send_if_modified(|now| std::mem::replace(&mut now.catalogue, catalogue) != now.catalogue);
+        self.now.send_if_modified(|now| std::mem::replace(&mut now.catalogue, catalogue) != now.catalogue);
     }
 
     /// Starts with the settings on disk.
@@ -196,10 +191,7 @@ impl Instructed {
         }
         let is_first = of(&mut received.unconfirmed).take().is_some();
         let version = set.version();
-        if self
-            .now
-            .send_if_modified(|now| learn(of(&mut now.agreed), set, is_first))
-        {
+        if self.now.send_if_modified(|now| learn(of(&mut now.agreed), set, is_first)) {
             tracing::info!(version, "{} of the cluster", T::NAME);
         }
     }
@@ -219,8 +211,7 @@ impl Instructed {
     }
 
     fn set_trial_knobs(&self, knobs: Option<KnobSet>) {
-        self.now
-            .send_if_modified(|now| std::mem::replace(&mut now.trial_knobs, knobs) != now.trial_knobs);
+        self.now.send_if_modified(|now| std::mem::replace(&mut now.trial_knobs, knobs) != now.trial_knobs);
     }
 
     fn received(&self) -> MutexGuard<'_, ReceivedState> {
@@ -241,19 +232,14 @@ impl Instructed {
                 () = stopped.cancelled() => return,
             }
             let mut received = self.received();
-            if received
-                .trial
-                .take_if(|(_, end)| *end <= Instant::now())
-                .is_some()
-            {
+            if received.trial.take_if(|(_, end)| *end <= Instant::now()).is_some() {
                 tracing::warn!("an acceptance run timed out: reverting its knobs");
                 self.set_trial_knobs(None);
             }
             if in_reach() {
                 received.reached = Instant::now();
             } else if received.reached.elapsed() > SHEDDING_EXPIRY {
-                self.now
-                    .send_if_modified(|now| std::mem::take(&mut now.shedding) != Shedding::default());
+                self.now.send_if_modified(|now| std::mem::take(&mut now.shedding) != Shedding::default());
             }
         }
     }
@@ -277,19 +263,13 @@ mod tests {
     use super::*;
 
     fn to(shed_level: ShedLevel) -> Shedding {
-        Shedding {
-            shed_level,
-            frees_memory: false,
-        }
+        Shedding { shed_level, frees_memory: false }
     }
 
     #[test]
     fn newest_knob_set_wins() {
         let instructed = Instructed::new();
-        let set = |version| KnobSet {
-            version,
-            ..KnobSet::of(&EngineKnobs::default())
-        };
+        let set = |version| KnobSet { version, ..KnobSet::of(&EngineKnobs::default()) };
         for version in [2, 1, 3, 3] {
             instructed.agree(0, |agreed| &mut agreed.knobs, set(version));
         }
@@ -300,18 +280,12 @@ mod tests {
     #[test]
     fn first_live_instruction_overrides_the_saved_one() {
         let instructed = Instructed::new();
-        let lists = |version| Fallbacks {
-            version,
-            ..Fallbacks::default()
-        };
+        let lists = |version| Fallbacks { version, ..Fallbacks::default() };
         let version = || {
             let now = instructed.watch().borrow().clone();
             now.agreed.fallbacks.map(|lists| lists.version)
         };
-        instructed.resume(Agreed {
-            fallbacks: Some(lists(9)),
-            ..Agreed::default()
-        });
+        instructed.resume(Agreed { fallbacks: Some(lists(9)), ..Agreed::default() });
         assert_eq!(version(), Some(9));
         // The cluster was set back; after that the newest counts again.
         for (sent, known) in [(4, 4), (3, 4), (5, 5)] {
@@ -347,10 +321,7 @@ mod tests {
     fn only_a_new_epoch_sets_settings_back() {
         let instructed = Instructed::new();
         let send = |epoch, version| {
-            let lists = Fallbacks {
-                version,
-                ..Fallbacks::default()
-            };
+            let lists = Fallbacks { version, ..Fallbacks::default() };
             instructed.agree(epoch, |agreed| &mut agreed.fallbacks, lists);
             let now = instructed.watch().borrow().clone();
             now.agreed.fallbacks.map(|lists| lists.version)

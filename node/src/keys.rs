@@ -55,11 +55,7 @@ impl KeyState {
     fn tenancy(&self) -> Tenancy {
         let needs_keys = !self.required_by.is_empty();
         // A new node hears of the requirement before its role.
-        if self
-            .learned
-            .role
-            .map_or(needs_keys, |role| role == MachineRole::Rented)
-        {
+        if self.learned.role.map_or(needs_keys, |role| role == MachineRole::Rented) {
             Tenancy::Rented { needs_keys }
         } else {
             Tenancy::Team
@@ -81,11 +77,7 @@ impl Keys {
         let path = folder.join(FILE);
         let on_disk: OnDisk = read_json(&path)?;
         // Another cluster's keys open nothing here.
-        let on_disk = if on_disk.cluster == cluster {
-            on_disk
-        } else {
-            OnDisk::default()
-        };
+        let on_disk = if on_disk.cluster == cluster { on_disk } else { OnDisk::default() };
         access.learn(|ring| on_disk.learned.fill(ring));
         let kept = KeyState {
             cluster,
@@ -95,11 +87,7 @@ impl Keys {
             is_written: true,
         };
         access.set_tenancy(kept.tenancy());
-        Ok(Self {
-            access,
-            learned: Arc::new(Mutex::new(kept)),
-            changes: Arc::default(),
-        })
+        Ok(Self { access, learned: Arc::new(Mutex::new(kept)), changes: Arc::default() })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -145,11 +133,7 @@ impl Keys {
                 self.access.learn(|ring| learned.fill_key(ring, id));
                 is_new
             }
-            CoordinatorMessage::Spent {
-                applied,
-                spent,
-                charged,
-            } => {
+            CoordinatorMessage::Spent { applied, spent, charged } => {
                 learned.learn_spent(applied, spent, charged, wall_s());
                 self.access.learn(|ring| learned.fill_spent(ring));
                 // Not saved: usage is of this minute and this day.
@@ -198,9 +182,7 @@ impl Keys {
     /// start.
     pub(crate) async fn run(self, stopped: CancellationToken) {
         loop {
-            let is_last = tokio::time::timeout(KEY_WRITE_INTERVAL, stopped.cancelled())
-                .await
-                .is_ok();
+            let is_last = tokio::time::timeout(KEY_WRITE_INTERVAL, stopped.cancelled()).await.is_ok();
             // A rented machine that leaves destroys its folder, and has nothing to keep.
             if let Some((path, on_disk)) = self.unwritten()
                 && !(is_last && self.role() == Some(MachineRole::Rented))
@@ -250,11 +232,7 @@ mod tests {
         let keys = open(cluster(1))?;
         let id = KeyId::from_bits(7);
         let (applied, role) = (9, MachineRole::Laptop);
-        keys.learn(CoordinatorMessage::Keys {
-            applied,
-            ids: vec![id],
-            role,
-        });
+        keys.learn(CoordinatorMessage::Keys { applied, ids: vec![id], role });
         let record = Box::new(KeyRecord::new("ci", KeyHash([1; 32]), 0));
         keys.learn(CoordinatorMessage::Key { applied, id, record });
         // Stopped before the first tick: it is written all the same.
@@ -271,19 +249,9 @@ mod tests {
     #[test]
     fn a_rented_node_needs_keys_until_no_coordinator_requires_them() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
-        let open = || {
-            Keys::open(
-                folder.path(),
-                Access::new(false, 1),
-                Some(ClusterId::from_bits(1)),
-            )
-        };
+        let open = || Keys::open(folder.path(), Access::new(false, 1), Some(ClusterId::from_bits(1)));
         let keys = open()?;
-        keys.learn(CoordinatorMessage::Keys {
-            applied: 1,
-            ids: Vec::new(),
-            role: MachineRole::Rented,
-        });
+        keys.learn(CoordinatorMessage::Keys { applied: 1, ids: Vec::new(), role: MachineRole::Rented });
         keys.learn_requirement(1, true);
         keys.learn_requirement(2, true);
         keys.learn_requirement(3, false);

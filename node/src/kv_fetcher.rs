@@ -95,12 +95,7 @@ impl KvFetcher {
     }
 
     async fn fetch(self: Arc<Self>, pending: PendingFetch) {
-        let PendingFetch {
-            request,
-            socket,
-            ended,
-            own_engine,
-        } = pending;
+        let PendingFetch { request, socket, ended, own_engine } = pending;
         // An engine that has enough of the prompt never connects.
         let Some(Ok(engine)) = ended.run_until_cancelled(socket.accept()).await else {
             return;
@@ -133,9 +128,7 @@ impl KvFetcher {
         let (session, path) = match self.dial_source(&route, &identity).await {
             Some(session) => (session, "direct"),
             None => {
-                let relay = self
-                    .dialler
-                    .dial(route.coordinator, Purpose::RelayedWeights, &identity);
+                let relay = self.dialler.dial(route.coordinator, Purpose::RelayedWeights, &identity);
                 (relay.await?, "relay")
             }
         };
@@ -206,11 +199,9 @@ async fn ask(coordinator: &Session, message: &StreamRequest) -> Result<Route, Li
     let reply = timeout(VERDICT_TIMEOUT, coordinator.call(message, MAX_VERDICT_BYTES)).await;
     let reply = reply.map_err(|_| LinkError::Deadline(VERDICT_TIMEOUT))??;
     match serde_json::from_slice(&reply).map_err(|error| LinkError::Closed(error.to_string()))? {
-        KvVerdict::Granted { ticket, address } => Ok(Route {
-            ticket,
-            source: address,
-            coordinator: coordinator.remote_address(),
-        }),
+        KvVerdict::Granted { ticket, address } => {
+            Ok(Route { ticket, source: address, coordinator: coordinator.remote_address() })
+        }
         KvVerdict::Refused(why) => Err(LinkError::Refused(why)),
     }
 }

@@ -100,10 +100,7 @@ impl KvSockets {
             own_engine: SourceEngine(serve_sender.clone()),
             serves: serve_receiver,
         };
-        let queues = KvQueues {
-            fetches: fetch_receiver,
-            serves: serve_sender,
-        };
+        let queues = KvQueues { fetches: fetch_receiver, serves: serve_sender };
         (sockets, queues)
     }
 
@@ -156,12 +153,7 @@ impl KvSockets {
     ) -> Option<String> {
         let slot = self.fetches.clone().try_reserve_owned().ok()?;
         let (socket, path) = self.listen()?;
-        slot.send(PendingFetch {
-            request,
-            socket,
-            ended: ended.clone(),
-            own_engine,
-        });
+        slot.send(PendingFetch { request, socket, ended: ended.clone(), own_engine });
         Some(path)
     }
 

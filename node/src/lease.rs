@@ -70,11 +70,7 @@ impl Lease {
         let kept = fs::read_to_string(folder.join(LEASE_END_FILE)).unwrap_or_default();
         let mut words = kept.split_whitespace();
         let mut number = || words.next().and_then(|word| word.parse().ok());
-        let known = LeaseTerm {
-            ends_s: number(),
-            applied: number().unwrap_or(0),
-            is_unsaved: false,
-        };
+        let known = LeaseTerm { ends_s: number(), applied: number().unwrap_or(0), is_unsaved: false };
         Self(Arc::new(Inner {
             folder: folder.to_owned(),
             vault,
@@ -100,10 +96,7 @@ impl Lease {
 
     fn save(&self, known: &mut LeaseTerm) -> io::Result<()> {
         let ends = known.ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
-        let saved = durable::write(
-            &self.0.folder.join(LEASE_END_FILE),
-            format!("{ends} {}", known.applied),
-        );
+        let saved = durable::write(&self.0.folder.join(LEASE_END_FILE), format!("{ends} {}", known.applied));
         known.is_unsaved = saved.is_err();
         saved
     }
@@ -191,9 +184,7 @@ impl Lease {
                 () = tokio::time::sleep(EXPIRY_POLL_INTERVAL) => {}
             }
             let known = self.poll_term();
-            let is_over = known
-                .ends_s
-                .is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
+            let is_over = known.ends_s.is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
             over = if is_over { over + 1 } else { 0 };
         }
     }
@@ -351,11 +342,8 @@ mod tests {
     #[test]
     fn cleanup_deletes_linked_model_storage_but_follows_no_other_links() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
-        let (node, disk, home) = (
-            folder.path().join("node"),
-            folder.path().join("disk"),
-            folder.path().join("home"),
-        );
+        let (node, disk, home) =
+            (folder.path().join("node"), folder.path().join("disk"), folder.path().join("home"));
         fs::create_dir_all(&home)?;
         fs::write(home.join("letter"), "mine")?;
         for linked in LINKABLE_FOLDERS {
@@ -384,16 +372,9 @@ mod tests {
         lease.learn(7, Some(900));
         lease.learn(5, Some(100));
         assert_eq!(ends(&lease), Some(900), "one that lags behind knows no better");
-        assert_eq!(
-            ends(&Lease::open(folder.path(), vault.clone())),
-            Some(900),
-            "known after a restart"
-        );
+        assert_eq!(ends(&Lease::open(folder.path(), vault.clone())), Some(900), "known after a restart");
         lease.learn(8, None);
-        assert_eq!(
-            (ends(&lease), ends(&Lease::open(folder.path(), vault.clone()))),
-            (None, None)
-        );
+        assert_eq!((ends(&lease), ends(&Lease::open(folder.path(), vault.clone()))), (None, None));
         lease.learn(9, Some(50));
         forget(folder.path())?;
         assert_eq!(ends(&Lease::open(folder.path(), vault)), None);

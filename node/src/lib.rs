@@ -157,17 +157,7 @@ impl Node {
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
         pomona_dispatch::end_process_on_panic(&mut tasks);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
-        Ok(Self {
-            id,
-            http,
-            drain,
-            lease,
-            vault,
-            view,
-            discovery,
-            tasks,
-            stop,
-        })
+        Ok(Self { id, http, drain, lease, vault, view, discovery, tasks, stop })
     }
 
     pub fn id(&self) -> NodeId {
@@ -206,10 +196,7 @@ impl Node {
         self.stop.cancel();
         drop(self.discovery.take());
         let finish = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(Duration::from_secs(8), finish)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(Duration::from_secs(8), finish).await.is_err() {
             self.tasks.shutdown().await;
         }
         let vault = self.vault;
@@ -222,11 +209,7 @@ impl Node {
 
 /// Returns the configured node name, or the host name.
 pub fn default_name(config: &Config) -> String {
-    if config.node_name.is_empty() {
-        pomona_probe::host_name()
-    } else {
-        config.node_name.clone()
-    }
+    if config.node_name.is_empty() { pomona_probe::host_name() } else { config.node_name.clone() }
 }
 
 pub use dial_back::{dial_back_address, join_when_dialled};
@@ -239,14 +222,8 @@ pub use tls::issued_certificate;
 /// Where the engine's program is, if it is anywhere.
 pub fn engine_path(config: &Config) -> Option<PathBuf> {
     // macOS gives the symbolic link that a program was started by.
-    let beside = || {
-        Some(
-            std::env::current_exe()
-                .and_then(fs::canonicalize)
-                .ok()?
-                .with_file_name("pomona-engine"),
-        )
-    };
+    let beside =
+        || Some(std::env::current_exe().and_then(fs::canonicalize).ok()?.with_file_name("pomona-engine"));
     let found = config.engine_program.clone().or_else(beside);
     found.filter(|path| path.exists())
 }

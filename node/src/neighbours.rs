@@ -28,11 +28,7 @@ pub(crate) struct Neighbours {
 
 impl Neighbours {
     pub(crate) fn new(own: NodeId, members: watch::Receiver<Arc<BTreeSet<NodeId>>>) -> Self {
-        Self {
-            own,
-            members,
-            seen: Arc::default(),
-        }
+        Self { own, members, seen: Arc::default() }
     }
 
     /// Records an unverified announcement of a node.
@@ -58,13 +54,7 @@ impl Neighbours {
 
     /// LAN addresses of one node.
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<SocketAddr> {
-        self.seen
-            .lock()
-            .get(&node)
-            .into_iter()
-            .flatten()
-            .copied()
-            .collect()
+        self.seen.lock().get(&node).into_iter().flatten().copied().collect()
     }
 
     /// LAN addresses of the cluster's nodes, the latest of each first.
@@ -75,11 +65,7 @@ impl Neighbours {
         let addresses = nodes.flat_map(|(_, addresses)| addresses.iter().enumerate());
         let mut addresses: Vec<(usize, SocketAddr)> = addresses.map(|(rank, at)| (rank, *at)).collect();
         addresses.sort_by_key(|(rank, _)| *rank);
-        addresses
-            .into_iter()
-            .take(MAX_FETCH_ADDRESSES)
-            .map(|(_, address)| address)
-            .collect()
+        addresses.into_iter().take(MAX_FETCH_ADDRESSES).map(|(_, address)| address).collect()
     }
 }
 

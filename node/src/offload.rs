@@ -71,10 +71,7 @@ impl LatestTurn {
 
     /// Its time on an idle machine with as much of it cached; `None` if that has not measured the model.
     pub fn ms_at(&self, speed: &ModelSpeed) -> Option<u64> {
-        let work = Work {
-            prompt: self.prompt_tokens,
-            answer: self.answer_tokens,
-        };
+        let work = Work { prompt: self.prompt_tokens, answer: self.answer_tokens };
         work.time(speed, self.cached_tokens, 0).map(milliseconds)
     }
 }
@@ -205,10 +202,7 @@ impl Offload {
     }
 
     fn guard(&self, id: EntryId) -> EntryGuard {
-        EntryGuard {
-            offload: self.clone(),
-            id,
-        }
+        EntryGuard { offload: self.clone(), id }
     }
 
     /// Applies a change, and publishes the answers that should move after it.
@@ -233,14 +227,12 @@ impl EntryGuard {
     }
 
     pub(crate) fn locate(&self, location: Location) {
-        self.offload
-            .update(|offloader, _| offloader.locate(self.id, location));
+        self.offload.update(|offloader, _| offloader.locate(self.id, location));
     }
 }
 
 impl Drop for EntryGuard {
     fn drop(&mut self) {
-        self.offload
-            .update(|offloader, now| offloader.remove(self.id, now));
+        self.offload.update(|offloader, now| offloader.remove(self.id, now));
     }
 }

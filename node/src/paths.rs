@@ -67,8 +67,6 @@ async fn measure(context: &SessionContext, peer: u64, address: SocketAddr) -> Re
     if found == Some(peer) {
         Ok(round_trip)
     } else {
-        Err(LinkError::Closed(
-            "a different coordinator answered at this address".into(),
-        ))
+        Err(LinkError::Closed("a different coordinator answered at this address".into()))
     }
 }

@@ -51,11 +51,7 @@ use crate::store::{next_folder, record, unpack_folder};
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
     #[error("cannot reach {server} ({problem}): {advice}, and pull again")]
-    Unreachable {
-        server: String,
-        problem: String,
-        advice: &'static str,
-    },
+    Unreachable { server: String, problem: String, advice: &'static str },
     /// What has arrived stays on the disk.
     #[error(
         "the download of {url} was interrupted ({problem}): check the network, and pull again to resume it"
@@ -114,10 +110,7 @@ pub struct Progress {
 
 impl PullError {
     fn at(url: &str, problem: impl Into<String>) -> Self {
-        Self::Server {
-            url: without_secrets(url),
-            problem: problem.into(),
-        }
+        Self::Server { url: without_secrets(url), problem: problem.into() }
     }
 }
 
@@ -145,8 +138,7 @@ impl Served {
 
     /// The version in service, if a pulled one differs from it.
     pub fn replaced_by(&self, pulled: &ModelRecord) -> Option<&ModelRecord> {
-        self.get(&pulled.name)
-            .filter(|served| served.digests != pulled.digests)
+        self.get(&pulled.name).filter(|served| served.digests != pulled.digests)
     }
 }
 
@@ -217,10 +209,7 @@ impl Puller {
         // A damaged file costs an interrupted download of that name nothing.
         let gguf = Gguf::open(file)?;
         // Converted weights are at least as large.
-        check_disk(
-            &self.models,
-            gguf.tensors.values().map(|tensor| tensor.bytes).sum(),
-        )?;
+        check_disk(&self.models, gguf.tensors.values().map(|tensor| tensor.bytes).sum())?;
         Staging::run(&self.models, name, |staging| {
             staging.retain(|_| false)?;
             import::import_gguf(file, &staging.path)?;
@@ -242,17 +231,13 @@ impl Puller {
         let model = ModelFolder::open_published(folder)?;
         model.vet()?;
         let entries = fs::read_dir(folder).map_err(io_error(folder))?;
-        let names = entries
-            .flatten()
-            .filter_map(|entry| entry.file_name().into_string().ok());
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let subfiles = ENCODER_SUBFILES.map(|(file, _)| file.to_owned());
         let subfiles = subfiles.into_iter().filter(|file| folder.join(file).exists());
         let is_leftover =
             |name: &str| is_safetensors(name) && !model.files.iter().any(|file| file.path.ends_with(name));
-        let mut files: Vec<String> = names
-            .chain(subfiles)
-            .filter(|name| wanted(name) && !is_leftover(name))
-            .collect();
+        let mut files: Vec<String> =
+            names.chain(subfiles).filter(|name| wanted(name) && !is_leftover(name)).collect();
         files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
         let named = files.iter().map(|file| (folder.join(file), stored_name(file)));
         let head = mtp_head::in_folder(folder, &model).map(|file| (file, mtp::FILE));
@@ -320,10 +305,8 @@ impl Puller {
         if is_update && self.served.is_read_only {
             return Err(PullError::NeedsOperator(name.clone()));
         }
-        let (current_folder, next_folder) = (
-            self.models.join(name.as_folder()),
-            next_folder(&self.models, name),
-        );
+        let (current_folder, next_folder) =
+            (self.models.join(name.as_folder()), next_folder(&self.models, name));
         let served = self.served.get(name);
         let current = record::recorded(&current_folder, name);
         let (created_s, replaces) = match current {
@@ -334,10 +317,7 @@ impl Puller {
                 let earlier = current
                     .into_iter()
                     .flat_map(|current| [vec![current.record.digests], current.replaces].concat());
-                let replaces = served
-                    .map(|served| served.digests.clone())
-                    .into_iter()
-                    .chain(earlier);
+                let replaces = served.map(|served| served.digests.clone()).into_iter().chain(earlier);
                 // Versions are ordered by this time, whatever the machines' clocks say.
                 let earliest_s = served.map_or(0, |served| served.created_s + 1);
                 (pulled.record.created_s.max(earliest_s), newest_distinct(replaces))
@@ -359,11 +339,7 @@ fn checking(total: u64, progress: &mut dyn FnMut(Progress)) -> impl FnMut(u64) {
     let mut done = 0;
     move |bytes| {
         done += bytes;
-        progress(Progress {
-            file: "checking".to_owned(),
-            done,
-            total,
-        });
+        progress(Progress { file: "checking".to_owned(), done, total });
     }
 }
 
@@ -430,11 +406,7 @@ mod tests {
     #[test]
     fn pull_cancelled_while_it_is_checked_leaves_nothing() {
         let models = tempfile::tempdir().unwrap();
-        let puller = Puller {
-            models: models.path().to_owned(),
-            engine: None,
-            served: Served::default(),
-        };
+        let puller = Puller { models: models.path().to_owned(), engine: None, served: Served::default() };
         let (name, cancel) = ("o/m".parse().unwrap(), CancellationToken::new());
         let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/tiny/q4");
         let outcome = Staging::run(&puller.models, &name, |staging| {

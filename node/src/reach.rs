@@ -46,8 +46,7 @@ pub fn belonging(config: &Config) -> Result<Option<ClusterMembership>, LinkError
     // A node runs without a damaged file too, and `pomona node connect` reports it.
     let mut given = GivenAddresses::in_state(&config.state).read().unwrap_or_default();
     given.extend_from_slice(&config.coordinators);
-    own.coordinators
-        .extend(resolve(&given, LOOKUP_TIMEOUT).into_iter().flatten().flatten());
+    own.coordinators.extend(resolve(&given, LOOKUP_TIMEOUT).into_iter().flatten().flatten());
     Ok(Some(own))
 }
 
@@ -78,10 +77,7 @@ impl Prober {
         let (cluster, caller) = match Membership::open(&membership_folder(&config.state.join("node")))? {
             Some(membership) => {
                 stored.extend_from_slice(membership.coordinators());
-                (
-                    membership.cluster(),
-                    Caller::Member(ClusterMembership::of(&membership)),
-                )
+                (membership.cluster(), Caller::Member(ClusterMembership::of(&membership)))
             }
             None if has_coordinator => {
                 let authority = Authority::open(&folder)?;
@@ -90,12 +86,7 @@ impl Prober {
             }
             None => return Ok(None),
         };
-        Ok(Some(Self {
-            cluster,
-            stored,
-            has_coordinator,
-            caller,
-        }))
+        Ok(Some(Self { cluster, stored, has_coordinator, caller }))
     }
 
     /// Returns the round-trip time to the coordinator at an address.

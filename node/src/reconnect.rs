@@ -25,11 +25,7 @@ pub(crate) async fn keep_sessions(
     let mut sessions = JoinSet::new();
     let mut last_logged: Option<Instant> = None;
     let mut paths = JoinSet::new();
-    paths.spawn(paths::watch(
-        coordinators.clone(),
-        context.clone(),
-        stopped.clone(),
-    ));
+    paths.spawn(paths::watch(coordinators.clone(), context.clone(), stopped.clone()));
     loop {
         while let Some(address) = coordinators.next_dial() {
             let coordinators = coordinators.clone();
@@ -41,9 +37,7 @@ pub(crate) async fn keep_sessions(
             });
         }
         let next = coordinators.contacts().poll_timeout();
-        let wait = next.map_or(Duration::from_secs(3600), |at| {
-            at.saturating_sub(coordinators.now())
-        });
+        let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(coordinators.now()));
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = coordinators.contacts_changed() => {}

@@ -49,14 +49,9 @@ impl Reporter {
         let interval = config.probe_interval;
         let (supervisor, engine) = (supervisor.clone(), supervisor.view());
         let first = report(0, MachineReport::default(), &engine, &ingress_stats);
-        let (publish, latest) = watch::channel(Arc::new(Reported {
-            report: Arc::new(first),
-            ..Reported::default()
-        }));
-        let reporter = Self {
-            latest,
-            ingress_stats: ingress_stats.clone(),
-        };
+        let (publish, latest) =
+            watch::channel(Arc::new(Reported { report: Arc::new(first), ..Reported::default() }));
+        let reporter = Self { latest, ingress_stats: ingress_stats.clone() };
         tasks.spawn(async move {
             let (mut sequence, mut absurd) = (0, 0);
             loop {
@@ -72,10 +67,7 @@ impl Reporter {
                 if dropped > std::mem::replace(&mut absurd, dropped) {
                     tracing::warn!(readings = dropped, "ignoring implausible sensor readings");
                 }
-                let family = serves.map(|server| ProcessTree {
-                    server,
-                    started: probe.started(),
-                });
+                let family = serves.map(|server| ProcessTree { server, started: probe.started() });
                 supervisor.note_machine(&machine, family.unwrap_or_default());
                 let mut report = report(sequence, machine, &engine, &ingress_stats);
                 report.failed.extend(fetcher.iter().flat_map(Fetcher::failed));
@@ -84,11 +76,7 @@ impl Reporter {
                 let swapped_out = probe.swapped_out();
                 let (gate_counters, speeds, kill_causes) = {
                     let view = engine.borrow();
-                    (
-                        gate_counters(&view, swapped_out),
-                        view.speeds,
-                        view.kill_causes.clone(),
-                    )
+                    (gate_counters(&view, swapped_out), view.speeds, view.kill_causes.clone())
                 };
                 let report = Arc::new(report);
                 publish.send_replace(Arc::new(Reported {

@@ -39,9 +39,7 @@ const FILE: &str = "told.json";
 
 /// The cluster's models as the node with this folder last knew them.
 pub fn saved_catalogue(folder: &Path) -> Vec<ModelRecord> {
-    read_json::<OnDisk>(&folder.join(FILE))
-        .unwrap_or_default()
-        .catalogue
+    read_json::<OnDisk>(&folder.join(FILE)).unwrap_or_default().catalogue
 }
 
 /// The instructions on disk. Clones share them.
@@ -66,17 +64,9 @@ impl SavedInstructions {
         let on_disk = if on_disk.cluster == Some(cluster) {
             on_disk
         } else {
-            OnDisk {
-                cluster: Some(cluster),
-                ..OnDisk::default()
-            }
+            OnDisk { cluster: Some(cluster), ..OnDisk::default() }
         };
-        Ok(Self {
-            resumed: on_disk.target.clone(),
-            written: on_disk,
-            target: watch::Sender::new(None),
-            path,
-        })
+        Ok(Self { resumed: on_disk.target.clone(), written: on_disk, target: watch::Sender::new(None), path })
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
@@ -85,13 +75,7 @@ impl SavedInstructions {
 
     /// Follows the saved instructions until a coordinator sends others.
     pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor) {
-        let OnDisk {
-            target,
-            catalogue,
-            kept,
-            agreed,
-            ..
-        } = self.written.clone();
+        let OnDisk { target, catalogue, kept, agreed, .. } = self.written.clone();
         let versions = (
             agreed.knobs.as_ref().map(|set| set.version),
             agreed.fallbacks.as_ref().map(|set| set.version),
@@ -118,9 +102,7 @@ impl SavedInstructions {
     /// Records a coordinator's target; the newest wins.
     pub(crate) fn learn_target(&self, target: &NodeTarget) {
         self.target.send_if_modified(|known| {
-            let is_changed = known
-                .as_ref()
-                .is_none_or(|known| known.generation < target.generation);
+            let is_changed = known.as_ref().is_none_or(|known| known.generation < target.generation);
             if is_changed {
                 *known = Some(target.clone());
             }
@@ -202,35 +184,20 @@ mod tests {
             let models = BTreeMap::new();
             saved.learn_target(&NodeTarget { generation, models });
         }
-        let knobs = KnobSet {
-            version: 2,
-            ..KnobSet::of(&EngineKnobs::default())
-        };
+        let knobs = KnobSet { version: 2, ..KnobSet::of(&EngineKnobs::default()) };
         instructed.agree(0, |agreed| &mut agreed.knobs, knobs.clone());
-        let fallbacks = Fallbacks {
-            version: 3,
-            ..Fallbacks::default()
-        };
+        let fallbacks = Fallbacks { version: 3, ..Fallbacks::default() };
         instructed.agree(0, |agreed| &mut agreed.fallbacks, fallbacks.clone());
         let agreed = instructed.watch().borrow().agreed.clone();
         // Stopped before the first tick: it is written all the same, unless the machine is rented.
         let stopped = CancellationToken::new();
         stopped.cancel();
-        saved
-            .clone()
-            .run(instructed.watch(), || true, stopped.clone())
-            .await;
-        assert_eq!(
-            SavedInstructions::open(folder.path(), cluster)?.written.target,
-            None
-        );
+        saved.clone().run(instructed.watch(), || true, stopped.clone()).await;
+        assert_eq!(SavedInstructions::open(folder.path(), cluster)?.written.target, None);
         saved.run(instructed.watch(), || false, stopped).await;
         let again = SavedInstructions::open(folder.path(), cluster)?.written;
         assert_eq!(again.target.map(|target| target.generation), Some(7));
-        assert_eq!(
-            (&again.agreed.knobs, &again.agreed.fallbacks),
-            (&Some(knobs), &Some(fallbacks))
-        );
+        assert_eq!((&again.agreed.knobs, &again.agreed.fallbacks), (&Some(knobs), &Some(fallbacks)));
         assert_eq!(again.agreed, agreed);
         let elsewhere = SavedInstructions::open(folder.path(), other)?.written;
         assert_eq!((elsewhere.target, elsewhere.agreed), (None, Agreed::default()));
@@ -266,10 +233,7 @@ mod tests {
         let names: Result<Vec<ModelName>, _> = names.into_iter().collect();
         let names = names.map_err(|error| error.to_string())?;
         let models = names.iter().map(|name| (name.clone(), String::new())).collect();
-        let target = NodeTarget {
-            generation: 7,
-            models,
-        };
+        let target = NodeTarget { generation: 7, models };
         let resumed = |killed| resumed(target.clone(), killed);
         assert_eq!((resumed(None).generation, resumed(None).models.len()), (0, 2));
         let left: Vec<ModelName> = resumed(Some(&names[0])).models.into_keys().collect();

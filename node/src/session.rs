@@ -103,9 +103,7 @@ impl SessionContext {
         self.supervisor.probed().await;
         let identity = self.identity(address).await?;
         let session = self.dialler.dial(address, Purpose::Control, &identity).await?;
-        let outcome = self
-            .greet_and_serve(address, session.clone(), identity, coordinators)
-            .await;
+        let outcome = self.greet_and_serve(address, session.clone(), identity, coordinators).await;
         match session.close_code() {
             Some(CloseCode::Revoked) => Err(LinkError::Revoked),
             _ => outcome,
@@ -135,8 +133,7 @@ impl SessionContext {
         live.mark_accepted(&session);
         self.send_initial_state(&mut control.send, coordinators).await?;
         tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
-        self.serve(&session, &mut control, &identity, renewed, coordinators)
-            .await
+        self.serve(&session, &mut control, &identity, renewed, coordinators).await
     }
 
     /// Opens the control stream and introduces this node with its models.
@@ -150,11 +147,7 @@ impl SessionContext {
             models: models.borrow_and_update().to_vec(),
         };
         send.send(&hello).await?;
-        Ok(ControlStream {
-            models,
-            receive,
-            send,
-        })
+        Ok(ControlStream { models, receive, send })
     }
 
     /// Sends the facts that a coordinator needs once per session.
@@ -163,10 +156,7 @@ impl SessionContext {
         send: &mut FrameSender,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
-        send.send(&NodeMessage::Serves {
-            port: self.weights_port,
-        })
-        .await?;
+        send.send(&NodeMessage::Serves { port: self.weights_port }).await?;
         let configured = Box::new(self.configured.clone());
         send.send(&NodeMessage::Configured(configured)).await?;
         if let Some(slept_ms) = coordinators.slept_ms() {
@@ -184,11 +174,7 @@ impl SessionContext {
         mut renewed: Option<SystemTime>,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
-        let ControlStream {
-            models,
-            receive,
-            send,
-        } = control;
+        let ControlStream { models, receive, send } = control;
         let mut streams = JoinSet::new();
         let mut reports = self.reporter.latest();
         let mut renewals = tokio::time::interval(RENEWAL_POLL_INTERVAL);
@@ -269,13 +255,9 @@ impl SessionContext {
             }
         }
         let models: BTreeSet<&ModelName> = now.keys().chain(sent.keys()).collect();
-        for model in models
-            .into_iter()
-            .filter(|model| now.get(*model) != sent.get(*model))
-        {
+        for model in models.into_iter().filter(|model| now.get(*model) != sent.get(*model)) {
             let versions = now.get(model).cloned().unwrap_or_default();
-            send.send(&NodeMessage::Versions(model.clone(), Box::new(versions)))
-                .await?;
+            send.send(&NodeMessage::Versions(model.clone(), Box::new(versions))).await?;
         }
         *sent = now;
         Ok(())
@@ -360,11 +342,9 @@ impl SessionContext {
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }
-            CoordinatorMessage::Fetch { record, sources } => self.fetcher.submit(FetchOrder {
-                record,
-                nodes: sources,
-                coordinators: Vec::new(),
-            }),
+            CoordinatorMessage::Fetch { record, sources } => {
+                self.fetcher.submit(FetchOrder { record, nodes: sources, coordinators: Vec::new() })
+            }
             CoordinatorMessage::Through(record) => self.fetcher.submit(FetchOrder {
                 record,
                 nodes: Vec::new(),
@@ -431,32 +411,23 @@ async fn send_report(
     supervisor: &Supervisor,
 ) -> Result<(), LinkError> {
     // First, because the planner acts on a session's first report.
-    send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity())))
-        .await?;
-    send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol()))
-        .await?;
-    send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds()))
-        .await?;
+    send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity()))).await?;
+    send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol())).await?;
+    send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds())).await?;
     let mut report = (*reported.report).clone();
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();
     send.send(&NodeMessage::Report(Box::new(report))).await?;
     if !reported.progress.is_empty() {
-        send.send(&NodeMessage::Progress(reported.progress.clone()))
-            .await?;
+        send.send(&NodeMessage::Progress(reported.progress.clone())).await?;
     }
     if !reported.length_refusals.0.is_empty() {
-        send.send(&NodeMessage::LengthRefusals(reported.length_refusals.clone()))
-            .await?;
+        send.send(&NodeMessage::LengthRefusals(reported.length_refusals.clone())).await?;
     }
     if !reported.kill_causes.is_empty() {
-        send.send(&NodeMessage::KillCauses(reported.kill_causes.clone()))
-            .await?;
+        send.send(&NodeMessage::KillCauses(reported.kill_causes.clone())).await?;
     }
-    send.send(&NodeMessage::GateCounters(Box::new(
-        reported.gate_counters.clone(),
-    )))
-    .await?;
+    send.send(&NodeMessage::GateCounters(Box::new(reported.gate_counters.clone()))).await?;
     send.send(&NodeMessage::Speeds(reported.speeds)).await?;
     Ok(())
 }

@@ -60,9 +60,7 @@ impl Sharing {
         let pace = TransferThrottle::new(move || {
             let view = view.borrow();
             let classes = view.report.iter().flat_map(|report| report.classes.values());
-            classes
-                .into_iter()
-                .any(|class| class.running > 0 || class.waiting > 0)
+            classes.into_iter().any(|class| class.running > 0 || class.waiting > 0)
         });
         let (members, reader) = watch::channel(Arc::default());
         let neighbours = Neighbours::new(id, reader.clone());
@@ -75,15 +73,7 @@ impl Sharing {
         let storage = (models, vault);
         let near = neighbours.clone();
         let fetcher = Fetcher::start(id, storage, near, credentials.clone(), pace, tasks, stop.clone());
-        Ok(Self {
-            fetcher,
-            pusher,
-            kv_server,
-            kv_fetches: kv.fetches,
-            neighbours,
-            members,
-            port,
-        })
+        Ok(Self { fetcher, pusher, kv_server, kv_fetches: kv.fetches, neighbours, members, port })
     }
 }
 
@@ -97,9 +87,7 @@ async fn renew(endpoint: Arc<Endpoint>, id: NodeId, credentials: Arc<Credentials
             () = stop.cancelled() => return,
         }
         let now = pomona_clocks::wall();
-        let is_young = now
-            .duration_since(issued)
-            .is_ok_and(|age| age < CERTIFICATE_LIFE / 2);
+        let is_young = now.duration_since(issued).is_ok_and(|age| age < CERTIFICATE_LIFE / 2);
         if credentials.are_fresh() && is_young {
             continue;
         }

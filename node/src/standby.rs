@@ -35,15 +35,9 @@ impl Standby {
     ) -> Self {
         let (requests, waiting) = mpsc::channel(MAX_WAITING);
         tasks.spawn(async move {
-            stop.run_until_cancelled(send_all(id, waiting, coordinators))
-                .await;
+            stop.run_until_cancelled(send_all(id, waiting, coordinators)).await;
         });
-        Self {
-            id,
-            keys,
-            is_asked: config.standby_copies,
-            requests,
-        }
+        Self { id, keys, is_asked: config.standby_copies, requests }
     }
 
     /// Takes a turn of this node's endpoint that `node` has finished.

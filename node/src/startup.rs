@@ -137,14 +137,8 @@ impl Services {
         let store = Store::open(state.models.clone(), tasks, stop.clone());
         let instructed = Instructed::new();
         let (kv_sockets, kv_queues) = KvSockets::new(&config.state);
-        let supervisor = Supervisor::start(
-            setup,
-            store.clone(),
-            instructed.watch(),
-            kv_sockets,
-            tasks,
-            stop.clone(),
-        );
+        let supervisor =
+            Supervisor::start(setup, store.clone(), instructed.watch(), kv_sockets, tasks, stop.clone());
         let lease = Lease::open(&state.folder, state.vault.clone());
 
         let stop_writers = stop.child_token();
@@ -158,24 +152,12 @@ impl Services {
 
         let ingress_stats = Arc::new(IngressStats::default());
         let fetcher = sharing.as_ref().map(|sharing| sharing.fetcher.clone());
-        let reporter = Reporter::start(
-            config,
-            &supervisor,
-            fetcher,
-            ingress_stats.clone(),
-            tasks,
-            stop.clone(),
-        );
+        let reporter =
+            Reporter::start(config, &supervisor, fetcher, ingress_stats.clone(), tasks, stop.clone());
         let coordinators = state.coordinators(config)?;
         let offload = Offload::new(config);
         let engine = (supervisor.clone(), instructed.watch(), offload);
-        let standby = Standby::start(
-            config,
-            (id, keys.clone()),
-            coordinators.clone(),
-            tasks,
-            stop.clone(),
-        );
+        let standby = Standby::start(config, (id, keys.clone()), coordinators.clone(), tasks, stop.clone());
         let ingress = Ingress::new(
             id,
             store.clone(),
@@ -209,10 +191,7 @@ impl Services {
             self.name.clone(),
             self.store.clone(),
             self.supervisor.clone(),
-            (
-                self.ingress.clone(),
-                BatchProxy::new(self.coordinators.clone(), self.keys.clone()),
-            ),
+            (self.ingress.clone(), BatchProxy::new(self.coordinators.clone(), self.keys.clone())),
             self.reporter.clone(),
             (self.ingress_stats.clone(), self.keys.access().clone(), usage),
         )
@@ -317,23 +296,11 @@ impl Services {
         let lease = self.lease.clone();
         tasks.spawn(lease.run(self.supervisor.clone(), self.stop_writers.clone(), stop.clone()));
         tasks.spawn(notice_sleep(self.coordinators.clone(), stop.clone()));
-        let (given, configured) = (
-            GivenAddresses::in_state(&config.state),
-            config.coordinators.clone(),
-        );
-        tasks.spawn(
-            self.coordinators
-                .clone()
-                .follow_given(given, configured, stop.clone()),
-        );
+        let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
+        tasks.spawn(self.coordinators.clone().follow_given(given, configured, stop.clone()));
         if !self.state.on_coordinator {
             let socket = config.state.join("admin.sock");
-            tasks.spawn(admin_proxy::serve(
-                socket,
-                self.coordinators.clone(),
-                own,
-                stop.clone(),
-            ));
+            tasks.spawn(admin_proxy::serve(socket, self.coordinators.clone(), own, stop.clone()));
         }
         let coordinators = self.coordinators.clone();
         let is_connected = move || coordinators.any();
@@ -365,11 +332,7 @@ fn discover(
     if !config.mdns {
         return None;
     }
-    let own = Announcement {
-        cluster,
-        peer: PeerId::Node(id),
-        port,
-    };
+    let own = Announcement { cluster, peer: PeerId::Node(id), port };
     let own = Some(own).filter(|_| !config.node_quic.ip().is_loopback());
     let sessions = coordinators.clone();
     let (coordinators, neighbours) = (coordinators.clone(), neighbours.clone());

@@ -149,9 +149,7 @@ impl Store {
     /// The folder with exactly the files of a version. `None` until a scan has noticed a change.
     pub(crate) fn folder_of(&self, record: &ModelRecord) -> Option<PathBuf> {
         let folders = [self.path(&record.name), next_folder(&self.folder, &record.name)];
-        folders
-            .into_iter()
-            .find(|folder| self.records.has_files_of(folder, record))
+        folders.into_iter().find(|folder| self.records.has_files_of(folder, record))
     }
 
     /// Subscribes to the list of models in the store.
@@ -195,9 +193,7 @@ impl Store {
         let is_known = |name: &ModelName| {
             let versions = self.versions.borrow();
             versions.contains_key(name)
-                || name
-                    .next_version_of()
-                    .is_some_and(|name| versions.contains_key(&name))
+                || name.next_version_of().is_some_and(|name| versions.contains_key(&name))
         };
         if !is_known(model) {
             return Err(StoreError::invalid(&folder, "no such model"));
@@ -214,11 +210,8 @@ impl Store {
             return Ok(manifest.clone());
         }
         let kept = fs::read(&path).ok();
-        let kept = kept.and_then(|bytes| {
-            pomona_wire::read_from::<Manifest>(&mut bytes.as_slice())
-                .ok()
-                .flatten()
-        });
+        let kept =
+            kept.and_then(|bytes| pomona_wire::read_from::<Manifest>(&mut bytes.as_slice()).ok().flatten());
         let manifest = match kept {
             Some(manifest) => manifest,
             None => {
@@ -356,9 +349,7 @@ pub(crate) fn name_of_partial(folder: &str) -> Option<ModelName> {
         return name_of_folder(model);
     }
     let name = folder.strip_suffix(PARTIAL)?;
-    let of_kind = name
-        .strip_suffix(".fetch")
-        .or_else(|| name.strip_suffix(".archive"));
+    let of_kind = name.strip_suffix(".fetch").or_else(|| name.strip_suffix(".archive"));
     name_of_folder(of_kind.unwrap_or(name))
 }
 
@@ -443,10 +434,7 @@ mod tests {
         next_version::promote(models, &name).unwrap();
         let after = rescan(models, &Versions::new()).remove(&name).unwrap();
         let promoted = after.current.unwrap();
-        assert_eq!(
-            (promoted.record, promoted.replaces, after.next),
-            (new, vec![old.digests], None)
-        );
+        assert_eq!((promoted.record, promoted.replaces, after.next), (new, vec![old.digests], None));
         assert_eq!(folder_of_name(models, &name.next_version()), current);
         assert!(is_being_promoted(models, &name));
         next_version::remove_replaced(models, &name).unwrap();

@@ -110,11 +110,7 @@ impl StoreRequests {
         if downloads.len() >= MAX_KEPT_OUTCOMES {
             downloads.retain(|_, download| download.is_running());
         }
-        let started = StoreReply::Pulling {
-            file: String::new(),
-            done: 0,
-            total: 0,
-        };
+        let started = StoreReply::Pulling { file: String::new(), done: 0, total: 0 };
         let (sender, state) = watch::channel(started.clone());
         let cancel = self.stop.child_token();
         let (hub, puller) = (self.hub(token), self.puller.clone());
@@ -132,17 +128,13 @@ impl StoreRequests {
                 }
                 pulled
             });
-            let outcome = pulled.map_or_else(
-                |error| StoreReply::Failed(with_causes(&error)),
-                |_| StoreReply::Done,
-            );
+            let outcome =
+                pulled.map_or_else(|error| StoreReply::Failed(with_causes(&error)), |_| StoreReply::Done);
             sender.send_replace(outcome.clone());
             tracing::info!(model = %name, ?outcome, "an operator's download ended");
         };
         // Not on the runtime's pool, whose shutdown would wait for a stalled connection.
-        let thread = std::thread::Builder::new()
-            .name("pull".to_owned())
-            .spawn(download);
+        let thread = std::thread::Builder::new().name("pull".to_owned()).spawn(download);
         thread.map_err(|error| format!("cannot start the download: {error}"))?;
         downloads.insert(model, Download { state, cancel });
         Ok(started)
@@ -217,26 +209,16 @@ mod tests {
     /// A store, and a hub that accepts connections and never answers.
     fn requests(state: &Path) -> (StoreRequests, TcpListener) {
         let hub = TcpListener::bind("127.0.0.1:0").unwrap();
-        let puller = Puller {
-            models: state.join("models"),
-            engine: None,
-            served: crate::pull::Served::default(),
-        };
+        let puller =
+            Puller { models: state.join("models"), engine: None, served: crate::pull::Served::default() };
         std::fs::create_dir_all(&puller.models).unwrap();
         let endpoint = format!("http://{}/", hub.local_addr().unwrap());
         let vault = Arc::new(Vault::at(state));
-        (
-            StoreRequests::new(puller, Some(endpoint), vault, CancellationToken::new()),
-            hub,
-        )
+        (StoreRequests::new(puller, Some(endpoint), vault, CancellationToken::new()), hub)
     }
 
     fn pull_of(model: &str, source: &str) -> StoreRequest {
-        StoreRequest::Pull {
-            model: model.parse().unwrap(),
-            source: source.to_owned(),
-            token: None,
-        }
+        StoreRequest::Pull { model: model.parse().unwrap(), source: source.to_owned(), token: None }
     }
 
     #[tokio::test]
@@ -244,13 +226,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let (requests, _hub) = requests(state.path());
         let folder = state.path().display().to_string();
-        for source in [
-            &folder,
-            &format!("file://{folder}"),
-            "../models",
-            "./m.gguf",
-            "~/m",
-        ] {
+        for source in [&folder, &format!("file://{folder}"), "../models", "./m.gguf", "~/m"] {
             let reply = requests.serve(pull_of("m", source)).await;
             assert!(matches!(reply, StoreReply::Failed(_)), "{source}: {reply:?}");
         }

@@ -133,16 +133,11 @@ impl Supervisor {
         request.check_encoding()?;
         let (events, mut receiver) = mpsc::channel(limits::STREAM_EVENTS);
         let (stop_handle, stop_signal) = stop_pair();
-        let message = Message::Start {
-            request: Box::new(request),
-            events,
-            stop_signal,
-        };
+        let message = Message::Start { request: Box::new(request), events, stop_signal };
         self.messages.try_send(message).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => Failure::Overloaded {
-                detail: "this node's queue is full".into(),
-                retry_after_s: 5,
-            },
+            mpsc::error::TrySendError::Full(_) => {
+                Failure::Overloaded { detail: "this node's queue is full".into(), retry_after_s: 5 }
+            }
             mpsc::error::TrySendError::Closed(_) => Failure::NodeLost,
         })?;
         match receiver.recv().await {

@@ -26,9 +26,7 @@ pub(crate) fn folder(node_folder: &Path) -> PathBuf {
 /// Whether a record shows a running trial of one of these models.
 pub(crate) fn has_running_trial(node_folder: &Path, loaded: &BTreeSet<ModelName>) -> bool {
     let is_loaded = |record: &TuningRecord| loaded.iter().any(|model| record.models.contains(model.as_str()));
-    read_folder(&folder(node_folder))
-        .iter()
-        .any(|record| record.running.is_some() && is_loaded(record))
+    read_folder(&folder(node_folder)).iter().any(|record| record.running.is_some() && is_loaded(record))
 }
 
 /// Blames the variants of the step in which an engine has hung or failed, before the next one starts. Returns whether

@@ -278,11 +278,7 @@ fn run(program: &Path, arguments: &[&str], last: &Path, key: Option<&str>) -> io
     }
     let stderr = String::from_utf8_lossy(&ended.stderr);
     let what = arguments.first().copied().unwrap_or_default();
-    Err(io::Error::other(format!(
-        "{} {what} failed: {}",
-        program.display(),
-        stderr.trim()
-    )))
+    Err(io::Error::other(format!("{} {what} failed: {}", program.display(), stderr.trim())))
 }
 
 #[cfg(test)]

@@ -32,11 +32,7 @@ impl WeightsPusher {
         stop: CancellationToken,
     ) -> Self {
         let (asked, receiver) = mpsc::channel(MAX_COORDINATORS);
-        let work = Arc::new(PushWorker {
-            id,
-            credentials,
-            server,
-        });
+        let work = Arc::new(PushWorker { id, credentials, server });
         tasks.spawn(async move {
             tokio::select! {
                 () = work.run(receiver) => {}

@@ -37,10 +37,7 @@ fn twenty_largest_bodies_stay_under_the_memory_bound_beside_short_requests() {
     let short = || assert_eq!(cluster.post(CHAT, &greedy("Hi", 2)).0, 200);
     short();
     let (idle_kib, mut peak_kib) = (cluster.peak_rss_kib(), 0);
-    let (port, body) = (
-        cluster.coordinator,
-        with_screenshot(MODEL, limits::CHAT_BODY_BYTES),
-    );
+    let (port, body) = (cluster.coordinator, with_screenshot(MODEL, limits::CHAT_BODY_BYTES));
     std::thread::scope(|scope| {
         let senders: Vec<_> = (0..20).map(|_| scope.spawn(|| send(port, &body))).collect();
         let mut is_done = false;
@@ -67,9 +64,7 @@ fn a_large_body_reaches_an_adopted_server() {
     home.json(&["engine", "adopt", &url, "--name", "served"]);
     let mut short = greedy("Hi", 2);
     short["model"] = "served".into();
-    eventually("it is served", SOON, || {
-        post_to(home.coordinator, CHAT, &short).0 == 200
-    });
+    eventually("it is served", SOON, || post_to(home.coordinator, CHAT, &short).0 == 200);
     let body = with_screenshot("served", limits::CHAT_BODY_BYTES - 1024);
     let (status, text) = send(home.coordinator, &body);
     assert_eq!(status, 200, "{text}");

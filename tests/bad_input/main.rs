@@ -31,25 +31,13 @@ fn bad_bodies_get_4xx_without_disturbing_streams() {
             failures.push(format!("{}: {problem}", case.name));
         }
     }
-    assert!(
-        failures.is_empty(),
-        "{} of {}:\n{}",
-        failures.len(),
-        cases.len(),
-        failures.join("\n")
-    );
+    assert!(failures.is_empty(), "{} of {}:\n{}", failures.len(), cases.len(), failures.join("\n"));
 
-    let events = stream
-        .by_ref()
-        .take(50)
-        .filter(|line| line.as_ref().is_ok_and(|l| sse::data(l).is_some()))
-        .count();
+    let events =
+        stream.by_ref().take(50).filter(|line| line.as_ref().is_ok_and(|l| sse::data(l).is_some())).count();
     assert!(events >= 20, "the stream stopped");
     assert!(!cluster.log().contains("panicked"), "{}", cluster.log());
-    assert_eq!(
-        cluster.post("/v1/chat/completions", &greedy("Still there?", 2)).0,
-        200
-    );
+    assert_eq!(cluster.post("/v1/chat/completions", &greedy("Still there?", 2)).0, 200);
 }
 
 fn check(cluster: &Cluster, case: &Case) -> Result<(), String> {
@@ -60,10 +48,7 @@ fn check(cluster: &Cluster, case: &Case) -> Result<(), String> {
     }
     let mut response = request.send(&case.body[..]).map_err(|error| error.to_string())?;
     let status = response.status().as_u16();
-    let text = response
-        .body_mut()
-        .read_to_string()
-        .map_err(|error| error.to_string())?;
+    let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
     let body: Value =
         serde_json::from_str(&text).map_err(|_| format!("status {status}, not JSON: {text}"))?;
     let shown: String = text.chars().take(200).collect();
@@ -71,9 +56,7 @@ fn check(cluster: &Cluster, case: &Case) -> Result<(), String> {
         return Err(format!("status {status}, expected {}: {shown}", case.status));
     }
     let error = &body["error"];
-    let shaped = error["message"]
-        .as_str()
-        .is_some_and(|message| !message.is_empty())
+    let shaped = error["message"].as_str().is_some_and(|message| !message.is_empty())
         && error["type"].is_string()
         && error["code"].is_string()
         && error.get("param").is_some();

@@ -22,14 +22,8 @@ fn broken_http_is_refused_and_slow_clients_are_cut_off() {
     let port = cluster.coordinator;
     let many: String = (0..200).map(|i| format!("x-{i}: 1\r\n")).collect();
     let flood = format!("GET /healthz HTTP/1.1\r\nhost: localhost\r\n{many}\r\n");
-    let long = format!(
-        "GET /healthz HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n",
-        "y".repeat(200_000)
-    );
-    let uri = format!(
-        "GET /{} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
-        "z".repeat(10_000)
-    );
+    let long = format!("GET /healthz HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "y".repeat(200_000));
+    let uri = format!("GET /{} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n", "z".repeat(10_000));
     for (name, bytes, expected) in [
         ("header flood", flood.as_bytes(), "HTTP/1.1 431"),
         ("long header", long.as_bytes(), "HTTP/1.1 431"),
@@ -43,10 +37,7 @@ fn broken_http_is_refused_and_slow_clients_are_cut_off() {
     }
     let began = Instant::now();
     let silent = talk(port, b"GET /healthz HTTP/1.1\r\nhost: loc");
-    assert!(
-        silent.is_empty() || silent.starts_with("HTTP/1.1 408"),
-        "{silent}"
-    );
+    assert!(silent.is_empty() || silent.starts_with("HTTP/1.1 408"), "{silent}");
     assert!(
         began.elapsed() < 3 * pomona_common::limits::HEADER_READ_TIMEOUT,
         "a slow client is held for {:?}",

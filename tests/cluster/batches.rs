@@ -36,16 +36,9 @@ struct Site {
 impl Site {
     fn start(engine: &'static str, nodes: usize) -> Self {
         let mut coordinators = [(); 3].map(|()| Machine::empty());
-        found(&mut coordinators, |first| {
-            vec!["--coordinator".into(), first.quic()]
-        });
+        found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
         let key = create_key(&coordinators[0], KEY_NAME, &[]);
-        let mut site = Self {
-            coordinators,
-            nodes: Vec::new(),
-            engine,
-            key,
-        };
+        let mut site = Self { coordinators, nodes: Vec::new(), engine, key };
         for _ in 0..nodes {
             let node = Machine::empty();
             node.pull_model();
@@ -68,10 +61,7 @@ impl Site {
     }
 
     fn client(&self) -> Client<'_> {
-        Client {
-            port: self.coordinators[0].coordinator,
-            key: &self.key,
-        }
+        Client { port: self.coordinators[0].coordinator, key: &self.key }
     }
 
     /// Submits at a laptop, which is gone for good afterwards.
@@ -79,10 +69,7 @@ impl Site {
         let (at, mut laptop) = (&self.coordinators[0], Machine::empty());
         join(at, &laptop, "laptop", Some(&at.quic()));
         laptop.start_node("none");
-        let client = Client {
-            port: laptop.node,
-            key: &self.key,
-        };
+        let client = Client { port: laptop.node, key: &self.key };
         client.wait_ready();
         let id = client.submit(file);
         laptop.kill();
@@ -98,23 +85,16 @@ impl Site {
             let lines = succeeded(&self.client().batch(id));
             let (is_leader, node) = (kills % 2 == 0, kills % self.nodes.len());
             let victim = (leader(&self.coordinators) + usize::from(!is_leader)) % 3;
-            println!(
-                "{}",
-                json!({ "kill": kills + 1, "leader": is_leader, "lines_done": lines })
-            );
+            println!("{}", json!({ "kill": kills + 1, "leader": is_leader, "lines_done": lines }));
             self.coordinators[victim].kill();
             self.nodes[node].kill();
             kills += 1;
             std::thread::sleep(DOWNTIME);
             self.coordinators[victim].start_coordinator();
             self.nodes[node].start_node(self.engine);
-            eventually("all are back", SOON, || {
-                self.coordinators.iter().all(|one| is_whole(one, 3))
-            });
+            eventually("all are back", SOON, || self.coordinators.iter().all(|one| is_whole(one, 3)));
             let is_due = |batch: &Value| Instant::now() >= due && succeeded(batch) > lines;
-            let batch = self
-                .client()
-                .wait_for(id, |batch| has_ended(batch) || is_due(batch));
+            let batch = self.client().wait_for(id, |batch| has_ended(batch) || is_due(batch));
             if has_ended(&batch) {
                 return kills;
             }
@@ -135,10 +115,7 @@ impl Site {
         let by_machine = Vec::from_iter(machines.as_array().expect("machines").iter().map(count));
         let figures =
             printed(json!({ "lines": lines, "kills": kills, "seconds": seconds, "by_machine": by_machine }));
-        assert!(
-            kills >= MIN_KILLS && by_machine.len() == self.nodes.len(),
-            "{figures}"
-        );
+        assert!(kills >= MIN_KILLS && by_machine.len() == self.nodes.len(), "{figures}");
         assert_eq!(by_machine.iter().sum::<u64>(), lines as u64);
         (output, figures)
     }
@@ -151,16 +128,11 @@ impl Site {
             let status = status(&self.coordinators[0]);
             let mut nodes = status["nodes"].as_array().into_iter().flatten();
             let node = nodes.find(|node| node["id"] == id.trim());
-            node.map(|node| node["report"]["engine"].clone())
-                .unwrap_or_default()
+            node.map(|node| node["report"]["engine"].clone()).unwrap_or_default()
         };
-        eventually("the mini gets the model", SOON, || {
-            engine()["models"][MODEL].is_object()
-        });
+        eventually("the mini gets the model", SOON, || engine()["models"][MODEL].is_object());
         let loaded = Instant::now();
-        eventually("it takes lines", SOON, || {
-            engine()["classes"]["batch"]["tokens"].as_u64() > Some(0)
-        });
+        eventually("it takes lines", SOON, || engine()["classes"]["batch"]["tokens"].as_u64() > Some(0));
         loaded.elapsed().as_secs_f64()
     }
 }
@@ -185,17 +157,10 @@ pub(crate) fn on_echo_nodes(scale: Scale) -> Value {
     printed(json!({ "mini_first_line_s": first_line_s }));
     let (output, mut figures) = site.finish_under_kills(&id, ECHO_LINES);
     // The echo engine's answer is a function of the prompt.
-    let keyless = Client {
-        key: "none",
-        ..site.client()
-    };
+    let keyless = Client { key: "none", ..site.client() };
     for (index, line) in output.iter().enumerate().step_by(997) {
         let direct = keyless.ok("POST", pomona_tests::batches::CHAT, &review(index, ECHO_TOKENS));
-        assert_eq!(
-            text_of(&line["response"]["body"]),
-            text_of(&direct),
-            "line {index}"
-        );
+        assert_eq!(text_of(&line["response"]["body"]), text_of(&direct), "line {index}");
     }
     figures["mini_first_line_s"] = first_line_s.into();
     assert!(first_line_s <= scale.time_limit(5.0), "{figures}");
@@ -213,16 +178,10 @@ pub(crate) fn on_real_engines(scale: Scale) -> Value {
     let id = site.submit_and_leave(&input((0..REAL_LINES).map(|index| review(index, tokens))));
     let (output, disturbed) = site.finish_under_kills(&id, REAL_LINES);
     for line in &output {
-        assert_eq!(
-            line["response"]["body"]["usage"]["completion_tokens"], tokens,
-            "{line}"
-        );
+        assert_eq!(line["response"]["body"]["usage"]["completion_tokens"], tokens, "{line}");
     }
     if scale == Scale::Full {
-        assert!(
-            speed.throughput_ratio >= 0.95 && speed.ttft_ratio <= 1.5,
-            "{undisturbed}"
-        );
+        assert!(speed.throughput_ratio >= 0.95 && speed.ttft_ratio <= 1.5, "{undisturbed}");
     }
     json!({ "undisturbed": undisturbed, "disturbed": disturbed, "tokens_each": tokens })
 }

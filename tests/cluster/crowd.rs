@@ -71,9 +71,7 @@ fn wait_until_idle(coordinator: &Machine) {
     eventually("no work is left of clients that are gone", SOON, || {
         let is_idle = |node: &Value| batch(node, "running") + batch(node, "waiting") == 0;
         let status = status(coordinator);
-        status["nodes"]
-            .as_array()
-            .is_some_and(|nodes| nodes.iter().all(is_idle))
+        status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_idle))
     });
 }
 
@@ -97,9 +95,7 @@ fn measure(nodes: &[Machine], clients: usize, stay: Range<Duration>) -> Value {
     }
     let seconds_until = |wanted: u16| -> Vec<f64> {
         let statuses = responses.iter().filter_map(|response| response.status);
-        statuses
-            .filter_map(|(status, seconds)| (status == wanted).then_some(seconds))
-            .collect()
+        statuses.filter_map(|(status, seconds)| (status == wanted).then_some(seconds)).collect()
     };
     let (answered, refused) = (seconds_until(200), seconds_until(429));
     assert!(!answered.is_empty() && !refused.is_empty());

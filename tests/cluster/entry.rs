@@ -28,9 +28,7 @@ struct Sample {
 
 pub(crate) fn run(scale: Scale) -> Value {
     let mut coordinators = [(); 3].map(|()| Machine::empty());
-    found(&mut coordinators, |first| {
-        vec!["--coordinator".into(), first.quic()]
-    });
+    found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
     let mut with_model = Machine::empty();
     with_model.pull_model();
     let address = coordinators[0].quic();
@@ -40,18 +38,12 @@ pub(crate) fn run(scale: Scale) -> Value {
     join(&coordinators[0], &without, "rack", Some(&address));
     without.start_node("none");
     for node in [&with_model, &without] {
-        eventually("both endpoints answer", SOON, || {
-            try_stream(node.node, &body(0)).is_ok()
-        });
+        eventually("both endpoints answer", SOON, || try_stream(node.node, &body(0)).is_ok());
     }
     let ports: Vec<(String, u16)> = [("node", &with_model), ("node_without", &without)]
         .into_iter()
         .map(|(name, node)| (name.to_owned(), node.node))
-        .chain(
-            (1..)
-                .zip(&coordinators)
-                .map(|(n, c)| (format!("coordinator_{n}"), c.coordinator)),
-        )
+        .chain((1..).zip(&coordinators).map(|(n, c)| (format!("coordinator_{n}"), c.coordinator)))
         .collect();
 
     let (stop, samples) = (AtomicBool::new(false), Mutex::new(Vec::new()));
@@ -79,9 +71,7 @@ pub(crate) fn run(scale: Scale) -> Value {
         std::thread::sleep(RESTART_PAUSE / 2);
         eventually("the nodes have answered enough", SOON, || {
             let samples = samples.lock().expect("no client panicked");
-            let at_nodes = samples
-                .iter()
-                .filter(|sample| sample.endpoint.starts_with("node"));
+            let at_nodes = samples.iter().filter(|sample| sample.endpoint.starts_with("node"));
             at_nodes.count() > 20
         });
     });
@@ -114,10 +104,7 @@ fn ask_on(name: &str, port: u16, client: usize, stop: &AtomicBool, samples: &Mut
             Ok(got) if got.done && got.error.is_none() && got.finish.as_deref() == Some("length") => {
                 (None, got.longest_silence)
             }
-            Ok(got) => (
-                Some(format!("{:?} {:?}", got.finish, got.error)),
-                got.longest_silence,
-            ),
+            Ok(got) => (Some(format!("{:?} {:?}", got.finish, got.error)), got.longest_silence),
             Err(error) => (Some(error), Duration::ZERO),
         };
         if failure.is_some() {
@@ -135,16 +122,10 @@ fn ask_on(name: &str, port: u16, client: usize, stop: &AtomicBool, samples: &Mut
 
 fn judge(samples: &[Sample], down: &[(String, Instant, Instant)], scale: Scale) -> Value {
     let of = |prefix: &str| -> Vec<&Sample> {
-        samples
-            .iter()
-            .filter(|sample| sample.endpoint.starts_with(prefix))
-            .collect()
+        samples.iter().filter(|sample| sample.endpoint.starts_with(prefix)).collect()
     };
     let (nodes, ports) = (of("node"), of("coordinator"));
-    let failed: Vec<&String> = nodes
-        .iter()
-        .filter_map(|sample| sample.failure.as_ref())
-        .collect();
+    let failed: Vec<&String> = nodes.iter().filter_map(|sample| sample.failure.as_ref()).collect();
     let (mut ended_with_it, mut nobody_listened, mut refused_at_start) = (0, 0, 0);
     let mut others = Vec::new();
     for sample in &ports {
@@ -201,17 +182,9 @@ fn alone(with_model: &Machine, without: &Machine) {
     }
     eventually("the node has noticed", SOON, || {
         let url = format!("http://127.0.0.1:{}/v1/models", without.node);
-        let listed = agent()
-            .get(url)
-            .call()
-            .expect("an answer")
-            .body_mut()
-            .read_to_string();
+        let listed = agent().get(url).call().expect("an answer").body_mut().read_to_string();
         !listed.expect("a body").contains(MODEL)
     });
     let refused = try_stream(without.node, &body(0)).expect_err("no model is there");
-    assert!(
-        refused.contains("unreachable") && refused.starts_with("503"),
-        "{refused}"
-    );
+    assert!(refused.contains("unreachable") && refused.starts_with("503"), "{refused}");
 }

@@ -25,9 +25,7 @@ pub(crate) fn is_whole(machine: &Machine, n: usize) -> bool {
 pub(crate) fn leader(coordinators: &[Machine]) -> usize {
     let mut found = None;
     eventually("somebody leads", SOON, || {
-        found = coordinators
-            .iter()
-            .position(|one| status(one)["raft"]["leads"] == true);
+        found = coordinators.iter().position(|one| status(one)["raft"]["leads"] == true);
         found.is_some()
     });
     found.expect("a leader")
@@ -44,18 +42,14 @@ pub(crate) fn token(at: &Machine, role: &str, name: &str) -> String {
 /// Starts a coordinator that founds a cluster, and waits until it leads.
 pub(crate) fn lead(machine: &mut Machine) {
     machine.start_coordinator();
-    eventually("the founder leads", SOON, || {
-        status(machine)["raft"]["leads"] == true
-    });
+    eventually("the founder leads", SOON, || status(machine)["raft"]["leads"] == true);
 }
 
 /// Lets a machine join as a node, at an address or by what it finds on its LAN.
 pub(crate) fn join(at: &Machine, node: &Machine, role: &str, address: Option<&str>) {
     let token = token(at, role, "");
     let address = address.map(|address| ["--coordinator", address]);
-    let arguments = ["join", token.as_str()]
-        .into_iter()
-        .chain(address.into_iter().flatten());
+    let arguments = ["join", token.as_str()].into_iter().chain(address.into_iter().flatten());
     let (ok, _, errors) = node.pomona(&arguments.collect::<Vec<_>>());
     assert!(ok, "{errors}");
 }

@@ -6,8 +6,7 @@ use pomona_tests::Machine;
 pub(crate) fn has_tripped(coordinator: &Machine, name: &str) -> bool {
     let shown = coordinator.json(&["gates", "show"]);
     let open = shown["open"].as_array().cloned().unwrap_or_default();
-    open.iter()
-        .any(|gate| gate["gate"] == name && gate["stage"] != "clear")
+    open.iter().any(|gate| gate["gate"] == name && gate["stage"] != "clear")
 }
 
 /// While a gate has tripped, giving batch more is refused, and recorded when forced.
@@ -20,8 +19,5 @@ pub(crate) fn refuses_more(coordinator: &Machine, name: &str) {
     let shown = coordinator.json(&["knobs", "show"]).to_string();
     let forced = "forced while a gate had tripped: ";
     let actor = shown.split_once(forced).map(|(_, rest)| rest.split('"').next());
-    assert!(
-        actor.flatten().is_some_and(|actor| !actor.trim().is_empty()),
-        "{shown}"
-    );
+    assert!(actor.flatten().is_some_and(|actor| !actor.trim().is_empty()), "{shown}");
 }

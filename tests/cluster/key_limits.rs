@@ -29,9 +29,7 @@ const COUNT_TOLERANCE: f64 = 0.05;
 
 pub(crate) fn run(_: Scale) -> Value {
     let mut coordinators = [(); 3].map(|()| Machine::empty());
-    found(&mut coordinators, |first| {
-        vec!["--coordinator".into(), first.quic()]
-    });
+    found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
     let mut node = Machine::empty();
     node.pull_model();
     join(&coordinators[0], &node, "rack", Some(&coordinators[0].quic()));
@@ -39,16 +37,10 @@ pub(crate) fn run(_: Scale) -> Value {
     let limit = format!("tokens_per_day={DAILY_TOKEN_LIMIT}");
     let made = coordinators[0].json(&["key", "create", "team", "--limit", &limit]);
     let key = made["key"].as_str().expect("a key").to_owned();
-    let entries: Vec<u16> = coordinators
-        .iter()
-        .map(|one| one.coordinator)
-        .chain([node.node])
-        .collect();
+    let entries: Vec<u16> = coordinators.iter().map(|one| one.coordinator).chain([node.node]).collect();
     let (done, taken, full) = (AtomicBool::new(false), AtomicU64::new(0), Mutex::new(0));
     for entry in &entries {
-        eventually("the key opens the endpoint", SOON, || {
-            ask(*entry, &key, &taken) == Ok(200)
-        });
+        eventually("the key opens the endpoint", SOON, || ask(*entry, &key, &taken) == Ok(200));
     }
     let changes = std::thread::scope(|scope| {
         let _stops = StopOnDrop(&done);
@@ -57,11 +49,9 @@ pub(crate) fn run(_: Scale) -> Value {
             scope.spawn(move || use_up(*entry, key, done, taken, full));
         }
         let changes = disturb(&coordinators, &taken);
-        eventually(
-            "all endpoints say that the day's tokens are gone",
-            LIMIT_TIMEOUT,
-            || *full.lock().expect("nobody panicked") == entries.len(),
-        );
+        eventually("all endpoints say that the day's tokens are gone", LIMIT_TIMEOUT, || {
+            *full.lock().expect("nobody panicked") == entries.len()
+        });
         changes
     });
     let taken = taken.load(Ordering::Relaxed);
@@ -78,24 +68,15 @@ pub(crate) fn run(_: Scale) -> Value {
     });
     keep("key_limits", &json!({ "figures": figures }));
     assert!(changes >= 5, "{figures}");
-    assert!(
-        (1.0 - COUNT_TOLERANCE..=1.0 + COUNT_TOLERANCE).contains(&over),
-        "{figures}"
-    );
-    assert!(
-        counted.abs_diff(taken) as f64 <= COUNT_TOLERANCE * taken as f64,
-        "{figures}"
-    );
+    assert!((1.0 - COUNT_TOLERANCE..=1.0 + COUNT_TOLERANCE).contains(&over), "{figures}");
+    assert!(counted.abs_diff(taken) as f64 <= COUNT_TOLERANCE * taken as f64, "{figures}");
     figures
 }
 
 fn today(coordinator: &Machine) -> u64 {
     let keys = coordinator.json(&["key", "list"]);
-    let key = keys
-        .as_array()
-        .and_then(|keys| keys.iter().find(|key| key["name"] == "team"));
-    key.and_then(|key| key["spent"]["day"]["tokens"].as_u64())
-        .unwrap_or(0)
+    let key = keys.as_array().and_then(|keys| keys.iter().find(|key| key["name"] == "team"));
+    key.and_then(|key| key["spent"]["day"]["tokens"].as_u64()).unwrap_or(0)
 }
 
 /// Suspends one leader after the other until another leads; gives the number of changes.
@@ -110,9 +91,7 @@ fn disturb(coordinators: &[Machine], taken: &AtomicU64) -> u32 {
         leader.signal("STOP");
         let others = coordinators.iter().filter(|one| one.pid() != leader.pid());
         let began = Instant::now();
-        eventually("another one leads", SOON, || {
-            others.clone().any(|one| leads(&one))
-        });
+        eventually("another one leads", SOON, || others.clone().any(|one| leads(&one)));
         std::thread::sleep(SUSPEND_DURATION.saturating_sub(began.elapsed()));
         leader.signal("CONT");
         changes += 1;
@@ -145,10 +124,7 @@ fn ask(entry: u16, key: &str, taken: &AtomicU64) -> Result<u16, String> {
         // Its coordinator is suspended.
         .map_err(|error| error.to_string())?;
     let status = response.status().as_u16();
-    let answer: Value = response
-        .body_mut()
-        .read_json()
-        .map_err(|error| error.to_string())?;
+    let answer: Value = response.body_mut().read_json().map_err(|error| error.to_string())?;
     match status {
         200 => {
             let tokens = answer["usage"]["total_tokens"].as_u64().expect("usage");

@@ -43,10 +43,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     let mut lan = Lan::new();
     let hosts = [COORDINATOR, LAPTOP, RACK].map(|address| lan.host(address));
     hosts.iter().for_each(|host| lan.shape(host, "1gbit"));
-    let link = row(
-        "link",
-        json!({ "tcp_mb_s": link::tcp_mb_s((&hosts[1], LAPTOP), &hosts[2]) }),
-    );
+    let link = row("link", json!({ "tcp_mb_s": link::tcp_mb_s((&hosts[1], LAPTOP), &hosts[2]) }));
 
     let mut coordinator = Machine::on_lan(&hosts[0]);
     lead(&mut coordinator);
@@ -64,16 +61,9 @@ pub(crate) fn run(scale: Scale) -> Value {
     let first = chat(&system, &[QUESTION], ANSWER_TOKENS);
     let undisturbed = ask(&coordinator, coordinator.coordinator, &first);
     let cold_s = undisturbed.first.expect("content").as_secs_f64();
-    let cold = row(
-        "cold",
-        json!({ "prompt_tokens": undisturbed.usage["prompt_tokens"], "ttft_s": cold_s }),
-    );
+    let cold = row("cold", json!({ "prompt_tokens": undisturbed.usage["prompt_tokens"], "ttft_s": cold_s }));
 
-    let next = chat(
-        &system,
-        &[QUESTION, "It is an old orchard.", "How old is it?"],
-        16,
-    );
+    let next = chat(&system, &[QUESTION, "It is an old orchard.", "How old is it?"], 16);
     let next_at_laptop = OnceCell::new();
     let fetch = || next_turn((&coordinator, &laptop), &next, &next_at_laptop, cold_s);
 
@@ -88,13 +78,9 @@ pub(crate) fn run(scale: Scale) -> Value {
     };
     let direct = with_new_rack("next_turn", &fetch);
     let twin = twin::start(&system);
-    let decoding = with_new_rack("decoding", &|| {
-        twin::decode_during([&laptop, &twin], &system, fetch)
-    });
+    let decoding = with_new_rack("decoding", &|| twin::decode_during([&laptop, &twin], &system, fetch));
     drop(twin);
-    let moved = with_new_rack("move", &|| {
-        move_answer(&laptop, &system, &undisturbed, || power(70))
-    });
+    let moved = with_new_rack("move", &|| move_answer(&laptop, &system, &undisturbed, || power(70)));
     power(12);
     lan.cut(&hosts[2], LAPTOP, true);
     let relayed = with_new_rack("relayed_turn", &fetch);
@@ -111,10 +97,7 @@ pub(crate) fn run(scale: Scale) -> Value {
 fn check(figures: &Value, scale: Scale) {
     for name in ["next_turn", "decoding", "move", "relayed_turn"] {
         let row = &figures[name];
-        assert!(
-            row["peer_tokens"].as_u64() >= Some(PROMPT_TOKENS * 95 / 100),
-            "{name}: {row}"
-        );
+        assert!(row["peer_tokens"].as_u64() >= Some(PROMPT_TOKENS * 95 / 100), "{name}: {row}");
         assert_eq!(row["same_text"], true, "{name}: {row}");
         assert_eq!(row["relayed"], name == "relayed_turn", "{name}: {row}");
     }
@@ -136,15 +119,9 @@ fn start_node(coordinator: &Machine, mut node: Machine, role: &str, engine_core:
     join(coordinator, &node, role, Some(&format!("{COORDINATOR}:7712")));
     node.start_node("mlx");
     eventually("the node has its model", SOON, || {
-        let nodes = status(coordinator)["nodes"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let nodes = status(coordinator)["nodes"].as_array().cloned().unwrap_or_default();
         let is_it = |seen: &&Value| seen["id"] == node.node_id().trim();
-        nodes
-            .iter()
-            .find(is_it)
-            .is_some_and(|seen| seen["report"]["engine"]["models"][MODEL].is_object())
+        nodes.iter().find(is_it).is_some_and(|seen| seen["report"]["engine"]["models"][MODEL].is_object())
     });
     node.pin(1);
     node.pin_engine(engine_core);
@@ -162,11 +139,7 @@ fn wait_for_disk_cache(node: &Machine) {
 
 /// A text that makes a prompt of at most [`PROMPT_TOKENS`]. Its sentences have equally many tokens.
 fn system_prompt(node: &Machine) -> String {
-    let text = |rows: u64| {
-        (1000..1000 + rows)
-            .map(|row| format!("Row {row} is ripe. "))
-            .collect::<String>()
-    };
+    let text = |rows: u64| (1000..1000 + rows).map(|row| format!("Row {row} is ripe. ")).collect::<String>();
     let [one, two] = [1, 2].map(|rows| {
         let answer = ask(node, node.node, &chat(&text(rows), &[QUESTION], 1));
         answer.usage["prompt_tokens"].as_u64().expect("usage")
@@ -178,12 +151,9 @@ fn system_prompt(node: &Machine) -> String {
 /// leaves its rate steady.
 fn chat(system: &str, turns: &[&str], max_tokens: u64) -> Value {
     let roles = ["user", "assistant"].into_iter().cycle();
-    let messages = [("system", system)]
-        .into_iter()
-        .chain(roles.zip(turns.iter().copied()));
-    let messages: Value = messages
-        .map(|(role, content)| json!({ "role": role, "content": content }))
-        .collect();
+    let messages = [("system", system)].into_iter().chain(roles.zip(turns.iter().copied()));
+    let messages: Value =
+        messages.map(|(role, content)| json!({ "role": role, "content": content })).collect();
     json!({
         "model": MODEL, "messages": messages, "max_tokens": max_tokens, "ignore_eos": true,
         "temperature": 1.5, "top_k": 40, "seed": 1, "stream": true, "stream_options": { "include_usage": true },
@@ -197,39 +167,17 @@ fn ask(machine: &Machine, port: u16, body: &Value) -> Streamed {
 /// Streams a chat with curl, since the endpoint is in the machine's network namespace.
 fn ask_counting_start(machine: &Machine, port: u16, body: &Value, started: &AtomicUsize) -> Streamed {
     let mut curl = machine.program("curl");
-    curl.args([
-        "--silent",
-        "--show-error",
-        "--fail",
-        "--no-buffer",
-        "--noproxy",
-        "*",
-        "--max-time",
-        "900",
-    ]);
-    curl.args([
-        "--header",
-        "content-type: application/json",
-        "--data-binary",
-        "@-",
-    ]);
+    curl.args(["--silent", "--show-error", "--fail", "--no-buffer", "--noproxy", "*", "--max-time", "900"]);
+    curl.args(["--header", "content-type: application/json", "--data-binary", "@-"]);
     curl.arg(format!("http://127.0.0.1:{port}/v1/chat/completions"));
     let asked = Instant::now();
-    let mut curl = curl
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("curl");
+    let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("curl");
     let mut input = curl.stdin.take().expect("a pipe");
     input.write_all(body.to_string().as_bytes()).expect("curl reads");
     drop(input);
     let answer = Streamed::read(curl.stdout.take().expect("a pipe"), asked, started).expect("JSON");
     let ended = curl.wait().expect("curl");
-    assert!(
-        answer.done && answer.error.is_none(),
-        "curl {ended}: {:?}",
-        answer.error
-    );
+    assert!(answer.done && answer.error.is_none(), "curl {ended}: {:?}", answer.error);
     answer
 }
 
@@ -254,21 +202,14 @@ fn next_turn(
 fn move_answer(laptop: &Machine, system: &str, undisturbed: &Streamed, heat: impl FnOnce()) -> Value {
     let started = &AtomicUsize::new(0);
     let agent = |question: &str| {
-        ask_counting_start(
-            laptop,
-            laptop.node,
-            &chat(system, &[question], ANSWER_TOKENS),
-            started,
-        )
+        ask_counting_start(laptop, laptop.node, &chat(system, &[question], ANSWER_TOKENS), started)
     };
     let (moved, transfer) = std::thread::scope(|scope| {
         for question in LONGER_QUESTIONS {
             scope.spawn(move || agent(question));
         }
         let wait_for = |answers: usize| {
-            eventually("the answers run", SOON, || {
-                started.load(Ordering::Relaxed) == answers
-            });
+            eventually("the answers run", SOON, || started.load(Ordering::Relaxed) == answers);
         };
         wait_for(LONGER_QUESTIONS.len());
         let moved = scope.spawn(move || agent(QUESTION));
@@ -279,10 +220,7 @@ fn move_answer(laptop: &Machine, system: &str, undisturbed: &Streamed, heat: imp
             moved.join().expect("a client")
         })
     });
-    let gaps = moved
-        .arrivals
-        .windows(2)
-        .map(|pair| (pair[1] - pair[0]).as_secs_f64());
+    let gaps = moved.arrivals.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64());
     let pause_s = gaps.fold(0.0, f64::max);
     let mut figures = comparison(&moved, undisturbed, &transfer);
     figures["longest_pause_s"] = pause_s.into();

@@ -15,9 +15,8 @@ const NODES: usize = 4;
 
 pub(crate) fn run(scale: Scale) -> Value {
     let mut lan = Lan::new();
-    let names: Vec<String> = (0..COORDINATORS + NODES)
-        .map(|i| lan.host(&format!("10.77.0.{}", 10 + i)))
-        .collect();
+    let names: Vec<String> =
+        (0..COORDINATORS + NODES).map(|i| lan.host(&format!("10.77.0.{}", 10 + i))).collect();
     let mut machines: Vec<Machine> = names.iter().map(|name| Machine::on_lan(name)).collect();
     let (coordinators, nodes) = machines.split_at_mut(COORDINATORS);
     // No address is given: `pomona join` finds a coordinator by the token's cluster.
@@ -53,15 +52,9 @@ pub(crate) fn run(scale: Scale) -> Value {
         "ready_median_s": quantile(&ready_s, 0.5), "ready_max_s": quantile(&ready_s, 1.0),
         "back_after_unplugging_s": unplugged_s,
     });
-    keep(
-        "lan_discovery",
-        &json!({ "figures": figures, "ready_s": ready_s }),
-    );
+    keep("lan_discovery", &json!({ "figures": figures, "ready_s": ready_s }));
     // Seven processes start at once, which takes as long as the machine is slow.
-    assert!(
-        scale == Scale::Short || quantile(&ready_s, 1.0) <= 10.0,
-        "{figures}"
-    );
+    assert!(scale == Scale::Short || quantile(&ready_s, 1.0) <= 10.0, "{figures}");
     figures
 }
 
@@ -69,9 +62,7 @@ pub(crate) fn run(scale: Scale) -> Value {
 fn unplug(lan: &Lan, machines: &[Machine]) -> f64 {
     let (host, coordinator) = (COORDINATORS, &machines[0]);
     lan.plug(host, false);
-    eventually("the node is missed", SOON, || {
-        holders(coordinator, MODEL) == NODES - 1
-    });
+    eventually("the node is missed", SOON, || holders(coordinator, MODEL) == NODES - 1);
     lan.plug(host, true);
     let began = Instant::now();
     for coordinator in &machines[..COORDINATORS] {

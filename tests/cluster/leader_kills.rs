@@ -66,16 +66,10 @@ pub(crate) fn run(scale: Scale) -> Value {
         "kills": kills, "unavailable_median_s": quantile(&gaps, 0.5), "unavailable_max_s": quantile(&gaps, 1.0),
         "operations": history.len(), "failed": count(Done::Failed), "unknown": count(Done::Unknown),
     });
-    keep(
-        "leader_kills",
-        &json!({ "figures": figures, "unavailable_s": gaps, "history": history }),
-    );
+    keep("leader_kills", &json!({ "figures": figures, "unavailable_s": gaps, "history": history }));
     for register in 0..REGISTERS {
-        let own: Vec<Operation> = history
-            .iter()
-            .filter(|(r, _)| *r == register)
-            .map(|(_, op)| op.clone())
-            .collect();
+        let own: Vec<Operation> =
+            history.iter().filter(|(r, _)| *r == register).map(|(_, op)| op.clone()).collect();
         linear::check(&first_name(register), &own).unwrap_or_else(|why| panic!("register {register}: {why}"));
     }
     assert!(quantile(&gaps, 0.5) <= scale.time_limit(1.0), "{figures}");
@@ -120,20 +114,11 @@ impl Shared {
                 (true, value, judged(&answer))
             } else {
                 let answer = self.ask(machine, "GET", register, &Value::Null);
-                let value = answer
-                    .as_ref()
-                    .ok()
-                    .and_then(|(_, node)| node["name"].as_str())
-                    .unwrap_or_default();
+                let value =
+                    answer.as_ref().ok().and_then(|(_, node)| node["name"].as_str()).unwrap_or_default();
                 (false, value.to_owned(), judged(&answer))
             };
-            let operation = Operation {
-                write,
-                value,
-                asked,
-                answered: self.now(),
-                outcome,
-            };
+            let operation = Operation { write, value, asked, answered: self.now(), outcome };
             if outcome != Done::Done {
                 machine = (machine + 1) % self.machines.len();
                 std::thread::sleep(Duration::from_millis(10));
@@ -184,11 +169,7 @@ impl Shared {
         let mut found = 0;
         eventually("somebody leads", SOON, || {
             let leads = |machine: &RwLock<Machine>| status(&machine.read().unwrap())["raft"]["leads"] == true;
-            self.machines
-                .iter()
-                .position(leads)
-                .inspect(|at| found = *at)
-                .is_some()
+            self.machines.iter().position(leads).inspect(|at| found = *at).is_some()
         });
         found
     }
@@ -198,11 +179,7 @@ impl Shared {
 fn judged(answer: &std::io::Result<(u16, Value)>) -> Done {
     match answer {
         Ok((200, _)) => Done::Done,
-        Ok((503, body))
-            if body["error"]
-                .as_str()
-                .is_some_and(|why| why.contains("nothing was changed")) =>
-        {
+        Ok((503, body)) if body["error"].as_str().is_some_and(|why| why.contains("nothing was changed")) => {
             Done::Failed
         }
         Ok((503, _)) => Done::Unknown,

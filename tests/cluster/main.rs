@@ -1,13 +1,7 @@
 //! Faults of a whole cluster, with figures: real processes, killed, cut off and started anew.
 //! A short form runs with all tests; `cargo xtask test cluster` runs everything in full. Its last
 //! line is one JSON object; raw samples and histories lie in `target/cluster`.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod batches;
 mod crowd;
@@ -130,17 +124,11 @@ fn run_scenarios() -> ExitCode {
     let ignored = ignored.map(|trial| trial.with_ignored_flag(true));
     let trials = SCENARIOS.iter().map(trial).chain(ignored).collect();
     // Namespaces and control groups are named after the process.
-    let arguments = Arguments {
-        test_threads: Some(1),
-        ..Arguments::from_args()
-    };
+    let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     let conclusion = libtest_mimic::run(&arguments, trials);
     if !arguments.list {
         let figures = figures.lock().unwrap();
-        println!(
-            "{}",
-            json!({ "figures": *figures, "scale": format!("{scale:?}") })
-        );
+        println!("{}", json!({ "figures": *figures, "scale": format!("{scale:?}") }));
     }
     conclusion.exit_code()
 }

@@ -28,10 +28,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     assert!(ok, "{errors}");
     let before = [coordinator.rss_kib(), node.rss_kib()];
 
-    let cluster = status(&coordinator)["cluster"]
-        .as_str()
-        .expect("an id")
-        .to_owned();
+    let cluster = status(&coordinator)["cluster"].as_str().expect("an id").to_owned();
     let forger = mdns_forger::start(&hosts[3], &cluster, A_MINUTE);
     let lasts = Duration::from_secs(scale.pick(12, 180) as u64);
     let (began, mut most, mut asked) = (Instant::now(), before, 0);
@@ -54,11 +51,8 @@ pub(crate) fn run(scale: Scale) -> Value {
         std::thread::sleep(Duration::from_millis(100));
     }
     drop(forger);
-    let grown: Vec<u64> = most
-        .iter()
-        .zip(&before)
-        .map(|(most, before)| most.saturating_sub(*before))
-        .collect();
+    let grown: Vec<u64> =
+        most.iter().zip(&before).map(|(most, before)| most.saturating_sub(*before)).collect();
     let figures = json!({
         "forged_a_minute": A_MINUTE, "seconds": lasts.as_secs(), "answers": asked, "failed": 0,
         "grown_kib": { "coordinator": grown[0], "node": grown[1] }, "who_came_was_there_s": came_s,

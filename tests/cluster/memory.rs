@@ -50,16 +50,9 @@ pub(crate) fn run(_scale: Scale) -> Value {
     place(&coordinator, "everywhere");
     eventually("its last copy stays", SOON, || ask(&coordinator, 2).is_ok());
     let log = node.log();
-    assert_eq!(
-        log.matches("in its cgroup, which is limited to").count(),
-        2,
-        "{log}"
-    );
+    assert_eq!(log.matches("in its cgroup, which is limited to").count(), 2, "{log}");
     let tickets = coordinator.json(&["gates", "show"])["tickets"].to_string();
-    assert!(
-        tickets.contains("; the latest: out of memory in its cgroup"),
-        "{tickets}"
-    );
+    assert!(tickets.contains("; the latest: out of memory in its cgroup"), "{tickets}");
     assert_eq!(node.pid(), agent, "the node itself lives on");
 
     // The node's process does not see the next kill and does not survive it: the one after finds out.
@@ -142,9 +135,7 @@ fn name(coordinator: &Machine) -> String {
 
 /// Whether a process has ended; it may be a zombie.
 fn is_dead(pid: u32) -> bool {
-    let state = Command::new("ps")
-        .args(["-o", "stat=", "-p", &pid.to_string()])
-        .output();
+    let state = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();
     let state = state.expect("ps").stdout;
     let state = String::from_utf8_lossy(&state);
     state.trim().is_empty() || state.starts_with('Z')

@@ -32,13 +32,9 @@ fn ask_through(coordinator_programs: &Path, node_programs: &Path, released: &Pat
         node.install(node_programs.to_owned());
         node.start_node(engine);
     }
-    eventually("the rack has the model", SOON, || {
-        holders(&coordinator, MODEL) == 1
-    });
+    eventually("the rack has the model", SOON, || holders(&coordinator, MODEL) == 1);
     eventually("the laptop lists it", SOON, || {
-        pomona_tests::get_from(laptop.node, "/v1/models")
-            .1
-            .contains(MODEL)
+        pomona_tests::get_from(laptop.node, "/v1/models").1.contains(MODEL)
     });
     let mut answers = Vec::new();
     for port in [laptop.node, coordinator.coordinator] {

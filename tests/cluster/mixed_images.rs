@@ -29,32 +29,19 @@ pub(crate) fn ask(released: &Path) -> usize {
     lead(&mut coordinator);
     let port = coordinator.coordinator;
     let chat = |messages: &[Value]| {
-        post_to(
-            port,
-            CHAT,
-            &json!({ "model": MODEL, "messages": messages, "max_tokens": 8 }),
-        )
+        post_to(port, CHAT, &json!({ "model": MODEL, "messages": messages, "max_tokens": 8 }))
     };
     let said = |role: &str| json!({ "role": role, "content": "Hi" });
-    let history = [
-        images::question(&images::pictures()[0]),
-        said("assistant"),
-        said("user"),
-    ];
+    let history = [images::question(&images::pictures()[0]), said("assistant"), said("user")];
     let assert_blind = || {
         let (status, refusal) = chat(&history[..1]);
-        assert!(
-            status == 400 && refusal.to_string().contains("pomona update"),
-            "{refusal}"
-        );
+        assert!(status == 400 && refusal.to_string().contains("pomona update"), "{refusal}");
         let (status, answer) = chat(&history);
         assert!(status == 200 && answer["usage"]["unseen_images"] == 1, "{answer}");
     };
 
     old.start_node("echo");
-    eventually("the old node has the model", SOON, || {
-        holders(&coordinator, MODEL) == 1
-    });
+    eventually("the old node has the model", SOON, || holders(&coordinator, MODEL) == 1);
     assert_blind();
 
     // An updated node may be the next to connect.
@@ -71,19 +58,14 @@ pub(crate) fn ask(released: &Path) -> usize {
         let clients = [(); REQUESTS].map(|()| scope.spawn(|| chat(&history[..1])));
         for client in clients {
             let (status, answer) = client.join().unwrap();
-            assert!(
-                status == 200 && answer["usage"]["unseen_images"].is_null(),
-                "{answer}"
-            );
+            assert!(status == 200 && answer["usage"]["unseen_images"].is_null(), "{answer}");
             assert_eq!(answer["pomona"][0]["node"], new.node_id().trim());
         }
     });
 
     // The coordinator now knows that the model sees, but no node that is left can show it an image.
     new.stop();
-    eventually("only the old node is left", SOON, || {
-        holders(&coordinator, MODEL) == 1
-    });
+    eventually("only the old node is left", SOON, || holders(&coordinator, MODEL) == 1);
     assert_blind();
     REQUESTS
 }

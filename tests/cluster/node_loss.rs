@@ -34,48 +34,30 @@ fn lose_a_node(engine: &str, apart: Duration, scale: Scale) -> Value {
         join(&coordinator, node, "rack", Some(&coordinator.quic()));
         node.start_node(engine);
     }
-    eventually("both replicas are there", SOON, || {
-        holders(&coordinator, MODEL) == 2
-    });
+    eventually("both replicas are there", SOON, || holders(&coordinator, MODEL) == 2);
     let undisturbed = stream_all(coordinator.coordinator, apart, || ());
     let [first, _second] = &mut nodes;
     let disturbed = stream_all(coordinator.coordinator, apart, || first.kill());
-    let moved = coordinator
-        .log()
-        .matches("request continues on another target")
-        .count();
+    let moved = coordinator.log().matches("request continues on another target").count();
     let (mut lost, mut different) = (0, 0);
     for (i, (got, expected)) in disturbed.iter().zip(&undisturbed).enumerate() {
-        assert!(
-            expected.done && expected.error.is_none(),
-            "undisturbed stream {i}: {:?}",
-            expected.error
-        );
+        assert!(expected.done && expected.error.is_none(), "undisturbed stream {i}: {:?}", expected.error);
         assert!(got.done && got.error.is_none(), "stream {i}: {:?}", got.error);
         let tokens = got.usage["completion_tokens"].as_u64().unwrap_or(0);
         lost += TOKENS.abs_diff(tokens);
         different += usize::from(got.text != expected.text);
     }
-    let silence: Vec<f64> = disturbed
-        .iter()
-        .map(|stream| stream.longest_silence.as_secs_f64())
-        .collect();
+    let silence: Vec<f64> = disturbed.iter().map(|stream| stream.longest_silence.as_secs_f64()).collect();
     let figures = json!({
         "streams": STREAMS, "tokens_each": TOKENS, "completed": disturbed.len(), "moved": moved,
         "tokens_lost_or_repeated": lost, "different": different,
         "longest_silence_median_s": quantile(&silence, 0.5), "longest_silence_max_s": quantile(&silence, 1.0),
     });
-    keep(
-        &format!("node_loss_{}", &engine[..3]),
-        &json!({ "figures": figures, "silence_s": silence }),
-    );
+    keep(&format!("node_loss_{}", &engine[..3]), &json!({ "figures": figures, "silence_s": silence }));
     assert!(moved > 0, "no stream was on the node that died");
     assert_eq!(lost, 0, "{figures}");
     // Ties: the real engine prefills what it had decoded, in batches of another size.
-    assert!(
-        different == 0 || engine == "mlx" && different <= STREAMS / 25,
-        "{figures}"
-    );
+    assert!(different == 0 || engine == "mlx" && different <= STREAMS / 25, "{figures}");
     assert!(quantile(&silence, 1.0) <= scale.time_limit(15.0), "{figures}");
     figures
 }
@@ -91,14 +73,9 @@ fn stream_all(port: u16, apart: Duration, disturb: impl FnOnce()) -> Vec<Streame
                 scope.spawn(move || stream_counting_start(port, &body(i), started))
             })
             .collect();
-        eventually("all streams run", SOON, || {
-            started.load(Ordering::Relaxed) == STREAMS
-        });
+        eventually("all streams run", SOON, || started.load(Ordering::Relaxed) == STREAMS);
         disturb();
-        clients
-            .into_iter()
-            .map(|client| client.join().expect("a client"))
-            .collect()
+        clients.into_iter().map(|client| client.join().expect("a client")).collect()
     })
 }
 

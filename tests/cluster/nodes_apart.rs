@@ -49,16 +49,10 @@ fn apart(mut lan: Lan, scale: Scale) -> Value {
         holders(&coordinator, MODEL) == 2 && holders(&coordinator, OTHER_MODEL) == 2
     });
     let brought_s = began.elapsed().as_secs_f64();
-    assert!(
-        second.log().contains("relaying weights through a coordinator"),
-        "{}",
-        second.log()
-    );
-    let cuts = [
-        ("from_the_node", hosts[1].as_str(), COORDINATOR),
-        ("to_the_node", hosts[0].as_str(), FIRST_NODE),
-    ]
-    .map(|(which, at, to)| (which, cut(&lan, &coordinator, (at, to), scale)));
+    assert!(second.log().contains("relaying weights through a coordinator"), "{}", second.log());
+    let cuts =
+        [("from_the_node", hosts[1].as_str(), COORDINATOR), ("to_the_node", hosts[0].as_str(), FIRST_NODE)]
+            .map(|(which, at, to)| (which, cut(&lan, &coordinator, (at, to), scale)));
     json!({ "weights_s": brought_s, "one_way_cuts": serde_json::Map::from_iter(
         cuts.map(|(which, figures)| (which.to_owned(), figures)),
     ) })
@@ -84,14 +78,8 @@ fn neighbours(mut lan: Lan) -> f64 {
     assert!(wanted.0, "{}", wanted.2);
     eventually("one replica is there", SOON, || holders(&coordinator, MODEL) >= 1);
     let began = Instant::now();
-    eventually("both replicas are there", SOON, || {
-        holders(&coordinator, MODEL) == 2
-    });
-    assert!(
-        !second.log().contains("relaying weights through a coordinator"),
-        "{}",
-        second.log()
-    );
+    eventually("both replicas are there", SOON, || holders(&coordinator, MODEL) == 2);
+    assert!(!second.log().contains("relaying weights through a coordinator"), "{}", second.log());
     began.elapsed().as_secs_f64()
 }
 
@@ -101,9 +89,7 @@ fn cut(lan: &Lan, coordinator: &Machine, (at, to): (&str, &str), scale: Scale) -
     lan.cut(at, to, true);
     eventually("the node is missed", SOON, || holders(coordinator, MODEL) == 1);
     let missed_s = began.elapsed().as_secs_f64();
-    let answers = (0..5)
-        .filter(|_| coordinator.pomona(&["chat", "Hello"]).0)
-        .count();
+    let answers = (0..5).filter(|_| coordinator.pomona(&["chat", "Hello"]).0).count();
     assert_eq!(answers, 5, "the other node answers");
     let began = Instant::now();
     lan.cut(at, to, false);

@@ -37,9 +37,7 @@ pub(crate) fn run(_: Scale) -> Value {
     // The same answers without a disturbance, and a person without company.
     let undisturbed = batch_at(&rack, || ());
     let unloaded = ask_for(&laptop, UNLOADED);
-    let unmarked = unmarked::run(&coordinator, &laptop, &unloaded, |watts| {
-        power(watts).expect("a script")
-    });
+    let unmarked = unmarked::run(&coordinator, &laptop, &unloaded, |watts| power(watts).expect("a script"));
     // As long as the rack is there, batch work goes there by itself.
     rack.stop();
     eventually("the rack is gone", SOON, || holders(&coordinator, MODEL) == 1);
@@ -57,18 +55,12 @@ pub(crate) fn run(_: Scale) -> Value {
             rack.pin_engine(1);
             let at = |role| {
                 let node = of_role(&coordinator, role);
-                (
-                    shed_level(&node),
-                    batch(&node, "running"),
-                    batch(&node, "waiting"),
-                )
+                (shed_level(&node), batch(&node, "running"), batch(&node, "waiting"))
             };
             let is_at =
                 |role, wanted: &str, running, waiting| at(role) == (wanted.to_owned(), running, waiting);
             let rest = STREAMS as u64 - SLOTS;
-            eventually("some wait at the laptop", SOON, || {
-                is_at("laptop", "normal", SLOTS, rest)
-            });
+            eventually("some wait at the laptop", SOON, || is_at("laptop", "normal", SLOTS, rest));
             power(70).expect("a script");
             let hot = Instant::now();
             eventually("the laptop has handed over", HANDOVER, || {
@@ -136,20 +128,14 @@ fn batch_at(machine: &Machine, meanwhile: impl FnOnce()) -> Vec<Streamed> {
             })
             .collect();
         meanwhile();
-        clients
-            .into_iter()
-            .map(|client| client.join().expect("a client"))
-            .collect()
+        clients.into_iter().map(|client| client.join().expect("a client")).collect()
     })
 }
 
 pub(crate) fn of_role(coordinator: &Machine, role: &str) -> Value {
     let status = status(coordinator);
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-    nodes
-        .into_iter()
-        .find(|node| node["role"] == role)
-        .unwrap_or_default()
+    nodes.into_iter().find(|node| node["role"] == role).unwrap_or_default()
 }
 
 pub(crate) fn shed_level(node: &Value) -> String {
@@ -158,9 +144,7 @@ pub(crate) fn shed_level(node: &Value) -> String {
 }
 
 pub(crate) fn batch(node: &Value, field: &str) -> u64 {
-    node["report"]["engine"]["classes"]["batch"][field]
-        .as_u64()
-        .unwrap_or(0)
+    node["report"]["engine"]["classes"]["batch"][field].as_u64().unwrap_or(0)
 }
 
 /// Samples, four a second: the time, a machine's level, and its batch tokens so far.
@@ -210,9 +194,7 @@ fn figures(
     }
     let is_shedding = |at: &Instant| {
         let known = samples.iter().take_while(|(sampled, ..)| sampled <= at);
-        known
-            .last()
-            .is_some_and(|(_, shed_level, _)| shed_level != "normal")
+        known.last().is_some_and(|(_, shed_level, _)| shed_level != "normal")
     };
     let times = |wanted: bool| -> Vec<f64> {
         let asked = asked.iter().filter(|(at, _)| is_shedding(at) == wanted);
@@ -227,10 +209,7 @@ fn figures(
         })
         .collect();
     let ratio = quantile(&shed, 0.95) / quantile(&alone, 0.95);
-    let moved = coordinator
-        .log()
-        .matches("request continues on another target")
-        .count();
+    let moved = coordinator.log().matches("request continues on another target").count();
     let figures = json!({
         "streams": STREAMS, "tokens_each": TOKENS, "moved": moved,
         "tokens_lost_or_repeated": lost, "different": different,
@@ -245,10 +224,7 @@ fn figures(
     keep("offload", &raw);
     // What stands still makes nothing, and what the laptop cannot keep cool is not made there.
     for (shed_level, _, seconds, tokens) in by_level(samples) {
-        assert!(
-            shed_level == "normal" || tokens as f64 <= seconds.max(5.0),
-            "{shed_level}: {figures}"
-        );
+        assert!(shed_level == "normal" || tokens as f64 <= seconds.max(5.0), "{shed_level}: {figures}");
     }
     assert_eq!(moved, STREAMS, "{figures}");
     assert_eq!(lost, 0, "{figures}");

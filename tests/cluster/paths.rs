@@ -32,18 +32,14 @@ pub(crate) fn run(scale: Scale) -> Value {
     lan.cut(&hosts[2], COORDINATOR, true);
     join(&coordinator, &node, "rack", Some(&slow));
     node.start_node("echo:10");
-    eventually("it comes over the slow line", SOON, || {
-        seen_at(&coordinator) == RELAY
-    });
+    eventually("it comes over the slow line", SOON, || seen_at(&coordinator) == RELAY);
 
     let rounds = scale.pick(1, 5);
     let (mut fallen_back, mut back) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let began = Instant::now();
         lan.cut(&hosts[2], COORDINATOR, false);
-        eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || {
-            seen_at(&coordinator) == NODE
-        });
+        eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || seen_at(&coordinator) == NODE);
         back.push(began.elapsed().as_secs_f64());
         let began = Instant::now();
         lan.cut(&hosts[2], COORDINATOR, true);
@@ -51,13 +47,9 @@ pub(crate) fn run(scale: Scale) -> Value {
         fallen_back.push(began.elapsed().as_secs_f64());
     }
     // The coordinator's word is on its way when it sees the node.
-    eventually("it says that it fell back", SOON, || {
-        node.log().contains("slower network path than before")
-    });
+    eventually("it says that it fell back", SOON, || node.log().contains("slower network path than before"));
     lan.cut(&hosts[2], COORDINATOR, false);
-    eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || {
-        seen_at(&coordinator) == NODE
-    });
+    eventually("the fast line is taken", PATH_CHANGE_TIMEOUT, || seen_at(&coordinator) == NODE);
 
     // The node logs its session after the coordinator has seen it.
     eventually("the node has logged the fast line", SOON, || {
@@ -75,9 +67,7 @@ pub(crate) fn run(scale: Scale) -> Value {
         let (ok, text, errors) = answer.join().expect("a client");
         assert!(ok && !text.trim().is_empty(), "{errors}");
     });
-    eventually("it is seen at its new address", SOON, || {
-        seen_at(&coordinator) == "10.77.0.99"
-    });
+    eventually("it is seen at its new address", SOON, || seen_at(&coordinator) == "10.77.0.99");
     let anew = self::sessions(&node) - sessions;
     assert_eq!(anew, 0, "the session goes on: {}", node.log());
     let figures = json!({

@@ -51,9 +51,7 @@ fn restore(size: usize, leads: bool, away: Duration) -> Duration {
     copy_over(copy.path(), &machines[nth].path("coordinator"));
     let began = Instant::now();
     machines[nth].start_coordinator();
-    eventually("it accepts changes", SOON, || {
-        machines[nth].pomona(&["key", "create", "later"]).0
-    });
+    eventually("it accepts changes", SOON, || machines[nth].pomona(&["key", "create", "later"]).0);
     let took = began.elapsed();
     // A single coordinator has no peer that remembers later changes.
     all_have(&machines, &["later", if size == 1 { "old" } else { "new" }]);

@@ -33,16 +33,10 @@ pub(crate) fn run(scale: Scale) -> Value {
     let before = lost(&coordinator);
     relay.control("delay 40");
     relay.control("loss 3");
-    eventually("the line is known to be long", SOON, || {
-        status(&coordinator)["nodes"][0]["line"] == "wan"
-    });
+    eventually("the line is known to be long", SOON, || status(&coordinator)["nodes"][0]["line"] == "wan");
     let answers = scale.pick(5, 40);
     let took: Vec<f64> = (0..answers)
-        .map(|_| {
-            chat(&coordinator, 64)
-                .expect("an answer over a long, lossy line")
-                .as_secs_f64()
-        })
+        .map(|_| chat(&coordinator, 64).expect("an answer over a long, lossy line").as_secs_f64())
         .collect();
     relay.control("loss 0");
 
@@ -61,15 +55,8 @@ pub(crate) fn run(scale: Scale) -> Value {
     // More patience on a long line, and as much in both directions.
     let long = ["up", "down"].map(|direction| cut(&mut relay, &coordinator, direction));
     let missed = |cut: &Value| cut["missed_s"].as_f64().expect("seconds");
-    assert!(
-        cuts.iter().all(|cut| missed(cut) <= scale.time_limit(3.5)),
-        "{cuts:?}"
-    );
-    assert!(
-        long.iter()
-            .all(|cut| (9.0..=scale.time_limit(12.0)).contains(&missed(cut))),
-        "{long:?}"
-    );
+    assert!(cuts.iter().all(|cut| missed(cut) <= scale.time_limit(3.5)), "{cuts:?}");
+    assert!(long.iter().all(|cut| (9.0..=scale.time_limit(12.0)).contains(&missed(cut))), "{long:?}");
     let figures = json!({
         "answers_over_40_ms_and_3_percent": answers, "answer_median_s": quantile(&took, 0.5),
         "answer_max_s": quantile(&took, 1.0), "rebinds": rebinds, "sessions_lost": 0,
@@ -97,11 +84,7 @@ fn chat(coordinator: &Machine, tokens: u32) -> Result<Duration, String> {
     let began = Instant::now();
     let (ok, text, errors) =
         coordinator.pomona(&["chat", "--max-tokens", &tokens.to_string(), "Hello there"]);
-    if ok && !text.trim().is_empty() {
-        Ok(began.elapsed())
-    } else {
-        Err(errors)
-    }
+    if ok && !text.trim().is_empty() { Ok(began.elapsed()) } else { Err(errors) }
 }
 
 /// How often a session with the node ended.

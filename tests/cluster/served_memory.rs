@@ -26,9 +26,7 @@ fn start_server(group: &MemoryGroup, port: u16) -> Process {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/growing_server.py");
     let mut python = Command::new("python3");
     python.arg(script).arg(port.to_string());
-    Process::spawn(&mut group.confine(&python))
-        .expect("python3")
-        .without_grace()
+    Process::spawn(&mut group.confine(&python)).expect("python3").without_grace()
 }
 
 pub(crate) fn run(_scale: Scale) -> Value {
@@ -55,9 +53,7 @@ pub(crate) fn run(_scale: Scale) -> Value {
     let watched_from = sequence().expect("a report") + WATCH_DELAY_REPORTS;
     eventually("it is watched", SOON, || sequence() >= Some(watched_from));
     group.limit(group.used() + HEADROOM_BYTES);
-    eventually("what it started is killed", SOON, || {
-        ask(&home, "Please have it grow").0 == 200
-    });
+    eventually("what it started is killed", SOON, || ask(&home, "Please have it grow").0 == 200);
     eventually("that kill is counted", SOON, || kills(&home) == 1);
     assert!(!server.has_ended(), "it goes on without");
     eventually("it has started another", SOON, || ask(&home, "Hi").0 == 200);
@@ -69,9 +65,7 @@ pub(crate) fn run(_scale: Scale) -> Value {
     eventually("the kill is counted", SOON, || kills(&home) == 2);
     group.limit(8_000_000_000);
     let _server = start_server(&group, port);
-    eventually("the last copy of its model stays", SOON, || {
-        ask(&home, "Hi").0 == 200
-    });
+    eventually("the last copy of its model stays", SOON, || ask(&home, "Hi").0 == 200);
     let tickets = home.json(&["gates", "show"])["tickets"].to_string();
     assert!(tickets.contains("is killed when it runs"), "{tickets}");
     json!({ "kills_seen": kills(&home), "rss_with_what_it_started_mb": held / 1_000_000 })

@@ -34,10 +34,7 @@ pub(crate) fn run(_: Scale) -> Value {
     builds(false);
     let (mut coordinator, mut laptop, mut rack) = (Machine::empty(), Machine::empty(), Machine::empty());
     pin_pair(&mut coordinator, (&mut laptop, &mut rack), &script);
-    let own = of_role(&coordinator, "laptop")["id"]
-        .as_str()
-        .expect("an id")
-        .to_owned();
+    let own = of_role(&coordinator, "laptop")["id"].as_str().expect("an id").to_owned();
     let mut asked = 0;
     let mut ask = |words: usize, count: usize| -> Vec<(bool, f64)> {
         let mut one = || {
@@ -51,12 +48,7 @@ pub(crate) fn run(_: Scale) -> Value {
     let build = start_build(0);
     builds(true);
     let first = ask(LONG_PROMPT_WORDS, 1);
-    let left = || {
-        laptop
-            .log()
-            .matches("request continues on another target")
-            .count()
-    };
+    let left = || laptop.log().matches("request continues on another target").count();
     let moved = left();
     let beside = ask(LONG_PROMPT_WORDS, PROMPTS_PER_PHASE);
     let short = ask(SHORT_PROMPT_WORDS, PROMPTS_PER_PHASE);
@@ -85,11 +77,7 @@ pub(crate) fn run(_: Scale) -> Value {
         &json!({ "figures": figures, "usual": usual, "first": first, "beside": beside, "short": short,
             "alone": alone, "after": after }),
     );
-    assert_eq!(
-        (here(&usual), here(&after)),
-        (BASELINE_PROMPTS, PROMPTS_PER_PHASE),
-        "{figures}"
-    );
+    assert_eq!((here(&usual), here(&after)), (BASELINE_PROMPTS, PROMPTS_PER_PHASE), "{figures}");
     assert_eq!((here(&beside), here(&short)), (0, PROMPTS_PER_PHASE), "{figures}");
     assert_eq!(moved, 1, "{figures}");
     assert_eq!(cached_at, own, "a cached prompt left the laptop");
@@ -99,9 +87,7 @@ pub(crate) fn run(_: Scale) -> Value {
 
 /// Requests one token for a numbered prompt; gives the node that answered, and the seconds that it took.
 fn ask_case(port: u16, nth: usize, words: usize) -> (String, f64) {
-    let text: String = (0..words)
-        .map(|i| format!("{} ", (i * 7 + nth * 31) % 97))
-        .collect();
+    let text: String = (0..words).map(|i| format!("{} ", (i * 7 + nth * 31) % 97)).collect();
     let began = Instant::now();
     let mut response = agent()
         .post(format!("http://127.0.0.1:{port}/v1/chat/completions"))

@@ -65,11 +65,7 @@ pub(crate) fn run(_: Scale) -> Value {
         });
         done.store(true, Ordering::Relaxed);
         let asked = person.join().expect("a person");
-        (
-            asked,
-            watcher.join().expect("a watcher"),
-            (tightened_s, tripped_s, cleared_s),
-        )
+        (asked, watcher.join().expect("a watcher"), (tightened_s, tripped_s, cleared_s))
     });
     let (tightened_s, tripped_s, cleared_s) = times;
     let shed_levels = figures_by_level(&samples, &asked);
@@ -85,10 +81,7 @@ pub(crate) fn run(_: Scale) -> Value {
     assert!(of_level("tighten") * 2.0 < of_level("normal"), "{figures}");
     assert!(of_level("pause") < 0.1, "{figures}");
     // The gate's own times, and those of the reports.
-    assert!(
-        tightened_s > 55.0 && tripped_s > tightened_s + 25.0 && cleared_s > 115.0,
-        "{figures}"
-    );
+    assert!(tightened_s > 55.0 && tripped_s > tightened_s + 25.0 && cleared_s > 115.0, "{figures}");
     figures
 }
 
@@ -97,14 +90,10 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     let here = || of_role(coordinator, "rack");
     let began = Instant::now();
     late.store(true, Ordering::Relaxed);
-    eventually("batch is made small", TIGHTEN_TIMEOUT, || {
-        shed_level(&here()) == "tighten"
-    });
+    eventually("batch is made small", TIGHTEN_TIMEOUT, || shed_level(&here()) == "tighten");
     let tightened_s = began.elapsed().as_secs_f64();
     assert!(!has_tripped(coordinator, "tail"), "batch is made small first");
-    eventually("the gate trips", TRIP_TIMEOUT, || {
-        has_tripped(coordinator, "tail")
-    });
+    eventually("the gate trips", TRIP_TIMEOUT, || has_tripped(coordinator, "tail"));
     let tripped_s = began.elapsed().as_secs_f64();
     refuses_more(coordinator, "tail");
     let gates = coordinator.json(&["gates", "show"]);
@@ -136,12 +125,9 @@ fn figures_by_level(samples: &[(Instant, String, u64)], asked: &[(Instant, f64)]
 
 /// Batch tokens a second while it was at a level.
 fn levels_made(samples: &[(Instant, String, u64)], wanted: &str) -> f64 {
-    let of_level = by_level(samples)
-        .into_iter()
-        .filter(|(shed_level, ..)| shed_level == wanted);
-    let (seconds, tokens) = of_level.fold((0.0, 0), |(seconds, all), (_, _, more, tokens)| {
-        (seconds + more, all + tokens)
-    });
+    let of_level = by_level(samples).into_iter().filter(|(shed_level, ..)| shed_level == wanted);
+    let (seconds, tokens) =
+        of_level.fold((0.0, 0), |(seconds, all), (_, _, more, tokens)| (seconds + more, all + tokens));
     tokens as f64 / f64::max(seconds, 1e-9)
 }
 

@@ -27,17 +27,13 @@ pub(crate) fn run(_: Scale) -> Value {
         start_engine(&coordinator, node, role, others + 1);
     }
     let here = || of_role(&coordinator, "laptop");
-    eventually("its memory is told", SOON, || {
-        rss(&here()) > Some(MIN_WEIGHT_BYTES)
-    });
+    eventually("its memory is told", SOON, || rss(&here()) > Some(MIN_WEIGHT_BYTES));
     let before = rss(&here());
 
     pressure(90).expect("a script");
     let began = Instant::now();
     eventually("batch is held off", SOON, || shed_level(&here()) == "hold");
-    eventually("the model makes room", UNLOAD_TIMEOUT, || {
-        shed_level(&here()) == "unload"
-    });
+    eventually("the model makes room", UNLOAD_TIMEOUT, || shed_level(&here()) == "unload");
     let unloaded_s = began.elapsed().as_secs_f64();
     let began = Instant::now();
     eventually("its memory is free", SOON, || {

@@ -59,9 +59,7 @@ fn update_from(released: &Path) -> Value {
             });
         }
         for nth in 0..3 {
-            pauses.push(update(&mut coordinators[nth], |machine| {
-                machine.start_coordinator()
-            }));
+            pauses.push(update(&mut coordinators[nth], |machine| machine.start_coordinator()));
             for machine in &coordinators {
                 eventually("the coordinators are whole", SOON, || is_whole(machine, 3));
             }
@@ -80,11 +78,7 @@ fn update_from(released: &Path) -> Value {
         }
     });
     let (_, shown, _) = coordinators[0].pomona(&["nodes"]);
-    assert_eq!(
-        shown.contains("runs another version"),
-        released != programs(),
-        "{shown}"
-    );
+    assert_eq!(shown.contains("runs another version"), released != programs(), "{shown}");
     // None has to move if all end while their machines drain.
     let log = nodes[0].log();
     // The first text is that of the released programs.
@@ -115,9 +109,7 @@ fn lacks_stop(released: &Path) -> bool {
 }
 
 fn lacks_batches(released: &Path) -> bool {
-    ["c3a581d", "4c73439"]
-        .iter()
-        .any(|commit| released.ends_with(commit))
+    ["c3a581d", "4c73439"].iter().any(|commit| released.ends_with(commit))
 }
 
 /// At an updated coordinator, while another one is not.
@@ -133,9 +125,7 @@ fn refuses_stop(coordinators: &[Machine], nth: usize) {
     for machine in coordinators {
         eventually("the coordinators stay whole", SOON, || is_whole(machine, 3));
     }
-    eventually("the model stays loaded", SOON, || {
-        holders(&coordinators[0], MODEL) == 3
-    });
+    eventually("the model stays loaded", SOON, || holders(&coordinators[0], MODEL) == 3);
 }
 
 fn stops_until_a_request(coordinator: &Machine, entry: u16) {
@@ -147,10 +137,7 @@ fn stops_until_a_request(coordinator: &Machine, entry: u16) {
 
 /// At an updated coordinator, while another one is not.
 fn refuses_batches(coordinator: &Machine) {
-    let client = Client {
-        port: coordinator.coordinator,
-        key: "none",
-    };
+    let client = Client { port: coordinator.coordinator, key: "none" };
     client.wait_ready();
     let messages = json!({ "requests": [{ "custom_id": "a", "params": greedy("Hi", 2) }] });
     for (status, answer) in [
@@ -158,19 +145,13 @@ fn refuses_batches(coordinator: &Machine) {
         client.call("POST", "/v1/messages/batches", &messages),
     ] {
         let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(
-            status == 501 && message.contains("older program"),
-            "{status}: {answer}"
-        );
+        assert!(status == 501 && message.contains("older program"), "{status}: {answer}");
     }
     assert!(blobs(coordinator).is_empty());
 }
 
 fn runs_a_batch(node: &Machine, key: &Value) {
-    let client = Client {
-        port: node.node,
-        key: key["key"].as_str().expect("a key"),
-    };
+    let client = Client { port: node.node, key: key["key"].as_str().expect("a key") };
     client.wait_ready();
     client.complete_output(&client.submit(&input([greedy("Hi", 2)])), 1);
 }
@@ -189,17 +170,13 @@ fn start_released(released: &Path) -> ([Machine; 3], [Machine; 3]) {
     for machine in coordinators.iter_mut().chain(&mut nodes) {
         machine.install(released.to_owned());
     }
-    found(&mut coordinators, |first| {
-        vec!["--coordinator".into(), first.quic()]
-    });
+    found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
     for (node, role) in nodes.iter_mut().zip(["laptop", "rack", "rack"]) {
         node.pull_model();
         join(&coordinators[0], node, role, Some(&coordinators[0].quic()));
         node.start_node(ENGINE);
     }
-    eventually("all have the model", SOON, || {
-        holders(&coordinators[0], MODEL) == 3
-    });
+    eventually("all have the model", SOON, || holders(&coordinators[0], MODEL) == 3);
     if lacks_batches(released) {
         updated_node_refuses_batches(&coordinators[0], released);
     }
@@ -212,10 +189,7 @@ fn updated_node_refuses_batches(coordinator: &Machine, released: &Path) {
     join(coordinator, &node, "laptop", Some(&coordinator.quic()));
     node.install(programs());
     node.start_node("none");
-    let client = Client {
-        port: node.node,
-        key: "none",
-    };
+    let client = Client { port: node.node, key: "none" };
     eventually("it names the old coordinators", SOON, || {
         client.try_upload(b"{}").1["error"]["code"] == "coordinator_too_old"
     });
@@ -224,18 +198,12 @@ fn updated_node_refuses_batches(coordinator: &Machine, released: &Path) {
 /// Asserts that every answer is complete, and equal to its client's first one.
 fn assert_complete_and_repeatable(answers: &[(usize, Result<Streamed, String>)]) {
     for (client, answer) in answers {
-        let answer = answer
-            .as_ref()
-            .unwrap_or_else(|why| panic!("client {client}: {why}"));
+        let answer = answer.as_ref().unwrap_or_else(|why| panic!("client {client}: {why}"));
         assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
         assert_eq!(answer.usage["completion_tokens"], TOKENS);
         let first = answers.iter().find(|(other, _)| other == client);
         let first = first.and_then(|(_, first)| first.as_ref().ok());
-        assert_eq!(
-            Some(&answer.text),
-            first.map(|first| &first.text),
-            "client {client}"
-        );
+        assert_eq!(Some(&answer.text), first.map(|first| &first.text), "client {client}");
     }
 }
 
@@ -269,10 +237,7 @@ fn keeps_what_was_stored(coordinators: &[Machine], key: &Value) {
     }
     let url = format!("http://127.0.0.1:{}/v1/models", coordinators[1].coordinator);
     let authorization = format!("Bearer {}", key["key"].as_str().expect("a key"));
-    let answer = pomona_tests::agent()
-        .get(url)
-        .header("authorization", authorization)
-        .call();
+    let answer = pomona_tests::agent().get(url).header("authorization", authorization).call();
     assert_eq!(answer.expect("an answer").status(), 200);
     // What only the new version knows is open to all of them.
     let (ok, _, errors) = coordinators[2].pomona(&["model", "alias", "gpt-*", MODEL]);

@@ -29,14 +29,8 @@ fn spawn(mut command: Command, arguments: &str) -> Child {
 fn ticket(run: Child, verdict: &str) -> Value {
     let output = run.wait_with_output().unwrap();
     let ticket: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert!(
-        ticket["summary"].as_str().unwrap().starts_with(verdict),
-        "{ticket:#}"
-    );
-    assert_eq!(
-        output.status.success(),
-        verdict.starts_with("Kept") || verdict.starts_with("Passed")
-    );
+    assert!(ticket["summary"].as_str().unwrap().starts_with(verdict), "{ticket:#}");
+    assert_eq!(output.status.success(), verdict.starts_with("Kept") || verdict.starts_with("Passed"));
     ticket
 }
 
@@ -51,20 +45,14 @@ fn assert_knobs_as_before(cluster: &Cluster) {
 
 fn assert_refused(cluster: &Cluster, argument: &str, cause: &str) {
     let (ok, _, errors) = cluster.pomona(&["accept", argument]);
-    assert!(
-        !ok && errors.contains(cause) && errors.lines().count() == 1,
-        "{argument}: {errors}"
-    );
+    assert!(!ok && errors.contains(cause) && errors.lines().count() == 1, "{argument}: {errors}");
 }
 
 #[test]
 fn real_engine_run_detects_a_batch_window_over_budget() {
     let cluster = Cluster::configured("mlx", FAST_REPORTS);
     let shape = "--isolated --requests 2 --streams 2 --tokens 3 --prompt-words 2 --batch-prompt-words 2";
-    let run = start(
-        &cluster,
-        &format!("batch.window_ms=3000 --budget batch.ttft_ms=3000 {LENIENT} {shape}"),
-    );
+    let run = start(&cluster, &format!("batch.window_ms=3000 --budget batch.ttft_ms=3000 {LENIENT} {shape}"));
     let ticket = ticket(run, "Rolled back: with batch.window_ms=3000, batch had");
     assert_knobs_as_before(&cluster);
     assert!(ticket["conditions"][3]["peak_memory_percent"].as_f64() > Some(0.0));
@@ -74,18 +62,9 @@ fn real_engine_run_detects_a_batch_window_over_budget() {
     let late = ticket["measurements"][3]["ttft_p95_ms"].to_string();
     for ending in ["md", "html", "csv", "json"] {
         let file = cluster.state.path().join("ticket").with_extension(ending);
+        assert!(cluster.pomona(&["ticket", "export", "-o", file.to_str().unwrap()]).0);
         assert!(
-            cluster
-                .pomona(&["ticket", "export", "-o", file.to_str().unwrap()])
-                .0
-        );
-        assert!(
-            std::fs::read_to_string(file)
-                .unwrap()
-                .replace(',', "")
-                .matches(&late)
-                .count()
-                >= 3,
+            std::fs::read_to_string(file).unwrap().replace(',', "").matches(&late).count() >= 3,
             "{ending}"
         );
     }
@@ -102,17 +81,11 @@ fn real_engine_run_always_detects_a_slice_over_budget() {
             &cluster,
             &format!("slice_ms=1000 batch.prefill_chunk=512 --budget interactive.ttft_ms=600 {shape}"),
         );
-        let ticket = ticket(
-            run,
-            "Rolled back: with batch.prefill_chunk=512 slice_ms=1000, interactive beside batch",
-        );
+        let ticket =
+            ticket(run, "Rolled back: with batch.prefill_chunk=512 slice_ms=1000, interactive beside batch");
         println!("{}", ticket["summary"]);
         let checks = ticket["budgets"].as_array().unwrap();
-        assert!(
-            checks
-                .iter()
-                .all(|check| check["baseline"].as_f64() <= check["limit"].as_f64())
-        );
+        assert!(checks.iter().all(|check| check["baseline"].as_f64() <= check["limit"].as_f64()));
         assert_knobs_as_before(&cluster);
     }
 }
@@ -133,10 +106,7 @@ fn a_change_within_its_budgets_is_kept_and_other_traffic_is_counted() {
     }
     assert_eq!(cluster.json(&["ticket", "list"]), json!([]));
 
-    let run = start(
-        &cluster,
-        &format!("{LENIENT} --requests 3 --streams 3 --tokens 50"),
-    );
+    let run = start(&cluster, &format!("{LENIENT} --requests 3 --streams 3 --tokens 50"));
     eventually("the candidate is on trial", SOON, || window_ms(&cluster) == 200);
     assert_refused(&cluster, "slice_ms=20", "is in another acceptance run");
     assert_eq!(cluster.post("/v1/chat/completions", &greedy("Hi", 300)).0, 200);
@@ -144,28 +114,17 @@ fn a_change_within_its_budgets_is_kept_and_other_traffic_is_counted() {
     let conditions = ticket["conditions"].as_array().unwrap().iter();
     assert!(conditions.filter_map(|row| row["other_requests"].as_u64()).max() > Some(0));
     assert_eq!(ticket["ticket"][0]["knob_version_after"], 1);
-    assert_eq!(
-        cluster.json(&["knobs", "show"])["knobs"]["batch"]["window_ms"],
-        200
-    );
+    assert_eq!(cluster.json(&["knobs", "show"])["knobs"]["batch"]["window_ms"], 200);
 }
 
 #[test]
 fn killed_run_always_restores_the_knobs() {
     let cluster = Cluster::configured("echo:10", FAST_REPORTS);
-    let steps = || {
-        cluster.json(&["ticket", "show"])["steps"]
-            .as_array()
-            .unwrap()
-            .len()
-    };
+    let steps = || cluster.json(&["ticket", "show"])["steps"].as_array().unwrap().len();
     let tickets = || cluster.json(&["ticket", "list"]).as_array().unwrap().len();
     // Odd steps precede a baseline, even ones a candidate. With a background budget there are ten measurements, so
     // five are left when the last signal is due.
-    for (nth, (step, signal)) in (1..=5)
-        .flat_map(|step| [(step, "INT"), (step, "KILL")])
-        .enumerate()
-    {
+    for (nth, (step, signal)) in (1..=5).flat_map(|step| [(step, "INT"), (step, "KILL")]).enumerate() {
         let mut run = start(
             &cluster,
             &format!("{LENIENT} --budget background.ttft_ms=900000 --requests 2 --streams 2 --tokens 25"),
@@ -214,9 +173,7 @@ fn tripped_gate_aborts_the_run_and_blocks_the_next() {
     eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
     let run = start_long_run(&coordinator);
     for kills in 0..2 {
-        eventually("it answers", SOON, || {
-            post_to(other.node, "/v1/chat/completions", &request).0 == 200
-        });
+        eventually("it answers", SOON, || post_to(other.node, "/v1/chat/completions", &request).0 == 200);
         send("KILL", other.engine_pid());
         eventually("the kill is counted", SOON, || {
             coordinator.json(&["gates"])["kills"][0]["at_s"][kills].is_u64()
@@ -226,10 +183,7 @@ fn tripped_gate_aborts_the_run_and_blocks_the_next() {
     for said in [stopped, coordinator.pomona(&["accept"]).2] {
         assert!(said.contains("the kills gate of fragile has tripped"), "{said}");
     }
-    assert_eq!(
-        coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"],
-        "fragile"
-    );
+    assert_eq!(coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"], "fragile");
 }
 
 #[test]
@@ -248,10 +202,7 @@ fn node_restores_its_knobs_when_the_coordinator_dies_mid_run() {
 
 #[test]
 fn busy_cluster_refuses_a_run() {
-    let cluster = Cluster::configured(
-        "echo:10",
-        &format!("{FAST_REPORTS}[engine.batch]\nmax_slots = 1\n"),
-    );
+    let cluster = Cluster::configured("echo:10", &format!("{FAST_REPORTS}[engine.batch]\nmax_slots = 1\n"));
     let other = hold_stream(cluster.coordinator, "Hi");
     let others =
         || cluster.json(&["nodes"])[0]["report"]["engine"]["classes"]["interactive"]["running"].take();
@@ -281,9 +232,7 @@ fn run_avoids_laptops_while_a_mini_has_the_model() {
     assert_eq!(coordinator.json(&["knobs", "show"])["history"], json!([]));
 
     let run = start_at(&coordinator, "--laptops --requests=10000");
-    eventually("it has begun", SOON, || {
-        coordinator.json(&["ticket", "list"])[1].is_object()
-    });
+    eventually("it has begun", SOON, || coordinator.json(&["ticket", "list"])[1].is_object());
     laptop.stop();
     ticket(run, "Stopped: air ");
 }

@@ -49,10 +49,7 @@ fn forwarded_address_outlasts_the_clusters_list_and_a_restart() {
     join(&hosted, &first, &name);
     run_once(&mut hosted, &first);
     let listed = row(&hosted.json(&["node", "connect"]), &name);
-    assert_eq!(
-        (&listed["sources"], &listed["answers"]),
-        (&json!(["given"]), &json!(true))
-    );
+    assert_eq!((&listed["sources"], &listed["answers"]), (&json!(["given"]), &json!(true)));
 
     // From another network, nothing answers at the address that the cluster names.
     fs::write(hosted.path(STORED), format!("127.0.0.1:{}", free_port())).unwrap();
@@ -64,11 +61,9 @@ fn forwarded_address_outlasts_the_clusters_list_and_a_restart() {
     fs::remove_file(hosted.path(GIVEN)).unwrap();
     fs::write(hosted.path(STORED), format!("{forwarded}\n{}", first.quic())).unwrap();
     hosted.start_node("echo");
-    eventually(
-        "the address stays where a released version reads it",
-        SOON,
-        || fs::read_to_string(hosted.path(STORED)).unwrap() == format!("{}\n{forwarded}", first.quic()),
-    );
+    eventually("the address stays where a released version reads it", SOON, || {
+        fs::read_to_string(hosted.path(STORED)).unwrap() == format!("{}\n{forwarded}", first.quic())
+    });
     assert_eq!(fs::read_to_string(hosted.path(GIVEN)).unwrap(), forwarded);
 }
 
@@ -94,10 +89,9 @@ fn running_node_follows_connect_after_the_coordinator_moved() {
         fs::read_to_string(mini.path(STORED)).unwrap().starts_with(&new)
     });
 
-    for (arguments, advice) in [
-        (["--forget", "localhost"], "not a given"),
-        ([old.as_str(), "a b"], "HOST:PORT"),
-    ] {
+    for (arguments, advice) in
+        [(["--forget", "localhost"], "not a given"), ([old.as_str(), "a b"], "HOST:PORT")]
+    {
         let (ok, _, errors) = mini.pomona(&["node", "connect", arguments[0], arguments[1]]);
         assert!(!ok && errors.contains(advice), "{errors}");
     }

@@ -26,11 +26,7 @@ fn home(script: &Path) -> Cluster {
 }
 
 fn watts(script: &Path, watts: f64) {
-    std::fs::write(
-        script,
-        json!({ "has_battery": true, "power_watts": watts }).to_string(),
-    )
-    .unwrap();
+    std::fs::write(script, json!({ "has_battery": true, "power_watts": watts }).to_string()).unwrap();
 }
 
 fn asking(model: &str, prompt: &str, max_tokens: u32) -> Value {
@@ -52,10 +48,7 @@ fn is_served(home: &Cluster, expected: &str, body: &Value) {
     for port in [home.coordinator, home.node] {
         let (status, answer) = post_to(port, "/v1/chat/completions", body);
         assert_eq!((status, content(&answer)), (200, expected), "{answer}");
-        assert!(
-            answer["usage"]["completion_tokens"].as_u64() > Some(0),
-            "{answer}"
-        );
+        assert!(answer["usage"]["completion_tokens"].as_u64() > Some(0), "{answer}");
         assert!(answer["pomona"][0]["node"].is_string(), "{answer}");
         let mut streamed = body.clone();
         streamed["stream"] = true.into();
@@ -86,16 +79,9 @@ fn is_shedding(home: &Cluster) -> bool {
 fn rack(home: &Cluster, url: &str) -> Machine {
     let mut rack = Machine::empty();
     let made = home.json(&["token", "create", "--role", "rack", "--name", "rack"]);
-    rack.json(&[
-        "join",
-        made["token"].as_str().unwrap(),
-        "--coordinator",
-        &home.quic(),
-    ]);
+    rack.json(&["join", made["token"].as_str().unwrap(), "--coordinator", &home.quic()]);
     rack.start_node("echo");
-    eventually("it adopts the server", SOON, || {
-        rack.pomona(&["engine", "adopt", url, "--name", SERVED]).0
-    });
+    eventually("it adopts the server", SOON, || rack.pomona(&["engine", "adopt", url, "--name", SERVED]).0);
     rack
 }
 
@@ -114,10 +100,7 @@ fn a_hot_machine_is_relieved(home: &Cluster, script: &Path, url: &str, expected:
     let waiting = std::thread::spawn(move || stream_from(entry, &waiting));
     eventually("it is relieved", SHED_TIMEOUT, || is_shedding(home));
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &batch);
-    assert!(
-        status == 429 && answer.to_string().contains("shedding batch work"),
-        "{status}: {answer}"
-    );
+    assert!(status == 429 && answer.to_string().contains("shedding batch work"), "{status}: {answer}");
     assert_eq!(post_to(home.node, "/v1/chat/completions", &person).0, 200);
     // Earlier requests move to another machine with such a server, once there is one.
     assert!(!waiting.is_finished());
@@ -153,20 +136,13 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
         assert!(!ok && errors.contains(why), "{arguments:?}: {errors}");
     }
     // A sensor that is stuck has said nothing: its node would rest for good.
-    let draws = || {
-        get_from(home.node, "/metrics")
-            .1
-            .contains("pomona_node_power_watts")
-    };
+    let draws = || get_from(home.node, "/metrics").1.contains("pomona_node_power_watts");
     eventually("its power is read", SOON, draws);
     watts(&script, 10_000.0);
     eventually("ten kilowatts are no reading", SOON, || !draws());
     watts(&script, 12.0);
     let adopted = home.json(&["engine", "adopt", &url, "--name", SERVED, "--slots", "2"]);
-    assert!(
-        adopted["adopted"]["memory_bytes"].as_u64() > Some(1 << 20),
-        "{adopted}"
-    );
+    assert!(adopted["adopted"]["memory_bytes"].as_u64() > Some(1 << 20), "{adopted}");
 
     let body = asking(SERVED, "Hi", 6);
     let own = server.post("/v1/chat/completions", &greedy("Hi", 6)).1;
@@ -184,10 +160,7 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
     special["top_k"] = 5.into();
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &special);
     assert!(
-        status == 400
-            && answer
-                .to_string()
-                .contains("`top_k` is not a standard OpenAI parameter"),
+        status == 400 && answer.to_string().contains("`top_k` is not a standard OpenAI parameter"),
         "{answer}"
     );
     let (status, metrics) = get_from(home.node, "/metrics");
@@ -202,10 +175,7 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
     eventually("the node's own engine is back", SOON, || {
         post_to(home.node, "/v1/chat/completions", &asking(MODEL, "Hi", 3)).0 == 200
     });
-    assert_eq!(
-        home.json(&["engine", "show"]),
-        json!({ "lent_to": null, "models": [] })
-    );
+    assert_eq!(home.json(&["engine", "show"]), json!({ "lent_to": null, "models": [] }));
 }
 
 /// Gives a Python server a cache of the hub in this folder, where it finds no models.
@@ -277,10 +247,7 @@ fn llama_server_is_adopted() {
         command
     });
     let adopted = &adoption["adopted"];
-    assert_eq!(
-        (&adopted["context"], &adopted["slots"]),
-        (&json!(1024), &json!(4))
-    );
+    assert_eq!((&adopted["context"], &adopted["slots"]), (&json!(1024), &json!(4)));
 }
 
 #[test]
@@ -314,11 +281,7 @@ fn ollama_is_adopted() {
 
     body["messages"] = crate::stand_ins::long_history(3000);
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &body);
-    assert_eq!(
-        (status, &answer["error"]["code"]),
-        (400, &json!("context_length_exceeded")),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["error"]["code"]), (400, &json!("context_length_exceeded")), "{answer}");
     // Its runner would outlive a killed server.
     assert!(ollama(&["stop", TAGGED]).output().unwrap().status.success());
 }

@@ -83,11 +83,7 @@ impl Case {
 
 impl Right {
     fn check(&self, answer: &Answer) -> Result<(), String> {
-        let calls: Value = answer
-            .calls
-            .iter()
-            .map(|call| json!([call.name, call.parsed()]))
-            .collect();
+        let calls: Value = answer.calls.iter().map(|call| json!([call.name, call.parsed()])).collect();
         let (text, reasoning) = (answer.text.trim(), answer.reasoning.trim());
         let is = |right: &Option<String>, got: &str| right.as_ref().is_none_or(|right| right == got);
         let has = |name: &String| answer.calls.iter().any(|call| call.parsed().get(name).is_some());
@@ -100,10 +96,9 @@ impl Right {
             && !self.cut_argument.as_ref().is_some_and(has);
         match is_right {
             true => Ok(()),
-            false => Err(format!(
-                "{}, calls {calls}, text {text:?}, reasoning {reasoning:.80?}",
-                answer.finish
-            )),
+            false => {
+                Err(format!("{}, calls {calls}, text {text:?}, reasoning {reasoning:.80?}", answer.finish))
+            }
         }
     }
 }
@@ -132,19 +127,11 @@ fn check_references(port: u16, body: &Value, answer: &Answer) -> Result<(), Stri
         ask(port, Protocol::Responses, &body)
             .map(|answer| answer.events[0]["usage"]["input_tokens"].as_u64().unwrap())
     };
-    let references = answer
-        .turns
-        .iter()
-        .map(|item| json!({ "type": "item_reference", "id": item["id"] }));
-    let (referred, whole) = (
-        prompt_tokens(references.collect())?,
-        prompt_tokens(answer.turns.clone())?,
-    );
+    let references = answer.turns.iter().map(|item| json!({ "type": "item_reference", "id": item["id"] }));
+    let (referred, whole) = (prompt_tokens(references.collect())?, prompt_tokens(answer.turns.clone())?);
     match referred == whole {
         true => Ok(()),
-        false => Err(format!(
-            "a prompt of {referred} tokens by reference, of {whole} with the items"
-        )),
+        false => Err(format!("a prompt of {referred} tokens by reference, of {whole} with the items")),
     }
 }
 
@@ -154,10 +141,7 @@ fn irregular_outputs_and_requests_are_handled() {
     let names: BTreeSet<&str> = cases.iter().map(|case| case.request.family.as_str()).collect();
     let mut failures = Vec::new();
     let mut failed = BTreeSet::new();
-    let machine = families::start(
-        &Vec::from_iter(names),
-        &cases.iter().map(Case::turn).collect::<Vec<_>>(),
-    );
+    let machine = families::start(&Vec::from_iter(names), &cases.iter().map(Case::turn).collect::<Vec<_>>());
     for case in &cases {
         for protocol in case.protocols.as_deref().unwrap_or(&Protocol::ALL) {
             for (is_streamed, mode) in [(false, "whole"), (true, "streamed")] {
@@ -168,13 +152,7 @@ fn irregular_outputs_and_requests_are_handled() {
             }
         }
     }
-    assert!(
-        failed.is_empty(),
-        "{} of {} cases fail:\n{}",
-        failed.len(),
-        cases.len(),
-        failures.join("\n")
-    );
+    assert!(failed.is_empty(), "{} of {} cases fail:\n{}", failed.len(), cases.len(), failures.join("\n"));
 }
 
 /// Clients that count only events towards their idle limit ignore comments.
@@ -184,11 +162,7 @@ fn heartbeats_of_messages_and_responses_are_events() {
     // Two heartbeats are due before the first token.
     let delay = 2 * pomona_common::limits::SSE_KEEP_ALIVE.as_millis() + 1000;
     families::serve(&mut machine, &format!("echo:{delay}"), &["qwen3"]);
-    let request = Request {
-        family: "qwen3".into(),
-        max_tokens: Some(1),
-        ..Request::default()
-    };
+    let request = Request { family: "qwen3".into(), max_tokens: Some(1), ..Request::default() };
     let check = |protocol: Protocol, kind: &str, at_start: usize| {
         let answer = ask(machine.node, protocol, &request.body(protocol, QUESTION, true)).unwrap();
         let events = answer.events.iter().filter(|event| event["type"] == kind).count();

@@ -84,13 +84,7 @@ impl Scripted {
         let printed = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         let file = fs::read_to_string(self.file()).unwrap();
-        assert_eq!(
-            file,
-            AFTER,
-            "{}: {printed}{errors}{}",
-            program.display(),
-            self.machine.log()
-        );
+        assert_eq!(file, AFTER, "{}: {printed}{errors}{}", program.display(), self.machine.log());
         println!("{}: changed the file", program.display());
     }
 
@@ -150,12 +144,8 @@ fn codex_changes_a_file() {
     );
     agent.configure(".codex/config.toml", &settings);
     let program = packages.join("node_modules/.bin/codex");
-    let arguments = [
-        "exec",
-        "--skip-git-repo-check",
-        "--dangerously-bypass-approvals-and-sandbox",
-        "Change hello.txt",
-    ];
+    let arguments =
+        ["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox", "Change hello.txt"];
     agent.changes_the_file(&program, &arguments, &[]);
     agent.prompts_go_on();
 }
@@ -188,11 +178,7 @@ fn opencode_changes_a_file() {
 fn launched_agents_change_a_file_despite_their_own_settings() {
     let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
     let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
-    let codex = [
-        "exec",
-        "--skip-git-repo-check",
-        "--dangerously-bypass-approvals-and-sandbox",
-    ];
+    let codex = ["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"];
     let cases: [(&str, &[&str], &str, &str); 3] = [
         ("claude", &["--allowedTools=Bash", "-p"], "Bash", "command"),
         ("codex", &codex, "exec_command", "cmd"),
@@ -200,9 +186,7 @@ fn launched_agents_change_a_file_despite_their_own_settings() {
     ];
     for (tool, arguments, shell, field) in cases {
         let agent = Scripted::start(|_| with_shell(shell, field));
-        eventually("the node runs", SOON, || {
-            agent.machine.path("running-node.json").exists()
-        });
+        eventually("the node runs", SOON, || agent.machine.path("running-node.json").exists());
         let own =
             json!({ "env": { "ANTHROPIC_BASE_URL": agent.base() + "/wrong", "ANTHROPIC_MODEL": "wrong" } });
         agent.configure(".claude/settings.json", &own.to_string());
@@ -228,13 +212,7 @@ fn continue_changes_a_file() {
     agent.configure("continue.yaml", &settings);
     let settings = agent.home.path().join("continue.yaml");
     let program = packages.join("node_modules/.bin/cn");
-    let arguments = [
-        "-p",
-        "Change hello.txt",
-        "--auto",
-        "--config",
-        &settings.to_string_lossy(),
-    ];
+    let arguments = ["-p", "Change hello.txt", "--auto", "--config", &settings.to_string_lossy()];
     agent.changes_the_file(&program, &arguments, &[]);
 }
 

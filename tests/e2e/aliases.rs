@@ -27,9 +27,7 @@ fn a_machine_without_a_grant_takes_no_name_of_the_team() {
     team.turn_off_copies_on_demand();
     team.start_up("echo");
     pull_as(&team, "org/ours");
-    eventually("it answers", SOON, || {
-        answerer(team.coordinator, "ours") == "org/ours"
-    });
+    eventually("it answers", SOON, || answerer(team.coordinator, "ours") == "org/ours");
     for alias in ["coder", "claude-*"] {
         team.json(&["model", "alias", alias, "org/ours"]);
     }
@@ -41,23 +39,17 @@ fn a_machine_without_a_grant_takes_no_name_of_the_team() {
         (&laptop, "other/ours", "ours"),
     ] {
         let warning = format!("{model} stays on this machine, because it would change what `{taken}` means");
-        eventually("the pull warns", SOON, || {
-            pull_as(machine, model).contains(&warning)
-        });
+        eventually("the pull warns", SOON, || pull_as(machine, model).contains(&warning));
         let (_, findings, _) = machine.pomona(&["doctor"]);
         assert!(findings.contains(&format!("{model} stays on")), "{findings}");
     }
     // The leader has seen the earlier ones once it lists this one.
     assert!(!pull_as(&laptop, "free").contains("stays on"));
-    eventually("a free name is listed", SOON, || {
-        answerer(team.coordinator, "free") == "free"
-    });
+    eventually("a free name is listed", SOON, || answerer(team.coordinator, "free") == "free");
     for name in ["coder", "claude-opus", "ours"] {
         assert_eq!(answerer(team.coordinator, name), "org/ours", "{name}");
     }
-    eventually("the laptop serves its own", SOON, || {
-        answerer(laptop.node, "other/ours") == "other/ours"
-    });
+    eventually("the laptop serves its own", SOON, || answerer(laptop.node, "other/ours") == "other/ours");
 
     team.json(&["pull", "org/remote", "--name", "claude-remote", "--node", "air"]);
     eventually("an operator's pull takes the name", SOON, || {
@@ -69,11 +61,7 @@ fn a_machine_without_a_grant_takes_no_name_of_the_team() {
 fn vendor_model_names_resolve_through_aliases() {
     let home = Cluster::start("echo");
     for (alias, model, why) in [
-        (
-            "claude-*",
-            "nobody/has-this",
-            "no model is named `nobody/has-this`",
-        ),
+        ("claude-*", "nobody/has-this", "no model is named `nobody/has-this`"),
         ("two words", MODEL, "invalid model name"),
     ] {
         let (ok, _, errors) = home.pomona(&["model", "alias", alias, model]);
@@ -85,10 +73,7 @@ fn vendor_model_names_resolve_through_aliases() {
         assert!(home.pomona(&["model", "alias", alias, MODEL]).0);
     }
     let (_, listed, _) = home.pomona(&["model", "alias"]);
-    assert!(
-        listed.contains("claude-*") && listed.contains("gpt-4o"),
-        "{listed}"
-    );
+    assert!(listed.contains("claude-*") && listed.contains("gpt-4o"), "{listed}");
 
     let ask = |port: u16, name: &str| {
         let mut request = greedy("Hi", 2);
@@ -96,29 +81,18 @@ fn vendor_model_names_resolve_through_aliases() {
         post_to(port, "/v1/chat/completions", &request)
     };
     for port in [home.coordinator, home.node] {
-        for name in [
-            "claude-sonnet-4-5",
-            "Claude-Opus-4",
-            "claude-haiku:batch",
-            "gpt-4o",
-        ] {
+        for name in ["claude-sonnet-4-5", "Claude-Opus-4", "claude-haiku:batch", "gpt-4o"] {
             eventually(name, SOON, || ask(port, name).0 == 200);
         }
         assert_eq!(ask(port, "claude-sonnet-4-5").1["model"], MODEL);
         assert_eq!(ask(port, "gpt-4o-mini").0, 404);
     }
     let (_, models) = home.get("/v1/models");
-    assert!(
-        models.contains("\"gpt-4o\"") && !models.contains("claude"),
-        "{models}"
-    );
+    assert!(models.contains("\"gpt-4o\"") && !models.contains("claude"), "{models}");
     assert_eq!(home.get("/v1/models/claude-sonnet-4-5").0, 200);
 
     assert!(home.pomona(&["model", "alias", "gpt-4o", "--remove"]).0);
     eventually("it is gone", SOON, || ask(home.node, "gpt-4o").0 == 404);
     let (ok, _, errors) = home.pomona(&["model", "alias", "gpt-4o", "--remove"]);
-    assert!(
-        !ok && errors.contains("no alias pattern is named `gpt-4o`"),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains("no alias pattern is named `gpt-4o`"), "{errors}");
 }

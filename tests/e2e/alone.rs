@@ -11,10 +11,7 @@ fn isolated_node_serves_its_last_models() {
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut laptop = Machine::empty();
     laptop.pull_model();
-    laptop.join(
-        &coordinator,
-        &["token", "create", "--role", "laptop", "--name", "laptop"],
-    );
+    laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);
     laptop.start_node("echo:1");
     let ask = |laptop: &Machine| {
         let mut body = greedy("Hi", 4);

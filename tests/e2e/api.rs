@@ -29,17 +29,11 @@ fn api_behaves_as_documented() {
 }
 
 fn text(body: &Value) -> String {
-    body["choices"][0]["message"]["content"]
-        .as_str()
-        .unwrap()
-        .to_owned()
+    body["choices"][0]["message"]["content"].as_str().unwrap().to_owned()
 }
 
 fn answers_with_accounting(cluster: &Cluster) {
-    let (status, body) = cluster.post(
-        "/v1/chat/completions",
-        &greedy("What is the capital of France?", 20),
-    );
+    let (status, body) = cluster.post("/v1/chat/completions", &greedy("What is the capital of France?", 20));
     assert_eq!(status, 200, "{body}");
     assert_eq!(text(&body), "The capital of France is Paris.");
     assert_eq!(body["choices"][0]["finish_reason"], "stop");
@@ -149,10 +143,7 @@ fn choices_stops_and_logprobs(cluster: &Cluster) {
     assert_eq!(answer["choices"].as_array().unwrap().len(), 2);
     let first = &answer["choices"][0]["logprobs"]["content"][0];
     assert_eq!(first["top_logprobs"].as_array().unwrap().len(), 3);
-    assert_eq!(
-        first["token"], first["top_logprobs"][0]["token"],
-        "greedy takes the likeliest"
-    );
+    assert_eq!(first["token"], first["top_logprobs"][0]["token"], "greedy takes the likeliest");
     assert!(first["logprob"].as_f64().is_some_and(|logprob| logprob <= 0.0));
 
     let mut body = greedy("What is the capital of France?", 20);
@@ -173,10 +164,7 @@ fn choices_stops_and_logprobs(cluster: &Cluster) {
     let (status, answer) = cluster.post("/v1/completions", &completion);
     assert_eq!(status, 200);
     let text = answer["choices"][0]["text"].as_str().unwrap();
-    assert!(
-        text.starts_with("The capital of France is") && text.contains("Paris"),
-        "{text}"
-    );
+    assert!(text.starts_with("The capital of France is") && text.contains("Paris"), "{text}");
     assert_eq!(answer["choices"][0]["finish_reason"], "length");
 }
 
@@ -193,12 +181,7 @@ fn prompts_are_scored_as_evaluations_ask(cluster: &Cluster) {
     let text = "The capital of France is Paris, and that of Italy is Rome.";
     let scored = score(text.into(), 1);
     let logprobs = &scored["logprobs"];
-    let tokens: Vec<&str> = logprobs["tokens"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter_map(Value::as_str)
-        .collect();
+    let tokens: Vec<&str> = logprobs["tokens"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
     assert_eq!(tokens.concat(), scored["text"], "prompt and answer");
     assert!(logprobs["token_logprobs"][0].is_null() && logprobs["top_logprobs"][0].is_null());
     for at in [1, 5, tokens.len() - 2] {
@@ -211,12 +194,7 @@ fn prompts_are_scored_as_evaluations_ask(cluster: &Cluster) {
         let top = &next["choices"][0]["logprobs"]["top_logprobs"][0];
         match top[tokens[at]].as_f64() {
             Some(expected) => assert!((own - expected).abs() < 0.01, "{at}: {own}, not {expected}"),
-            None => assert!(
-                top.as_object()
-                    .unwrap()
-                    .values()
-                    .all(|other| other.as_f64() > Some(own))
-            ),
+            None => assert!(top.as_object().unwrap().values().all(|other| other.as_f64() > Some(own))),
         }
     }
     let long = score(text.repeat(80).into(), 0);
@@ -226,33 +204,18 @@ fn prompts_are_scored_as_evaluations_ask(cluster: &Cluster) {
     let alone = json!({ "model": MODEL, "prompt": text, "max_tokens": 1, "logprobs": 0, "echo": true });
     let (status, answer) = cluster.post("/v1/completions", &alone);
     assert_eq!(status, 200, "{answer}");
-    assert!(
-        answer["choices"][0]["logprobs"]["token_logprobs"][1].is_f64(),
-        "{answer}"
-    );
+    assert!(answer["choices"][0]["logprobs"]["token_logprobs"][1].is_f64(), "{answer}");
     let of_ids = score(json!([504, 3575, 282, 4649, 314]), 0);
-    assert_eq!(
-        of_ids["logprobs"]["tokens"].as_array().unwrap().len(),
-        5,
-        "{of_ids}"
-    );
+    assert_eq!(of_ids["logprobs"]["tokens"].as_array().unwrap().len(), 5, "{of_ids}");
     let of_one = score(json!([504]), 1);
-    assert_eq!(
-        of_one["logprobs"]["tokens"].as_array().unwrap().len(),
-        2,
-        "{of_one}"
-    );
+    assert_eq!(of_one["logprobs"]["tokens"].as_array().unwrap().len(), 2, "{of_one}");
 }
 
 /// A stop string ends an answer outside the engine, which says all the same what it took.
 fn was_accounted_for(accounting: &Value, usage: &Value) {
     assert!(accounting["prefill_ms"].as_f64() > Some(0.0), "{accounting}");
     assert!(accounting["step_share_ms"].as_f64() > Some(0.0), "{accounting}");
-    assert!(
-        accounting["build"]
-            .as_str()
-            .is_some_and(|build| !build.is_empty())
-    );
+    assert!(accounting["build"].as_str().is_some_and(|build| !build.is_empty()));
     // "The", " capital", " of", " France", " is".
     assert_eq!(usage["completion_tokens"], 5, "{usage}");
 }
@@ -265,9 +228,7 @@ fn shared_prefixes_are_prefilled_once(cluster: &Cluster) {
             { "role": "user", "content": prompt },
         ]);
         let (_, answer) = cluster.post("/v1/chat/completions", &body);
-        answer["usage"]["prompt_tokens_details"]["cached_tokens"]
-            .as_u64()
-            .unwrap()
+        answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
     };
     cached("one");
     cached("two");
@@ -291,18 +252,12 @@ fn a_conversation_goes_on_from_where_it_was(cluster: &Cluster) {
     let prompt = count(&first, "/prompt_tokens");
     let cached = count(&second, "/prompt_tokens_details/cached_tokens");
     // Of the answer as well what is the same tokens when it is read again.
-    assert!(
-        prompt.is_some() && cached > prompt.map(|tokens| tokens + 4),
-        "{first} {second}"
-    );
+    assert!(prompt.is_some() && cached > prompt.map(|tokens| tokens + 4), "{first} {second}");
 }
 
 /// A prompt stays cached when its answer ends by a stop string, and when its client leaves.
 fn what_was_given_up_is_not_computed_again(cluster: &Cluster) {
-    let mut body = greedy(
-        "Count the pears in the third row of the orchard, and tell me why.",
-        400,
-    );
+    let mut body = greedy("Count the pears in the third row of the orchard, and tell me why.", 400);
     body["stop"] = json!([" "]);
     cluster.post("/v1/chat/completions", &body);
     body["max_tokens"] = 1.into();
@@ -318,10 +273,7 @@ fn what_was_given_up_is_not_computed_again(cluster: &Cluster) {
 }
 
 fn leave_mid_answer(cluster: &Cluster, prompt: &str) {
-    abandon(
-        || cluster.json(&["nodes"]),
-        || hold_stream(cluster.coordinator, prompt),
-    );
+    abandon(|| cluster.json(&["nodes"]), || hold_stream(cluster.coordinator, prompt));
 }
 
 /// Sends a request without reading its answer.
@@ -336,9 +288,7 @@ pub(crate) fn send_unread(port: u16, path: &str, body: &Value) -> TcpStream {
 /// Starts a long answer and drops its connection; the engine has to cancel it and free its slot.
 pub(crate) fn abandon<T>(nodes: impl Fn() -> Value, start: impl FnOnce() -> T) {
     let interactive = || nodes()[0]["report"]["engine"]["classes"]["interactive"].take();
-    eventually("earlier answers have ended", SOON, || {
-        interactive()["running"] == 0
-    });
+    eventually("earlier answers have ended", SOON, || interactive()["running"] == 0);
     let held = start();
     let mut before = Value::Null;
     eventually("the answer is reported", SOON, || {
@@ -358,10 +308,7 @@ fn a_client_that_leaves_frees_its_slot(cluster: &Cluster) {
     let body = json!({
         "model": MODEL, "prompt": "def add(a, b):", "max_tokens": 8000, "ignore_eos": true, "temperature": 2,
     });
-    abandon(
-        || cluster.json(&["nodes"]),
-        || send_unread(cluster.node, "/v1/completions", &body),
-    );
+    abandon(|| cluster.json(&["nodes"]), || send_unread(cluster.node, "/v1/completions", &body));
     eventually("the statistics show no request", SOON, || {
         let stats: Value = serde_json::from_str(&cluster.get("/v1/batch/stats").1).unwrap();
         stats["coordinators"][MODEL]["coordinator"]["active_requests"] == 0
@@ -375,10 +322,8 @@ fn classes_follow_what_requests_say(cluster: &Cluster) {
         if let Some(tier) = tier {
             body["service_tier"] = tier.into();
         }
-        let mut request = agent().post(format!(
-            "http://127.0.0.1:{}{path}/chat/completions",
-            cluster.coordinator
-        ));
+        let mut request =
+            agent().post(format!("http://127.0.0.1:{}{path}/chat/completions", cluster.coordinator));
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -394,10 +339,7 @@ fn classes_follow_what_requests_say(cluster: &Cluster) {
     let (bulk, helper) = (("x-smg-priority", "bulk"), ("x-app", "cli-bg"));
     assert_eq!(ask(MODEL, None, &[]), pair("interactive", "default"));
     assert_eq!(ask(MODEL, Some("flex"), &[]), pair("batch", "service_tier"));
-    assert_eq!(
-        ask(MODEL, Some("flex"), &[header, bulk]),
-        pair("background", "header")
-    );
+    assert_eq!(ask(MODEL, Some("flex"), &[header, bulk]), pair("background", "header"));
     assert_eq!(ask(MODEL, Some("priority"), &[bulk]), pair("batch", "priority"));
     assert_eq!(ask(MODEL, None, &[helper]), pair("background", "client"));
     assert_eq!(ask(&batch, None, &[]), pair("batch", "alias"));
@@ -405,10 +347,7 @@ fn classes_follow_what_requests_say(cluster: &Cluster) {
     assert_eq!(background, pair("background", "endpoint"));
     assert_eq!(cluster.get("/batch/v1/models").1, cluster.get("/v1/models").1);
     assert_eq!(cluster.get("/bulk/v1/models").0, 404);
-    assert_eq!(
-        ask(MODEL, Some("never-heard-of"), &[]),
-        pair("interactive", "default")
-    );
+    assert_eq!(ask(MODEL, Some("never-heard-of"), &[]), pair("interactive", "default"));
     let metrics = cluster.get("/metrics").1;
     let counted = "pomona_requests_total{class=\"batch\",reason=\"alias\"} 1";
     assert!(metrics.contains(counted), "{metrics}");
@@ -417,10 +356,7 @@ fn classes_follow_what_requests_say(cluster: &Cluster) {
 fn the_nodes_own_endpoint_answers_the_same(cluster: &Cluster) {
     let body = greedy("What is the capital of France?", 20);
     let (status, answer) = post_to(cluster.node, "/v1/chat/completions", &body);
-    assert_eq!(
-        (status, text(&answer).as_str()),
-        (200, "The capital of France is Paris.")
-    );
+    assert_eq!((status, text(&answer).as_str()), (200, "The capital of France is Paris."));
 }
 
 fn statistics_have_the_known_keys(cluster: &Cluster) {
@@ -436,13 +372,7 @@ fn statistics_have_the_known_keys(cluster: &Cluster) {
     }
     assert_eq!(stats["window_effective_ms"]["interactive"], 0);
     let coordinator = &stats["coordinators"][MODEL]["coordinator"];
-    for key in [
-        "total_requests",
-        "total_batches",
-        "total_tokens",
-        "pending_requests",
-        "active_requests",
-    ] {
+    for key in ["total_requests", "total_batches", "total_tokens", "pending_requests", "active_requests"] {
         assert!(coordinator[key].is_u64(), "{key}");
     }
     for name in [

@@ -53,16 +53,11 @@ fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
     studio.pull_model();
     studio.set("POMONA_NODE_NAME", "before");
     studio.start_up("echo");
-    eventually("it has its model", SOON, || {
-        studio.pomona(&["models"]).1.contains(MODEL)
-    });
+    eventually("it has its model", SOON, || studio.pomona(&["models"]).1.contains(MODEL));
     studio.json(&["node", "rename", "before", "studio"]);
     studio.json(&["node", "role", "studio", "laptop"]);
     studio.json(&["model", "place", MODEL, "--pin", "studio"]);
-    let (id, files) = (
-        studio.node_id(),
-        ["new.backup", "released.backup"].map(|name| studio.path(name)),
-    );
+    let (id, files) = (studio.node_id(), ["new.backup", "released.backup"].map(|name| studio.path(name)));
     studio.json(&["backup", files[0].to_str().unwrap()]);
     studio.stop();
     // Released versions wrote the same archive without the node's id.
@@ -78,10 +73,7 @@ fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
         });
         let nodes = restored.json(&["status"])["nodes"].clone();
         assert_eq!(nodes.as_array().unwrap().len(), 1, "{nodes}");
-        assert!(
-            nodes[0]["id"] == id.as_str() && nodes[0]["role"] == "laptop",
-            "{nodes}"
-        );
+        assert!(nodes[0]["id"] == id.as_str() && nodes[0]["role"] == "laptop", "{nodes}");
         let pins = restored.json(&["plan", "explain", MODEL])["policy"]["pins"].to_string();
         assert!(pins.contains("studio") || pins.contains(&id), "{pins}");
     }
@@ -159,9 +151,7 @@ fn machines_that_joined_after_a_backup_keep_their_roles() {
     };
     laptop.start_node("echo");
     rented.start_node("echo");
-    eventually("the rented one is told why", SOON, || {
-        rented.log().contains("joined after the backup")
-    });
+    eventually("the rented one is told why", SOON, || rented.log().contains("joined after the backup"));
     eventually("only the laptop is back", SOON, || roles() == ["laptop"]);
 
     rented.stop();
@@ -194,10 +184,7 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
     let cluster = third.json(&["backup", file])["cluster"].clone();
     let other = founder();
     let (ok, _, errors) = other.pomona(&["restore", file]);
-    assert!(
-        !ok && errors.contains(cluster.as_str().unwrap()) && leads(&other),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains(cluster.as_str().unwrap()) && leads(&other), "{errors}");
 
     let [mut successor, mut duplicate] = [(); 2].map(|()| Machine::empty());
     for machine in [&successor, &duplicate] {
@@ -205,25 +192,17 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
     }
     successor.start_coordinator();
     let refusal = format!("coordinator 3, which runs at {} already", third.quic());
-    eventually("it does not start beside the original", SOON, || {
-        successor.log().contains(&refusal)
-    });
+    eventually("it does not start beside the original", SOON, || successor.log().contains(&refusal));
     successor.stop();
     third.stop();
     successor.start_coordinator();
-    eventually("it takes part", SOON, || {
-        successor.log().contains("takes part again")
-    });
+    eventually("it takes part", SOON, || successor.log().contains("takes part again"));
     duplicate.start_coordinator();
     let refusal = format!("coordinator 3 runs at {} already", successor.quic());
-    eventually("the others refuse a second one", SOON, || {
-        duplicate.log().contains(&refusal)
-    });
+    eventually("the others refuse a second one", SOON, || duplicate.log().contains(&refusal));
     first.json(&["key", "create", "later"]);
     eventually("the cluster goes on", SOON, || {
-        [&second, &successor]
-            .iter()
-            .all(|machine| machine.keys() == ["later"])
+        [&second, &successor].iter().all(|machine| machine.keys() == ["later"])
     });
     assert!(!duplicate.log().contains("takes part again"));
 }
@@ -235,15 +214,10 @@ fn last_of_three_coordinators_recovers_alone() {
     eventually("the third knows", SOON, || third.keys() == ["kept"]);
     first.kill();
     second.kill();
-    eventually("it says that it decides nothing", SOON, || {
-        third.pomona(&["status"]).1.contains("2 needed")
-    });
+    eventually("it says that it decides nothing", SOON, || third.pomona(&["status"]).1.contains("2 needed"));
     let recover = ["coordinator", "recover", "--yes"];
     let (ok, _, errors) = third.pomona(&recover);
-    assert!(
-        !ok && errors.contains("stop this machine's coordinator first"),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains("stop this machine's coordinator first"), "{errors}");
     third.stop();
     let (ok, _, errors) = third.pomona(&recover[..2]);
     assert!(!ok && errors.contains("--yes"), "{errors}");
@@ -257,9 +231,7 @@ fn last_of_three_coordinators_recovers_alone() {
     assert!(audit.contains("coordinator.remove"), "{audit}");
     // A lost coordinator that comes back is refused.
     second.start_coordinator();
-    eventually("it is refused", SOON, || {
-        second.log().contains("coordinator lost peer=3")
-    });
+    eventually("it is refused", SOON, || second.log().contains("coordinator lost peer=3"));
     assert!(leads(&third));
 }
 
@@ -278,22 +250,12 @@ fn commands_work_on_a_machine_that_is_only_a_node() {
     assert!(!ok && errors.contains("is a node of a cluster"), "{errors}");
     assert!(!laptop.path("cluster").exists());
     laptop.start_node("echo");
-    eventually("it sees itself", SOON, || {
-        laptop.pomona(&["nodes"]).1.contains("laptop-4")
-    });
-    for command in [
-        &["status"][..],
-        &["models"],
-        &["gates"],
-        &["plan", "show"],
-        &["knobs", "show"],
-    ] {
+    eventually("it sees itself", SOON, || laptop.pomona(&["nodes"]).1.contains("laptop-4"));
+    for command in [&["status"][..], &["models"], &["gates"], &["plan", "show"], &["knobs", "show"]] {
         let (ok, _, errors) = laptop.pomona(command);
         assert!(ok, "{command:?}: {errors}");
     }
-    eventually("it answers", SOON, || {
-        laptop.pomona(&["chat", "Hello", "--max-tokens", "3"]).0
-    });
+    eventually("it answers", SOON, || laptop.pomona(&["chat", "Hello", "--max-tokens", "3"]).0);
     for (command, why) in [
         (&["node", "rename", "laptop-4", "mine"][..], "needs an operator"),
         (&["key", "list"], "needs an operator"),

@@ -24,9 +24,7 @@ fn start(mut machine: Machine) -> Machine {
     machine.start_up("echo:1");
     for port in [machine.coordinator, machine.node] {
         let client = Client { port, key: "none" };
-        eventually("it answers", SOON, || {
-            client.call("POST", CHAT, &chat(0)).0 == 200
-        });
+        eventually("it answers", SOON, || client.call("POST", CHAT, &chat(0)).0 == 200);
         client.wait_ready();
     }
     machine
@@ -54,10 +52,7 @@ fn sdks_run_batches_at_a_node_and_a_coordinator() {
     }
     let output = script.output().expect("python3");
     let [text, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(
-        output.status.success() && text.contains("all good"),
-        "{text}{errors}"
-    );
+    assert!(output.status.success() && text.contains("all good"), "{text}{errors}");
 }
 
 #[test]
@@ -72,11 +67,7 @@ fn keys_see_their_own_jobs_and_pay_once_within_their_limits() {
     let output = owner.complete_output(&id, 30);
     for (index, line) in output.iter().enumerate() {
         let direct = other.ok("POST", CHAT, &chat(index));
-        assert_eq!(
-            text_of(&line["response"]["body"]),
-            text_of(&direct),
-            "line {index}"
-        );
+        assert_eq!(text_of(&line["response"]["body"]), text_of(&direct), "line {index}");
     }
     assert_billed_once(&machine, "owner", &output);
 
@@ -84,10 +75,7 @@ fn keys_see_their_own_jobs_and_pay_once_within_their_limits() {
     for stranger in [other, Client { port, key: "none" }] {
         assert_hidden(stranger, &batch);
     }
-    let elsewhere = Client {
-        port: machine.coordinator,
-        ..owner
-    };
+    let elsewhere = Client { port: machine.coordinator, ..owner };
     assert_eq!(elsewhere.complete_output(&id, 30), output);
 
     assert!(!blobs(&machine).is_empty());
@@ -115,42 +103,24 @@ fn assert_hidden(stranger: Client<'_>, batch: &Value) {
     }
     assert_eq!(stranger.try_create(input).0, 404);
     for list in ["/v1/files", "/v1/batches", "/v1/messages/batches"] {
-        assert_eq!(
-            stranger.ok("GET", list, &Value::Null)["data"],
-            json!([]),
-            "{list}"
-        );
+        assert_eq!(stranger.ok("GET", list, &Value::Null)["data"], json!([]), "{list}");
     }
 }
 
 /// All chats with a number of two digits take `line_tokens`.
 fn limit_holds_a_job_back(machine: &Machine, line_tokens: u64) {
     let limit = 40 * line_tokens + line_tokens / 2;
-    let key = &create_key(
-        machine,
-        "limited",
-        &["--limit", &format!("tokens_per_day={limit}")],
-    );
-    let client = Client {
-        port: machine.coordinator,
-        key,
-    };
+    let key = &create_key(machine, "limited", &["--limit", &format!("tokens_per_day={limit}")]);
+    let client = Client { port: machine.coordinator, key };
     client.wait_ready();
     let id = client.submit(&input((10..70).map(chat)));
-    let waiting = client.wait_for(&id, |batch| {
-        succeeded(batch) > 0 && batch["pomona"]["waiting"].is_string()
-    });
-    assert!(
-        waiting["pomona"]["waiting"].to_string().contains("key"),
-        "{waiting}"
-    );
+    let waiting =
+        client.wait_for(&id, |batch| succeeded(batch) > 0 && batch["pomona"]["waiting"].is_string());
+    assert!(waiting["pomona"]["waiting"].to_string().contains("key"), "{waiting}");
     let batch = client.cancel(&id);
     let [output, errors] = ["output_file_id", "error_file_id"].map(|file| client.lines(&batch[file]));
     let counts = json!({ "total": 60, "completed": output.len(), "failed": 0 });
-    assert_eq!(
-        (output.len() + errors.len(), &batch["request_counts"]),
-        (60, &counts)
-    );
+    assert_eq!((output.len() + errors.len(), &batch["request_counts"]), (60, &counts));
     assert!(tokens_of(&output) <= limit, "{batch}");
     assert_billed_once(machine, "limited", &output);
 }

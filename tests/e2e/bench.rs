@@ -28,19 +28,13 @@ fn bench(machine: &Machine, options: &str) -> (bool, String, String) {
 /// The one line of a run that is refused before it loads anything.
 fn refusal(machine: &Machine, options: &str) -> String {
     let (ok, out, errors) = bench(machine, options);
-    assert!(
-        !ok && out.is_empty() && errors.lines().count() == 1,
-        "{out}{errors}"
-    );
+    assert!(!ok && out.is_empty() && errors.lines().count() == 1, "{out}{errors}");
     errors
 }
 
 fn check_round(row: &Value) {
     if row["context"] == 9000 {
-        assert!(
-            row["reason"].as_str().unwrap().contains("model's context"),
-            "{row}"
-        );
+        assert!(row["reason"].as_str().unwrap().contains("model's context"), "{row}");
         return;
     }
     let is_rewrite = row["phase"] == "rewrite";
@@ -84,10 +78,7 @@ fn real_engine_is_measured_in_turn_with_another_server() {
     let rounds = report["rounds"].as_array().unwrap();
     rounds.iter().for_each(check_round);
     let turns = Vec::from_iter(rounds.chunks(6).map(|turn| turn[0]["side"].as_str().unwrap()));
-    assert_eq!(
-        turns,
-        ["no_drafts", "drafts", "other", "other", "drafts", "no_drafts"]
-    );
+    assert_eq!(turns, ["no_drafts", "drafts", "other", "other", "drafts", "no_drafts"]);
     for summary in report["summary"].as_array().unwrap() {
         let has_ratio = summary["context"] == 128 && summary["side"] != "other" && summary["rounds"] != 0;
         assert_eq!(summary["ratio"].is_number(), has_ratio, "{summary}");
@@ -101,13 +92,7 @@ fn real_engine_is_measured_in_turn_with_another_server() {
     }
     assert_eq!(fs::read_dir(machine.path("tmp")).unwrap().count(), 0);
     assert!(!machine.path("node/id").exists() && !machine.path("node/kv-cache").exists());
-    assert!(
-        machine
-            .path("node/models")
-            .join(MODEL)
-            .join("config.json")
-            .exists()
-    );
+    assert!(machine.path("node/models").join(MODEL).join("config.json").exists());
 }
 
 #[test]
@@ -115,12 +100,9 @@ fn real_engine_alone_gives_a_table_with_concurrent_streams() {
     let options = format!("{MODEL} --contexts 128 --tokens 24 --streams 2 --rounds 1");
     let (ok, out, errors) = bench(&machine(64 << 30), &options);
     assert!(ok && errors.contains("a round takes about"), "{out}{errors}");
-    for workload in [
-        "prefill of 128",
-        "decode at 128, 1 stream",
-        "decode at 128, 2 streams",
-        "rewrite at 128",
-    ] {
+    for workload in
+        ["prefill of 128", "decode at 128, 1 stream", "decode at 128, 2 streams", "rewrite at 128"]
+    {
         // On a busy machine one stream may be over before the other has begun.
         let is_settled = |line: &&str| {
             line.trim_end().ends_with(" 1") || line.ends_with("at once") || line.ends_with(TOO_FAST)
@@ -140,18 +122,9 @@ fn a_missing_server_or_model_gives_one_sentence() {
     other.wait_ready();
     let (machine, base) = (machine(64 << 30), other.base());
     for (options, expected) in [
-        (
-            format!("--against http://127.0.0.1:{}", free_port()),
-            "no server answers at",
-        ),
-        (
-            format!("--against {base} --against-model absent"),
-            "lacks the model absent",
-        ),
-        (
-            format!("--against {base} --against-key-env UNSET_BENCH_KEY"),
-            "UNSET_BENCH_KEY",
-        ),
+        (format!("--against http://127.0.0.1:{}", free_port()), "no server answers at"),
+        (format!("--against {base} --against-model absent"), "lacks the model absent"),
+        (format!("--against {base} --against-key-env UNSET_BENCH_KEY"), "UNSET_BENCH_KEY"),
         ("--against nonsense".to_owned(), "not a valid URL"),
         ("absent".to_owned(), "only this machine's models"),
         ("--contexts 9000".to_owned(), "model's context"),
@@ -178,20 +151,11 @@ fn each_variant_gets_a_trial_that_changes_no_record() {
     // Their trials have long contexts.
     machine.set("POMONA_ENGINE_DISABLE", "folded-attention,forced-attention");
     machine.set("POMONA_KV_BUDGET_MIB", "256");
-    let (ok, out, errors) = bench(
-        &machine,
-        "--json --contexts 256 --tokens 8 --streams 1 --rounds 1",
-    );
+    let (ok, out, errors) = bench(&machine, "--json --contexts 256 --tokens 8 --streams 1 --rounds 1");
     assert!(ok, "{out}{errors}");
     let report: Value = serde_json::from_str(&out).unwrap();
-    let (pending, trials) = (
-        &report["variants"]["pending"],
-        report["trials"].as_array().unwrap(),
-    );
-    assert!(
-        pending.as_array().unwrap().contains(&json!("joined-experts")),
-        "{out}"
-    );
+    let (pending, trials) = (&report["variants"]["pending"], report["trials"].as_array().unwrap());
+    assert!(pending.as_array().unwrap().contains(&json!("joined-experts")), "{out}");
     for variant in pending.as_array().unwrap() {
         let trial = trials.iter().find(|trial| trial["variant"] == *variant);
         let verdict = &trial.unwrap_or_else(|| panic!("{variant}: {out}"))["verdict"];

@@ -8,10 +8,7 @@ const MIB: u64 = 1 << 20;
 fn start_node(coordinator: &Machine, name: &str, kv_budget_mib: &str) -> Machine {
     let mut node = Machine::empty();
     node.pull_model();
-    node.join(
-        coordinator,
-        &["token", "create", "--role", "rack", "--name", name],
-    );
+    node.join(coordinator, &["token", "create", "--role", "rack", "--name", name]);
     node.set("POMONA_KV_BUDGET_MIB", kv_budget_mib);
     node.start_node("mlx");
     node
@@ -65,17 +62,10 @@ fn prompts_route_by_context_size_or_report_the_largest() {
     assert_eq!(model["trained_context"], trained);
     let (_, table, _) = coordinator.pomona(&["models"]);
     let cells: Vec<&str> = table.split_whitespace().collect();
-    assert!(
-        [largest, trained]
-            .iter()
-            .all(|tokens| cells.contains(&tokens.to_string().as_str())),
-        "{table}"
-    );
+    assert!([largest, trained].iter().all(|tokens| cells.contains(&tokens.to_string().as_str())), "{table}");
 
     for port in [coordinator.coordinator, small.node] {
-        eventually("it lists the largest context", SOON, || {
-            listed(port)["context_window"] == largest
-        });
+        eventually("it lists the largest context", SOON, || listed(port)["context_window"] == largest);
         assert_eq!(listed(port)["trained_context_window"], trained);
 
         let url = format!("http://127.0.0.1:{port}/v1/completions");
@@ -103,10 +93,7 @@ fn default_kv_budget_depends_on_the_machine() {
     let node = loaded(&machine, |_| true);
     assert_eq!(node["capacity"]["is_automatic"], true);
     let budget = &node["capacity"]["engine"]["budget"];
-    assert_ne!(
-        budget["kv"], node["report"]["kv_budget_bytes"],
-        "the fixed default"
-    );
+    assert_ne!(budget["kv"], node["report"]["kv_budget_bytes"], "the fixed default");
     assert!(budget["kv"].as_u64().unwrap() > 0);
 
     let (_, metrics) = get_from(machine.node, "/metrics");

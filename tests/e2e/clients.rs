@@ -21,27 +21,14 @@ fn the_openai_package_and_curl_are_served() {
         .expect("python3");
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && text.contains("all good"),
-        "{text}{errors}"
-    );
+    assert!(output.status.success() && text.contains("all good"), "{text}{errors}");
     let body = format!(
         r#"{{"model":"{MODEL}","messages":[{{"role":"user","content":"What is the capital of France?"}}],"temperature":0,"stream":true}}"#
     );
     let output = Command::new("curl")
-        .args([
-            "-sN",
-            "--noproxy",
-            "*",
-            &format!("{}/chat/completions", cluster.base()),
-            "-d",
-            &body,
-        ])
+        .args(["-sN", "--noproxy", "*", &format!("{}/chat/completions", cluster.base()), "-d", &body])
         .output()
         .expect("curl");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        text.contains("Paris") && text.ends_with("data: [DONE]\n\n"),
-        "{text}"
-    );
+    assert!(text.contains("Paris") && text.ends_with("data: [DONE]\n\n"), "{text}");
 }

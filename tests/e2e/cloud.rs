@@ -21,10 +21,7 @@ struct Reply {
 impl Reply {
     fn text(&self) -> String {
         let body: Value = serde_json::from_str(&self.body).unwrap();
-        body["choices"][0]["message"]["content"]
-            .as_str()
-            .unwrap()
-            .to_owned()
+        body["choices"][0]["message"]["content"].as_str().unwrap().to_owned()
     }
 }
 
@@ -52,12 +49,7 @@ fn batch(port: u16) -> Reply {
 
 #[track_caller]
 fn refused(reply: &Reply, why: &str) {
-    assert!(
-        reply.status == 503 && reply.body.contains(why),
-        "{why}: {} {}",
-        reply.status,
-        reply.body
-    );
+    assert!(reply.status == 503 && reply.body.contains(why), "{why}: {} {}", reply.status, reply.body);
     assert_eq!(reply.cloud, None);
 }
 
@@ -136,20 +128,9 @@ pub(crate) fn home_and_away() -> (Cluster, Cluster) {
         "{}key_env = \"POMONA_TEST_NO_SUCH_KEY\"\n",
         cloud("keyless", 1).replace("models", "parallel = 1\nmodels")
     );
-    let clouds = [
-        cloud("away", away.coordinator),
-        cloud("lost", redirecting()),
-        keyless,
-    ];
+    let clouds = [cloud("away", away.coordinator), cloud("lost", redirecting()), keyless];
     let home = Cluster::laptop("echo:1", &clouds.concat());
-    ok(
-        &home,
-        &[
-            "fallback",
-            "set",
-            "batch=rack,cloud:keyless,cloud:lost,cloud:away",
-        ],
-    );
+    ok(&home, &["fallback", "set", "batch=rack,cloud:keyless,cloud:lost,cloud:away"]);
     (home, away)
 }
 
@@ -158,23 +139,11 @@ fn only_unserved_requests_spill_to_an_approved_cloud() {
     let (home, away) = home_and_away();
     for port in [home.coordinator, home.node] {
         eventually("the list is known", SOON, || batch(port).status == 503);
-        refused(
-            &batch(port),
-            "cloud:away: it is not approved: `pomona cloud approve away`",
-        );
+        refused(&batch(port), "cloud:away: it is not approved: `pomona cloud approve away`");
     }
-    assert_eq!(
-        post(home.node, &greedy("Hi", 6), &[]).status,
-        200,
-        "interactive stays"
-    );
+    assert_eq!(post(home.node, &greedy("Hi", 6), &[]).status, 200, "interactive stays");
     for name in ["away", "lost", "keyless"] {
-        ok(
-            &home,
-            &[
-                "cloud", "approve", name, "--days", "1", "--money", "5", "--tokens", "3k",
-            ],
-        );
+        ok(&home, &["cloud", "approve", name, "--days", "1", "--money", "5", "--tokens", "3k"]);
     }
 
     answers_are_passed_on(&home, &away);
@@ -226,9 +195,7 @@ fn usage_is_settled(home: &Cluster, away: &Cluster) {
     let prompt = post(away.coordinator, &greedy("Hi", 6), &[]);
     let prompt: Value = serde_json::from_str(&prompt.body).unwrap();
     let tokens = 4 * prompt["usage"]["total_tokens"].as_u64().unwrap();
-    eventually("the answers are settled", SOON, || {
-        of("away")["month"]["tokens"] == tokens
-    });
+    eventually("the answers are settled", SOON, || of("away")["month"]["tokens"] == tokens);
     // A thousandth of the currency each.
     let money: f64 = of("away")["month"]["money"].as_str().unwrap().parse().unwrap();
     assert!((money - tokens as f64 / 1e3).abs() < 1e-9, "{money}");
@@ -237,16 +204,9 @@ fn usage_is_settled(home: &Cluster, away: &Cluster) {
     // This one was asked three times, then left alone; no redirect was followed, and nothing charged.
     let lost = of("lost");
     assert!(lost["left_alone_s"].is_u64(), "{lost}");
-    eventually("nothing is counted", SOON, || {
-        of("lost")["month"]["money"] == "0.00"
-    });
+    eventually("nothing is counted", SOON, || of("lost")["month"]["money"] == "0.00");
     let keyless = of("keyless");
-    assert!(
-        keyless["problem"]
-            .as_str()
-            .unwrap()
-            .contains("POMONA_TEST_NO_SUCH_KEY is not set")
-    );
+    assert!(keyless["problem"].as_str().unwrap().contains("POMONA_TEST_NO_SUCH_KEY is not set"));
     assert_eq!(keyless["month"]["requests"], 0);
 }
 
@@ -260,10 +220,7 @@ fn log_of_what_went_out(home: &Cluster) {
     assert_eq!(to("away http://127.0.0.1:"), 4, "{log}");
     assert!(to("lost http://127.0.0.1:") >= 3 && to("keyless ") == 0, "{log}");
     let last = &entries.last().unwrap()["deed"];
-    assert!(
-        last["detail"].as_str().unwrap().contains("\"class\":\"batch\""),
-        "{last}"
-    );
+    assert!(last["detail"].as_str().unwrap().contains("\"class\":\"batch\""), "{last}");
     assert!(!log.to_string().contains("Hi"), "no prompts");
 }
 
@@ -274,13 +231,8 @@ fn kept_at_home(home: &Cluster) {
         let made = home.json(&[&["key", "create"], arguments].concat());
         format!("Bearer {}", made["key"].as_str().unwrap())
     };
-    let asked = |key: &str| {
-        post(
-            at,
-            &greedy("Hi", 6),
-            &[("x-pomona-class", "batch"), ("authorization", key)],
-        )
-    };
+    let asked =
+        |key: &str| post(at, &greedy("Hi", 6), &[("x-pomona-class", "batch"), ("authorization", key)]);
     let open = key(&["open"]);
     let works = |key: &str| eventually("the key is known", SOON, || asked(key).status != 401);
     works(&open);
@@ -309,41 +261,23 @@ fn kept_at_home(home: &Cluster) {
     let confined = [("x-pomona-class", "batch"), ("x-pomona-pools", "laptop, rack")];
     refused(&post(at, &greedy("Hi", 6), &confined), "the team's own machines");
     let spilled = [("x-pomona-class", "batch"), ("x-pomona-spilled", "1")];
-    refused(
-        &post(at, &greedy("Hi", 6), &spilled),
-        "spilled over from another cluster",
-    );
+    refused(&post(at, &greedy("Hi", 6), &spilled), "spilled over from another cluster");
     assert_eq!(batch(at).cloud.as_deref(), Some("away"));
 }
 
 fn ceilings(home: &Cluster) {
     let at = home.coordinator;
-    for (money, tokens, why) in [
-        ("5", "1", "this month's token limit"),
-        ("0.001", "5M", "this month's spending limit"),
-    ] {
-        ok(
-            home,
-            &[
-                "cloud", "approve", "away", "--days", "1", "--money", money, "--tokens", tokens,
-            ],
-        );
+    for (money, tokens, why) in
+        [("5", "1", "this month's token limit"), ("0.001", "5M", "this month's spending limit")]
+    {
+        ok(home, &["cloud", "approve", "away", "--days", "1", "--money", money, "--tokens", tokens]);
         refused(&batch(at), why);
     }
     let days = ["--days", "1"];
     for (arguments, why) in [
-        (
-            ["nobody", "--money", "5", "--tokens", "5"],
-            "not configured on this coordinator",
-        ),
-        (
-            ["away", "--money", "-5", "--tokens", "5"],
-            "not an amount of money",
-        ),
-        (
-            ["away", "--money", "5", "--tokens", "lots"],
-            "not a number of tokens",
-        ),
+        (["nobody", "--money", "5", "--tokens", "5"], "not configured on this coordinator"),
+        (["away", "--money", "-5", "--tokens", "5"], "not an amount of money"),
+        (["away", "--money", "5", "--tokens", "lots"], "not a number of tokens"),
     ] {
         let arguments = [&arguments[..], &days[..]].concat();
         let (done, _, errors) = home.pomona(&[&["cloud", "approve"], &arguments[..]].concat());
@@ -359,12 +293,7 @@ fn incomplete_cloud_response_is_charged_in_full() {
     let clouds = [cloud("breaking", breaking), cloud("endless", endless)];
     let home = Cluster::laptop("echo:1", &clouds.concat());
     for name in ["breaking", "endless"] {
-        ok(
-            &home,
-            &[
-                "cloud", "approve", name, "--days", "1", "--money", "100", "--tokens", "1M",
-            ],
-        );
+        ok(&home, &["cloud", "approve", name, "--days", "1", "--money", "100", "--tokens", "1M"]);
     }
     let tokens = |name: &str| {
         let list = home.json(&["cloud", "list"]);
@@ -377,9 +306,7 @@ fn incomplete_cloud_response_is_charged_in_full() {
     for (nth, port) in [(1, home.coordinator), (2, home.node)] {
         ok(&home, &["fallback", "set", "batch=rack,cloud:breaking"]);
         eventually("it is asked", SOON, || {
-            batch(port)
-                .body
-                .contains("cloud:breaking failed mid-response: the connection closed")
+            batch(port).body.contains("cloud:breaking failed mid-response: the connection closed")
         });
         ok(&home, &["fallback", "set", "batch=rack,cloud:endless"]);
         let body = streamed.to_string();
@@ -419,9 +346,7 @@ fn unpriced_cloud_serves_within_its_token_ceiling() {
     let (is_approved, said, errors) = approve("unpriced", "1M");
     assert!(is_approved && said.contains("has no prices"), "{said}{errors}");
     ok(&home, &["fallback", "set", "batch=rack,cloud:unpriced"]);
-    eventually("the cloud answers", SOON, || {
-        batch(home.coordinator).cloud.as_deref() == Some("unpriced")
-    });
+    eventually("the cloud answers", SOON, || batch(home.coordinator).cloud.as_deref() == Some("unpriced"));
     assert!(approve("unpriced", "10").0);
     refused(&batch(home.coordinator), "this month's token limit");
 

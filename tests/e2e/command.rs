@@ -29,20 +29,15 @@ fn commands_show_chat_and_remove() {
 
     let (ok, _, errors) = cluster.pomona(&["model", "remove", MODEL]);
     assert!(ok, "{errors}");
-    eventually("the model is gone", SOON, || {
-        cluster.json(&["models"]).as_array().is_none_or(Vec::is_empty)
-    });
+    eventually("the model is gone", SOON, || cluster.json(&["models"]).as_array().is_none_or(Vec::is_empty));
 }
 
 #[test]
 fn a_wrong_configuration_exits_64_with_every_problem_before_a_port_is_opened() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pomona.toml");
-    std::fs::write(
-        &file,
-        "colour = 3\n[engine.batch]\nwindow_ms = \"long\"\n[http]\nnode = \"here\"\n",
-    )
-    .unwrap();
+    std::fs::write(&file, "colour = 3\n[engine.batch]\nwindow_ms = \"long\"\n[http]\nnode = \"here\"\n")
+        .unwrap();
     let output = Command::new(programs().join("pomona"))
         .args(["--config", file.to_str().unwrap(), "up"])
         .env("POMONA_STATE", folder.path().join("state"))
@@ -51,13 +46,7 @@ fn a_wrong_configuration_exits_64_with_every_problem_before_a_port_is_opened() {
         .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(64), "{errors}");
-    for word in [
-        "colour",
-        "window_ms",
-        "http.node",
-        "MLX_BATCH_MAX_BATCH_SIZE",
-        "4 problems",
-    ] {
+    for word in ["colour", "window_ms", "http.node", "MLX_BATCH_MAX_BATCH_SIZE", "4 problems"] {
         assert!(errors.contains(word), "{word}: {errors}");
     }
     assert!(!folder.path().join("state").exists(), "nothing was opened");
@@ -92,10 +81,7 @@ fn a_model_that_the_engine_cannot_load_is_not_stored() {
     std::fs::write(folder.join("config.json"), config.to_string()).unwrap();
     let pull = ["model", "pull", "--name", "other", folder.to_str().unwrap()];
     let (ok, _, errors) = machine.pomona(&pull);
-    assert!(
-        !ok && errors.contains("cannot load") && errors.contains("1600"),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains("cannot load") && errors.contains("1600"), "{errors}");
     let (_, listed, _) = machine.pomona(&["model", "list"]);
     assert!(listed.contains(MODEL) && !listed.contains("other"), "{listed}");
 }
@@ -107,15 +93,9 @@ fn a_partial_download_is_listed_and_removed() {
     std::fs::create_dir_all(&partial).unwrap();
     std::fs::write(partial.join("big-Q8_0.gguf"), "GGUF").unwrap();
     let (_, listed, _) = machine.pomona(&["model", "list"]);
-    assert!(
-        listed.contains("team/big-Q8_0") && listed.contains("partial"),
-        "{listed}"
-    );
+    assert!(listed.contains("team/big-Q8_0") && listed.contains("partial"), "{listed}");
     assert_eq!(machine.json(&["model", "list"]).as_array().map(Vec::len), Some(0));
-    assert_eq!(
-        machine.json(&["model", "list", "--partial"])[0]["name"],
-        "team/big-Q8_0"
-    );
+    assert_eq!(machine.json(&["model", "list", "--partial"])[0]["name"], "team/big-Q8_0");
     let remove = ["model", "remove", "hf.co/team/big:Q8_0"];
     assert!(machine.pomona(&remove).0 && !partial.exists());
     let (ok, _, errors) = machine.pomona(&remove);
@@ -156,19 +136,13 @@ fn another_shell_sees_the_settings_of_the_running_process() {
     let mut machine = founder();
     let in_plain_shell = |machine: &Machine, arguments: &[&str]| {
         let mut command = machine.command(arguments);
-        let output = command
-            .env_remove("POMONA_QUIC")
-            .env_remove("POMONA_COORDINATOR_HTTP")
-            .output();
+        let output = command.env_remove("POMONA_QUIC").env_remove("POMONA_COORDINATOR_HTTP").output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     let print = ["coordinator", "install-service", "--print"];
     assert!(in_plain_shell(&machine, &print).contains(&machine.quic()));
     let diagnosis = in_plain_shell(&machine, &["doctor"]);
-    assert!(
-        diagnosis.contains(&format!(":{}", machine.coordinator)),
-        "{diagnosis}"
-    );
+    assert!(diagnosis.contains(&format!(":{}", machine.coordinator)), "{diagnosis}");
     machine.kill();
     assert!(!in_plain_shell(&machine, &print).contains(&machine.quic()));
 }
@@ -178,29 +152,17 @@ fn another_shell_sees_the_settings_of_the_running_process() {
 fn a_token_names_the_address_of_a_network_without_a_default_route() {
     let mut lan = pomona_tests::lan::Lan::new();
     let mut machine = Machine::on_lan(&lan.host("10.77.0.10"));
-    assert!(
-        machine
-            .program("ip")
-            .args(["route", "del", "default"])
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(machine.program("ip").args(["route", "del", "default"]).status().unwrap().success());
     machine.start_coordinator();
     eventually("it leads", SOON, || machine.pomona(&["status"]).0);
-    assert_eq!(
-        machine.json(&["token", "create"])["coordinator"],
-        "10.77.0.10:7712"
-    );
+    assert_eq!(machine.json(&["token", "create"])["coordinator"], "10.77.0.10:7712");
 }
 
 #[test]
 fn a_model_pulled_on_a_coordinator_without_a_node_reaches_the_rack() {
     let coordinator = founder();
     coordinator.pull_model_as(MODEL);
-    eventually("it is in the catalogue", SOON, || {
-        coordinator.json(&["models"])[0]["name"] == MODEL
-    });
+    eventually("it is in the catalogue", SOON, || coordinator.json(&["models"])[0]["name"] == MODEL);
     let mut rack = Machine::empty();
     rack.join(&coordinator, &["token", "create", "--role", "rack"]);
     rack.start_node("echo");
@@ -215,25 +177,13 @@ fn output_fits_80_columns_and_pipes() {
     const NAME: &str = "rented-mini-in-frankfurt-17";
     let coordinator = founder();
     let node = crate::offload::node(&coordinator, NAME, "rented", "echo", None);
-    eventually("it has its model", SOON, || {
-        coordinator.json(&["node", "list"])[0]["state"] == "idle"
-    });
+    eventually("it has its model", SOON, || coordinator.json(&["node", "list"])[0]["state"] == "idle");
     let table = on_terminal(&coordinator, "nodes", "");
-    assert!(
-        table.lines().count() == 2 && table.lines().all(|line| line.chars().count() <= 80),
-        "{table}"
-    );
-    assert!(
-        [NAME, "VERSION", "LEASE ENDS"]
-            .iter()
-            .all(|word| table.contains(word)),
-        "{table}"
-    );
-    for (command, value) in [
-        (["slo", "show"], " 800 "),
-        (["knobs", "show"], " 256 "),
-        (["gates", "rules"], " 2.8 "),
-    ] {
+    assert!(table.lines().count() == 2 && table.lines().all(|line| line.chars().count() <= 80), "{table}");
+    assert!([NAME, "VERSION", "LEASE ENDS"].iter().all(|word| table.contains(word)), "{table}");
+    for (command, value) in
+        [(["slo", "show"], " 800 "), (["knobs", "show"], " 256 "), (["gates", "rules"], " 2.8 ")]
+    {
         let (_, shown, _) = coordinator.pomona(&command);
         assert!(shown.contains(value), "{shown}");
     }
@@ -257,11 +207,6 @@ fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    terminal
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(typed.as_bytes())
-        .unwrap();
+    terminal.stdin.take().unwrap().write_all(typed.as_bytes()).unwrap();
     String::from_utf8(terminal.wait_with_output().unwrap().stdout).unwrap()
 }

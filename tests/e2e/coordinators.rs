@@ -64,29 +64,18 @@ fn cluster_survives_losing_its_founding_coordinator() {
 
     assert!(first.pomona(&["knobs", "set", "batch.window_ms=60"]).0);
     first.kill();
-    assert!(
-        answers(&second) && answers(&third),
-        "answers stop with the leader"
-    );
+    assert!(answers(&second) && answers(&third), "answers stop with the leader");
     let renamed = second.pomona(&["node", "rename", "mini", "mini-1"]);
     assert!(renamed.0, "{}", renamed.2);
     assert!(third.pomona(&["node", "rename", "mini-1", "mini-2"]).0);
     let knobs = &third.json(&["knobs", "show"])["knobs"];
-    assert_eq!(
-        knobs["batch"]["window_ms"], 60,
-        "what was agreed on outlives the leader"
-    );
+    assert_eq!(knobs["batch"]["window_ms"], 60, "what was agreed on outlives the leader");
     let mut late = Machine::empty();
     late.join(&third, &["token", "create", "--name", "late"]);
     late.start_node("none");
     eventually("who joined without the founder serves", SOON, || {
         let nodes = second.json(&["nodes"]);
-        let late = nodes
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|node| node["name"] == "late")
-            .cloned();
+        let late = nodes.as_array().unwrap().iter().find(|node| node["name"] == "late").cloned();
         late.is_some_and(|late| late["connected"] == true)
     });
 
@@ -123,9 +112,7 @@ fn nothing_goes_to_a_cloud_without_a_majority(one: &mut Machine, other: &mut Mac
         "[cloud.away]\nurl = \"http://127.0.0.1:1/v1\"\nmodels.{MODEL} = {{ name = \"a\", input = 0, output = 0 }}\n"
     ));
     one.start_coordinator();
-    let approve = [
-        "cloud", "approve", "away", "--days", "1", "--money", "1", "--tokens", "1M",
-    ];
+    let approve = ["cloud", "approve", "away", "--days", "1", "--money", "1", "--tokens", "1M"];
     eventually("it is approved", SOON, || one.pomona(&approve).0);
     assert!(one.pomona(&["fallback", "set", "batch=rack,cloud:away"]).0);
     let mut batch = greedy("Hi", 3);
@@ -187,12 +174,7 @@ fn move_carries_the_endpoint_that_other_machines_reach() {
     laptop.json(&["key", "create", "team"]);
     laptop.json(&["listen", "--http", "--tls"]);
     let token = laptop.json(&["coordinator", "add"])["token"].clone();
-    mini.json(&[
-        "join",
-        token.as_str().unwrap(),
-        "--coordinator",
-        "10.77.0.10:7712",
-    ]);
+    mini.json(&["join", token.as_str().unwrap(), "--coordinator", "10.77.0.10:7712"]);
     mini.start_coordinator();
     let mut said = String::new();
     eventually("it moves", SOON, || {
@@ -208,9 +190,7 @@ fn move_carries_the_endpoint_that_other_machines_reach() {
     assert!(said.contains(url), "{said}");
     assert_eq!(mini.json(&["status"])["team"]["url"], url);
     laptop.start_up("echo");
-    eventually("the laptop operates the cluster", SOON, || {
-        laptop.pomona(&["key", "create", "second"]).0
-    });
+    eventually("the laptop operates the cluster", SOON, || laptop.pomona(&["key", "create", "second"]).0);
 }
 
 #[test]
@@ -236,10 +216,7 @@ fn cluster_reforms_after_a_full_restart() {
 #[test]
 fn only_a_single_use_coordinator_token_adds_a_coordinator() {
     let first = founder();
-    let token = first.json(&["coordinator", "add"])["token"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let token = first.json(&["coordinator", "add"])["token"].as_str().unwrap().to_owned();
     let (second, third) = (Machine::empty(), Machine::empty());
     let joined = second.json(&["join", &token, "--coordinator", &first.quic()]);
     assert_eq!(joined["number"], 2);
@@ -250,10 +227,7 @@ fn only_a_single_use_coordinator_token_adds_a_coordinator() {
     assert!(node["number"].is_null() && node["node"].is_string());
     assert!(!third.state.path().join("cluster/ca.key").exists());
     let key = std::fs::metadata(second.state.path().join("cluster/ca.key")).unwrap();
-    assert_eq!(
-        std::os::unix::fs::PermissionsExt::mode(&key.permissions()) & 0o777,
-        0o600
-    );
+    assert_eq!(std::os::unix::fs::PermissionsExt::mode(&key.permissions()) & 0o777, 0o600);
 }
 
 /// A name with the addresses of all coordinators, as `localhost` has two: clients that know nothing of the cluster go on when

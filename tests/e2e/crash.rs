@@ -25,11 +25,7 @@ fn killed_engine_restarts_without_loss() {
         let answered = scope.spawn(|| cluster.post("/v1/chat/completions", &waiting));
         std::thread::sleep(Duration::from_millis(300));
         send("KILL", engine);
-        (
-            resumed.join().unwrap(),
-            streamed.join().unwrap(),
-            answered.join().unwrap(),
-        )
+        (resumed.join().unwrap(), streamed.join().unwrap(), answered.join().unwrap())
     });
     assert!(resumed.error.is_none() && resumed.done, "{:?}", resumed.error);
     assert_eq!(resumed.text, undisturbed.text, "the coordinator's stream goes on");

@@ -41,10 +41,7 @@ fn batch_flood_does_not_starve_other_classes() {
     let refused = statuses.iter().filter(|status| **status == (429, true)).count();
     let answered = statuses.iter().filter(|(status, _)| *status == 200).count();
     assert_eq!(answered + refused, STREAMS, "{statuses:?}");
-    assert!(
-        answered <= TAKEN && refused >= STREAMS - TAKEN,
-        "{answered} answered"
-    );
+    assert!(answered <= TAKEN && refused >= STREAMS - TAKEN, "{answered} answered");
     let timed = |ask: &dyn Fn() -> u16| {
         let began = Instant::now();
         assert_eq!(ask(), 200);

@@ -28,9 +28,7 @@ fn first_machine(has_battery: bool, engine: &str) -> Machine {
 
 fn start(first: &mut Machine, engine: &str) {
     first.start_up(engine);
-    eventually("its model is loaded", SOON, || {
-        first.pomona(&["status"]).0 && is_loaded(first, "first")
-    });
+    eventually("its model is loaded", SOON, || first.pomona(&["status"]).0 && is_loaded(first, "first"));
 }
 
 /// The rest of the last line that begins like this.
@@ -66,31 +64,19 @@ fn the_printed_url_keeps_an_editors_requests_on_the_first_machine() {
     assert_eq!(seen(&first, "first")["role"], "laptop");
     let _mini = node(&first, "mini", "rack", "echo:1", None);
     eventually("the mini has the model", SOON, || is_loaded(&first, "mini"));
-    eventually("the URLs are printed", SOON, || {
-        first.log().contains("The team: ")
-    });
+    eventually("the URLs are printed", SOON, || first.log().contains("The team: "));
     // Late requests may leave, and a slow test machine would make them late.
     first.json(&["slo", "set", "interactive.ttft_ms=60000"]);
-    eventually("the node knows", SOON, || {
-        first.log().contains("slo of the cluster version=1")
-    });
+    eventually("the node knows", SOON, || first.log().contains("slo of the cluster version=1"));
 
     let (log, status) = (first.log(), first.pomona(&["status"]).1);
     for beginning in ["This Mac: ", "The team: "] {
         assert_eq!(after(&log, beginning), after(&status, beginning));
     }
-    assert!(
-        after(&status, "The team: ")
-            .unwrap()
-            .contains("pomona listen --http"),
-        "{status}"
-    );
+    assert!(after(&status, "The team: ").unwrap().contains("pomona listen --http"), "{status}");
     let url = after(&log, "This Mac: ").unwrap().split(' ').next().unwrap();
     let status = first.json(&["status"]);
-    assert_eq!(
-        (&status["this_mac"]["url"], &status["team"]),
-        (&json!(url), &json!({ "url": null }))
-    );
+    assert_eq!((&status["this_mac"]["url"], &status["team"]), (&json!(url), &json!({ "url": null })));
     for i in 0..5 {
         let request = agent().post(format!("{url}/chat/completions"));
         let request = request.header("x-pomona-class", "interactive");
@@ -98,22 +84,14 @@ fn the_printed_url_keeps_an_editors_requests_on_the_first_machine() {
         assert_eq!(answer.headers()["x-pomona-node"], first.node_id().trim());
     }
     assert_eq!(
-        format!(
-            "{}/v1",
-            page_endpoint(first.coordinator)["own_node"]["origin"]
-                .as_str()
-                .unwrap()
-        ),
+        format!("{}/v1", page_endpoint(first.coordinator)["own_node"]["origin"].as_str().unwrap()),
         url
     );
 }
 
 /// What the dashboard at this port is told about its endpoint.
 fn page_endpoint(port: u16) -> Value {
-    let events = agent()
-        .get(format!("http://127.0.0.1:{port}/page/events"))
-        .call()
-        .unwrap();
+    let events = agent().get(format!("http://127.0.0.1:{port}/page/events")).call().unwrap();
     let mut events = Events::new(BufReader::new(events.into_body().into_reader()));
     events.next_json().unwrap()["endpoint"].clone()
 }
@@ -126,9 +104,7 @@ fn a_laptop_away_shows_its_own_state_and_calls_the_racks_model_unreachable() {
     laptop.join(&first, &["token", "create", "--name", "laptop"]);
     laptop.start_up("echo:1");
     let this_mac = format!("This Mac: http://127.0.0.1:{}/v1", laptop.node);
-    eventually("`up` has started its node", SOON, || {
-        laptop.log().contains(&this_mac)
-    });
+    eventually("`up` has started its node", SOON, || laptop.log().contains(&this_mac));
     assert!(!laptop.path("cluster").exists());
     eventually("both models answer", SOON, || {
         [MODEL, "small"].iter().all(|model| ask(&laptop, model).0 == 200)
@@ -139,9 +115,7 @@ fn a_laptop_away_shows_its_own_state_and_calls_the_racks_model_unreachable() {
     assert_is_away(&laptop);
     laptop.stop();
     laptop.start_up("echo:1");
-    eventually("it runs again", SOON, || {
-        get_from(laptop.node, "/v1/ready").0 == 200
-    });
+    eventually("it runs again", SOON, || get_from(laptop.node, "/v1/ready").0 == 200);
     assert_is_away(&laptop);
 
     start(&mut first, "echo:1");
@@ -156,35 +130,16 @@ fn ask(machine: &Machine, model: &str) -> (u16, Value) {
 }
 
 fn assert_is_away(laptop: &Machine) {
-    eventually("it has noticed", SOON, || {
-        !get_from(laptop.node, "/v1/models").1.contains(MODEL)
-    });
+    eventually("it has noticed", SOON, || !get_from(laptop.node, "/v1/models").1.contains(MODEL));
     let (status, answer) = ask(laptop, MODEL);
-    assert_eq!(
-        (status, &answer["error"]["code"]),
-        (503, &json!("cluster_unreachable")),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["error"]["code"]), (503, &json!("cluster_unreachable")), "{answer}");
     assert_eq!(ask(laptop, "unheard-of").0, 404);
     assert_eq!(ask(laptop, "small").0, 200);
-    eventually("its report has the model", SOON, || {
-        laptop.pomona(&["ps"]).1.contains("small")
-    });
-    for (command, own) in [
-        ("status", "small"),
-        ("why", "stays here"),
-        ("models", MODEL),
-        ("ps", "small"),
-    ] {
+    eventually("its report has the model", SOON, || laptop.pomona(&["ps"]).1.contains("small"));
+    for (command, own) in [("status", "small"), ("why", "stays here"), ("models", MODEL), ("ps", "small")] {
         let (ok, out, errors) = laptop.pomona(&[command]);
-        assert!(
-            ok && out.contains(own) && out.contains("unreachable"),
-            "{command}: {out}{errors}"
-        );
-        assert!(
-            !laptop.pomona(&["--json", command]).0,
-            "scripts still see {command} fail"
-        );
+        assert!(ok && out.contains(own) && out.contains("unreachable"), "{command}: {out}{errors}");
+        assert!(!laptop.pomona(&["--json", command]).0, "scripts still see {command} fail");
     }
 }
 

@@ -51,23 +51,15 @@ fn a_request_cannot_name_a_destination() {
     let url = format!("http://127.0.0.1:{port}/v1");
     // Batch goes to a cloud, so that there is a client of other servers which could be misled.
     let (home, _away) = crate::cloud::home_and_away();
-    let approve = [
-        "cloud", "approve", "away", "--days", "1", "--money", "100", "--tokens", "1M",
-    ];
+    let approve = ["cloud", "approve", "away", "--days", "1", "--money", "100", "--tokens", "1M"];
     let (ok, _, errors) = home.pomona(&approve);
     assert!(ok, "{errors}");
-    eventually("batch goes to the cloud", SOON, || {
-        status(home.node, &batch(greedy("Hi", 2)), None) == 200
-    });
+    eventually("batch goes to the cloud", SOON, || status(home.node, &batch(greedy("Hi", 2)), None) == 200);
     // Of interactive and of batch requests.
     let mut answered = [0, 0];
     for entry in [home.coordinator, home.node] {
         for header in HEADERS {
-            for value in [
-                url.clone(),
-                format!("127.0.0.1:{port}"),
-                format!("host=127.0.0.1:{port}"),
-            ] {
+            for value in [url.clone(), format!("127.0.0.1:{port}"), format!("host=127.0.0.1:{port}")] {
                 for (i, body) in [greedy("Hi", 2), batch(greedy("Hi", 2))].iter().enumerate() {
                     answered[i] += usize::from(post(entry, body, Some((header, &value))) == 200);
                 }
@@ -100,10 +92,7 @@ fn a_request_cannot_name_a_destination() {
         }
     }
     // Most of it has no meaning here, and is ignored.
-    assert!(
-        answered.iter().all(|answered| *answered > HEADERS.len() * 3),
-        "{answered:?}"
-    );
+    assert!(answered.iter().all(|answered| *answered > HEADERS.len() * 3), "{answered:?}");
     std::thread::sleep(CONTACT_WINDOW);
     listener.set_nonblocking(true).unwrap();
     let came = listener.accept();

@@ -17,14 +17,8 @@ fn dialled_node_joins_and_returns_after_restarts_and_with_an_expired_certificate
     let (mut first, mut hosted) = (Machine::with_clocks(), Machine::with_clocks());
     start_coordinator(&mut first);
     let address = format!("127.0.0.1:{}", free_port());
-    let made = first.json(&[
-        "token", "create", "--role", "rack", "--name", "hosted", "--dial", &address,
-    ]);
-    let joined = hosted.json(&[
-        "join",
-        made["token"].as_str().unwrap(),
-        &format!("--dial-back={address}"),
-    ]);
+    let made = first.json(&["token", "create", "--role", "rack", "--name", "hosted", "--dial", &address]);
+    let joined = hosted.json(&["join", made["token"].as_str().unwrap(), &format!("--dial-back={address}")]);
     assert_eq!(joined["coordinator"], first.quic());
     start_without_addresses(&mut hosted);
     wait_for_session(&hosted);
@@ -41,9 +35,7 @@ fn dialled_node_joins_and_returns_after_restarts_and_with_an_expired_certificate
     first.json(&["node", "dial", "hosted", &format!("127.0.0.1:{}", free_port())]);
     hosted.kill();
     start_without_addresses(&mut hosted);
-    eventually("the wrong address is dialled", SOON, || {
-        first.log().contains("no answer")
-    });
+    eventually("the wrong address is dialled", SOON, || first.log().contains("no answer"));
     assert!(!hosted.pomona(&["nodes"]).0);
     first.json(&["node", "dial", "hosted", &address]);
     wait_for_session(&hosted);
@@ -77,9 +69,7 @@ fn commands_on_a_dialled_machine_rely_on_the_session_of_its_node() {
     wait_for_session(&hosted);
     // The node stores the cluster's list once for each session. Without it no probe succeeds, as behind NAT.
     let stored = hosted.path("node/membership/coordinators");
-    eventually("the list is stored", SOON, || {
-        !std::fs::read_to_string(&stored).unwrap().is_empty()
-    });
+    eventually("the list is stored", SOON, || !std::fs::read_to_string(&stored).unwrap().is_empty());
     std::fs::write(&stored, "").unwrap();
 
     assert_eq!(hosted.json(&["node", "connect"])["dial_back"]["connected"], true);
@@ -91,9 +81,7 @@ fn commands_on_a_dialled_machine_rely_on_the_session_of_its_node() {
     assert!(ok && errors.contains("runs already"), "{errors}");
 
     first.json(&["node", "remove", hosted.node_id().trim()]);
-    eventually("the node learns of it", SOON, || {
-        hosted.pomona(&["nodes"]).2.contains("revoked")
-    });
+    eventually("the node learns of it", SOON, || hosted.pomona(&["nodes"]).2.contains("revoked"));
     let (ok, out, errors) = hosted.pomona(&["leave", "--yes"]);
     assert!(ok && out.contains("has left"), "{out}{errors}");
 }

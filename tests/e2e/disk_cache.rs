@@ -18,13 +18,7 @@ pub(crate) fn create_key(machine: &Machine, name: &str) -> String {
     let key = created["key"].as_str().unwrap().to_owned();
     let url = format!("http://127.0.0.1:{}/v1/models", machine.coordinator);
     eventually("the endpoint knows the key", SOON, || {
-        agent()
-            .get(&url)
-            .header("x-api-key", &key)
-            .call()
-            .unwrap()
-            .status()
-            == 200
+        agent().get(&url).header("x-api-key", &key).call().unwrap().status() == 200
     });
     key
 }
@@ -52,18 +46,13 @@ pub(crate) fn assert_same_answer(restored: &Value, cold: &Value) {
 pub(crate) fn assert_same_logprobs(restored: &[f64], cold: &[f64]) {
     assert!(!cold.is_empty() && restored.len() == cold.len());
     for (position, (restored, cold)) in restored.iter().zip(cold).enumerate() {
-        assert!(
-            (restored - cold).abs() < LOGPROB_TOLERANCE,
-            "token {position}: {restored}, not {cold}"
-        );
+        assert!((restored - cold).abs() < LOGPROB_TOLERANCE, "token {position}: {restored}, not {cold}");
     }
 }
 
 /// 5,100 tokens for a subject of three letters: a token is a byte.
 pub(crate) fn long_prompt(subject: &str) -> String {
-    (100..400)
-        .map(|row| format!("{subject} {row} is ripe. "))
-        .collect()
+    (100..400).map(|row| format!("{subject} {row} is ripe. ")).collect()
 }
 
 #[test]
@@ -72,9 +61,7 @@ fn real_engine_restores_a_turn_for_its_key_until_it_is_deleted() {
     machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
     machine.set("POMONA_ENGINE_DEVICE", "cpu");
     machine.start_up("mlx");
-    eventually("the model answers", SOON, || {
-        get_from(machine.coordinator, "/v1/ready").0 == 200
-    });
+    eventually("the model answers", SOON, || get_from(machine.coordinator, "/v1/ready").0 == 200);
     let [other, owner] = ["other", "owner"].map(|name| create_key(&machine, name));
     let files = || machine.json(&["cache"])["files"].as_u64().unwrap();
     assert_eq!(files(), 0);
@@ -90,21 +77,12 @@ fn real_engine_restores_a_turn_for_its_key_until_it_is_deleted() {
 
     let next = format!("{first}Which row is first?");
     let cold = complete(&machine, &other, &next);
-    assert_eq!(
-        cold["usage"]["prompt_tokens_details"]["cached_tokens"], 0,
-        "{cold}"
-    );
+    assert_eq!(cold["usage"]["prompt_tokens_details"]["cached_tokens"], 0, "{cold}");
     let restored = complete(&machine, &owner, &next);
     let from_disk = &restored["pomona"][0]["disk_tokens"];
     // The kill may have cut the last write.
-    assert!(
-        from_disk.as_u64() >= Some((BLOCKS - 1) * BLOCK_TOKENS),
-        "{restored}"
-    );
-    assert_eq!(
-        &restored["usage"]["prompt_tokens_details"]["cached_tokens"],
-        from_disk
-    );
+    assert!(from_disk.as_u64() >= Some((BLOCKS - 1) * BLOCK_TOKENS), "{restored}");
+    assert_eq!(&restored["usage"]["prompt_tokens_details"]["cached_tokens"], from_disk);
     assert_same_answer(&restored, &cold);
 
     let keys_on_disk = || blocks::scopes(&machine.path("node/kv-cache")).unwrap().len();

@@ -41,17 +41,9 @@ fn coordinator_reports_a_full_disk_without_data_loss() {
         last += 1;
         assert!(began.elapsed() < 4 * SOON, "{last} changes on a full disk");
     };
-    assert!(
-        refusal.contains("stopped writing") && refusal.contains("disk"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("stopped writing") && refusal.contains("disk"), "{refusal}");
     let answer = post_to(coordinator.coordinator, "/v1/chat/completions", &greedy("Hi", 3));
-    assert_eq!(
-        answer.0,
-        200,
-        "it goes on answering from what it knows: {answer:?} {}",
-        coordinator.log()
-    );
+    assert_eq!(answer.0, 200, "it goes on answering from what it knows: {answer:?} {}", coordinator.log());
     let (_, status, _) = coordinator.pomona(&["status"]);
     assert!(status.contains("STOPPED"), "{status}");
 
@@ -60,14 +52,8 @@ fn coordinator_reports_a_full_disk_without_data_loss() {
     let nodes = coordinator.json(&["nodes"]);
     let name = nodes[0]["name"].as_str().unwrap().to_owned();
     // The one that was refused may have been written or not.
-    assert!(
-        name == format!("mini-{last}") || name == format!("mini-{}", last + 1),
-        "{name} after {last}"
-    );
-    assert!(
-        coordinator.pomona(&["node", "rename", &name, "mini"]).0,
-        "changes are taken again"
-    );
+    assert!(name == format!("mini-{last}") || name == format!("mini-{}", last + 1), "{name} after {last}");
+    assert!(coordinator.pomona(&["node", "rename", &name, "mini"]).0, "changes are taken again");
     coordinator.kill();
     coordinator.start_coordinator();
     eventually("it leads after a kill", SOON, || leads(&coordinator));
@@ -108,9 +94,7 @@ fn a_full_voter_is_named_refuses_revoked_keys_and_resumes() {
         let attention = third.admin("GET", "/admin/v1/attention", &json!(null));
         attention.unwrap().1.to_string().contains("stopped writing")
     });
-    eventually("the key is revoked", SOON, || {
-        second.pomona(&["key", "revoke", "leaked"]).0
-    });
+    eventually("the key is revoked", SOON, || second.pomona(&["key", "revoke", "leaked"]).0);
     eventually("it refuses the key", SOON, || status_of(&leaked) == 401);
     assert_eq!(status_of(&kept), 200);
 
@@ -118,9 +102,7 @@ fn a_full_voter_is_named_refuses_revoked_keys_and_resumes() {
     eventually("the warnings go", SOON, || !commands.into_iter().any(names_it));
     assert_eq!(status_of(&leaked), 401);
     third.kill();
-    eventually("its vote counts again", SOON, || {
-        second.pomona(&["key", "revoke", "kept"]).0
-    });
+    eventually("its vote counts again", SOON, || second.pomona(&["key", "revoke", "kept"]).0);
     full.stop();
     drop(mounted);
 }
@@ -155,17 +137,11 @@ fn upload_to_a_full_disk_is_refused_and_leaves_nothing_behind() {
     // The reserve takes no memory, since nothing is written to it.
     let mounted = Mounted::at(&folder, BLOB_DISK_RESERVE_BYTES + ROOM_BYTES);
     coordinator.start_coordinator();
-    let client = Client {
-        port: coordinator.coordinator,
-        key: "none",
-    };
+    let client = Client { port: coordinator.coordinator, key: "none" };
     client.wait_ready();
 
     let (status, answer) = client.try_upload(&vec![b'x'; 8 * ROOM_BYTES as usize]);
-    assert!(
-        status == 507 && answer.to_string().contains("disk is full"),
-        "{status}: {answer}"
-    );
+    assert!(status == 507 && answer.to_string().contains("disk is full"), "{status}: {answer}");
     eventually("the part is deleted", SOON, || blobs(&coordinator).is_empty());
     assert_eq!(client.ok("GET", "/v1/files", &json!(null))["data"], json!([]));
     let file = client.upload(b"small");
@@ -175,8 +151,6 @@ fn upload_to_a_full_disk_is_refused_and_leaves_nothing_behind() {
 }
 
 fn id(coordinator: &Machine) -> String {
-    let (_, status) = coordinator
-        .admin("GET", "/admin/v1/status", &serde_json::Value::Null)
-        .unwrap();
+    let (_, status) = coordinator.admin("GET", "/admin/v1/status", &serde_json::Value::Null).unwrap();
     status["nodes"][0]["id"].as_str().unwrap().to_owned()
 }

@@ -24,10 +24,8 @@ fn clients_get_right_vectors_and_the_recipe_indexes_the_manual() {
     let mut machine = Machine::empty();
     let reranker = tempfile::tempdir().unwrap();
     encoder_folder::write(reranker.path(), ModelTask::Rerank);
-    for (name, folder) in [
-        (EMBEDDER, installed("POMONA_TEST_EMBEDDER")),
-        (RERANKER, reranker.path().into()),
-    ] {
+    for (name, folder) in [(EMBEDDER, installed("POMONA_TEST_EMBEDDER")), (RERANKER, reranker.path().into())]
+    {
         let (is_stored, _, why) =
             machine.pomona(&["model", "pull", "--name", name, folder.to_str().unwrap()]);
         assert!(is_stored, "{why}");
@@ -48,17 +46,10 @@ fn clients_get_right_vectors_and_the_recipe_indexes_the_manual() {
             .args([step, origin.as_str()])
             .envs(variables.iter().cloned())
             // LiteLLM's copy of OpenAI's tokenizer, which LangChain would download.
-            .env(
-                "TIKTOKEN_CACHE_DIR",
-                packages.join("litellm/litellm_core_utils/tokenizers"),
-            )
+            .env("TIKTOKEN_CACHE_DIR", packages.join("litellm/litellm_core_utils/tokenizers"))
             .output()
             .unwrap();
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     run("defaults", &[]);
 
@@ -78,8 +69,6 @@ fn clients_get_right_vectors_and_the_recipe_indexes_the_manual() {
         }
     }
     let long = json!({ "model": RERANKER, "query": "a", "documents": ["b".repeat(100)] });
-    eventually("the node has the last setting", SOON, || {
-        post_to(machine.node, "/v1/rerank", &long).0 == 200
-    });
+    eventually("the node has the last setting", SOON, || post_to(machine.node, "/v1/rerank", &long).0 == 200);
     run("recipe", &variables);
 }

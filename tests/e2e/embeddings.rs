@@ -49,17 +49,12 @@ fn long_list_spreads_over_nodes_in_order_and_survives_the_death_of_one() {
     let [_survivor, mut victim] = ["one", "two"].map(|name| {
         let mut node = Machine::empty();
         pull(&node, ModelTask::Embedding);
-        node.join(
-            &coordinator,
-            &["token", "create", "--role", "rack", "--name", name],
-        );
+        node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
         node.start_node("echo:100");
         node
     });
     eventually("the model is placed", SOON, || {
-        coordinator
-            .pomona(&["model", "place", "embedding", "--replicas", "2"])
-            .0
+        coordinator.pomona(&["model", "place", "embedding", "--replicas", "2"]).0
     });
     eventually("both hold it", SOON, || {
         let holders = holders(&coordinator);
@@ -73,11 +68,7 @@ fn long_list_spreads_over_nodes_in_order_and_survives_the_death_of_one() {
     let undisturbed = embed(port, &input);
     assert_eq!(undisturbed.len(), input.len());
     for index in [0, 1, 1000, 2047] {
-        assert_eq!(
-            embed(port, &input[index..=index])[0],
-            undisturbed[index],
-            "{index}"
-        );
+        assert_eq!(embed(port, &input[index..=index])[0], undisturbed[index], "{index}");
     }
     let parts = input.len().div_ceil(limits::ENCODING_INPUTS) as u64;
     let all_finished = || finished(&coordinator).iter().sum::<u64>();
@@ -149,9 +140,7 @@ fn real_engine_reloads_a_model_whose_weights_were_replaced() {
     });
     pull_as(&machine, ModelTask::Embedding, "m");
     let body = json!({ "model": "m", "input": "a" });
-    eventually("it embeds", SOON, || {
-        post_to(machine.node, "/v1/embeddings", &body).0 == 200
-    });
+    eventually("it embeds", SOON, || post_to(machine.node, "/v1/embeddings", &body).0 == 200);
 }
 
 #[test]
@@ -161,10 +150,7 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     pull(&node, ModelTask::Embedding);
-    node.join(
-        &coordinator,
-        &["token", "create", "--role", "rack", "--name", "mini"],
-    );
+    node.join(&coordinator, &["token", "create", "--role", "rack", "--name", "mini"]);
     node.start_node("echo");
     let ports = [node.node, coordinator.coordinator];
     let long = json!({ "model": "embedding", "input": ["a", "z".repeat(100)] });
@@ -172,9 +158,7 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
         std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
             && post_to(port, "/v1/embeddings", &long).1["pomona"]["truncated_inputs"] == 1
     };
-    eventually("it is loaded", SOON, || {
-        holders(&coordinator).iter().any(|(_, loaded)| *loaded)
-    });
+    eventually("it is loaded", SOON, || holders(&coordinator).iter().any(|(_, loaded)| *loaded));
     let with_empty = json!({ "model": "embedding", "input": ["a", ""] });
     eventually("an empty text is embedded", SOON, || {
         post_to(coordinator.coordinator, "/api/embed", &with_empty).1["embeddings"][1].is_array()
@@ -185,9 +169,7 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
         let (status, answer) = post_to(node.node, "/v1/embeddings", &long);
         assert!(status == 400 && answer.to_string().contains(command), "{answer}");
     }
-    eventually("it is logged once", SOON, || {
-        node.log().matches(command).count() == 1
-    });
+    eventually("it is logged once", SOON, || node.log().matches(command).count() == 1);
     eventually("the coordinator knows", SOON, || {
         coordinator.json(&["status"])["length_refusals"]["embedding"]["machine"] == "mini"
     });
@@ -199,10 +181,7 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
     for port in ports {
         eventually("the input is cut", SOON, || is_cut(port));
     }
-    assert_eq!(
-        node.json(&["model", "truncate"])["truncate"],
-        json!({ "embedding": true })
-    );
+    assert_eq!(node.json(&["model", "truncate"])["truncate"], json!({ "embedding": true }));
     assert_eq!(coordinator.json(&["status"])["length_refusals"], json!({}));
 
     coordinator.kill();
@@ -214,7 +193,5 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
     eventually("it is switched off", SOON, || {
         coordinator.pomona(&["model", "truncate", "embedding", "off"]).0
     });
-    eventually("the node refuses", SOON, || {
-        post_to(ports[0], "/v1/embeddings", &long).0 == 400
-    });
+    eventually("the node refuses", SOON, || post_to(ports[0], "/v1/embeddings", &long).0 == 400);
 }

@@ -21,12 +21,7 @@ pub(crate) fn ask(port: u16, class: &str) -> (u16, String, Option<u64>, Value) {
     let (node, retry) = (header("x-pomona-node"), header("retry-after"));
     let retry = retry.and_then(|seconds| seconds.parse().ok());
     let answer = response.body_mut().read_json().unwrap_or_default();
-    (
-        response.status().as_u16(),
-        node.unwrap_or_default(),
-        retry,
-        answer,
-    )
+    (response.status().as_u16(), node.unwrap_or_default(), retry, answer)
 }
 
 fn id(at: &Machine, name: &str) -> String {
@@ -39,16 +34,7 @@ fn id(at: &Machine, name: &str) -> String {
 fn start_node(coordinator: &Machine, name: &str, role: &str) -> Machine {
     let mut machine = Machine::empty();
     machine.pull_model();
-    let token = [
-        "token",
-        "create",
-        "--role",
-        role,
-        "--name",
-        name,
-        "--lease-hours",
-        "8",
-    ];
+    let token = ["token", "create", "--role", role, "--name", name, "--lease-hours", "8"];
     // Only rented machines have a lease.
     let named = if role == "rented" { &token[..] } else { &token[..6] };
     machine.join(coordinator, named);
@@ -79,11 +65,7 @@ fn requests_follow_their_class_fallback_list() {
     let machines = [("laptop", "laptop"), ("mini", "rack"), ("hired", "rented")]
         .map(|(name, role)| start_node(&coordinator, name, role));
     let [laptop, mini, hired] = ["laptop", "mini", "hired"];
-    assert!(
-        coordinator
-            .pomona(&["model", "place", MODEL, "--replicas", "3"])
-            .0
-    );
+    assert!(coordinator.pomona(&["model", "place", MODEL, "--replicas", "3"]).0);
     eventually("all hold it", SOON, || {
         let holders = holders(&coordinator);
         holders.len() == 3 && holders.iter().all(|(_, loaded)| *loaded)
@@ -110,17 +92,13 @@ fn requests_follow_their_class_fallback_list() {
     assert_eq!(answered_by(at_cluster, "batch"), node(hired));
     assert_eq!(answered_by(at_cluster, "interactive"), node(mini), "its own list");
     set("batch=local,rack");
-    eventually("the laptop knows", SOON, || {
-        answered_by(machines[0].node, "batch") == node(laptop)
-    });
+    eventually("the laptop knows", SOON, || answered_by(machines[0].node, "batch") == node(laptop));
     assert_eq!(coordinator.json(&["fallback", "show"])["version"], 2);
 
     // Drained machines answer last, but still do if the list names no others.
     set("batch=rack,rented,pause:2");
     assert!(coordinator.pomona(&["node", "drain", mini]).0);
-    eventually("the next one answers", SOON, || {
-        answered_by(at_cluster, "batch") == node(hired)
-    });
+    eventually("the next one answers", SOON, || answered_by(at_cluster, "batch") == node(hired));
 
     // No machine in the list has the model: the error says so, whatever others have. A request from before they unload
     // it would look for another node for minutes.
@@ -177,9 +155,7 @@ fn full_or_drained_laptop_forwards_to_the_cluster() {
     std::thread::scope(|scope| {
         let held = hold_stream(laptop.node, "Count");
         let queued = scope.spawn(|| ask(laptop.node, "interactive"));
-        eventually("one runs and one waits", SOON, || {
-            here("running") == 1 && here("waiting") == 1
-        });
+        eventually("one runs and one waits", SOON, || here("running") == 1 && here("waiting") == 1);
         assert_eq!(answered_by(), of_mini, "its queue is full");
         assert_eq!(here("waiting"), 1, "and was all the time");
         drop(held);

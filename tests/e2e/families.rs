@@ -42,31 +42,20 @@ fn template(family: &str) -> (String, &'static [&'static str]) {
         }
         "qwen3.5" => {
             let pairs = "{% for k, v in c.function.arguments|items %}<parameter={{ k }}>{{ v }}</parameter>{% endfor %}";
-            let turns = turns(&format!(
-                "<tool_call><function={NAME}>{pairs}</function></tool_call>"
-            ));
+            let turns = turns(&format!("<tool_call><function={NAME}>{pairs}</function></tool_call>"));
             let start = "(assistant)<think>{% if enable_thinking is false %}</think>{% endif %}";
             (format!("{TOOLS}{turns}{start}"), &[])
         }
         "gemma4" => {
             let turns = turns(&format!("<|tool_call>call:{NAME}{ARGUMENTS}<tool_call|>"));
-            (
-                format!("{TOOLS}{turns}(model)<|channel>thought<channel|>"),
-                &["<|tool_call>", "<tool_call|>"],
-            )
+            (format!("{TOOLS}{turns}(model)<|channel>thought<channel|>"), &["<|tool_call>", "<tool_call|>"])
         }
         "gpt-oss" => {
             let turns = turns(&format!("{NAME}{ARGUMENTS}"));
             let start = "{# <|channel|>final<|message|> #}<|start|>assistant";
             (
                 format!("{GPT_OSS_TOOLS}{turns}{start}"),
-                &[
-                    "<|start|>",
-                    "<|channel|>",
-                    "<|message|>",
-                    "<|constrain|>",
-                    "<|end|>",
-                ],
+                &["<|start|>", "<|channel|>", "<|message|>", "<|constrain|>", "<|end|>"],
             )
         }
         "ministral3" => {
@@ -135,9 +124,7 @@ pub(crate) fn serve(machine: &mut Machine, engine: &str, families: &[&str]) {
     machine.start_node(engine);
     eventually("the models are listed", SOON, || {
         let (_, listed) = get_from(machine.node, "/v1/models");
-        families
-            .iter()
-            .all(|family| listed.contains(&format!("\"{family}\"")))
+        families.iter().all(|family| listed.contains(&format!("\"{family}\"")))
     });
 }
 
@@ -159,10 +146,7 @@ fn write_model(folder: &Path, family: &str, weight: impl FnMut(usize) -> f32) {
         ("config.json", config),
         ("generation_config.json", generation),
         ("tokenizer.json", tokenizer(&special)),
-        (
-            "tokenizer_config.json",
-            json!({ "eos_token": END, "chat_template": template }),
-        ),
+        ("tokenizer_config.json", json!({ "eos_token": END, "chat_template": template })),
     ] {
         fs::write(folder.join(name), content.to_string()).unwrap();
     }
@@ -176,9 +160,7 @@ fn tokenizer(special: &[&str]) -> Value {
         33..=126 | 161..=172 | 174.. => char::from(byte),
         _ => substitutes.next().unwrap(),
     });
-    let words = letters
-        .map(String::from)
-        .chain(special.iter().map(ToString::to_string));
+    let words = letters.map(String::from).chain(special.iter().map(ToString::to_string));
     let vocab: Map<String, Value> = words.enumerate().map(|(id, word)| (word, id.into())).collect();
     let added = special.iter().map(|mark| {
         json!({
@@ -196,18 +178,11 @@ fn tokenizer(special: &[&str]) -> Value {
 
 /// A safetensors file whose nth number is `weight(n)`.
 fn weights(vocab_size: usize, weight: impl FnMut(usize) -> f32) -> Vec<u8> {
-    let mut shapes = vec![
-        ("embed_tokens".to_owned(), vec![vocab_size, WIDTH]),
-        ("norm".to_owned(), vec![WIDTH]),
-    ];
+    let mut shapes =
+        vec![("embed_tokens".to_owned(), vec![vocab_size, WIDTH]), ("norm".to_owned(), vec![WIDTH])];
     let attention = ["q", "k", "v", "o"].map(|name| format!("layers.0.self_attn.{name}_proj"));
     let mlp = ["gate", "up", "down"].map(|name| format!("layers.0.mlp.{name}_proj"));
-    shapes.extend(
-        attention
-            .into_iter()
-            .chain(mlp)
-            .map(|name| (name, vec![WIDTH, WIDTH])),
-    );
+    shapes.extend(attention.into_iter().chain(mlp).map(|name| (name, vec![WIDTH, WIDTH])));
     shapes
         .extend(["input", "post_attention"].map(|name| (format!("layers.0.{name}_layernorm"), vec![WIDTH])));
     let (mut header, mut end) = (Map::new(), 0);

@@ -90,34 +90,24 @@ fn prompts_equal_llama_servers_and_pass_through_to_it() {
     let (is_stored, _, errors) = machine.pomona(&["model", "pull", "--name", "own", gguf.to_str().unwrap()]);
     assert!(is_stored, "{errors}");
     machine.start_up("mlx");
-    eventually("the model answers", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
+    eventually("the model answers", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
 
     let files = json!([{ "filename": "a.py", "text": MARKS }, { "text": "import os\n" }]);
     assert_same_tokens(&machine, server.port, &files);
     let before = infill(machine.node, (PREFIX, LINE, SUFFIX), &files);
     let after = infill(machine.node, (PREFIX, "    return a", SUFFIX), &files);
-    assert!(
-        after["timings"]["prompt_n"].as_u64().unwrap() <= 16,
-        "{before} {after}"
-    );
+    assert!(after["timings"]["prompt_n"].as_u64().unwrap() <= 16, "{before} {after}");
     let (_, answer) = complete(machine.node, "own");
     assert_eq!(answer["usage"]["prompt_tokens"], 19, "{answer}");
     assert_eq!(answer["choices"][0]["text"], " a + b");
     let endless = json!({
         "input_prefix": PREFIX, "input_suffix": SUFFIX, "n_predict": 8000, "ignore_eos": true, "temperature": 2,
     });
-    abandon(
-        || machine.json(&["nodes"]),
-        || send_unread(machine.node, "/infill", &endless),
-    );
+    abandon(|| machine.json(&["nodes"]), || send_unread(machine.node, "/infill", &endless));
 
     let url = format!("http://127.0.0.1:{}/v1", server.port);
     machine.json(&["engine", "adopt", &url, "--name", "served-coder"]);
-    eventually("the server answers", SOON, || {
-        complete(machine.node, "served-coder").0 == 200
-    });
+    eventually("the server answers", SOON, || complete(machine.node, "served-coder").0 == 200);
     let ours = infill(machine.node, (PREFIX, LINE, SUFFIX), &files);
     let theirs = infill(server.port, (PREFIX, LINE, SUFFIX), &files);
     assert_eq!(ours["model"], "served-coder");

@@ -25,10 +25,7 @@ fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
     let mut nodes = NAMES.map(|name| {
         let node = Machine::empty();
         node.pull_model();
-        node.join(
-            &coordinator,
-            &["token", "create", "--role", "rack", "--name", name],
-        );
+        node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
         node
     });
     for _ in 0..2 {
@@ -36,9 +33,7 @@ fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
         fast.start_node("echo:10");
         slow.start_node("echo:80");
         eventually("the model is placed", SOON, || {
-            coordinator
-                .pomona(&["model", "place", MODEL, "--replicas", "2"])
-                .0
+            coordinator.pomona(&["model", "place", MODEL, "--replicas", "2"]).0
         });
         eventually("both hold it", SOON, || {
             let holders = holders(&coordinator);
@@ -46,10 +41,7 @@ fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
         });
         eventually("both speeds are known", SOON, || {
             let speed = |name| seen(&coordinator, name)["model_speeds"][MODEL].clone();
-            NAMES
-                .map(speed)
-                .iter()
-                .all(|speed| speed["decode_ns_per_token"].is_u64())
+            NAMES.map(speed).iter().all(|speed| speed["decode_ns_per_token"].is_u64())
         });
         let count = answers_of(fast, &coordinator);
         assert!(count >= 9, "{count} of 10");
@@ -57,9 +49,7 @@ fn sequential_answers_go_to_the_faster_node_in_both_orders_of_ids() {
         // The same identities come back with each other's speeds.
         fast.stop();
         slow.stop();
-        eventually("both have left", SOON, || {
-            holders(&coordinator).iter().all(|(_, loaded)| !*loaded)
-        });
+        eventually("both have left", SOON, || holders(&coordinator).iter().all(|(_, loaded)| !*loaded));
         nodes.reverse();
     }
 }

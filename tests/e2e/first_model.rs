@@ -13,9 +13,7 @@ fn start(machine: &mut Machine, hub: &str) -> String {
     machine.set("no_proxy", "127.0.0.1");
     machine.start_up("mlx");
     let serving = format!("This Mac: http://127.0.0.1:{}/v1", machine.node);
-    eventually("the start has ended", SOON, || {
-        machine.log()[before..].contains(&serving)
-    });
+    eventually("the start has ended", SOON, || machine.log()[before..].contains(&serving));
     machine.log()[before..].to_owned()
 }
 
@@ -39,10 +37,7 @@ fn the_first_model_arrives_after_an_unreachable_hub_and_a_cut_download() {
         let log = start(&mut machine, &url);
         let way_out = format!("`pomona model pull {STARTER_MODEL}`");
         let is_explained = |line: &str| line.contains(problem) && line.contains(&way_out);
-        assert!(
-            log.lines().any(is_explained) && log.contains("no model yet"),
-            "{log}"
-        );
+        assert!(log.lines().any(is_explained) && log.contains("no model yet"), "{log}");
         machine.stop();
     }
     let log = start(&mut machine, &hub.url);

@@ -26,11 +26,7 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     let event: Value = serde_json::from_str(&watch_lines.next().unwrap().unwrap()).unwrap();
     watch.kill().unwrap();
     watch.wait().unwrap();
-    assert_eq!(
-        (&event["gate"], &event["to"]),
-        (&"kills".into(), &"tripped".into()),
-        "{event}"
-    );
+    assert_eq!((&event["gate"], &event["to"]), (&"kills".into(), &"tripped".into()), "{event}");
     assert_eq!(event["samples"].as_array().unwrap().len(), 2, "{event}");
     // What the system says of it; here the test has killed it.
     let reason = event["reason"].as_str().unwrap();
@@ -42,19 +38,13 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     let stage = lines.find(|line| line.starts_with("pomona_node_gate_stage") && line.contains("kills"));
     assert!(stage.is_some_and(|line| line.ends_with(" 1")), "{metrics}");
     let (ok, shown, _) = cluster.pomona(&["gates"]);
-    assert!(
-        ok && shown.contains("Ticket 1: ") && shown.contains("kills ("),
-        "{shown}"
-    );
+    assert!(ok && shown.contains("Ticket 1: ") && shown.contains("kills ("), "{shown}");
 
     let name = event["name"].as_str().unwrap();
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);
     assert!(ok, "{errors}");
     eventually("all gates are clear", SOON, || {
-        cluster
-            .pomona(&["gates", "show"])
-            .1
-            .contains("All gates are clear.")
+        cluster.pomona(&["gates", "show"]).1.contains("All gates are clear.")
     });
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);
     assert!(!ok && errors.contains("no kill of the engine"), "{errors}");

@@ -93,10 +93,7 @@ fn ask_all(cluster: &Cluster, model: &str, goldens: &[Value], count: usize) -> V
         let logprobs = &answer["choices"][0]["logprobs"];
         let tokens = logprobs["tokens"].as_array().unwrap();
         Answer {
-            tokens: tokens
-                .iter()
-                .map(|token| token.as_str().unwrap().to_owned())
-                .collect(),
+            tokens: tokens.iter().map(|token| token.as_str().unwrap().to_owned()).collect(),
             likeliest: logprobs["top_logprobs"].as_array().unwrap().clone(),
         }
     };
@@ -123,15 +120,8 @@ fn compare(what: &str, goldens: &Value, answers: &[Answer], count: usize, tie: f
             }
             let logprob = |token: &str| answer.likeliest[i][token].as_f64().unwrap_or(f64::NEG_INFINITY);
             let gap = logprob(got) - logprob(want);
-            assert!(
-                gap.abs() <= tie,
-                "{} at {i}: {got:?} is not {want:?}, by {gap}",
-                golden["prompt"]
-            );
-            println!(
-                "{} at {i}: {got:?} and {want:?} are a tie ({gap:.1e})",
-                golden["prompt"]
-            );
+            assert!(gap.abs() <= tie, "{} at {i}: {got:?} is not {want:?}, by {gap}", golden["prompt"]);
+            println!("{} at {i}: {got:?} and {want:?} are a tie ({gap:.1e})", golden["prompt"]);
             ties += 1;
             break;
         }
@@ -148,16 +138,10 @@ fn live(oracle: &Path, model: &Path, prompts: usize) -> Value {
         command.arg(root().join(script)).stderr(Stdio::null());
         command
     };
-    let status = python("xtask/mlx/dequantize.py")
-        .arg(model)
-        .arg(&weights)
-        .status();
+    let status = python("xtask/mlx/dequantize.py").arg(model).arg(&weights).status();
     assert!(status.unwrap().success(), "dequantize.py");
-    let output = python("tests/golden/make_greedy.py")
-        .arg(&weights)
-        .arg(prompts.to_string())
-        .output()
-        .unwrap();
+    let output =
+        python("tests/golden/make_greedy.py").arg(&weights).arg(prompts.to_string()).output().unwrap();
     assert!(output.status.success(), "make_greedy.py");
     serde_json::from_slice(&output.stdout).unwrap()
 }

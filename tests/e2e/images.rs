@@ -38,9 +38,7 @@ fn start(machine: &mut Machine, models: &[&str]) {
             let is_at = |port| images::is_listed_with_vision(port, model).is_some();
             is_at(machine.node) && is_at(machine.coordinator)
         };
-        models
-            .iter()
-            .all(|model| has_loaded(&nodes[0], model) && is_listed(model))
+        models.iter().all(|model| has_loaded(&nodes[0], model) && is_listed(model))
     });
 }
 
@@ -48,9 +46,7 @@ fn start(machine: &mut Machine, models: &[&str]) {
 fn start_node(coordinator: &Machine, node: &mut Machine, role: &str) {
     node.join(coordinator, &["token", "create", "--role", role, "--name", role]);
     node.start_node("mlx");
-    eventually("the node has loaded the model", SOON, || {
-        has_loaded(&seen(coordinator, role), QWEN)
-    });
+    eventually("the node has loaded the model", SOON, || has_loaded(&seen(coordinator, role), QWEN));
 }
 
 fn has_loaded(node: &Value, model: &str) -> bool {

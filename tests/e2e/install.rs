@@ -13,18 +13,13 @@ use pomona_tests::{Machine, SOON, eventually, get_from, programs, root};
 fn packed(ending: &str) -> PathBuf {
     let files = fs::read_dir(programs().join("dist")).expect("no packages: run `cargo xtask test`");
     let mut files = files.map(|file| file.unwrap().path());
-    files
-        .find(|file| file.to_str().unwrap().ends_with(ending))
-        .unwrap()
+    files.find(|file| file.to_str().unwrap().ends_with(ending)).unwrap()
 }
 
 /// Runs `install.sh` for the user of this home folder, and returns its output or its errors.
 fn install(home: &Path, arguments: &[&str]) -> Result<String, String> {
     let mut script = Command::new("sh");
-    script
-        .arg(root().join("install.sh"))
-        .args(["--prefix", ".local"])
-        .args(arguments);
+    script.arg(root().join("install.sh")).args(["--prefix", ".local"]).args(arguments);
     let output = script
         .current_dir(home)
         // `--uninstall` clears the disk cache, which must not be the developer's.
@@ -49,18 +44,12 @@ fn first_start(prefix: &Path) -> Machine {
     machine.set("LD_LIBRARY_PATH", "");
     machine.start_up("mlx");
     assert_chats(&machine);
-    assert!(
-        machine
-            .log()
-            .contains(&format!("downloading {STARTER_MODEL} (0.09 GiB)"))
-    );
+    assert!(machine.log().contains(&format!("downloading {STARTER_MODEL} (0.09 GiB)")));
     if cfg!(target_os = "linux") {
         let mapped = fs::read_to_string(format!("/proc/{}/maps", machine.engine_pid())).unwrap();
         assert!(mapped.contains("libmlx") && mapped.contains("libopenblas"));
         for line in mapped.lines() {
-            let is_bundled = ["mlx", "blas", "lapack", "fortran"]
-                .iter()
-                .any(|name| line.contains(name));
+            let is_bundled = ["mlx", "blas", "lapack", "fortran"].iter().any(|name| line.contains(name));
             assert!(!is_bundled || line.contains(prefix.to_str().unwrap()), "{line}");
         }
     }
@@ -68,25 +57,16 @@ fn first_start(prefix: &Path) -> Machine {
 }
 
 fn assert_chats(machine: &Machine) {
-    eventually("it is ready", SOON, || {
-        get_from(machine.coordinator, "/v1/ready").0 == 200
-    });
-    let (_, answer, errors) = machine.pomona(&[
-        "chat",
-        "--temperature=0",
-        "--max-tokens=10",
-        "What is the capital of France?",
-    ]);
+    eventually("it is ready", SOON, || get_from(machine.coordinator, "/v1/ready").0 == 200);
+    let (_, answer, errors) =
+        machine.pomona(&["chat", "--temperature=0", "--max-tokens=10", "What is the capital of France?"]);
     assert!(answer.contains("Paris"), "{answer}{errors}");
 }
 
 /// `--help` names the installed manual, and its links resolve there.
 fn assert_manual_is_whole(prefix: &Path) {
     let documents = prefix.join("share/doc/pomona").canonicalize().unwrap();
-    let help = Command::new(prefix.join("bin/pomona"))
-        .arg("--help")
-        .output()
-        .unwrap();
+    let help = Command::new(prefix.join("bin/pomona")).arg("--help").output().unwrap();
     let help = String::from_utf8_lossy(&help.stdout);
     let line = format!("Manual: {}", documents.join("docs/README.md").display());
     assert!(help.contains(&line), "{help}");
@@ -106,12 +86,7 @@ fn the_archive_is_installed_updated_and_removed() {
         ("doc/pomona/sbom.cdx.json", "pkg:cargo/quinn@"),
         ("doc/pomona/THIRD-PARTY.txt", "Apple Inc"),
     ] {
-        assert!(
-            fs::read_to_string(prefix.join("share").join(file))
-                .unwrap()
-                .contains(text),
-            "{file}"
-        );
+        assert!(fs::read_to_string(prefix.join("share").join(file)).unwrap().contains(text), "{file}");
     }
     assert_manual_is_whole(&prefix);
     let mut machine = first_start(&prefix);
@@ -124,11 +99,7 @@ fn the_archive_is_installed_updated_and_removed() {
     assert!(install(home, &["--from", "."]).unwrap_err().contains("checksum"));
     assert_eq!(fs::read_dir(prefix.join("libexec")).unwrap().count(), 1);
 
-    assert!(
-        install(home, &["--from", &url])
-            .unwrap()
-            .contains("It replaces pomona")
-    );
+    assert!(install(home, &["--from", &url]).unwrap().contains("It replaces pomona"));
     assert_chats(&machine);
     machine.stop();
     let began = Instant::now();
@@ -139,10 +110,7 @@ fn the_archive_is_installed_updated_and_removed() {
 
     fs::write(prefix.join("bin/other"), "").unwrap();
     install(home, &["--uninstall"]).unwrap();
-    let left = Command::new("find")
-        .args([".", "!", "-type", "d"])
-        .current_dir(prefix)
-        .output();
+    let left = Command::new("find").args([".", "!", "-type", "d"]).current_dir(prefix).output();
     assert_eq!(String::from_utf8(left.unwrap().stdout).unwrap(), "./bin/other\n");
 }
 
@@ -153,8 +121,7 @@ fn the_debian_package_is_installed_into_an_empty_root() {
     fs::create_dir_all(system.path().join("var/lib/dpkg")).unwrap();
     let mut dpkg = Command::new("dpkg");
     // The empty root has no record of the C libraries.
-    dpkg.args(["--force-depends,not-root,bad-path", "--log=/dev/null", "--root"])
-        .arg(system.path());
+    dpkg.args(["--force-depends,not-root,bad-path", "--log=/dev/null", "--root"]).arg(system.path());
     let output = dpkg.arg("--install").arg(packed(".deb")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     first_start(&system.path().join("usr"));

@@ -18,14 +18,8 @@ pub(crate) fn token(cluster: &Cluster, more: &[&str]) -> String {
 fn ask(cluster: &Cluster) -> (u16, String) {
     let body =
         json!({ "model": OTHER_MODEL, "max_tokens": 3, "messages": [{ "role": "user", "content": "Hi" }] });
-    let response = agent()
-        .post(format!("{}/chat/completions", cluster.base()))
-        .send_json(&body)
-        .unwrap();
-    let node = response
-        .headers()
-        .get("x-pomona-node")
-        .map_or("", |node| node.to_str().unwrap());
+    let response = agent().post(format!("{}/chat/completions", cluster.base())).send_json(&body).unwrap();
+    let node = response.headers().get("x-pomona-node").map_or("", |node| node.to_str().unwrap());
     (response.status().as_u16(), node.to_owned())
 }
 
@@ -43,20 +37,10 @@ fn a_machine_joins_serves_survives_a_restart_and_is_revoked() {
     let certificate = machine.state.path().join("node/membership/node.crt");
     let issued = std::fs::read(&certificate).unwrap();
     machine.start_node("echo");
-    eventually("the joined node answers", SOON, || {
-        ask(&cluster) == (200, id.clone())
-    });
+    eventually("the joined node answers", SOON, || ask(&cluster) == (200, id.clone()));
     let nodes = cluster.json(&["nodes"]);
-    let record = nodes
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|node| node["id"] == *id)
-        .unwrap();
-    assert_eq!(
-        (&record["name"], &record["role"]),
-        (&json!("mini-7"), &json!("rack"))
-    );
+    let record = nodes.as_array().unwrap().iter().find(|node| node["id"] == *id).unwrap();
+    assert_eq!((&record["name"], &record["role"]), (&json!("mini-7"), &json!("rack")));
 
     eventually("its certificate is renewed over the session", SOON, || {
         std::fs::read(&certificate).unwrap() != issued
@@ -101,10 +85,7 @@ fn a_token_with_two_uses_admits_two_machines() {
         let (ok, _, errors) = cluster.pomona(&["token", "create", "--uses", "2", flag, value]);
         assert!(!ok && errors.contains("only one machine"), "{errors}");
     }
-    let (text, quic) = (
-        token(&cluster, &["--uses", "2", "--role", "rack"]),
-        cluster.quic(),
-    );
+    let (text, quic) = (token(&cluster, &["--uses", "2", "--role", "rack"]), cluster.quic());
     let join = |machine: &Machine| machine.pomona(&["join", &text, "--coordinator", &quic]);
     let [first, second, third] = [(); 3].map(|()| Machine::empty());
     assert!(join(&first).0 && join(&first).0);
@@ -170,21 +151,11 @@ fn operator_approves_by_fingerprint_words_and_cloned_identity_is_refused() {
     let joined: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(joined["approved"], false);
     machine.start_node("echo");
-    eventually("it is told to wait", SOON, || {
-        machine.log().contains("awaits approval")
-    });
+    eventually("it is told to wait", SOON, || machine.log().contains("awaits approval"));
     assert_ne!(ask(&cluster).0, 200);
     let nodes = cluster.json(&["nodes"]);
-    let mini = nodes
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|node| node["name"] == "mini")
-        .unwrap();
-    assert_eq!(
-        (&mini["approved"], &mini["words"]),
-        (&json!(false), &joined["words"])
-    );
+    let mini = nodes.as_array().unwrap().iter().find(|node| node["name"] == "mini").unwrap();
+    assert_eq!((&mini["approved"], &mini["words"]), (&json!(false), &joined["words"]));
     let (ok, _, errors) = cluster.pomona(&["node", "approve", "mini"]);
     assert!(!ok && errors.contains("--yes"), "nobody can be asked: {errors}");
     let (ok, _, errors) = cluster.pomona(&["node", "approve", "mini", "--yes"]);
@@ -194,9 +165,7 @@ fn operator_approves_by_fingerprint_words_and_cloned_identity_is_refused() {
     // A copy of its disk, started elsewhere while it lives.
     let mut copy = machine.copy();
     copy.start_node("echo");
-    eventually("the copy is refused", SOON, || {
-        copy.log().contains("another process")
-    });
+    eventually("the copy is refused", SOON, || copy.log().contains("another process"));
     assert_eq!(ask(&cluster).0, 200, "the first one stays");
     assert!(cluster.log().contains("second process"));
 }
@@ -223,16 +192,7 @@ fn listen_opens_ports_that_other_machines_reach_also_after_a_restart() {
 
     let status_of_models = || {
         let url = "http://10.77.0.10:7711/v1/models";
-        let curl = [
-            "-s",
-            "--noproxy",
-            "*",
-            "-o",
-            "/dev/null",
-            "-w",
-            "%{http_code}",
-            url,
-        ];
+        let curl = ["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", url];
         String::from_utf8(mini.program("curl").args(curl).output().unwrap().stdout).unwrap()
     };
     let (ok, _, errors) = first.pomona(&["listen", "--http"]);

@@ -18,22 +18,16 @@ fn documented(beginning: &str) -> String {
         let command = line.split(" #").next().unwrap_or_default().trim();
         command.strip_prefix("target/release/").unwrap_or(command)
     });
-    let found = commands
-        .filter(|command| command.starts_with(beginning))
-        .min_by_key(|command| command.len());
-    found
-        .unwrap_or_else(|| panic!("the manual has no command `{beginning}`"))
-        .to_owned()
+    let found = commands.filter(|command| command.starts_with(beginning)).min_by_key(|command| command.len());
+    found.unwrap_or_else(|| panic!("the manual has no command `{beginning}`")).to_owned()
 }
 
 /// Replaces the examples in a command; each has to be there.
 fn filled(command: &str, examples: &[(&str, &str)]) -> String {
-    examples
-        .iter()
-        .fold(command.to_owned(), |command, (example, value)| {
-            assert!(command.contains(example), "no `{example}` in `{command}`");
-            command.replace(example, value)
-        })
+    examples.iter().fold(command.to_owned(), |command, (example, value)| {
+        assert!(command.contains(example), "no `{example}` in `{command}`");
+        command.replace(example, value)
+    })
 }
 
 /// Types a line into a shell on the machine; it must succeed. Returns its output.
@@ -43,11 +37,7 @@ fn enter(at: &Machine, line: &str) -> String {
     let output = at
         .program("sh")
         .args(["-c", line])
-        .envs(
-            settings
-                .get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        )
+        .envs(settings.get_envs().filter_map(|(name, value)| Some((name, value?))))
         .env("PATH", format!("{}:{path}", programs().display()))
         .env("no_proxy", "*")
         .output()
@@ -73,9 +63,7 @@ fn is_answered_by(answer: &str, machine: &Machine) -> bool {
 
 /// The row of a table that has this word.
 fn row<'a>(table: &'a str, word: &str) -> Option<&'a str> {
-    table
-        .lines()
-        .find(|line| line.split_whitespace().any(|cell| cell == word))
+    table.lines().find(|line| line.split_whitespace().any(|cell| cell == word))
 }
 
 fn start_coordinator(coordinator: &mut Machine) {
@@ -89,17 +77,11 @@ fn join(at: &Machine, coordinator: &Machine, machine: &mut Machine, create: &str
     let mut words = printed.split_whitespace();
     let token = words.find(|word| word.starts_with("pomona-join-")).unwrap();
     let address = coordinator.quic();
-    let examples = [
-        ("pomona-join-1-…", token),
-        ("192.168.1.20:7712", address.as_str()),
-    ];
+    let examples = [("pomona-join-1-…", token), ("192.168.1.20:7712", address.as_str())];
     let [_, start] = ["--service", "--start"].map(|flag| {
         let line = format!("pomona join pomona-join-1-… --coordinator 192.168.1.20:7712 {flag}");
         let line = filled(&documented(&line), &examples);
-        assert!(
-            printed.lines().any(|one| one.trim() == line),
-            "no `{line}` in {printed}"
-        );
+        assert!(printed.lines().any(|one| one.trim() == line), "no `{line}` in {printed}");
         line
     });
     machine.start_with(&Vec::from_iter(start.split(' ').skip(1)), ECHO);
@@ -109,10 +91,7 @@ fn join(at: &Machine, coordinator: &Machine, machine: &mut Machine, create: &str
 /// The name from the token, not the host's, is in `nodes`, the plan and the metrics.
 fn mini_is_listed_by_name(laptop: &Machine, coordinator: &Machine) {
     let table = enter(laptop, &documented("pomona nodes"));
-    assert!(
-        row(&table, "mini-9").is_some_and(|listed| row(listed, "rented").is_some()),
-        "{table}"
-    );
+    assert!(row(&table, "mini-9").is_some_and(|listed| row(listed, "rented").is_some()), "{table}");
     let plan = enter(laptop, &documented("pomona plan show"));
     assert!(plan.contains("mini-9"), "{plan}");
     let metrics = format!("curl -sS http://127.0.0.1:{}/metrics", coordinator.coordinator);
@@ -127,16 +106,9 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     start_coordinator(&mut coordinator);
     let mut laptop = Machine::empty();
     laptop.pull_model();
-    join(
-        &coordinator,
-        &coordinator,
-        &mut laptop,
-        &documented("pomona token create --operator"),
-    );
+    join(&coordinator, &coordinator, &mut laptop, &documented("pomona token create --operator"));
     let ask = request(coordinator.coordinator, "");
-    eventually("the laptop answers", SOON, || {
-        is_answered_by(&enter(&laptop, &ask), &laptop)
-    });
+    eventually("the laptop answers", SOON, || is_answered_by(&enter(&laptop, &ask), &laptop));
     eventually("one short answer counts as demand", SOON, || {
         laptop.json(&["plan", "explain", MODEL])["used_s"] != 0
     });
@@ -144,9 +116,7 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     let mut mini = Machine::empty();
     let create = documented("pomona token create --role rented --name mini-9 --lease-hours 720");
     let line = join(&laptop, &coordinator, &mut mini, &create);
-    eventually("mini-9 answers", SOON, || {
-        is_answered_by(&enter(&laptop, &ask), &mini)
-    });
+    eventually("mini-9 answers", SOON, || is_answered_by(&enter(&laptop, &ask), &mini));
     // The same line again finds the node running, and ends.
     let id = mini.node_id();
     enter(&mini, &format!("POMONA_ENGINE=echo {line}"));
@@ -156,15 +126,10 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
 
     let file = gguf();
     let pull = documented("pomona model pull ./model.gguf");
-    let examples = [
-        ("./model.gguf", file.to_str().unwrap()),
-        ("my-model", "only-on-mini"),
-    ];
+    let examples = [("./model.gguf", file.to_str().unwrap()), ("my-model", "only-on-mini")];
     enter(&mini, &filled(&pull, &examples));
     let ask_other = filled(&ask, &[(MODEL, "only-on-mini")]);
-    eventually("the mini's own model answers", SOON, || {
-        is_answered_by(&enter(&laptop, &ask_other), &mini)
-    });
+    eventually("the mini's own model answers", SOON, || is_answered_by(&enter(&laptop, &ask_other), &mini));
 
     let lease_ends_s = || seen(&coordinator, "mini-9")["lease"]["ends_s"].as_u64().unwrap();
     let month = lease_ends_s();
@@ -175,25 +140,16 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     // Close to its end, a lease copies last copies without a command.
     enter(&laptop, &filled(&lease, &[("48", "0.5")]));
     eventually("the last copy is safe", SOON, || {
-        let (_, held) = coordinator
-            .admin("GET", "/admin/v1/nodes/mini-9/last-copies", &Value::Null)
-            .unwrap();
+        let (_, held) = coordinator.admin("GET", "/admin/v1/nodes/mini-9/last-copies", &Value::Null).unwrap();
         held["last_copies"] == json!([])
     });
     // Without a terminal there is no prompt.
-    enter(
-        &laptop,
-        &format!("{} --yes", documented("pomona node evict mini-9")),
-    );
+    enter(&laptop, &format!("{} --yes", documented("pomona node evict mini-9")));
     eventually("mini-9 has left", SOON, || mini.has_ended_well());
     assert_eq!(fs::read_dir(mini.path("node")).map_or(0, Iterator::count), 0);
-    eventually("mini-9 is out", SOON, || {
-        row(&enter(&laptop, &nodes), "mini-9").is_none()
-    });
+    eventually("mini-9 is out", SOON, || row(&enter(&laptop, &nodes), "mini-9").is_none());
     for ask in [&ask, &ask_other] {
-        eventually("every model answers", SOON, || {
-            is_answered_by(&enter(&laptop, ask), &laptop)
-        });
+        eventually("every model answers", SOON, || is_answered_by(&enter(&laptop, ask), &laptop));
     }
 }
 
@@ -225,12 +181,8 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
 
     join(&coordinator, &coordinator, &mut mini, &create);
     let own = request(mini.node, "");
-    eventually("mini-7 is back", SOON, || {
-        mini.pomona(&["--json", "status"]).0 && has_model()
-    });
-    eventually("mini-7 answers", SOON, || {
-        is_answered_by(&enter(&mini, &own), &mini)
-    });
+    eventually("mini-7 is back", SOON, || mini.pomona(&["--json", "status"]).0 && has_model());
+    eventually("mini-7 answers", SOON, || is_answered_by(&enter(&mini, &own), &mini));
     assert_ne!(mini.node_id(), revoked, "it is a new node");
 
     for (machine, why) in [(&coordinator, "has a coordinator"), (&mini, "--yes")] {
@@ -243,9 +195,7 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
     assert!(!mini.path("node/membership").exists() && mini.pomona(&["model", "list"]).1.contains(MODEL));
     assert!(row(&enter(&coordinator, &documented("pomona nodes")), "mini-7").is_none());
     let ask = request(coordinator.coordinator, "");
-    eventually("the model still answers", SOON, || {
-        is_answered_by(&enter(&coordinator, &ask), &coordinator)
-    });
+    eventually("the model still answers", SOON, || is_answered_by(&enter(&coordinator, &ask), &coordinator));
 }
 
 #[test]
@@ -270,9 +220,7 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     join(&coordinator, &coordinator, &mut laptop, &create);
     eventually("the laptop runs", SOON, || laptop.pomona(&["status"]).0);
     let own = request(laptop.node, "");
-    eventually("the laptop answers itself", SOON, || {
-        is_answered_by(&enter(&laptop, &own), &laptop)
-    });
+    eventually("the laptop answers itself", SOON, || is_answered_by(&enter(&laptop, &own), &laptop));
 
     let endpoint = format!("yes: http://127.0.0.1:{}/v1", laptop.node);
     eventually("the laptop's first report is there", SOON, || {
@@ -285,10 +233,7 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     assert!(!answer.trim().is_empty());
 
     let why = documented("pomona why");
-    enter(
-        &coordinator,
-        &documented("pomona node comfort laptop-3 --watts 30"),
-    );
+    enter(&coordinator, &documented("pomona node comfort laptop-3 --watts 30"));
     eventually("the cause is named", SOON, || {
         enter(&laptop, &why).contains("It draws 12 W, within its power budget of 30 W")
     });
@@ -315,10 +260,7 @@ fn a_team_shares_one_endpoint_with_a_key_for_each_use() {
     let ask = request(coordinator.coordinator, "");
     let answer = |key: &str| enter(&coordinator, &format!("{ask}{key}"));
     let refused = answer("");
-    assert!(
-        refused.starts_with("HTTP/1.1 401") && refused.contains("needs an API key"),
-        "{refused}"
-    );
+    assert!(refused.starts_with("HTTP/1.1 401") && refused.contains("needs an API key"), "{refused}");
 
     let [nightly, ci, editors] = ["nightly", "ci", "editors"].map(|name| {
         let printed = enter(&coordinator, &documented(&format!("pomona key create {name}")));
@@ -326,19 +268,11 @@ fn a_team_shares_one_endpoint_with_a_key_for_each_use() {
         let key = words.find(|word| word.starts_with("sk-pomona-")).unwrap();
         format!(" -H 'Authorization: Bearer {key}'")
     });
-    eventually("the team is answered", SOON, || {
-        is_answered_by(&answer(&editors), &rack)
-    });
+    eventually("the team is answered", SOON, || is_answered_by(&answer(&editors), &rack));
     let batch = answer(&ci);
-    assert!(
-        is_answered_by(&batch, &rack) && batch.contains("x-pomona-class: batch"),
-        "{batch}"
-    );
+    assert!(is_answered_by(&batch, &rack) && batch.contains("x-pomona-class: batch"), "{batch}");
     let refused = answer(&nightly);
-    assert!(
-        refused.starts_with("HTTP/1.1 403") && refused.contains(MODEL),
-        "{refused}"
-    );
+    assert!(refused.starts_with("HTTP/1.1 403") && refused.contains(MODEL), "{refused}");
 
     let models = format!("curl -sS http://127.0.0.1:{}/v1/models", coordinator.coordinator);
     let models = enter(&coordinator, &(models + &editors));
@@ -358,12 +292,7 @@ fn a_team_shares_one_endpoint_with_a_key_for_each_use() {
         is_used("editors") && is_used("ci") && !is_used("nightly")
     });
     enter(&coordinator, &documented("pomona key revoke ci"));
-    eventually("the revoked key opens nothing", SOON, || {
-        answer(&ci).starts_with("HTTP/1.1 401")
-    });
+    eventually("the revoked key opens nothing", SOON, || answer(&ci).starts_with("HTTP/1.1 401"));
     let audit = enter(&coordinator, &documented("pomona audit"));
-    assert!(
-        row(&audit, "key.revoke").is_some_and(|row| row.contains("ci")),
-        "{audit}"
-    );
+    assert!(row(&audit, "key.revoke").is_some_and(|row| row.contains("ci")), "{audit}");
 }

@@ -24,9 +24,7 @@ impl Reply {
 fn answered(mut response: ureq::http::Response<ureq::Body>) -> Reply {
     let headers = response.headers().iter();
     let text = |value: &ureq::http::HeaderValue| value.to_str().unwrap_or_default().to_owned();
-    let headers = headers
-        .map(|(name, value)| (name.to_string(), text(value)))
-        .collect();
+    let headers = headers.map(|(name, value)| (name.to_string(), text(value))).collect();
     let body = response.body_mut().read_to_string().unwrap();
     Reply {
         status: response.status().as_u16(),
@@ -37,9 +35,7 @@ fn answered(mut response: ureq::http::Response<ureq::Body>) -> Reply {
 
 fn ask(port: u16, key: &str, body: &Value) -> Reply {
     let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
-    let request = agent()
-        .post(url)
-        .header("authorization", &format!("Bearer {key}"));
+    let request = agent().post(url).header("authorization", &format!("Bearer {key}"));
     answered(request.send_json(body).unwrap())
 }
 
@@ -76,11 +72,7 @@ fn known(cluster: &Cluster, key: &str, opens: bool) {
 fn keys_enforce_class_scope_limits_and_revocation() {
     let mut cluster = Cluster::laptop("echo", "");
     let port = cluster.coordinator;
-    assert_eq!(
-        ask(port, "none", &say(4)).status,
-        200,
-        "no key is needed on loopback"
-    );
+    assert_eq!(ask(port, "none", &say(4)).status, 200, "no key is needed on loopback");
     let plain = make(&cluster, "plain", &[]);
     known(&cluster, &plain, true);
     let wrong = format!("{}AAAA", &plain[..plain.len() - 4]);
@@ -91,10 +83,7 @@ fn keys_enforce_class_scope_limits_and_revocation() {
     let listed = cluster.pomona(&["--json", "key", "list"]).1;
     assert!(!listed.contains(&plain) && !listed.contains("secret"), "{listed}");
     let table = cluster.pomona(&["key", "list"]).1;
-    assert!(
-        table.contains("plain") && table.lines().all(|line| line.chars().count() <= 140),
-        "{table}"
-    );
+    assert!(table.contains("plain") && table.lines().all(|line| line.chars().count() <= 140), "{table}");
 
     is_nowhere_at_rest(&cluster, &plain);
     classes_and_scopes(&cluster);
@@ -107,11 +96,7 @@ fn keys_enforce_class_scope_limits_and_revocation() {
         known(&cluster, key, true);
     }
     let again = cluster.json(&["key", "rotate", "plain", "--grace-hours", "0"]);
-    for (key, opens) in [
-        (again["key"].as_str().unwrap(), true),
-        (rotated, false),
-        (&plain, false),
-    ] {
+    for (key, opens) in [(again["key"].as_str().unwrap(), true), (rotated, false), (&plain, false)] {
         known(&cluster, key, opens);
     }
     assert!(cluster.pomona(&["key", "revoke", "plain"]).0);
@@ -154,10 +139,7 @@ fn what_was_changed_is_written_down(cluster: &mut Cluster) {
     assert!(made["subject"].as_str().unwrap().starts_with("plain "), "{made}");
     assert!(!made["by"].as_str().unwrap().is_empty(), "{made}");
     let changed = &of("key.change").unwrap()["deed"];
-    assert!(
-        changed["subject"].as_str().unwrap().starts_with("narrow "),
-        "{changed}"
-    );
+    assert!(changed["subject"].as_str().unwrap().starts_with("narrow "), "{changed}");
     let last = &entries[entries.len() - 1];
     let noted = format!("{}:{}", last["number"], last["hash"].as_str().unwrap());
     // A folder a cluster.
@@ -168,21 +150,13 @@ fn what_was_changed_is_written_down(cluster: &mut Cluster) {
     eventually("it is on disk", SOON, || on_disk().len() == entries.len());
     cluster.kill_and_restart();
     let (ok, table, errors) = cluster.pomona(&["audit", "--noted", &noted]);
-    assert!(
-        ok && table.contains("key.create") && table.contains(&noted),
-        "{table}{errors}"
-    );
+    assert!(ok && table.contains("key.create") && table.contains(&noted), "{table}{errors}");
     let wrong = format!("{}:{}", last["number"], "0".repeat(64));
     let (ok, _, errors) = cluster.pomona(&["audit", "--noted", &wrong]);
     assert!(!ok && errors.contains("altered"), "{errors}");
 
     // Changes to the file on disk are detected.
-    let file = std::fs::read_dir(&folder)
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+    let file = std::fs::read_dir(&folder).unwrap().next().unwrap().unwrap().path();
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replacen("narrow", "wide", 1)).unwrap();
     let (ok, _, errors) = cluster.pomona(&["audit"]);
@@ -197,18 +171,11 @@ fn classes_and_scopes(cluster: &Cluster) {
     known(cluster, &batch, true);
     let answer = ask(port, &batch, &say(4));
     assert_eq!(answer.status, 200);
-    let class = (
-        answer.header("x-pomona-class"),
-        answer.header("x-pomona-class-reason"),
-    );
+    let class = (answer.header("x-pomona-class"), answer.header("x-pomona-class-reason"));
     assert_eq!(class, ("batch", "key"));
     what_it_took_is_written_down(cluster, &answer);
 
-    let narrow = make(
-        cluster,
-        "narrow",
-        &["--allow-class", "interactive", "--model", "org/other"],
-    );
+    let narrow = make(cluster, "narrow", &["--allow-class", "interactive", "--model", "org/other"]);
     known(cluster, &narrow, true);
     let refused = ask(port, &narrow, &say(4));
     assert_eq!((refused.status, refused.code()), (403, "model_not_allowed"));
@@ -221,19 +188,13 @@ fn classes_and_scopes(cluster: &Cluster) {
         assert!(names_model(&batch) && !names_model(&narrow), "{path}");
     }
     assert!(cluster.pomona(&["key", "change", "narrow", "--model", "any"]).0);
-    eventually("the change is known", SOON, || {
-        ask(port, &narrow, &say(4)).status == 200
-    });
+    eventually("the change is known", SOON, || ask(port, &narrow, &say(4)).status == 200);
     let mut flex = say(4);
     flex["service_tier"] = "flex".into();
     let refused = ask(port, &narrow, &flex);
     assert_eq!((refused.status, refused.code()), (403, "class_not_allowed"));
     let class = ["x-pomona-class", "x-pomona-class-reason"].map(|name| refused.header(name));
-    assert_eq!(
-        class,
-        ["batch", "service_tier"],
-        "it says why it was taken for one"
-    );
+    assert_eq!(class, ["batch", "service_tier"], "it says why it was taken for one");
     misspelt_names_are_refused(cluster);
 
     let elsewhere = make(cluster, "elsewhere", &["--pool", "rack"]);
@@ -241,20 +202,10 @@ fn classes_and_scopes(cluster: &Cluster) {
     let refused = ask(port, &elsewhere, &say(4));
     assert_eq!((refused.status, refused.code()), (503, "model_not_loaded"));
     let message = refused.body["error"]["message"].as_str().unwrap();
-    assert!(
-        message.contains("in the pools of") && message.contains("rack"),
-        "{message}"
-    );
+    assert!(message.contains("in the pools of") && message.contains("rack"), "{message}");
 
-    let (ok, _, errors) = cluster.pomona(&[
-        "key",
-        "create",
-        "odd",
-        "--class",
-        "batch",
-        "--allow-class",
-        "interactive",
-    ]);
+    let (ok, _, errors) =
+        cluster.pomona(&["key", "create", "odd", "--class", "batch", "--allow-class", "interactive"]);
     assert!(!ok && errors.contains("batch is not among"), "{errors}");
 }
 
@@ -263,19 +214,10 @@ fn misspelt_names_are_refused(cluster: &Cluster) {
     assert!(!made && errors.contains("did you mean `rack`?"), "{errors}");
     let misspelt = format!("{MODEL}t");
     let (made, _, errors) = cluster.pomona(&["key", "create", "ahead", "--model", &misspelt]);
-    assert!(
-        !made && errors.contains(&format!("did you mean `{MODEL}`?")),
-        "{errors}"
-    );
+    assert!(!made && errors.contains(&format!("did you mean `{MODEL}`?")), "{errors}");
     // The refusal left the name free.
-    let (made, _, errors) = cluster.pomona(&[
-        "key",
-        "create",
-        "ahead",
-        "--model",
-        &misspelt,
-        "--allow-missing-model",
-    ]);
+    let (made, _, errors) =
+        cluster.pomona(&["key", "create", "ahead", "--model", &misspelt, "--allow-missing-model"]);
     assert!(made && errors.contains("has no model"), "{errors}");
     assert!(cluster.pomona(&["key", "revoke", "ahead"]).0);
 }
@@ -292,22 +234,10 @@ fn what_it_took_is_written_down(cluster: &Cluster, answer: &Reply) {
     let record = record().unwrap();
     let of_class = (&record["outcome"], &record["class"], &record["class_reason"]);
     assert_eq!(of_class, (&json!("finished"), &json!("batch"), &json!("key")));
-    assert!(
-        record["key"].is_string() && record["took_ms"].as_f64() > Some(0.0),
-        "{record}"
-    );
+    assert!(record["key"].is_string() && record["took_ms"].as_f64() > Some(0.0), "{record}");
     let (recorded, returned) = (&record["answers"][0], &answer.body["pomona"][0]);
-    for field in [
-        "prompt_tokens",
-        "completion_tokens",
-        "node",
-        "knob_version",
-        "decode_ms",
-    ] {
-        assert!(
-            recorded[field] == returned[field] && !recorded[field].is_null(),
-            "{field}: {record}"
-        );
+    for field in ["prompt_tokens", "completion_tokens", "node", "knob_version", "decode_ms"] {
+        assert!(recorded[field] == returned[field] && !recorded[field].is_null(), "{field}: {record}");
     }
     assert!(!record.to_string().contains("Hello"), "no prompt is written down");
 }
@@ -331,9 +261,7 @@ fn limits(cluster: &mut Cluster) {
     let mut streamed = say(4);
     streamed["stream"] = true.into();
     assert_eq!(ask(port, &daily, &streamed).status, 200);
-    eventually("a streamed answer counts the same", SOON, || {
-        today(cluster, "daily")["tokens"] == 2 * used
-    });
+    eventually("a streamed answer counts the same", SOON, || today(cluster, "daily")["tokens"] == 2 * used);
     let rest = u32::try_from(100 - 2 * used).unwrap();
     let refused = ask(port, &daily, &say(rest));
     assert_eq!((refused.status, refused.code()), (429, "rate_limit_exceeded"));
@@ -355,11 +283,7 @@ fn a_small_token_limit_shortens_answers_without_max_tokens() {
     let cluster = Cluster::start("echo");
     let messages = json!([{ "role": "user", "content": "hi" }]);
     for (name, path, body) in [
-        (
-            "chat",
-            "chat/completions",
-            json!({ "model": MODEL, "messages": messages }),
-        ),
+        ("chat", "chat/completions", json!({ "model": MODEL, "messages": messages })),
         ("plain", "completions", json!({ "model": MODEL, "prompt": "hi" })),
     ] {
         let key = make(&cluster, name, &["--limit", "tokens_per_minute=200"]);
@@ -416,14 +340,9 @@ fn key_limits_span_nodes_and_rented_machines_hold_no_keys() {
     });
     for port in [laptop.node, cluster.node, cluster.coordinator] {
         let answer = ask(port, &key, &say(4));
-        assert_eq!(
-            (answer.status, answer.header("x-pomona-class-reason")),
-            (200, "key")
-        );
+        assert_eq!((answer.status, answer.header("x-pomona-class-reason")), (200, "key"));
     }
-    eventually("all are counted once", SOON, || {
-        today(&cluster, "shared")["requests"] == 3
-    });
+    eventually("all are counted once", SOON, || today(&cluster, "shared")["requests"] == 3);
     assert_eq!(ask(laptop.node, &key, &say(4)).status, 200);
     for port in [laptop.node, cluster.node, cluster.coordinator] {
         eventually("no entry lets more in", SOON, || {
@@ -449,9 +368,7 @@ fn key_limits_span_nodes_and_rented_machines_hold_no_keys() {
     assert_eq!(ask(laptop.node, &private, &say(4)).status, 200);
     laptop.stop();
     laptop.start_node("echo");
-    eventually("the laptop is up again", SOON, || {
-        get_from(laptop.node, "/healthz").0 == 200
-    });
+    eventually("the laptop is up again", SOON, || get_from(laptop.node, "/healthz").0 == 200);
     assert!(is_known_at(laptop.node, &private));
     let wrong = format!("{}AAAA", &private[..private.len() - 4]);
     assert_eq!(ask(laptop.node, &wrong, &say(4)).code(), "invalid_api_key");
@@ -462,9 +379,7 @@ fn private_work_stays(cluster: &Cluster, private: &str, open: &str) {
     let mut body = say(4);
     body["model"] = OTHER_MODEL.into();
     for port in [cluster.coordinator, cluster.node] {
-        eventually("the rented machine answers", SOON, || {
-            ask(port, open, &body).status == 200
-        });
+        eventually("the rented machine answers", SOON, || ask(port, open, &body).status == 200);
         let refused = ask(port, private, &body);
         assert_eq!((refused.status, refused.code()), (503, "model_not_loaded"));
         let message = refused.body["error"]["message"].as_str().unwrap();
@@ -504,19 +419,12 @@ fn public_endpoint_requires_a_key() {
 
 #[test]
 fn ordinary_key_cannot_read_metrics() {
-    for (configuration, statuses) in [
-        ("", [403, 200]),
-        ("[security]\nmetrics_keys = [\"limited\"]", [200, 403]),
-    ] {
+    for (configuration, statuses) in
+        [("", [403, 200]), ("[security]\nmetrics_keys = [\"limited\"]", [200, 403])]
+    {
         let cluster = Cluster::configured("echo", configuration);
-        let keys = [
-            make(&cluster, "limited", &["--limit", "rpm=3"]),
-            make(&cluster, "plain", &[]),
-        ];
+        let keys = [make(&cluster, "limited", &["--limit", "rpm=3"]), make(&cluster, "plain", &[])];
         known(&cluster, &keys[1], true);
-        assert_eq!(
-            keys.map(|key| get(cluster.coordinator, &key, "/metrics").status),
-            statuses
-        );
+        assert_eq!(keys.map(|key| get(cluster.coordinator, &key, "/metrics").status), statuses);
     }
 }

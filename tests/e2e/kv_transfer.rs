@@ -81,11 +81,7 @@ fn real_engine_answer_leaves_a_drained_node_with_its_kv() {
 
     let accounting = &moved.accounting;
     assert!(moved.done && moved.error.is_none(), "{:?}", moved.error);
-    assert_eq!(
-        accounting[0]["node"],
-        seen(&coordinator, "rack")["id"],
-        "{accounting}"
-    );
+    assert_eq!(accounting[0]["node"], seen(&coordinator, "rack")["id"], "{accounting}");
     assert!(count(accounting, "peer_tokens") > 0, "{accounting}");
     assert_eq!(moved.usage["completion_tokens"], ANSWER_TOKENS);
     assert_eq!(moved.text, undisturbed.text);
@@ -140,10 +136,6 @@ fn real_engine_fetches_a_next_turn_from_an_idle_mac_whose_lease_ends() {
     // The agent runs a tool, for several rounds of the planner.
     std::thread::sleep(Duration::from_secs(2));
     let next = complete(&coordinator, &key, &format!("{first}Which row is first?"));
-    assert_eq!(
-        next["pomona"][0]["node"],
-        seen(&coordinator, "rack")["id"],
-        "{next}"
-    );
+    assert_eq!(next["pomona"][0]["node"], seen(&coordinator, "rack")["id"], "{next}");
     assert!(count(&next["pomona"], "peer_tokens") > 0, "{next}");
 }

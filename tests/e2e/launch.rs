@@ -36,23 +36,10 @@ fn stand_ins() -> tempfile::TempDir {
 /// Runs in a shell that has the stand-ins and a vendor's key, and not the ports of the running node.
 fn run(mut command: Command, tools: &Path, key: &str) -> (Option<i32>, String, String) {
     let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
-    command
-        .env("PATH", path)
-        .env("HOME", tools)
-        .env("POMONA_API_KEY", key);
-    command
-        .env("ANTHROPIC_API_KEY", "vendor-key")
-        .env("POMONA_NODE_HTTP", "127.0.0.1:0");
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = command.output().unwrap();
-    (
-        status.code(),
-        String::from_utf8(stdout).unwrap(),
-        String::from_utf8(stderr).unwrap(),
-    )
+    command.env("PATH", path).env("HOME", tools).env("POMONA_API_KEY", key);
+    command.env("ANTHROPIC_API_KEY", "vendor-key").env("POMONA_NODE_HTTP", "127.0.0.1:0");
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
 #[test]
@@ -60,11 +47,7 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
     let tools = stand_ins();
     let mut machine = Machine::empty();
     let launch = |machine: &Machine, arguments: &[&str], key: &str| {
-        run(
-            machine.command(&[&["launch"], arguments].concat()),
-            tools.path(),
-            key,
-        )
+        run(machine.command(&[&["launch"], arguments].concat()), tools.path(), key)
     };
     let mut without_tools = machine.command(&["launch", "codex"]);
     let output = without_tools.env("PATH", machine.state.path()).output().unwrap();
@@ -75,10 +58,7 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
     crate::embeddings::pull(&machine, ModelTask::Embedding);
     machine.start_up("echo");
     eventually("it says that no chat model is there", SOON, || {
-        machine
-            .pomona(&["launch", "claude", "--print"])
-            .2
-            .contains("no chat model")
+        machine.pomona(&["launch", "claude", "--print"]).2.contains("no chat model")
     });
     machine.pull_model();
     eventually("the model answers", SOON, || {
@@ -86,26 +66,15 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
             && post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
     });
 
-    for (tool, key, sent) in [
-        ("claude", "", "none"),
-        ("codex", "k1", "k1"),
-        ("opencode", "", "none"),
-    ] {
+    for (tool, key, sent) in [("claude", "", "none"), ("codex", "k1", "k1"), ("opencode", "", "none")] {
         let (status, got, errors) = launch(&machine, &[tool, "--", "--json", "it's $HOME"], key);
         assert_eq!(status, Some(ANSWERED), "{tool}: {got}{errors}");
         let url = format!("<--json>\n<it's $HOME>\n<http://127.0.0.1:{}/v1/", machine.node);
-        assert!(
-            got.contains(&url) && got.contains(&format!("<{MODEL}>\n<{sent}>")),
-            "{got}"
-        );
+        assert!(got.contains(&url) && got.contains(&format!("<{MODEL}>\n<{sent}>")), "{got}");
         assert!(tool != "claude" || got.contains("<unset>"), "{got}");
         assert!(errors.contains("usable context of 8192 tokens"), "{errors}");
     }
-    assert_eq!(
-        fs::read_dir(tools.path()).unwrap().count(),
-        3,
-        "the home folder is unchanged"
-    );
+    assert_eq!(fs::read_dir(tools.path()).unwrap().count(), 3, "the home folder is unchanged");
 
     let (_, line, _) = launch(&machine, &["claude", "--print", "--", "it's $HOME"], "secret");
     assert!(!line.contains("secret"), "{line}");
@@ -113,16 +82,10 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
     shell.args(["-c", &line]);
     let (status, got, errors) = run(shell, tools.path(), "secret");
     assert_eq!(status, Some(ANSWERED), "{line}{errors}");
-    assert!(
-        got.contains("<it's $HOME>") && got.contains("<secret>\n<unset>"),
-        "{got}"
-    );
+    assert!(got.contains("<it's $HOME>") && got.contains("<secret>\n<unset>"), "{got}");
 
     for (model, why) in [("embedding", "not a chat model"), ("nothing", "pomona models")] {
         let (status, got, errors) = launch(&machine, &["claude", "--model", model], "");
-        assert!(
-            status != Some(0) && got.is_empty() && errors.contains(why),
-            "{errors}"
-        );
+        assert!(status != Some(0) && got.is_empty() && errors.contains(why), "{errors}");
     }
 }

@@ -31,12 +31,7 @@ fn rented(at: &Machine, name: &str, lease: &Value) -> Machine {
     assert_eq!(status, 200, "{made}");
     let mut machine = Machine::with_clocks();
     machine.pull_model();
-    machine.json(&[
-        "join",
-        made["token"].as_str().unwrap(),
-        "--coordinator",
-        &at.quic(),
-    ]);
+    machine.json(&["join", made["token"].as_str().unwrap(), "--coordinator", &at.quic()]);
     // Slow, so that an answer outlasts a lease.
     machine.start_node("echo:100");
     eventually("it holds the model", SOON, || holds(at, name));
@@ -54,32 +49,21 @@ fn set_lease(at: &Machine, name: &str, lease: &Value) {
 /// Every file below the node's folder.
 fn left(machine: &Machine) -> Vec<std::path::PathBuf> {
     let node = machine.state.path().join("node");
-    std::fs::read_dir(node)
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .collect()
+    std::fs::read_dir(node).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path())).collect()
 }
 
 #[test]
 fn rented_machine_drains_and_wipes_before_lease_end() {
     let coordinator = founder();
     let (status, refused) = coordinator
-        .admin(
-            "POST",
-            "/admin/v1/tokens",
-            &json!({ "role": "rack", "lease": { "ends_in_s": 60 } }),
-        )
+        .admin("POST", "/admin/v1/tokens", &json!({ "role": "rack", "lease": { "ends_in_s": 60 } }))
         .unwrap();
     assert_eq!(status, 409, "{refused}");
     assert!(refused["error"].as_str().unwrap().contains("rented"), "{refused}");
 
     let mut rack = Machine::empty();
     rack.pull_model();
-    rack.join(
-        &coordinator,
-        &["token", "create", "--role", "rack", "--name", "stays"],
-    );
+    rack.join(&coordinator, &["token", "create", "--role", "rack", "--name", "stays"]);
     let mut leaving = rented(&coordinator, "leaving", &json!({ "ends_in_s": 36_000 }));
     let copy = leaving.copy();
     let mut body = greedy("Tell me a story.", 2200);
@@ -95,28 +79,19 @@ fn rented_machine_drains_and_wipes_before_lease_end() {
         eventually("the rack holds the model", SOON, || holds(&coordinator, "stays"));
         // Eviction begins a fifth of the drain time before the end: after 5 s. The wait below ends before the lease.
         let (ends_in_s, drain_s) = (SOON.as_secs() + 15, 5 * (SOON.as_secs() + 10));
-        set_lease(
-            &coordinator,
-            "leaving",
-            &json!({ "ends_in_s": ends_in_s, "drain_s": drain_s }),
-        );
+        set_lease(&coordinator, "leaving", &json!({ "ends_in_s": ends_in_s, "drain_s": drain_s }));
         eventually("it has left", SOON, || leaving.has_ended_well());
         streamed.join().unwrap()
     });
     assert!(streamed.done && streamed.error.is_none(), "{:?}", streamed.error);
-    assert_eq!(
-        streamed.usage["completion_tokens"], 2200,
-        "its answer went on elsewhere"
-    );
+    assert_eq!(streamed.usage["completion_tokens"], 2200, "its answer went on elsewhere");
     assert_eq!(left(&leaving), Vec::<std::path::PathBuf>::new());
     eventually("it is shut out", SOON, || names(&coordinator) == ["stays"]);
 
     // A copy of its disk is of no use.
     let mut copy = copy;
     copy.start_node("echo");
-    eventually("a copy is refused", SOON, || {
-        copy.log().contains("this node was revoked")
-    });
+    eventually("a copy is refused", SOON, || copy.log().contains("this node was revoked"));
 }
 
 #[test]
@@ -124,10 +99,7 @@ fn model_only_on_a_rented_machine_survives_lease_end() {
     let coordinator = founder();
     let mut leaving = rented(&coordinator, "leaving", &json!({ "ends_in_s": 36_000 }));
     let (ok, _, errors) = coordinator.pomona(&["node", "evict", "leaving"]);
-    assert!(
-        !ok && errors.contains(MODEL) && errors.contains("--yes"),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains(MODEL) && errors.contains("--yes"), "{errors}");
 
     // Within the last hour, and long before the drain.
     set_lease(&coordinator, "leaving", &json!({ "ends_in_s": 3000 }));
@@ -157,9 +129,7 @@ fn a_rented_machine_leaves_when_evicted_revoked_or_without_a_coordinator() {
     assert_eq!(eviction["lost"][0]["model"], MODEL, "{eviction}");
     eventually("it has left", SOON, || evicted.has_ended_well());
     assert!(left(&evicted).is_empty());
-    eventually("it is shut out", SOON, || {
-        !names(&coordinator).contains(&"evicted".to_owned())
-    });
+    eventually("it is shut out", SOON, || !names(&coordinator).contains(&"evicted".to_owned()));
     // One that was off when it was shut out hears of it when it comes back.
     let mut absent = rented(&coordinator, "absent", &json!({ "ends_in_s": 36_000 }));
     absent.kill();

@@ -54,11 +54,7 @@ fn chat(port: u16, body: &Value, class: &str) -> (u16, Option<String>, Value) {
     let cloud = cloud.map(|name| name.to_str().unwrap().to_owned());
     let status = response.status().as_u16();
     let text = response.body_mut().read_to_string().unwrap();
-    (
-        status,
-        cloud,
-        serde_json::from_str(&text).unwrap_or(Value::String(text)),
-    )
+    (status, cloud, serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
 fn content(answer: &Value) -> &str {
@@ -79,10 +75,7 @@ fn litellm_works_as_client_and_upstream() {
     streamed["stream"] = true.into();
     let (status, _, events) = chat(proxy.server.port, &streamed, "batch");
     let events = events.as_str().unwrap_or_default();
-    assert!(
-        status == 200 && events.trim_end().ends_with("data: [DONE]"),
-        "{events}"
-    );
+    assert!(status == 200 && events.trim_end().ends_with("data: [DONE]"), "{events}");
 
     // Behind: the cloud of another cluster, with its key in a file.
     let key = proxy.folder.path().join("key");
@@ -101,19 +94,14 @@ fn litellm_works_as_client_and_upstream() {
     );
     let home = Cluster::laptop("echo:1", &format!("{cloud}{imported}"));
     for name in ["litellm", "127"] {
-        let approve = [
-            "cloud", "approve", name, "--days", "1", "--money", "1", "--tokens", "1M",
-        ];
+        let approve = ["cloud", "approve", name, "--days", "1", "--money", "1", "--tokens", "1M"];
         assert!(home.pomona(&approve).0);
         let list = format!("batch=rack,cloud:{name}");
         assert!(home.pomona(&["fallback", "set", &list]).0);
         for body in [&greedy("Hi", 6), &greedy("Hello there", 9)] {
             let (status, cloud, answer) = chat(home.coordinator, body, "batch");
             assert_eq!((status, cloud.as_deref()), (200, Some(name)), "{answer}");
-            assert_eq!(
-                content(&answer),
-                content(&chat(away.coordinator, body, "batch").2)
-            );
+            assert_eq!(content(&answer), content(&chat(away.coordinator, body, "batch").2));
             let tokens = &answer["usage"]["completion_tokens"];
             assert_eq!(*tokens, body["max_tokens"], "{answer}");
         }

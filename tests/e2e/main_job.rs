@@ -22,13 +22,8 @@ fn claude_codes_later_turns_are_served_from_the_cache() {
     let (is_stored, _, errors) = machine.pomona(&["model", "pull", "--name", MODEL, &model]);
     assert!(is_stored, "{errors}");
     machine.start_up("mlx");
-    eventually("the model answers", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
-    let mut client = Client {
-        port: machine.node,
-        requests: 0,
-    };
+    eventually("the model answers", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
+    let mut client = Client { port: machine.node, requests: 0 };
 
     let first = client.send(at_recorded_size("claude-code"));
     assert!(first.prompt > 10_000 && first.cached == 0, "{first:?}");
@@ -36,18 +31,13 @@ fn claude_codes_later_turns_are_served_from_the_cache() {
     let mut next_turn = |body: &Value| {
         let turn = client.send(body.clone());
         assert!(turn.prompt > previous, "{turn:?}");
-        assert!(
-            turn.cached + ANSWER_OPENING >= previous,
-            "{turn:?} after {previous} tokens"
-        );
+        assert!(turn.cached + ANSWER_OPENING >= previous, "{turn:?} after {previous} tokens");
         previous = turn.prompt;
     };
     let mut body = at_recorded_size("claude-code-after-tool");
     next_turn(&body);
 
-    let two_calls = recorded("claude-code-two-tools")
-        .to_string()
-        .replace("toolu_", "toolu_2");
+    let two_calls = recorded("claude-code-two-tools").to_string().replace("toolu_", "toolu_2");
     let two_calls: Value = serde_json::from_str(&two_calls).unwrap();
     append(&mut body, &two_calls["body"]["messages"].as_array().unwrap()[2..]);
     next_turn(&body);
@@ -60,14 +50,9 @@ fn claude_codes_later_turns_are_served_from_the_cache() {
 
     body["messages"] = json!([question]);
     let other = client.send(body);
-    assert!(
-        other.cached * 100 >= other.prompt * 99,
-        "a new conversation: {other:?}"
-    );
+    assert!(other.cached * 100 >= other.prompt * 99, "a new conversation: {other:?}");
     let (_, metrics) = get_from(machine.node, "/metrics");
-    let accepted = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("pomona_accepted_tokens_total "));
+    let accepted = metrics.lines().find_map(|line| line.strip_prefix("pomona_accepted_tokens_total "));
     println!("tokens from drafts: {accepted:?}");
     assert!(accepted.is_some_and(|tokens| tokens != "0"), "{metrics}");
 }
@@ -102,10 +87,7 @@ fn rules(bytes: usize) -> String {
 }
 
 fn append(body: &mut Value, messages: &[Value]) {
-    body["messages"]
-        .as_array_mut()
-        .unwrap()
-        .extend_from_slice(messages);
+    body["messages"].as_array_mut().unwrap().extend_from_slice(messages);
 }
 
 /// Tokens of a prompt, and those of them that came from the cache.
@@ -146,19 +128,9 @@ impl Client {
         let count = |field: &str| delta["usage"][field].as_u64().unwrap();
         assert!(count("output_tokens") > 0, "{text}");
         let cached = count("cache_read_input_tokens");
-        let turn = Turn {
-            prompt: count("input_tokens") + cached,
-            cached,
-        };
-        let answer: String = events
-            .iter()
-            .filter_map(|event| event["delta"]["text"].as_str())
-            .collect();
-        println!(
-            "request {}: {turn:?} in {:.1?}: {answer:?}",
-            self.requests,
-            began.elapsed()
-        );
+        let turn = Turn { prompt: count("input_tokens") + cached, cached };
+        let answer: String = events.iter().filter_map(|event| event["delta"]["text"].as_str()).collect();
+        println!("request {}: {turn:?} in {:.1?}: {answer:?}", self.requests, began.elapsed());
         turn
     }
 }

@@ -27,9 +27,7 @@ pub(crate) fn machine(device: &str, change: impl FnOnce(&Path)) -> Machine {
 
 fn start(machine: &mut Machine) {
     machine.start_up("mlx");
-    eventually("the model is loaded", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
+    eventually("the model is loaded", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
 }
 
 /// Random weights end an answer at random, so a bias makes them repeat one letter.
@@ -74,17 +72,11 @@ fn hide_change_from_store(folder: &Path) {
 fn assert_is_given_up(machine: &Machine, reason: &str) {
     for command in ["doctor", "nodes"] {
         eventually(&format!("{command} names the model"), SOON, || {
-            machine
-                .pomona(&[command])
-                .1
-                .contains(&format!("{MODEL}: {reason}"))
+            machine.pomona(&[command]).1.contains(&format!("{MODEL}: {reason}"))
         });
     }
     let (status, answer) = chat(machine, &[user("Hi")], 8);
-    assert!(
-        status == 503 && answer.to_string().contains(reason),
-        "{status}: {answer}"
-    );
+    assert!(status == 503 && answer.to_string().contains(reason), "{status}: {answer}");
 }
 
 #[test]
@@ -147,9 +139,7 @@ fn damaged_files_are_named_and_cost_one_reload_but_no_other_model() {
     let (is_removed, _, why) = machine.pomona(&["rm", MODEL]);
     assert!(is_removed, "{why}");
     tiny::pull(&machine, MODEL, TINY, |_| {});
-    eventually("the model answers", SOON, || {
-        chat(&machine, &[user("Hi")], 8).0 == 200
-    });
+    eventually("the model answers", SOON, || chat(&machine, &[user("Hi")], 8).0 == 200);
 }
 
 #[test]
@@ -173,10 +163,7 @@ fn another_node_answers_for_one_that_keeps_computing_nan() {
     plant_nan(&stored);
     hide_change_from_store(&stored);
     start(&mut broken);
-    healthy.join(
-        &broken,
-        &["token", "create", "--role", "rack", "--name", "healthy"],
-    );
+    healthy.join(&broken, &["token", "create", "--role", "rack", "--name", "healthy"]);
     healthy.start_node("mlx");
     eventually("both have loaded the model", SOON, || {
         let nodes = broken.json(&["nodes"]);
@@ -218,10 +205,7 @@ fn a_variant_that_hangs_is_dropped_for_good_and_the_answer_goes_on() {
         assert_eq!(status, 200, "{answer}");
         assert_eq!(answer["choices"][0]["message"]["content"], "a".repeat(200));
         let (_, findings, _) = machine.pomona(&["doctor"]);
-        assert!(
-            findings.contains("folded-attention is not used: stalled"),
-            "{findings}"
-        );
+        assert!(findings.contains("folded-attention is not used: stalled"), "{findings}");
         machine.stop();
     }
 }

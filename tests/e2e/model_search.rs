@@ -46,16 +46,10 @@ fn without_the_hub_the_built_in_list_works_and_says_so() {
     assert!(out.contains("Qwen3.5-9B-4bit") && !out.contains("27B"), "{out}");
 
     let listed = machine.json(&["model", "search", "--for", "embeddings"]);
-    assert_eq!(
-        (&listed["hub_error"], &listed["is_cluster"]),
-        (&json!(null), &json!(false))
-    );
+    assert_eq!((&listed["hub_error"], &listed["is_cluster"]), (&json!(null), &json!(false)));
     assert_eq!(listed["machines"][0]["names"], json!(["this machine"]));
     let listed = names(&listed).join(" ");
-    assert!(
-        listed.contains("all-MiniLM-L6-v2") && !listed.contains("Qwen"),
-        "{listed}"
-    );
+    assert!(listed.contains("all-MiniLM-L6-v2") && !listed.contains("Qwen"), "{listed}");
 
     let (ok, _, errors) = machine.pomona(&["model", "search", "--for", "music"]);
     assert!(!ok && errors.contains("embeddings"), "{errors}");
@@ -77,10 +71,7 @@ fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() 
     let machine = with_hub(&hub.url);
 
     let results: Value = serde_json::from_str(&search_team(&machine, &["--json"])).unwrap();
-    assert_eq!(
-        names(&results),
-        [AT_HUB, "team/huge", "team/rare", "team/gated", "team/markup"]
-    );
+    assert_eq!(names(&results), [AT_HUB, "team/huge", "team/rare", "team/gated", "team/markup"]);
     let [small, huge, gated, markup] = [0, 1, 3, 4].map(|nth| &results["models"][nth]);
     assert!(small["bytes"].as_u64() > Some(50_000_000), "{small}");
     assert!(small["fits"][0]["context"].as_u64() > Some(1000), "{small}");
@@ -99,14 +90,9 @@ fn coordinator_of(mini: &mut Machine, hub: &Hub) -> Machine {
     let mut coordinator = with_hub(&hub.url);
     coordinator.start_coordinator();
     eventually("it leads", SOON, || crate::coordinators::leads(&coordinator));
-    mini.join(
-        &coordinator,
-        &["token", "create", "--name", "mini-1", "--role", "rack"],
-    );
+    mini.join(&coordinator, &["token", "create", "--name", "mini-1", "--role", "rack"]);
     mini.start_node("echo");
-    eventually("the node is judged", SOON, || {
-        first_hit(&coordinator)["destination"] == "mini-1"
-    });
+    eventually("the node is judged", SOON, || first_hit(&coordinator)["destination"] == "mini-1");
     coordinator
 }
 
@@ -117,9 +103,7 @@ fn first_hit(machine: &Machine) -> Value {
 /// Starts a pull as the page does. It ends when its input is closed.
 fn start_pull(machine: &Machine) -> (Child, ChildStdin) {
     let mut pull = machine.command(&["pull-for-page", AT_HUB]);
-    pull.stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    pull.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = pull.spawn().unwrap();
     let input = child.stdin.take().unwrap();
     (child, input)
@@ -128,11 +112,7 @@ fn start_pull(machine: &Machine) -> (Child, ChildStdin) {
 fn assert_pulls_to_mini(machine: &Machine) {
     let (child, _open_input) = start_pull(machine);
     let output = child.wait_with_output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let lines = String::from_utf8(output.stdout).unwrap();
     let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
     assert_eq!(last, json!({ "node": "mini-1", "stage": "ready" }));
@@ -144,10 +124,7 @@ fn the_page_of_a_bare_coordinator_pulls_to_a_node_also_if_that_has_no_hub() {
     for (mut mini, copies_here) in [(with_hub(&hub.url), 0), (without_hub(), 1)] {
         let coordinator = coordinator_of(&mut mini, &hub);
         assert_pulls_to_mini(&coordinator);
-        assert_eq!(
-            coordinator.json(&["model", "list"]).as_array().unwrap().len(),
-            copies_here
-        );
+        assert_eq!(coordinator.json(&["model", "list"]).as_array().unwrap().len(), copies_here);
         // A search does without a hub or a cluster that takes more than 5 s.
         eventually("the search finds it in the cluster", SOON, || {
             first_hit(&coordinator)["in_cluster"] == true
@@ -171,15 +148,10 @@ fn cancelling_a_stalled_pull_on_another_node_deletes_its_partial_download() {
     input.write_all(b"\n").unwrap();
     let output = child.wait_with_output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && !errors.contains("error: "),
-        "{errors}"
-    );
+    assert!(!output.status.success() && !errors.contains("error: "), "{errors}");
 
     hub.release_weights();
-    eventually("the download ends", SOON, || {
-        mini.log().contains("download ended")
-    });
+    eventually("the download ends", SOON, || mini.log().contains("download ended"));
     eventually("the partial download is deleted", SOON, || !partial.exists());
     assert!(!mini.path("node/models/team--small").exists());
     assert_pulls_to_mini(&coordinator);

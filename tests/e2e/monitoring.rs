@@ -23,31 +23,16 @@ impl Prometheus {
         command.current_dir(folder).stderr(Stdio::null());
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
-        let prometheus = Self {
-            _process: Process::spawn(&mut command).unwrap().without_grace(),
-            port,
-        };
-        eventually("Prometheus accepts the files", SOON, || {
-            get_from(port, "/-/ready").0 == 200
-        });
+        let prometheus = Self { _process: Process::spawn(&mut command).unwrap().without_grace(), port };
+        eventually("Prometheus accepts the files", SOON, || get_from(port, "/-/ready").0 == 200);
         prometheus
     }
 
     fn has_data(&self, query: &str) -> bool {
         let request = agent().get(format!("http://127.0.0.1:{}/api/v1/query", self.port));
-        let answer: Value = request
-            .query("query", query)
-            .call()
-            .unwrap()
-            .body_mut()
-            .read_json()
-            .unwrap();
+        let answer: Value = request.query("query", query).call().unwrap().body_mut().read_json().unwrap();
         assert_eq!(answer["status"], "success", "{query}: {answer}");
-        answer["data"]["result"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .any(|series| series["value"][1] != "NaN")
+        answer["data"]["result"].as_array().unwrap().iter().any(|series| series["value"][1] != "NaN")
     }
 }
 
@@ -60,11 +45,7 @@ fn manual(file: &str) -> String {
 fn every_panel_has_data_and_alerts_fire() {
     let program = installed("POMONA_TEST_PROMETHEUS").display().to_string();
     let script = tempfile::NamedTempFile::new().unwrap();
-    fs::write(
-        &script,
-        r#"{"power_watts": 20, "pressure_percent": 5, "swap_used_bytes": 1}"#,
-    )
-    .unwrap();
+    fs::write(&script, r#"{"power_watts": 20, "pressure_percent": 5, "swap_used_bytes": 1}"#).unwrap();
     let cluster = Cluster::configured("mlx", &format!("[probe]\nscript = {:?}\n", script.path()));
     let prometheus = Prometheus::start(&program, &cluster);
     // Only batch misses its budget: late interactive answers would trip the tail gate on a slow machine.
@@ -98,23 +79,17 @@ fn every_panel_has_data_and_alerts_fire() {
     // A rule on a misspelt metric would stay silent for ever.
     let rules = manual("alerts.yml");
     let words = rules.split(|sign: char| !sign.is_alphanumeric() && sign != '_');
-    words
-        .filter(|word| word.starts_with("pomona_"))
-        .for_each(&mut expect_data);
+    words.filter(|word| word.starts_with("pomona_")).for_each(&mut expect_data);
     expect_data(r#"ALERTS{alertname="PomonaBudgetMissed"}"#);
     assert!(!prometheus.has_data(r#"ALERTS{alertstate="firing"}"#));
     assert!(!get_from(prometheus.port, "/api/v1/rules").1.contains("lastError"));
 
     let expect_alert = |name: &str| {
-        eventually(name, SOON, || {
-            prometheus.has_data(&format!("ALERTS{{alertname=\"{name}\"}}"))
-        })
+        eventually(name, SOON, || prometheus.has_data(&format!("ALERTS{{alertname=\"{name}\"}}")))
     };
     send("KILL", cluster.engine_pid());
     expect_alert("PomonaEngineKilled");
-    eventually("it answers again", SOON, || {
-        cluster.post("/v1/chat/completions", &greedy("Hi", 1)).0 == 200
-    });
+    eventually("it answers again", SOON, || cluster.post("/v1/chat/completions", &greedy("Hi", 1)).0 == 200);
     send("KILL", cluster.engine_pid());
     expect_alert("PomonaGateTripped");
 }

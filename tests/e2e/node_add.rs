@@ -47,25 +47,14 @@ impl Host {
         // As root, Debian's sshd needs the folder that its service would make.
         let _ = fs::create_dir("/run/sshd");
         let mut sshd = Command::new(SSHD);
-        sshd.args([
-            "-D",
-            "-f",
-            &format!("{root}/sshd_config"),
-            "-E",
-            &format!("{root}/sshd.log"),
-        ]);
+        sshd.args(["-D", "-f", &format!("{root}/sshd_config"), "-E", &format!("{root}/sshd.log")]);
         let sshd = sshd.spawn().expect("sshd: install openssh-server");
         let host = Self { folder, sshd };
-        host.script(
-            "client/ssh",
-            &format!("exec /usr/bin/ssh -F {root}/ssh_config \"$@\""),
-        );
+        host.script("client/ssh", &format!("exec /usr/bin/ssh -F {root}/ssh_config \"$@\""));
         host.script("bin/sudo", "[ \"$1\" != -n ] || shift\nexec \"$@\"");
         host.script("bin/install", "");
         host.service_manager(START_NODE);
-        eventually("sshd listens", SOON, || {
-            TcpStream::connect(("127.0.0.1", port)).is_ok()
-        });
+        eventually("sshd listens", SOON, || TcpStream::connect(("127.0.0.1", port)).is_ok());
         host
     }
 
@@ -81,9 +70,7 @@ impl Host {
     fn script(&self, name: &str, body: &str) {
         fs::write(self.path("draft"), format!("#!/bin/sh\n{body}\n")).unwrap();
         let mut install = Command::new("install");
-        install
-            .args(["-m", "755"])
-            .args([self.path("draft"), self.path(name)]);
+        install.args(["-m", "755"]).args([self.path("draft"), self.path(name)]);
         assert!(install.status().unwrap().success());
     }
 
@@ -98,27 +85,19 @@ impl Host {
             fs::create_dir_all(self.path("pomona").join(part)).unwrap();
         }
         let real = programs().join("pomona");
-        let body = format!(
-            "echo \"$@\" >>\"$HOME/../calls\"\n{first}\nexec '{}' \"$@\"",
-            real.display()
-        );
+        let body = format!("echo \"$@\" >>\"$HOME/../calls\"\n{first}\nexec '{}' \"$@\"", real.display());
         self.script("pomona/libexec/pomona/pomona", &body);
         self.script("pomona/libexec/pomona/pomona-engine", "");
         let _ = std::os::unix::fs::symlink("../libexec/pomona/pomona", self.path("pomona/bin/pomona"));
         let mut tar = Command::new("tar");
-        tar.args(["-czf", "small.tar.gz", "pomona"])
-            .current_dir(self.folder.path());
+        tar.args(["-czf", "small.tar.gz", "pomona"]).current_dir(self.folder.path());
         assert!(tar.status().unwrap().success());
         self.path("small.tar.gz").display().to_string()
     }
 
     fn command(&self, cluster: &Cluster, options: &[&str]) -> Command {
         let mut command = cluster.command(&[&["node", "add", "mini"][..], options].concat());
-        let path = format!(
-            "{}:{}",
-            self.path("client").display(),
-            std::env::var("PATH").unwrap()
-        );
+        let path = format!("{}:{}", self.path("client").display(), std::env::var("PATH").unwrap());
         command.env("PATH", path).stdin(Stdio::null());
         command
     }
@@ -152,10 +131,7 @@ impl Host {
 
     fn stop_node(&self) {
         let mut down = Command::new(programs().join("pomona"));
-        let _ = down
-            .arg("down")
-            .env("POMONA_STATE", self.path("a home/.pomona"))
-            .output();
+        let _ = down.arg("down").env("POMONA_STATE", self.path("a home/.pomona")).output();
     }
 }
 
@@ -189,16 +165,10 @@ fn one_command_adds_a_machine_and_later_updates_it() {
     let (cluster, host) = (Cluster::start("echo"), Host::start());
     let name = "Ada's $(touch x) \"mini\"; 9";
 
-    let added = host.add(
-        &cluster,
-        &["--role", "rented", "--lease-hours", "720", "--name", name],
-    );
+    let added = host.add(&cluster, &["--role", "rented", "--lease-hours", "720", "--name", name]);
 
     let added = added.unwrap();
-    assert!(
-        added.contains(&format!("rented machine, and answers with {MODEL}")),
-        "{added}"
-    );
+    assert!(added.contains(&format!("rented machine, and answers with {MODEL}")), "{added}");
     let node = node_called(&cluster, name);
     assert_eq!(node["connected"], true);
     assert_eq!(host.home(), [".local", ".pomona"]);
@@ -207,14 +177,9 @@ fn one_command_adds_a_machine_and_later_updates_it() {
 
     // `pomona update` has its own tests. This member is stopped, and must be started again.
     host.stop_node();
-    eventually("it is away", SOON, || {
-        node_called(&cluster, name)["connected"] == false
-    });
+    eventually("it is away", SOON, || node_called(&cluster, name)["connected"] == false);
     let package = host.package("[ \"$1\" != update ] || { [ -f \"$2.sha256\" ]; exit; }");
-    let updated = host.add(
-        &cluster,
-        &["--package", &package, "--lease-hours", "1000", "--json"],
-    );
+    let updated = host.add(&cluster, &["--package", &package, "--lease-hours", "1000", "--json"]);
 
     let updated: Value = serde_json::from_str(&updated.unwrap()).unwrap();
     assert_eq!(updated["action"], "updated");
@@ -238,26 +203,15 @@ fn failed_checks_change_nothing() {
     host.script("bin/uname", "echo Darwin x86_64");
     host.assert_refused(&cluster, &options, "Apple silicon");
     fs::remove_file(host.path("bin/uname")).unwrap();
-    host.script(
-        "bin/df",
-        "echo Filesystem; echo '/dev/my disk 9000000 8990000 10000 99% /'",
-    );
+    host.script("bin/df", "echo Filesystem; echo '/dev/my disk 9000000 8990000 10000 99% /'");
     host.assert_refused(&cluster, &options, "0.01 GiB of free disk");
     fs::remove_file(host.path("bin/df")).unwrap();
     fs::write(&package, "not an archive").unwrap();
     host.assert_refused(&cluster, &options, "cannot unpack");
 
     fs::create_dir_all(host.path("a home/.pomona/node/membership")).unwrap();
-    fs::write(
-        host.path("a home/.pomona/node/membership/cluster"),
-        "7".repeat(32),
-    )
-    .unwrap();
-    assert!(
-        host.add(&cluster, &options)
-            .unwrap_err()
-            .contains("another cluster")
-    );
+    fs::write(host.path("a home/.pomona/node/membership/cluster"), "7".repeat(32)).unwrap();
+    assert!(host.add(&cluster, &options).unwrap_err().contains("another cluster"));
     assert_eq!(host.home(), [".pomona"]);
 }
 
@@ -276,10 +230,7 @@ fn later_failures_and_ctrl_c_are_undone() {
     let package = host.package("");
     host.script("bin/install", "exit 1");
     host.assert_refused(&cluster, &["--package", &package], "cannot start the service");
-    assert!(
-        !host.read("calls").contains("pomona-join-"),
-        "the token is on no command line"
-    );
+    assert!(!host.read("calls").contains("pomona-join-"), "the token is on no command line");
 
     let wait = r#"echo yes >"$HOME/../waits"
         for _ in $(seq 900); do [ -e "$HOME/../go" ] || sleep 0.1; done; exit 1"#;

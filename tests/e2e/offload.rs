@@ -91,9 +91,7 @@ fn a_hot_laptop_moves_batch_to_the_rack_and_keeps_interactive_requests() {
     let mut metrics = String::new();
     let mut rack = None;
     let streams = stream_all(&laptop, || {
-        eventually("all run here", SOON, || {
-            batch_running(&coordinator, "laptop") == STREAMS as u64
-        });
+        eventually("all run here", SOON, || batch_running(&coordinator, "laptop") == STREAMS as u64);
         rack = Some(node(&coordinator, "rack", "rack", "echo:5", Some(&racks)));
         eventually("the rack is there", SOON, || is_loaded(&coordinator, "rack"));
         before = shed_level(&coordinator, "laptop");
@@ -120,15 +118,9 @@ fn a_hot_laptop_moves_batch_to_the_rack_and_keeps_interactive_requests() {
     let why = why.as_str().unwrap();
     assert!(why.contains("(scripted), over the power budget of 20 W"), "{why}");
     let log = coordinator.log();
-    assert_eq!(
-        log.matches("request continues on another target").count(),
-        STREAMS,
-        "{log}"
-    );
+    assert_eq!(log.matches("request continues on another target").count(), STREAMS, "{log}");
     comfort_gate_opens(&coordinator);
-    let shed_level = metrics
-        .lines()
-        .find(|line| line.starts_with("pomona_node_relief_rung{"));
+    let shed_level = metrics.lines().find(|line| line.starts_with("pomona_node_relief_rung{"));
     assert!(shed_level.is_some_and(|line| line.ends_with(" 5")), "{metrics}");
 
     batch_for_laptops_is_held_and_refused(&coordinator, &laptop);
@@ -169,18 +161,12 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
 
     let (laptop_port, rack_port) = (laptop.node, rack.node);
     let _longest = std::thread::scope(|scope| {
-        let moved: Vec<_> = (0..8)
-            .map(|i| scope.spawn(move || stream(laptop_port, i)))
-            .collect();
+        let moved: Vec<_> = (0..8).map(|i| scope.spawn(move || stream(laptop_port, i))).collect();
         let longest = ["first", "second"]
             .map(|nth| hold_stream(laptop_port, &format!("The {nth} long context, which stays")));
-        eventually("a cool laptop runs all", SOON, || {
-            why()["unmarked"]["running_here"] == 10
-        });
+        eventually("a cool laptop runs all", SOON, || why()["unmarked"]["running_here"] == 10);
         std::fs::write(&script, r#"{"power_watts": 70}"#).unwrap();
-        let undisturbed: Vec<_> = (0..8)
-            .map(|i| scope.spawn(move || stream(rack_port, i)))
-            .collect();
+        let undisturbed: Vec<_> = (0..8).map(|i| scope.spawn(move || stream(rack_port, i))).collect();
         for (moved, undisturbed) in moved.into_iter().zip(undisturbed) {
             let (moved, undisturbed) = (moved.join().unwrap(), undisturbed.join().unwrap());
             assert_eq!(moved.accounting[0]["node"], rack_id, "{:?}", moved.error);
@@ -192,21 +178,13 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
     let mut completion = greedy("Complete this", 2);
     assert_eq!(answered_by(&laptop, &completion), rack_id);
     let url = format!("http://127.0.0.1:{laptop_port}/v1/chat/completions");
-    let editor = agent()
-        .post(url)
-        .header("user-agent", "Zed/0.198.3")
-        .send_json(&completion)
-        .unwrap();
+    let editor = agent().post(url).header("user-agent", "Zed/0.198.3").send_json(&completion).unwrap();
     assert_eq!(editor.headers()["x-pomona-node"].to_str().unwrap(), laptop_id);
     completion["service_tier"] = "priority".into();
     assert_eq!(answered_by(&laptop, &completion), laptop_id);
 
     let _third = hold_stream(laptop_port, "A third agent");
-    let parts = [
-        "they have 2 now",
-        "Running elsewhere now: 1 on mini-7",
-        "ten minutes: 9 on mini-7",
-    ];
+    let parts = ["they have 2 now", "Running elsewhere now: 1 on mini-7", "ten minutes: 9 on mini-7"];
     eventually("`why` explains it", SOON, || {
         let (_, text, _) = laptop.pomona(&["why"]);
         parts.iter().all(|part| text.contains(part))
@@ -220,9 +198,7 @@ fn a_drained_laptop_hands_over_its_long_answer_and_keeps_short_ones() {
     let coordinator = crate::coordinators::founder();
     let laptop = node(&coordinator, "laptop", "laptop", "echo:125", None);
     let rack = node(&coordinator, "rack", "rack", "echo:1", None);
-    eventually("both answer", SOON, || {
-        is_loaded(&coordinator, "laptop") && is_loaded(&coordinator, "rack")
-    });
+    eventually("both answer", SOON, || is_loaded(&coordinator, "laptop") && is_loaded(&coordinator, "rack"));
     let [laptop_id, rack_id] = ["laptop", "rack"].map(|name| seen(&coordinator, name)["id"].clone());
     let numbers: Vec<String> = (0..500).map(|number| number.to_string()).collect();
     let long = numbers.join(" ");
@@ -246,11 +222,7 @@ fn a_drained_laptop_hands_over_its_long_answer_and_keeps_short_ones() {
     assert_eq!(moved.text, stream_from(rack.node, &body).text);
     let log = laptop.log();
     assert!(log.contains("warmed up another target"), "{log}");
-    assert_eq!(
-        log.matches("request continues on another target").count(),
-        1,
-        "{log}"
-    );
+    assert_eq!(log.matches("request continues on another target").count(), 1, "{log}");
 
     assert_eq!(answered_by(&laptop, &greedy(&long, 2)), rack_id);
     assert_eq!(answered_by(&laptop, &greedy("Complete this", 2)), laptop_id);
@@ -266,9 +238,7 @@ fn energy_of_moved_answers_is_recorded(coordinator: &Machine, laptop: &Machine) 
     };
     eventually("what the rack drew is written down", SOON, || {
         let usage = pomona_journal::lines(&laptop.path("node/usage")).unwrap();
-        let records = usage
-            .iter()
-            .map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let records = usage.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
         records.filter(has_rack_energy).count() > STREAMS
     });
 }
@@ -279,11 +249,7 @@ fn comfort_gate_opens(coordinator: &Machine) {
     });
     let gates = coordinator.json(&["gates", "show"]);
     let comfort = &gates["open"][0];
-    assert_eq!(
-        (&comfort["gate"], &comfort["name"]),
-        (&"comfort".into(), &"laptop".into()),
-        "{gates}"
-    );
+    assert_eq!((&comfort["gate"], &comfort["name"]), (&"comfort".into(), &"laptop".into()), "{gates}");
     let evidence = gates["transitions"][0]["samples"].as_array().unwrap();
     assert!(evidence.len() > 3, "{gates}");
 }
@@ -298,10 +264,7 @@ fn batch_for_laptops_is_held_and_refused(coordinator: &Machine, laptop: &Machine
         let took = began.elapsed();
         assert_eq!((status, retry_after_s), (429, Some(30)), "{answer}");
         // Less than the longest pause, which would apply if the list's own were ignored.
-        assert!(
-            (Duration::from_secs(3)..Duration::from_secs(30)).contains(&took),
-            "held for {took:?}"
-        );
+        assert!((Duration::from_secs(3)..Duration::from_secs(30)).contains(&took), "held for {took:?}");
     }
     assert_eq!(ask(coordinator.coordinator, "interactive").0, 200);
     list(&["rollback", "0"]);
@@ -368,9 +331,7 @@ fn stalled_batch_work_shows_in_commands_metrics_and_its_stream() {
     eventually("it answers", SOON, || is_loaded(&coordinator, "laptop-4"));
     let response = agent().post(url).send_json(batch(0)).unwrap();
     std::fs::write(&script, r#"{"power_watts": 60}"#).unwrap();
-    let mut lines = BufReader::new(response.into_body().into_reader())
-        .lines()
-        .map(Result::unwrap);
+    let mut lines = BufReader::new(response.into_body().into_reader()).lines().map(Result::unwrap);
     let comment = lines.find(|line| line.starts_with(": keep-alive")).unwrap();
     for part in ["1 batch request", " s: ", "60 W", "another node"] {
         assert!(comment.contains(part), "{comment}");
@@ -384,9 +345,7 @@ fn stalled_batch_work_shows_in_commands_metrics_and_its_stream() {
     }
     for port in [laptop.node, coordinator.coordinator] {
         let metrics = get_from(port, "/metrics").1;
-        let line = metrics
-            .lines()
-            .find(|line| line.starts_with("pomona_standing_seconds{"));
+        let line = metrics.lines().find(|line| line.starts_with("pomona_standing_seconds{"));
         let seconds = line.and_then(|line| line.split_once("reason=\"power\"} ")?.1.parse::<f64>().ok());
         assert!(seconds >= Some(2.0), "{line:?}");
     }

@@ -60,12 +60,7 @@ fn ollamas_cli_lists_shows_and_runs_models() {
     let cases: [(&Machine, &[&str], bool, &[&str]); 9] = [
         (&chat, &["list"], true, &["qwen3.5:latest"]),
         (&chat, &["ps"], true, &["qwen3.5:latest", "Forever"]),
-        (
-            &chat,
-            &["show", MODEL],
-            true,
-            &["context length", "tools", "thinking"],
-        ),
+        (&chat, &["show", MODEL], true, &["context length", "tools", "thinking"]),
         (
             &chat,
             &["run", "qwen3.5:latest", "--verbose", "And tomorrow?"],
@@ -90,10 +85,7 @@ fn ollamas_cli_lists_shows_and_runs_models() {
         let printed = [output.stdout, output.stderr].concat();
         let printed = String::from_utf8_lossy(&printed);
         assert_eq!(output.status.success(), succeeds, "{arguments:?}: {printed}");
-        assert!(
-            parts.iter().all(|part| printed.contains(part)),
-            "{arguments:?}: {printed}"
-        );
+        assert!(parts.iter().all(|part| printed.contains(part)), "{arguments:?}: {printed}");
     }
 }
 
@@ -108,9 +100,5 @@ fn ollamas_python_package_runs_tool_loops_and_embeds() {
 #[ignore = "large: `cargo xtask test clients`"]
 fn ollamas_javascript_package_runs_tool_loops_and_embeds() {
     let script = root().join("tests/clients/ollama_package.mjs");
-    run_script(
-        Command::new("node")
-            .arg(script)
-            .arg(installed("POMONA_TEST_AGENTS")),
-    );
+    run_script(Command::new("node").arg(script).arg(installed("POMONA_TEST_AGENTS")));
 }

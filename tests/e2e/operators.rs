@@ -12,29 +12,20 @@ use crate::coordinators::{add_coordinator, founder};
 fn member(mut machine: Machine, at: &Machine, token_options: &[&str]) -> Machine {
     machine.join(at, &[&["token", "create"], token_options].concat());
     machine.start_node("echo");
-    eventually("the node reaches the coordinator", SOON, || {
-        machine.pomona(&["operator", "whoami"]).0
-    });
+    eventually("the node reaches the coordinator", SOON, || machine.pomona(&["operator", "whoami"]).0);
     machine
 }
 
 /// The route's path below `/admin/v1/`, with names that do not exist.
 fn sample_path(route: &Route) -> String {
-    route
-        .path
-        .trim_start_matches("/admin/v1/")
-        .replace(['{', '}', '*'], "x")
+    route.path.trim_start_matches("/admin/v1/").replace(['{', '}', '*'], "x")
 }
 
 fn assert_forbidden(machine: &Machine, levels: &[Access]) {
     for route in pomona_admin::routes().filter(|route| levels.contains(&route.access)) {
         let path = format!("/admin/v1/{}", sample_path(route));
         let (status, body) = machine.admin(route.method.as_str(), &path, &Value::Null).unwrap();
-        assert_eq!(
-            (status, &body["code"]),
-            (403, &json!("forbidden")),
-            "{route:?}: {body}"
-        );
+        assert_eq!((status, &body["code"]), (403, &json!("forbidden")), "{route:?}: {body}");
     }
 }
 
@@ -46,17 +37,12 @@ fn assert_key_opens_no_admin_route(port: u16, key: &str) {
             .header("authorization", format!("Bearer {key}"));
         agent().run(request.body(()).unwrap()).unwrap().status().as_u16()
     };
-    eventually("the endpoint accepts the key", SOON, || {
-        status("GET", "/v1/models") == 200
-    });
+    eventually("the endpoint accepts the key", SOON, || status("GET", "/v1/models") == 200);
     for route in pomona_admin::routes() {
         for prefix in ["/admin/v1/", "/page/admin/"] {
             let path = format!("{prefix}{}", sample_path(route));
             let status = status(route.method.as_str(), &path);
-            assert!(
-                matches!(status, 401 | 403 | 404 | 405),
-                "{route:?} at {path}: {status}"
-            );
+            assert!(matches!(status, 401 | 403 | 404 | 405), "{route:?} at {path}: {status}");
         }
     }
 }
@@ -69,9 +55,7 @@ fn assert_fails(machine: &Machine, arguments: &[&str], expected: &str) {
 
 fn assert_limited_to_itself(rented: &Machine, operator: &Machine) {
     let put = |at: &Machine, path: &str, body: Value| {
-        at.admin("PUT", &format!("/admin/v1/nodes/mini/{path}"), &body)
-            .unwrap()
-            .0
+        at.admin("PUT", &format!("/admin/v1/nodes/mini/{path}"), &body).unwrap().0
     };
     let drain = || json!({ "draining": { "within_s": 600 } });
     rented.json(&["node", "comfort", "mini", "--watts", "30"]);
@@ -83,10 +67,7 @@ fn assert_limited_to_itself(rented: &Machine, operator: &Machine) {
     let (_, status) = rented.admin("GET", "/admin/v1/status", &Value::Null).unwrap();
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!((nodes.len(), &nodes[0]["name"]), (1, &json!("mini")), "{status}");
-    assert_forbidden(
-        rented,
-        &[Access::Local, Access::Operator, Access::OwnNode, Access::Member],
-    );
+    assert_forbidden(rented, &[Access::Local, Access::Operator, Access::OwnNode, Access::Member]);
 }
 
 fn assert_gates_watch_shows_a_kill(laptop: &Machine) {
@@ -99,10 +80,7 @@ fn assert_gates_watch_shows_a_kill(laptop: &Machine) {
         eventually("the engine answers", SOON, answers);
         send("KILL", laptop.engine_pid());
         eventually("the kill is counted", SOON, || {
-            laptop.json(&["gates", "show"])["kills"][0]["at_s"]
-                .as_array()
-                .map(Vec::len)
-                == Some(kills)
+            laptop.json(&["gates", "show"])["kills"][0]["at_s"].as_array().map(Vec::len) == Some(kills)
         });
     }
     let line = lines.next();
@@ -134,17 +112,10 @@ fn a_laptop_operates_the_cluster_until_its_grant_is_revoked() {
         let mut entries = audit.as_array().unwrap().iter();
         entries.find(|entry| entry["deed"]["action"] == action).unwrap()["deed"]["by"].clone()
     };
-    assert_eq!(
-        [author("key.create"), author("node.comfort")],
-        ["ann@anns-mac", "node:mini"]
-    );
+    assert_eq!([author("key.create"), author("node.comfort")], ["ann@anns-mac", "node:mini"]);
 
     laptop.json(&["operator", "revoke", "ann"]);
-    assert_fails(
-        &laptop,
-        &["key", "list"],
-        "pomona operator add NAME --node anns-mac",
-    );
+    assert_fails(&laptop, &["key", "list"], "pomona operator add NAME --node anns-mac");
     assert_forbidden(&laptop, &[Access::Local, Access::Operator, Access::OwnNode]);
     assert_gates_watch_shows_a_kill(&laptop);
     studio.json(&["operator", "add", "ann", "--node", "anns-mac"]);
@@ -158,9 +129,7 @@ fn a_laptop_operates_the_cluster_until_its_grant_is_revoked() {
         status == 503 && message.contains(&studio.quic()) && message.contains("nothing was changed"),
         "{error}"
     );
-    eventually("the coordinator is back", SOON, || {
-        laptop.pomona(&["key", "list"]).0
-    });
+    eventually("the coordinator is back", SOON, || laptop.pomona(&["key", "list"]).0);
     assert!(!laptop.json(&["key", "list"]).to_string().contains("\"late\""));
 }
 
@@ -181,10 +150,6 @@ fn frozen_coordinator_is_skipped() {
         let response = laptop.admin("GET", "/admin/v1/status", &Value::Null);
         frozen.signal("CONT");
         let (code, status) = response.unwrap();
-        assert_eq!(
-            (code, &status["raft"]["number"]),
-            (200, &json!(number)),
-            "{status}"
-        );
+        assert_eq!((code, &status["raft"]["number"]), (200, &json!(number)), "{status}");
     }
 }

@@ -35,10 +35,7 @@ fn assert_node_is_described(coordinator: &Machine, id: &str) {
         !list(&history["nodes"][id]).is_empty()
     });
     assert_eq!(history["nodes"].as_object().unwrap().len(), 1, "{history}");
-    assert_eq!(
-        get(coordinator, "nodes/other/history/running/3600")["code"],
-        "not_found"
-    );
+    assert_eq!(get(coordinator, "nodes/other/history/running/3600")["code"], "not_found");
 }
 
 #[test]
@@ -71,14 +68,9 @@ fn overview_series_and_attention_follow_a_cluster() {
         flows.len() == 3 && expected.iter().all(|flow| flows.contains(flow))
     });
     drop(streams);
-    eventually("the flows end", SOON, || {
-        get(&first, "overview")["flows"] == json!([])
-    });
+    eventually("the flows end", SOON, || get(&first, "overview")["flows"] == json!([]));
 
-    assert_eq!(
-        post_to(first.coordinator, "/v1/chat/completions", &greedy("Hi", 5)).0,
-        200
-    );
+    assert_eq!(post_to(first.coordinator, "/v1/chat/completions", &greedy("Hi", 5)).0, 200);
     let series = format!("usage/series/{since_s}/1800");
     eventually("the series has all four requests", SOON, || {
         // A report gathers the records at once.
@@ -86,25 +78,18 @@ fn overview_series_and_attention_follow_a_cluster() {
         get(&first, &series)["total"]["requests"] == 4
     });
     let total = get(&first, &series)["total"].take();
-    assert!(
-        total["completion_tokens"].as_u64() >= Some(5) && total["ttft_p95_ms"].is_number(),
-        "{total}"
-    );
+    assert!(total["completion_tokens"].as_u64() >= Some(5) && total["ttft_p95_ms"].is_number(), "{total}");
     assert_eq!(get(&first, "usage/series/0/1800")["code"], "bad_request");
 
     laptop.stop();
     mini.stop();
     eventually("the stopped rack machine needs attention", SOON, || {
         let attention = get(&first, "attention");
-        list(&attention["items"])
-            .iter()
-            .any(|item| item["node"] == mini_id && item["severity"] == "bad")
+        list(&attention["items"]).iter().any(|item| item["node"] == mini_id && item["severity"] == "bad")
     });
 
     second.stop();
     first.kill();
     first.start_coordinator();
-    eventually("the series outlasts a restart", SOON, || {
-        get(&first, &series)["total"] == total
-    });
+    eventually("the series outlasts a restart", SOON, || get(&first, &series)["total"] == total);
 }

@@ -14,19 +14,14 @@ fn studio() -> Machine {
     machine.turn_off_copies_on_demand();
     machine.pull_model();
     machine.start_up("echo");
-    eventually("it answers", SOON, || {
-        leads(&machine) && has_loaded(&machine, &machine)
-    });
+    eventually("it answers", SOON, || leads(&machine) && has_loaded(&machine, &machine));
     machine
 }
 
 /// A machine whose hub is a closed port.
 fn offline() -> Machine {
     let mut machine = Machine::empty();
-    machine.set(
-        "HF_ENDPOINT",
-        format!("http://127.0.0.1:{}", pomona_tests::free_port()),
-    );
+    machine.set("HF_ENDPOINT", format!("http://127.0.0.1:{}", pomona_tests::free_port()));
     machine.set("no_proxy", "127.0.0.1");
     machine
 }
@@ -38,11 +33,7 @@ fn token(at: &Machine, role: &str, name: &str) -> String {
 
 fn report(at: &Machine, machine: &Machine) -> Value {
     let (nodes, id) = (at.json(&["nodes"]), machine.node_id());
-    let own = nodes
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|node| node["id"] == id.trim());
+    let own = nodes.as_array().unwrap().iter().find(|node| node["id"] == id.trim());
     own.map_or(Value::Null, |node| node["report"].clone())
 }
 
@@ -84,18 +75,11 @@ fn a_plain_laptop_copies_a_model_to_itself_within_the_policy() {
     succeeds(&studio, &["model", "place", MODEL, "--pool", "rented"]);
     fails(&laptop, &["pull", MODEL], "excludes laptop");
     succeeds(&studio, &["model", "place", MODEL, "--pool", "any"]);
-    fails(
-        &laptop,
-        &["pull", MODEL, "--node", studio.node_id().trim()],
-        "needs an operator",
-    );
+    fails(&laptop, &["pull", MODEL, "--node", studio.node_id().trim()], "needs an operator");
     let policy = || studio.json(&["plan", "explain", MODEL])["policy"].clone();
     let before = policy();
     for pull in [&["pull", MODEL][..], &["pull", MODEL, "--node", "air"]] {
-        assert_eq!(
-            laptop.json(pull)["nodes"],
-            json!([{ "node": "air", "stage": "ready" }])
-        );
+        assert_eq!(laptop.json(pull)["nodes"], json!([{ "node": "air", "stage": "ready" }]));
     }
     assert_eq!(policy(), before);
     assert_eq!(crate::pulls::audited(&studio, "model.pull"), ["node:air: air"]);
@@ -128,9 +112,7 @@ fn a_machine_that_ran_alone_joins_and_keeps_its_models() {
     fails(&alone, &replace(&good), "mini-7");
     alone.start_up("echo");
     eventually("it leads", SOON, || leads(&alone));
-    let (status, body) = alone
-        .admin("DELETE", "/admin/v1/nodes/mini-7", &Value::Null)
-        .unwrap();
+    let (status, body) = alone.admin("DELETE", "/admin/v1/nodes/mini-7", &Value::Null).unwrap();
     assert_eq!(status, 200, "{body}");
 
     let mut join = alone.command(&replace("-"));
@@ -138,29 +120,19 @@ fn a_machine_that_ran_alone_joins_and_keeps_its_models() {
     writeln!(join.stdin.take().unwrap(), " {good} ").unwrap();
     let output = join.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && said.contains("former-cluster-"),
-        "{said}"
-    );
+    assert!(output.status.success() && said.contains("former-cluster-"), "{said}");
     eventually("its own cluster has stopped", SOON, || alone.has_ended_well());
     for gone in ["cluster", "coordinator", "node/keys", "node/told.json"] {
         assert!(!alone.path(gone).exists(), "{gone}");
     }
     succeeds(&alone, &replace(&good));
     alone.start_node("echo");
-    eventually("its model answers in the team", SOON, || {
-        has_loaded(&team, &alone)
-    });
+    eventually("its model answers in the team", SOON, || has_loaded(&team, &alone));
 
     let mut rack = offline();
     let token = token(&team, "rack", "mini-1");
-    rack.start_with(
-        &["join", &token, "--coordinator", &quic, "--start", "--pull", MODEL],
-        "echo",
-    );
-    eventually("--pull has copied it", SOON, || {
-        rack.log().contains("answers on this machine")
-    });
+    rack.start_with(&["join", &token, "--coordinator", &quic, "--start", "--pull", MODEL], "echo");
+    eventually("--pull has copied it", SOON, || rack.log().contains("answers on this machine"));
     assert_eq!(stored(&rack), 1);
 }
 
@@ -177,9 +149,7 @@ fn prune_leaves_a_copy_when_a_holder_is_away_or_two_machines_prune_at_once() {
     });
     let spare = |at: &Machine, node: &str| {
         let (_, out, _) = at.pomona(&["--json", "model", "prune", "--dry-run", "--node", node]);
-        serde_json::from_str::<Value>(&out).unwrap_or_default()["copies"]
-            .as_array()
-            .map(Vec::len)
+        serde_json::from_str::<Value>(&out).unwrap_or_default()["copies"].as_array().map(Vec::len)
     };
     eventually("both answer", SOON, || {
         !voters(&second).is_empty() && minis.iter().all(|mini| has_loaded(&first, mini))
@@ -188,11 +158,7 @@ fn prune_leaves_a_copy_when_a_holder_is_away_or_two_machines_prune_at_once() {
     succeeds(&first, &["model", "place", MODEL, "--replicas", "0"]);
     eventually("it is unloaded", SOON, || spare(&minis[0], "mini-1") == Some(1));
     fails(&minis[0], &["model", "prune"], "--yes");
-    fails(
-        &minis[0],
-        &["model", "prune", "--yes", "--node", "mini-2"],
-        "needs an operator",
-    );
+    fails(&minis[0], &["model", "prune", "--yes", "--node", "mini-2"], "needs an operator");
 
     // Its session still looks open, as after a sleep.
     minis[1].kill();
@@ -200,14 +166,9 @@ fn prune_leaves_a_copy_when_a_holder_is_away_or_two_machines_prune_at_once() {
     assert_eq!(stored(&minis[0]), 1);
     minis[1].start_node("echo");
     let prunes = [(&first, "mini-1"), (&second, "mini-2")];
-    eventually("each could go", SOON, || {
-        prunes.iter().all(|(at, node)| spare(at, node) == Some(1))
-    });
-    let running = prunes.map(|(at, node)| {
-        at.command(&["model", "prune", "--yes", "--node", node])
-            .spawn()
-            .unwrap()
-    });
+    eventually("each could go", SOON, || prunes.iter().all(|(at, node)| spare(at, node) == Some(1)));
+    let running =
+        prunes.map(|(at, node)| at.command(&["model", "prune", "--yes", "--node", node]).spawn().unwrap());
     for prune in running {
         assert!(prune.wait_with_output().unwrap().status.success());
     }
@@ -228,9 +189,7 @@ fn a_members_pull_keeps_its_json_and_asks_the_hub_only_for_the_hubs_names() {
     assert!(laptop.json(&["pull", MODEL])["weight_bytes"].is_u64());
 
     studio.stop();
-    eventually("it has noticed", SOON, || {
-        laptop.pomona(&["status"]).1.contains("unreachable")
-    });
+    eventually("it has noticed", SOON, || laptop.pomona(&["status"]).1.contains("unreachable"));
     let (ok, _, errors) = laptop.pomona(&["pull", MODEL]);
     assert!(!ok && !errors.contains("hub"), "{errors}");
 }
@@ -243,17 +202,10 @@ fn models_on_a_disk_that_is_not_mounted_are_named_until_it_is_back() {
     std::os::unix::fs::symlink(&disk, machine.path("node/models")).unwrap();
     machine.set("POMONA_ENGINE", "echo");
     let file = pomona_tests::gguf();
-    for command in [
-        &["up"][..],
-        &["doctor"],
-        &["pull", file.to_str().unwrap(), "--name", "m"],
-    ] {
+    for command in [&["up"][..], &["doctor"], &["pull", file.to_str().unwrap(), "--name", "m"]] {
         let (ok, out, errors) = machine.pomona(command);
         let said = out + &errors;
-        assert!(
-            !ok && said.contains("Backpack") && said.contains("connect its disk"),
-            "{command:?}: {said}"
-        );
+        assert!(!ok && said.contains("Backpack") && said.contains("connect its disk"), "{command:?}: {said}");
     }
     std::fs::create_dir(&disk).unwrap();
     machine.pull_model();

@@ -96,8 +96,7 @@ fn vision_node() -> Machine {
 
 fn variables(machine: &Machine) -> BTreeMap<String, String> {
     let command = machine.command(&[]);
-    let set = command
-        .get_envs()
-        .filter_map(|(name, value)| Some((name.to_str()?.into(), value?.to_str()?.into())));
+    let set =
+        command.get_envs().filter_map(|(name, value)| Some((name.to_str()?.into(), value?.to_str()?.into())));
     set.collect()
 }

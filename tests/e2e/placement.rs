@@ -8,27 +8,16 @@ use serde_json::Value;
 
 pub(crate) fn holders(at: &Machine) -> Vec<(String, bool)> {
     let plan = at.json(&["plan", "show"]);
-    let holders = plan["models"][0]["holders"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
+    let holders = plan["models"][0]["holders"].as_array().cloned().unwrap_or_default();
     holders
         .iter()
-        .map(|holder| {
-            (
-                holder["name"].as_str().unwrap().to_owned(),
-                holder["loaded"] == true,
-            )
-        })
+        .map(|holder| (holder["name"].as_str().unwrap().to_owned(), holder["loaded"] == true))
         .collect()
 }
 
 fn loaded(at: &Machine) -> Vec<String> {
-    let mut names: Vec<String> = holders(at)
-        .into_iter()
-        .filter(|(_, loaded)| *loaded)
-        .map(|(name, _)| name)
-        .collect();
+    let mut names: Vec<String> =
+        holders(at).into_iter().filter(|(_, loaded)| *loaded).map(|(name, _)| name).collect();
     names.sort();
     names
 }
@@ -58,13 +47,8 @@ fn placement_follows_policy_and_capacity() {
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let _laptop = node(&coordinator, "laptop", "laptop");
-    let mut racks = [
-        node(&coordinator, "rack", "rack-1"),
-        node(&coordinator, "rack", "rack-2"),
-    ];
-    eventually("everybody holds it", SOON, || {
-        loaded(&coordinator) == ["laptop", "rack-1", "rack-2"]
-    });
+    let mut racks = [node(&coordinator, "rack", "rack-1"), node(&coordinator, "rack", "rack-2")];
+    eventually("everybody holds it", SOON, || loaded(&coordinator) == ["laptop", "rack-1", "rack-2"]);
 
     let (ok_, _, errors) = coordinator.pomona(&["model", "place", MODEL, "--pool", "rak"]);
     assert!(!ok_ && errors.contains("rak"), "{errors}");
@@ -76,25 +60,15 @@ fn placement_follows_policy_and_capacity() {
         holders.len() == 1 && holders[0].0.starts_with("rack")
     });
     let explained = coordinator.json(&["plan", "explain", MODEL]);
-    let why = explained["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|node| node["name"] == "laptop")
-        .unwrap();
-    assert_eq!(
-        why["why"],
-        "cannot: the placement policy excludes laptop machines"
-    );
+    let why = explained["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "laptop").unwrap();
+    assert_eq!(why["why"], "cannot: the placement policy excludes laptop machines");
 
     // The holder dies.
     let first: usize = if loaded(&coordinator) == ["rack-1"] { 0 } else { 1 };
     let second = format!("rack-{}", 2 - first);
     racks[first].kill();
     let began = Instant::now();
-    eventually("the other rack has it", SOON, || {
-        loaded(&coordinator).contains(&second)
-    });
+    eventually("the other rack has it", SOON, || loaded(&coordinator).contains(&second));
     println!("a lost holder was replaced after {:?}", began.elapsed());
     ok(&stream_from(coordinator.coordinator, &body(8)));
     let diff = coordinator.json(&["plan", "diff"]);
@@ -106,9 +80,7 @@ fn placement_follows_policy_and_capacity() {
 
     // It comes back, and one of the two goes again.
     racks[first].start_node("echo:10");
-    eventually("one holds it", SOON, || {
-        holders(&coordinator).len() == 1 && loaded(&coordinator).len() == 1
-    });
+    eventually("one holds it", SOON, || holders(&coordinator).len() == 1 && loaded(&coordinator).len() == 1);
 
     drain_loses_no_answer(&coordinator);
 
@@ -133,11 +105,7 @@ fn drain_loses_no_answer(coordinator: &Machine) {
         ok(&running);
         assert_eq!(running.finish.as_deref(), Some("length"));
     });
-    assert!(
-        !loaded(coordinator).contains(&holder),
-        "{:?}",
-        holders(coordinator)
-    );
+    assert!(!loaded(coordinator).contains(&holder), "{:?}", holders(coordinator));
     ok(&stream_from(coordinator.coordinator, &body(8)));
     let (uncordoned, _, errors) = coordinator.pomona(&["node", "uncordon", &holder]);
     assert!(uncordoned, "{errors}");
@@ -145,10 +113,7 @@ fn drain_loses_no_answer(coordinator: &Machine) {
 
 fn bad_commands_are_refused(coordinator: &Machine) {
     for (bad, expected) in [
-        (
-            &["model", "place", MODEL, "--pin", "nobody"][..],
-            "no node is named `nobody`",
-        ),
+        (&["model", "place", MODEL, "--pin", "nobody"][..], "no node is named `nobody`"),
         (&["model", "place", MODEL, "--replicas", "many"], "whole number"),
         (&["plan", "explain", "nothing"], "no model is named `nothing`"),
         (&["model", "place", MODEL], "no option says what to change"),

@@ -60,21 +60,13 @@ fn a_pull_that_is_cut_at_any_sync_leaves_one_version_whole() {
 #[test]
 fn a_first_start_that_is_cut_gives_one_rack_node() {
     // In the creation of each database, and between the node's admission and its role.
-    let moments = [
-        ("/log.", "."),
-        ("/state.", "."),
-        ("/log.", "coordinator/rack-role-due"),
-    ];
+    let moments = [("/log.", "."), ("/state.", "."), ("/log.", "coordinator/rack-role-due")];
     for (file, after) in moments {
         let (disk, mut mini) = (Disk::build(), Machine::empty());
         assert!(completes(&mut pull(&mini, 0)));
         let mut up = mini.command(&["up"]);
-        disk.watch(&mut up)
-            .env("POMONA_ENGINE", "echo")
-            .stderr(Stdio::null());
-        up.env("CUT_AT", "1")
-            .env("CUT_IN", file)
-            .env("CUT_AFTER", mini.path(after));
+        disk.watch(&mut up).env("POMONA_ENGINE", "echo").stderr(Stdio::null());
+        up.env("CUT_AT", "1").env("CUT_IN", file).env("CUT_AFTER", mini.path(after));
         let mut up = up.stdout(Stdio::null()).spawn().unwrap();
         let began = std::time::Instant::now();
         while up.try_wait().unwrap().is_none() && began.elapsed() < SOON {
@@ -113,22 +105,13 @@ fn a_served_update_a_join_a_setting_a_backup_and_its_restore_are_on_the_disk() {
     }
     node.join(&mini, &["token", "create"]);
     assert_eq!(disk.at_risk(&node.path("node/membership")), NOTHING);
-    assert!(completes(&mut node.command(&[
-        "config",
-        "set",
-        "node.name",
-        "desk"
-    ])));
+    assert!(completes(&mut node.command(&["config", "set", "node.name", "desk"])));
     assert_eq!(disk.at_risk(&node.path("config.toml")), NOTHING);
 
     let (backup, spare) = (node.path("backup"), Machine::empty());
-    assert!(completes(
-        &mut mini.command(&["backup", backup.to_str().unwrap()])
-    ));
+    assert!(completes(&mut mini.command(&["backup", backup.to_str().unwrap()])));
     assert_eq!(disk.at_risk(&backup), NOTHING);
-    assert!(completes(
-        disk.watch(&mut spare.command(&["restore", backup.to_str().unwrap()]))
-    ));
+    assert!(completes(disk.watch(&mut spare.command(&["restore", backup.to_str().unwrap()]))));
     for name in ["cluster", "coordinator", "node/id"] {
         assert_eq!(disk.at_risk(&spare.path(name)), NOTHING);
     }

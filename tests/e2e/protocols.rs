@@ -36,11 +36,7 @@ fn recorded_bodies_are_answered(cluster: &Cluster) {
         let (_, target) = recorded["request"].as_str().unwrap().split_once(' ').unwrap();
         let mut body = recorded["body"].clone();
         body["model"] = MODEL.into();
-        let field = if target.starts_with("/v1/responses") {
-            "max_output_tokens"
-        } else {
-            "max_tokens"
-        };
+        let field = if target.starts_with("/v1/responses") { "max_output_tokens" } else { "max_tokens" };
         body[field] = 4.into();
         let mut request = agent().post(format!("http://127.0.0.1:{}{target}", cluster.coordinator));
         for (header, value) in recorded["headers"].as_object().unwrap() {
@@ -58,17 +54,11 @@ fn recorded_bodies_are_answered(cluster: &Cluster) {
 
 /// Names and data of the events of a stream.
 fn events(cluster: &Cluster, path: &str, body: &Value) -> Vec<(String, Value)> {
-    let response = agent()
-        .post(format!("http://127.0.0.1:{}{path}", cluster.coordinator))
-        .send_json(body)
-        .unwrap();
+    let response =
+        agent().post(format!("http://127.0.0.1:{}{path}", cluster.coordinator)).send_json(body).unwrap();
     assert_eq!(response.status(), 200);
     let mut text = String::new();
-    response
-        .into_body()
-        .into_reader()
-        .read_to_string(&mut text)
-        .unwrap();
+    response.into_body().into_reader().read_to_string(&mut text).unwrap();
     let event = |event: &str| {
         let (name, data) = event.split_once('\n').unwrap();
         let data: Value = serde_json::from_str(data.strip_prefix("data: ").unwrap()).unwrap();
@@ -112,18 +102,13 @@ fn responses_have_their_events(cluster: &Cluster) {
             "response.completed",
         ]
     );
-    let numbers = text
-        .iter()
-        .map(|(_, data)| data["sequence_number"].as_u64().unwrap());
+    let numbers = text.iter().map(|(_, data)| data["sequence_number"].as_u64().unwrap());
     assert!(numbers.eq(0..text.len() as u64));
     let response = &text.last().unwrap().1["response"];
     let answer = "The capital of France is Paris.";
     assert_eq!(response["output"][0]["content"][0]["text"], answer);
     let usage = &response["usage"];
-    assert_eq!(
-        usage["total_tokens"],
-        json!(usage["input_tokens"].as_u64().unwrap() + 8)
-    );
+    assert_eq!(usage["total_tokens"], json!(usage["input_tokens"].as_u64().unwrap() + 8));
 
     let city =
         json!({ "type": "object", "properties": { "city": { "type": "string" } }, "required": ["city"] });
@@ -143,21 +128,14 @@ fn responses_have_their_events(cluster: &Cluster) {
         ]
     );
     let item = call.last().unwrap().1["response"]["output"][0].clone();
-    assert_eq!(
-        (&item["name"], &item["namespace"]),
-        (&json!("get_weather"), &json!("sky"))
-    );
+    assert_eq!((&item["name"], &item["namespace"]), (&json!("get_weather"), &json!("sky")));
     // The next turn, as a client sends it that stores the conversation itself.
     let result = json!({ "type": "function_call_output", "call_id": item["call_id"], "output": "Sunny." });
     body["input"] = json!([{ "role": "user", "content": "Is it warm in Paris?" }, item, result]);
     body["tool_choice"] = "auto".into();
     body["stream"] = false.into();
     let (status, answer) = cluster.post("/v1/responses", &body);
-    assert_eq!(
-        (status, &answer["status"]),
-        (200, &json!("completed")),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["status"]), (200, &json!("completed")), "{answer}");
 }
 
 /// The order is that of the SDKs' own types (anthropic 2.23, `messages.stream`).
@@ -188,11 +166,7 @@ fn messages_have_their_events(cluster: &Cluster) {
     body["tool_choice"] = json!({ "type": "any" });
     body["stream"] = false.into();
     let (status, answer) = cluster.post("/v1/messages", &body);
-    assert_eq!(
-        (status, &answer["stop_reason"]),
-        (200, &json!("tool_use")),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["stop_reason"]), (200, &json!("tool_use")), "{answer}");
     let call = &answer["content"][0];
     assert!(call["input"]["city"].is_string(), "{answer}");
     let (status, counted) = cluster.post("/v1/messages/count_tokens", &body);
@@ -218,23 +192,14 @@ fn answers_keep_to_a_schema(cluster: &Cluster) {
     for temperature in [0.0, 1.0] {
         body["temperature"] = temperature.into();
         let (status, answer) = cluster.post("/v1/chat/completions", &body);
-        let text = answer["choices"][0]["message"]["content"]
-            .as_str()
-            .unwrap_or_default();
+        let text = answer["choices"][0]["message"]["content"].as_str().unwrap_or_default();
         let value: Value = serde_json::from_str(text).unwrap_or_default();
         assert!(status == 200 && value["city"].is_string(), "{answer}");
-        assert!(
-            value["people"].is_u64() && value["is_large"].is_boolean(),
-            "{text}"
-        );
+        assert!(value["people"].is_u64() && value["is_large"].is_boolean(), "{text}");
     }
     body["response_format"]["json_schema"]["schema"] = json!({ "type": "strange" });
     let (status, refused) = cluster.post("/v1/chat/completions", &body);
-    assert_eq!(
-        (status, &refused["error"]["param"]),
-        (400, &json!("response_format")),
-        "{refused}"
-    );
+    assert_eq!((status, &refused["error"]["param"]), (400, &json!("response_format")), "{refused}");
 }
 
 fn an_answer_goes_on_from_its_beginning(cluster: &Cluster) {
@@ -258,10 +223,7 @@ fn errors_have_the_shape_of_the_protocol(cluster: &Cluster) {
     assert!(message.starts_with("prompt is too long: 9"), "{message}");
     assert!(message.ends_with(" tokens > 8192 maximum"), "{message}");
     let (status, refused) = cluster.post("/v1/responses", &json!({ "model": MODEL, "input": long }));
-    assert_eq!(
-        (status, &refused["error"]["code"]),
-        (400, &json!("context_length_exceeded"))
-    );
+    assert_eq!((status, &refused["error"]["code"]), (400, &json!("context_length_exceeded")));
     let (status, refused) = cluster.post("/v1/messages", &json!({ "model": "claude", "messages": [] }));
     assert_eq!(status, 400, "{refused}");
     let stored = json!({ "model": MODEL, "input": "Hi", "previous_response_id": "resp_1" });
@@ -282,11 +244,7 @@ fn names_are_understood_as_clients_write_them(cluster: &Cluster) {
     ] {
         body["model"] = name.as_str().into();
         let (status, answer) = cluster.post("/v1/chat/completions", &body);
-        assert_eq!(
-            (status, &answer["model"]),
-            (200, &json!(MODEL)),
-            "{name}: {answer}"
-        );
+        assert_eq!((status, &answer["model"]), (200, &json!(MODEL)), "{name}: {answer}");
     }
 }
 
@@ -300,20 +258,13 @@ fn pages_that_are_allowed_may_ask(cluster: &Cluster) {
             .call()
             .unwrap();
         let answer = asked.headers().get("access-control-allow-origin");
-        assert_eq!(
-            answer.map(|allowed| allowed.as_bytes()),
-            is_allowed.then_some(origin.as_bytes())
-        );
+        assert_eq!(answer.map(|allowed| allowed.as_bytes()), is_allowed.then_some(origin.as_bytes()));
         let response = agent()
             .post(&url)
             .header("origin", origin)
             .header("sec-fetch-site", "cross-site")
             .send_json(greedy("Hi", 1))
             .unwrap();
-        assert_eq!(
-            response.status().as_u16(),
-            if is_allowed { 200 } else { 403 },
-            "{origin}"
-        );
+        assert_eq!(response.status().as_u16(), if is_allowed { 200 } else { 403 }, "{origin}");
     }
 }

@@ -13,10 +13,7 @@ pub(crate) fn node(at: &Machine, name: &str, token_options: [&str; 2], hub: &str
     let mut machine = Machine::empty();
     machine.set("HF_ENDPOINT", hub);
     machine.set("no_proxy", "127.0.0.1");
-    machine.join(
-        at,
-        &[&["token", "create", "--name", name][..], &token_options].concat(),
-    );
+    machine.join(at, &[&["token", "create", "--name", name][..], &token_options].concat());
     machine.start_node("echo");
     eventually("it reports", SOON, || {
         let nodes = at.json(&["nodes"]);
@@ -53,18 +50,10 @@ fn remote_pull_to_a_pool_and_per_copy_removal() {
     let laptop = node(&coordinator, "laptop", ["--operator", "ada"], &hub.url);
 
     let (ok, _, errors) = laptop.pomona(&["pull", "team/absent", "--node", "mini-1"]);
-    assert!(
-        !ok && errors.contains("mini-1") && errors.contains("team/absent"),
-        "{errors}"
-    );
-    assert_eq!(
-        stages(&laptop.json(&["pull", AT_HUB, "--pool", "rack"])),
-        ["ready"; 2]
-    );
+    assert!(!ok && errors.contains("mini-1") && errors.contains("team/absent"), "{errors}");
+    assert_eq!(stages(&laptop.json(&["pull", AT_HUB, "--pool", "rack"])), ["ready"; 2]);
     assert_eq!((stored(&minis[0]), stored(&minis[1]), stored(&laptop)), (1, 1, 0));
-    let copied = minis
-        .iter()
-        .filter(|mini| mini.log().contains("copied the model from other nodes"));
+    let copied = minis.iter().filter(|mini| mini.log().contains("copied the model from other nodes"));
     assert_eq!(copied.count(), 1, "one node downloads, the other copies");
     eventually("the pull's pins are gone", SOON, || {
         coordinator.json(&["plan", "explain", AT_HUB])["policy"]["pins"] == json!([])
@@ -84,10 +73,7 @@ fn remote_pull_to_a_pool_and_per_copy_removal() {
     assert_eq!(removal["removed"], json!(["mini-2"]));
     assert_eq!(laptop.json(&["list"]), json!([]));
     assert_eq!(audited(&laptop, "model.pull").len(), 2);
-    assert_eq!(
-        audited(&laptop, "model.delete"),
-        ["ada@laptop: mini-1", "ada@laptop: mini-2"]
-    );
+    assert_eq!(audited(&laptop, "model.delete"), ["ada@laptop: mini-1", "ada@laptop: mini-2"]);
 }
 
 #[test]
@@ -101,10 +87,7 @@ fn a_local_file_is_imported_and_copied_and_a_plain_node_removes_only_its_own_cop
 
     let (ok, _, errors) = laptop.pomona(&pull("mnii-1"));
     assert!(!ok && errors.contains("`mini-1`"), "{errors}");
-    assert!(
-        !mini.pomona(&pull("laptop")).0,
-        "only operators pull to other machines"
-    );
+    assert!(!mini.pomona(&pull("laptop")).0, "only operators pull to other machines");
     assert_eq!((stored(&laptop), stored(&mini)), (0, 0));
     assert_eq!(stages(&laptop.json(&pull("mini-1"))), ["ready"]);
     eventually("the pull's pin is gone", SOON, || {
@@ -114,10 +97,7 @@ fn a_local_file_is_imported_and_copied_and_a_plain_node_removes_only_its_own_cop
     assert!(!mini.pomona(&["model", "rm", "own", "--all"]).0);
     let (ok, _, errors) = mini.pomona(&["model", "rm", "onw"]);
     assert!(!ok && errors.contains("`own`"), "{errors}");
-    assert!(
-        mini.pomona(&["model", "rm", "own2"]).0,
-        "another model, and no typo"
-    );
+    assert!(mini.pomona(&["model", "rm", "own2"]).0, "another model, and no typo");
     assert_eq!(stored(&mini), 1);
     let (ok, out, errors) = mini.pomona(&["model", "rm", "own"]);
     assert!(ok && out.contains("removed from this machine"), "{out}{errors}");
@@ -132,10 +112,7 @@ fn run_pulls_a_model_once_and_chats_with_it() {
     machine.set("no_proxy", "127.0.0.1");
     machine.start_up("echo");
     eventually("it leads", SOON, || crate::coordinators::leads(&machine));
-    for hub in [
-        hub.url.clone(),
-        format!("http://127.0.0.1:{}", pomona_tests::free_port()),
-    ] {
+    for hub in [hub.url.clone(), format!("http://127.0.0.1:{}", pomona_tests::free_port())] {
         machine.set("HF_ENDPOINT", hub);
         let (ok, out, errors) = machine.pomona(&["run", AT_HUB, "Hello", "--max-tokens", "3"]);
         assert!(ok && !out.trim().is_empty(), "{errors}");

@@ -36,9 +36,7 @@ fn converted_reranker_gives_the_scores_of_the_publishers_recipe() {
         let results = answer["results"].as_array().unwrap();
         assert_eq!(results.len(), 3, "{answer}");
         for result in results {
-            let expected = case["scores"][result["index"].as_u64().unwrap() as usize]
-                .as_f64()
-                .unwrap();
+            let expected = case["scores"][result["index"].as_u64().unwrap() as usize].as_f64().unwrap();
             let score = result["relevance_score"].as_f64().unwrap();
             // A GPU computes in 16 bits.
             assert!((score - expected).abs() < 0.01, "{expected}: {answer}");

@@ -29,10 +29,7 @@ fn wait_for_replicas(coordinator: &Machine) {
 #[track_caller]
 fn assert_cached(answer: &Value) {
     let count = |field: &str| answer["pomona"][0][field].as_u64().unwrap_or(0);
-    let (cached, prompt) = (
-        count("cached_tokens"),
-        answer["usage"]["prompt_tokens"].as_u64().unwrap(),
-    );
+    let (cached, prompt) = (count("cached_tokens"), answer["usage"]["prompt_tokens"].as_u64().unwrap());
     assert!(cached * 10 >= prompt * 9, "{cached} of {prompt}: {answer}");
 }
 
@@ -44,10 +41,7 @@ fn real_engine_kv_is_found_after_a_coordinators_restart_whoever_holds_it() {
         node.set("POMONA_ENGINE_DEVICE", "cpu");
         // Without standby copies, only the holder has a conversation.
         node.set("POMONA_DISK_CACHE_MIB", "0");
-        node.join(
-            &coordinator,
-            &["token", "create", "--role", "rack", "--name", name],
-        );
+        node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
         node.start_node("mlx");
         node
     });
@@ -69,10 +63,7 @@ fn real_engine_kv_is_found_after_a_coordinators_restart_whoever_holds_it() {
     coordinator.start_coordinator();
     wait_for_replicas(&coordinator);
 
-    assert_cached(&complete(
-        coordinator.coordinator,
-        &format!("{known}Which is first?"),
-    ));
+    assert_cached(&complete(coordinator.coordinator, &format!("{known}Which is first?")));
     // The coordinator now knows a holder of the system prompt, which must not hide the others.
     for (first, uncached) in firsts.iter().zip(&uncached) {
         let again = complete(coordinator.coordinator, first);

@@ -22,48 +22,34 @@ fn a_rented_machine_loses_a_private_model_and_serves_nothing_where_keys_are_requ
     let mut team = Machine::empty();
     team.pull_model();
     team.start_up("echo");
-    eventually("the team's machine answers", SOON, || {
-        chat(team.coordinator, MODEL) == 200
-    });
+    eventually("the team's machine answers", SOON, || chat(team.coordinator, MODEL) == 200);
     run(&team, &["model", "alias", "house-model", MODEL]);
     let mut rented = Machine::empty();
     rented.pull_model();
     rented.join(&team, &["token", "create", "--role", "rented"]);
     rented.start_node("echo");
-    eventually("no key is needed", SOON, || {
-        chat(rented.node, "house-model") == 200
-    });
+    eventually("no key is needed", SOON, || chat(rented.node, "house-model") == 200);
 
     run(&team, &["cloud", "private", MODEL]);
     eventually("its copy and the names are gone", SOON, || {
         let (status, listed) = get_from(rented.node, "/v1/models");
         status == 200 && !listed.contains(MODEL) && !listed.contains("house-model")
     });
-    assert_eq!(
-        [MODEL, "house-model"].map(|model| chat(rented.node, model)),
-        [404; 2]
-    );
+    assert_eq!([MODEL, "house-model"].map(|model| chat(rented.node, model)), [404; 2]);
     assert_eq!(chat(team.coordinator, MODEL), 200);
     run(&team, &["cloud", "private", MODEL, "--no"]);
-    eventually("it is served again", SOON, || {
-        chat(rented.node, "house-model") == 200
-    });
+    eventually("it is served again", SOON, || chat(rented.node, "house-model") == 200);
 
     run(&team, &["key", "create", "team"]);
     team.stop();
     team.set("POMONA_REQUIRE_KEYS", "true");
     team.start_up("echo");
-    eventually("it needs a key", SOON, || {
-        get_from(rented.node, "/v1/models").0 == 401
-    });
+    eventually("it needs a key", SOON, || get_from(rented.node, "/v1/models").0 == 401);
     let rows = pomona_api::ROUTES.iter();
     for row in rows.filter(|row| row.effect == "generates") {
         let path = row.path.replace("{class}", "batch");
         let (status, body) = post_to(rented.node, &path, &greedy("Hello", 2));
-        assert!(
-            status == 401 && body.to_string().contains("rented"),
-            "{path}: {status} {body}"
-        );
+        assert!(status == 401 && body.to_string().contains("rented"), "{path}: {status} {body}");
     }
 
     // It remembers that without a coordinator.

@@ -41,21 +41,13 @@ fn reports(at: &Machine, records: &[Value]) -> Vec<Value> {
         .collect();
     let prices = root().join("docs/prices.csv");
     let report = |month: pomona_ledger::Month| {
-        at.json(&[
-            "report",
-            "--month",
-            &month.to_string(),
-            "--prices",
-            prices.to_str().unwrap(),
-        ])
+        at.json(&["report", "--month", &month.to_string(), "--prices", prices.to_str().unwrap()])
     };
     months.into_iter().map(report).collect()
 }
 
 fn rows<'a>(documents: &'a [Value], table: &'a str) -> impl Iterator<Item = &'a Value> {
-    documents
-        .iter()
-        .flat_map(move |document| document[table].as_array().unwrap())
+    documents.iter().flat_map(move |document| document[table].as_array().unwrap())
 }
 
 #[test]
@@ -71,15 +63,10 @@ fn report_counts_every_token_after_leader_loss_and_a_week_offline() {
     laptop.pull_model();
     laptop.join(&leader, &["token", "create", "--name", "laptop-4"]);
     laptop.start_node("echo:1");
-    eventually("both answer", SOON, || {
-        is_loaded(&third, "mini-9") && is_loaded(&third, "laptop-4")
-    });
-    for (port, key) in [
-        (leader.coordinator, key),
-        (second.coordinator, key),
-        (laptop.node, key),
-        (rented.node, "none"),
-    ] {
+    eventually("both answer", SOON, || is_loaded(&third, "mini-9") && is_loaded(&third, "laptop-4"));
+    for (port, key) in
+        [(leader.coordinator, key), (second.coordinator, key), (laptop.node, key), (rented.node, "none")]
+    {
         ask(port, key, 5);
     }
     eventually("all four are gathered", SOON, || {
@@ -93,10 +80,7 @@ fn report_counts_every_token_after_leader_loss_and_a_week_offline() {
     leader.kill();
     ask(third.coordinator, key, 11);
     eventually("the report names what it lacks", SOON, || {
-        second
-            .pomona(&["report"])
-            .1
-            .contains("records may be missing, since coordinator")
+        second.pomona(&["report"]).1.contains("records may be missing, since coordinator")
     });
 
     second.stop();
@@ -112,9 +96,7 @@ fn report_counts_every_token_after_leader_loss_and_a_week_offline() {
     for coordinator in [&mut leader, &mut second, &mut third] {
         coordinator.start_coordinator();
     }
-    eventually("the key is revoked", SOON, || {
-        second.pomona(&["key", "revoke", "nightly"]).0
-    });
+    eventually("the key is revoked", SOON, || second.pomona(&["key", "revoke", "nightly"]).0);
 
     let records = [&leader, &second, &third, &laptop, &rented].map(records).concat();
     assert!(records.len() >= 13);
@@ -125,16 +107,10 @@ fn report_counts_every_token_after_leader_loss_and_a_week_offline() {
 
 fn assert_reports_all(coordinator: &Machine, records: &[Value]) {
     eventually("it runs", SOON, || coordinator.pomona(&["status"]).0);
-    eventually("it reaches all", SOON, || {
-        coordinator.json(&["report"])["incomplete"] == json!([])
-    });
+    eventually("it reaches all", SOON, || coordinator.json(&["report"])["incomplete"] == json!([]));
     let reports = reports(coordinator, records);
     for table in ["total", "keys", "models", "machines", "classes"] {
-        assert_eq!(
-            sum(rows(&reports, table)),
-            sum(rows(records, "answers")),
-            "{table}"
-        );
+        assert_eq!(sum(rows(&reports, table)), sum(rows(records, "answers")), "{table}");
     }
     assert!(rows(&reports, "keys").any(|row| row["name"] == "nightly"));
 }
@@ -145,10 +121,7 @@ fn outage_counts_as_a_missed_slo_minute() {
     let mut mini = node(&coordinator, "mini", "rack", "echo", None);
     eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
     mini.stop();
-    assert_eq!(
-        post_to(coordinator.coordinator, "/v1/chat/completions", &greedy("Hi", 1)).0,
-        503
-    );
+    assert_eq!(post_to(coordinator.coordinator, "/v1/chat/completions", &greedy("Hi", 1)).0, 503);
     eventually("it is written", SOON, || records(&coordinator).len() == 1);
     let summary = &reports(&coordinator, &records(&coordinator))[0]["summary"];
     assert_eq!(

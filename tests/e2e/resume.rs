@@ -31,9 +31,7 @@ fn stream_all(cluster: &Cluster, streams: usize, disturb: impl FnOnce()) -> Vec<
         let clients: Vec<_> = (0..streams)
             .map(|i| scope.spawn(move || stream_counting_start(cluster.coordinator, &body(i), started)))
             .collect();
-        eventually("all streams run", SOON, || {
-            started.load(Ordering::Relaxed) == streams
-        });
+        eventually("all streams run", SOON, || started.load(Ordering::Relaxed) == streams);
         disturb();
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     })
@@ -61,29 +59,15 @@ fn streams_survive_the_death_of_their_node_and_of_their_engine() {
 
     let undisturbed = stream_all(&cluster, streams, || ());
     check(&undisturbed, &undisturbed);
-    let moves = || {
-        cluster
-            .log()
-            .matches("request continues on another target")
-            .count()
-    };
+    let moves = || cluster.log().matches("request continues on another target").count();
     assert_eq!(moves(), 0);
     let after_the_node = stream_all(&cluster, streams, || machine.kill());
     check(&after_the_node, &undisturbed);
     let moved = moves();
     assert!(moved > 0, "no stream was on the node that died");
     let log = cluster.log();
-    for line in log
-        .lines()
-        .filter(|line| line.contains("request continues on another target"))
-    {
-        let span = [
-            "request{id=",
-            "/v1/chat/completions",
-            " model=",
-            " class=",
-            " target=",
-        ];
+    for line in log.lines().filter(|line| line.contains("request continues on another target")) {
+        let span = ["request{id=", "/v1/chat/completions", " model=", " class=", " target="];
         assert!(span.iter().all(|field| line.contains(field)), "{line}");
     }
 
@@ -99,7 +83,5 @@ fn replicas(cluster: &Cluster) -> usize {
     let (_, out, _) = cluster.pomona(&["--json", "nodes"]);
     let nodes: Value = serde_json::from_str(&out).unwrap_or_default();
     let nodes = nodes.as_array().into_iter().flatten();
-    nodes
-        .filter(|node| !node["report"]["engine"]["models"][MODEL].is_null())
-        .count()
+    nodes.filter(|node| !node["report"]["engine"]["models"][MODEL].is_null()).count()
 }

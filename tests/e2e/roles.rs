@@ -33,12 +33,7 @@ impl Member {
         let endpoint = Endpoint::client(any_port_toward(self.at), self.membership.identity()).unwrap();
         let session = endpoint.dial(self.at, Purpose::Control).await.unwrap();
         let (send, receive) = session.open().await.unwrap();
-        OpenSession {
-            session,
-            send,
-            receive,
-            _endpoint: endpoint,
-        }
+        OpenSession { session, send, receive, _endpoint: endpoint }
     }
 
     /// As [`Member::dial`], with a hello that was answered.
@@ -68,12 +63,7 @@ impl OpenSession {
 }
 
 fn hello() -> NodeMessage {
-    NodeMessage::Hello {
-        name: "impostor".into(),
-        version: "0".into(),
-        instance: 1,
-        models: Vec::new(),
-    }
+    NodeMessage::Hello { name: "impostor".into(), version: "0".into(), instance: 1, models: Vec::new() }
 }
 
 /// Every message of a node but the hello, with whether a session that stands survives it.
@@ -89,19 +79,9 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
         (NodeMessage::Woke { slept_ms: u64::MAX }, true),
         // It was not told to: it stays a member.
         (NodeMessage::Evicted, true),
-        (
-            NodeMessage::Renew {
-                public_key: own_key.to_vec(),
-            },
-            true,
-        ),
+        (NodeMessage::Renew { public_key: own_key.to_vec() }, true),
         // A certificate for another key.
-        (
-            NodeMessage::Renew {
-                public_key: vec![4; 65],
-            },
-            false,
-        ),
+        (NodeMessage::Renew { public_key: vec![4; 65] }, false),
     ]
 }
 
@@ -110,27 +90,16 @@ fn of_coordinators() -> Vec<CoordinatorMessage> {
     vec![
         CoordinatorMessage::Welcome { version: "0".into() },
         CoordinatorMessage::Target(Default::default()),
-        CoordinatorMessage::Renewed {
-            certificate: String::new(),
-        },
+        CoordinatorMessage::Renewed { certificate: String::new() },
         CoordinatorMessage::Coordinators(vec![(9, ([127, 0, 0, 1], 9).into())]),
-        CoordinatorMessage::Catalogue {
-            applied: u64::MAX,
-            models: Vec::new(),
-        },
+        CoordinatorMessage::Catalogue { applied: u64::MAX, models: Vec::new() },
         CoordinatorMessage::Members(vec![NodeId::from_bits(9)]),
-        CoordinatorMessage::Lease {
-            applied: u64::MAX,
-            ends_s: Some(1),
-        },
+        CoordinatorMessage::Lease { applied: u64::MAX, ends_s: Some(1) },
         CoordinatorMessage::Evict,
         CoordinatorMessage::Contexts(Default::default()),
         CoordinatorMessage::Sampling(Default::default()),
         CoordinatorMessage::Truncation(Default::default()),
-        CoordinatorMessage::Draining {
-            applied: u64::MAX,
-            is_draining: true,
-        },
+        CoordinatorMessage::Draining { applied: u64::MAX, is_draining: true },
     ]
 }
 
@@ -146,10 +115,7 @@ fn messages_are_accepted_only_from_authorised_roles() {
         membership: Membership::open(&folder).unwrap().unwrap(),
         at: coordinator.quic().parse().unwrap(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         first_messages(&member).await;
         later_messages(&member).await;
@@ -158,12 +124,8 @@ fn messages_are_accepted_only_from_authorised_roles() {
         admin_streams(&member).await;
     });
     let nodes = coordinator.json(&["nodes"]);
-    let names: Vec<&str> = nodes
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter_map(|node| node["name"].as_str())
-        .collect();
+    let names: Vec<&str> =
+        nodes.as_array().unwrap().iter().filter_map(|node| node["name"].as_str()).collect();
     assert_eq!(names, ["mini"], "nobody came in or was shut out");
 }
 
@@ -174,11 +136,7 @@ async fn first_messages(member: &Member) {
         let mut talk = member.dial().await;
         talk.say(&message).await;
         let is_hello = matches!(message, NodeMessage::Hello { .. });
-        assert_eq!(
-            talk.ends(!is_hello).await,
-            !is_hello,
-            "{message:?} as the first message"
-        );
+        assert_eq!(talk.ends(!is_hello).await, !is_hello, "{message:?} as the first message");
     }
     for message in of_coordinators() {
         let mut talk = member.dial().await;
@@ -213,19 +171,14 @@ async fn request_streams(member: &Member) {
     assert!(matches!(event, GenerationEvent::Failed(_)), "{event:?}");
     let (mut send, mut receive) = talk.session.open().await.unwrap();
     send.send(&StreamRequest::FetchText(model)).await.unwrap();
-    let bundle = receive
-        .expect::<pomona_common::protocol::control::TextBundle>(SOON)
-        .await;
+    let bundle = receive.expect::<pomona_common::protocol::control::TextBundle>(SOON).await;
     assert!(bundle.is_err(), "{bundle:?}");
     for message in of_coordinators() {
         let (mut send, mut receive) = talk.session.open().await.unwrap();
         let frame = pomona_wire::encode(&message).unwrap();
         send.send_bytes(&frame).await.unwrap();
         let answer = timeout(SOON, receive.next::<GenerationEvent>()).await.unwrap();
-        assert!(
-            !matches!(answer, Ok(Some(_))),
-            "{message:?} as a request: {answer:?}"
-        );
+        assert!(!matches!(answer, Ok(Some(_))), "{message:?} as a request: {answer:?}");
     }
     assert!(talk.session.is_open());
 }
@@ -239,10 +192,7 @@ async fn bad_frames(member: &Member) {
     let deep = [&good[4..7], b"\x81\xa5hints\x81\xa1x", &[0x91; 100_000]].concat();
     for (frame, reason) in [
         (good[..good.len() / 2].to_vec(), "frame is truncated"),
-        (
-            [&(deep.len() as u32).to_le_bytes(), &deep[..]].concat(),
-            "levels deep",
-        ),
+        ([&(deep.len() as u32).to_le_bytes(), &deep[..]].concat(), "levels deep"),
         (vec![0xff; 4], "exceeds the limit"),
         (good.clone(), "does not exist"),
     ] {
@@ -261,15 +211,10 @@ async fn bad_frames(member: &Member) {
 async fn admin_streams(member: &Member) {
     let talk = member.taken_in().await;
     let (mut send, mut receive) = talk.session.open().await.unwrap();
-    let leave = AdminCall {
-        method: "POST".into(),
-        ..AdminCall::get("/admin/v1/nodes/mini/departure".into())
-    };
+    let leave =
+        AdminCall { method: "POST".into(), ..AdminCall::get("/admin/v1/nodes/mini/departure".into()) };
     send.send(&StreamRequest::Admin(Box::new(leave))).await.unwrap();
-    assert_eq!(
-        receive.expect::<AdminFrame>(SOON).await.unwrap(),
-        AdminFrame::Ready
-    );
+    assert_eq!(receive.expect::<AdminFrame>(SOON).await.unwrap(), AdminFrame::Ready);
     send.finish();
     assert!(receive.expect::<AdminFrame>(SOON).await.is_err());
     for (path, status) in [

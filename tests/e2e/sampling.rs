@@ -20,23 +20,15 @@ fn omitted_fields_come_from_overrides_and_then_from_the_model() {
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut nodes = [(); 2].map(|()| Machine::empty());
     nodes[0].pull_model();
-    let file = nodes[0]
-        .state
-        .path()
-        .join(format!("node/models/{MODEL}/generation_config.json"));
+    let file = nodes[0].state.path().join(format!("node/models/{MODEL}/generation_config.json"));
     fs::write(&file, r#"{"temperature":0.5,"top_p":0.75,"top_k":"many"}"#).unwrap();
     for (node, name) in nodes.iter_mut().zip(["holder", "other"]) {
-        node.join(
-            &coordinator,
-            &["token", "create", "--role", "rack", "--name", name],
-        );
+        node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
         node.start_node("echo");
     }
     let ports = [nodes[0].node, coordinator.coordinator, nodes[1].node];
     for machine in &nodes {
-        eventually("it listens", SOON, || {
-            std::net::TcpStream::connect(("127.0.0.1", machine.node)).is_ok()
-        });
+        eventually("it listens", SOON, || std::net::TcpStream::connect(("127.0.0.1", machine.node)).is_ok());
     }
     let everywhere = |what: &str, expected: Value| {
         for port in ports {
@@ -66,10 +58,7 @@ fn omitted_fields_come_from_overrides_and_then_from_the_model() {
         ("top_k", 0.0, "built-in"),
         ("min_p", 0.0, "built-in"),
     ] {
-        assert_eq!(
-            shown["in_force"][field],
-            json!({ "value": value, "source": source })
-        );
+        assert_eq!(shown["in_force"][field], json!({ "value": value, "source": source }));
     }
     assert!(sampling(&[]).1.contains("0.25"));
 

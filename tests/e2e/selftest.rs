@@ -21,10 +21,7 @@ impl Run {
         let mut command = machine.command(arguments);
         command.env("TMPDIR", temporary.path()).process_group(0);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        Self {
-            child: child.unwrap(),
-            temporary,
-        }
+        Self { child: child.unwrap(), temporary }
     }
 
     /// Exit code, output and errors, after checking that no file or process is left.
@@ -33,9 +30,7 @@ impl Run {
         let output = self.child.wait_with_output().unwrap();
         assert_eq!(fs::read_dir(self.temporary.path()).unwrap().count(), 0);
         eventually("its processes have ended", SOON, || {
-            let listed = Command::new("ps")
-                .args(["-A", "-o", "pgid=", "-o", "stat="])
-                .output();
+            let listed = Command::new("ps").args(["-A", "-o", "pgid=", "-o", "stat="]).output();
             let listed = String::from_utf8(listed.unwrap().stdout).unwrap();
             let mut living = listed.lines().filter(|line| !line.contains('Z'));
             living.all(|line| line.split_whitespace().next() != Some(&group))
@@ -68,10 +63,7 @@ fn diagnosis(machine: &Machine, what: &str) -> Option<(String, String)> {
     let (_, out, errors) = machine.pomona(&["--json", "doctor"]);
     let found: Vec<Value> = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out} {errors}"));
     let one = found.iter().find(|one| one["what"] == what)?;
-    Some((
-        one["level"].as_str()?.to_owned(),
-        one["found"].as_str()?.to_owned(),
-    ))
+    Some((one["level"].as_str()?.to_owned(), one["found"].as_str()?.to_owned()))
 }
 
 fn install_engine(machine: &mut Machine, program: &[u8]) {
@@ -84,18 +76,13 @@ fn install_engine(machine: &mut Machine, program: &[u8]) {
 /// Installs a script with these arms for the engine's first argument; the real engine does the rest.
 fn wrap_engine(machine: &mut Machine, arms: &str) {
     let real = programs().join("pomona-engine");
-    let script = format!(
-        "#!/bin/sh\ncase \"$1\" in\n{arms}\nesac\nexec '{}' \"$@\"\n",
-        real.display()
-    );
+    let script = format!("#!/bin/sh\ncase \"$1\" in\n{arms}\nesac\nexec '{}' \"$@\"\n", real.display());
     install_engine(machine, script.as_bytes());
 }
 
 fn serve(machine: &mut Machine) {
     machine.start_node("mlx");
-    eventually("the model answers", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
+    eventually("the model answers", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
 }
 
 #[test]
@@ -106,9 +93,7 @@ fn selftest_passes_beside_a_running_node_and_cleans_up() {
     let mut machine = Machine::empty();
     machine.join(&coordinator, &["token", "create"]);
     machine.start_node("echo");
-    eventually("its ports are taken", SOON, || {
-        get_from(machine.node, "/healthz").0 == 200
-    });
+    eventually("its ports are taken", SOON, || get_from(machine.node, "/healthz").0 == 200);
     machine.set("POMONA_ENGINE", "none");
     machine.set("POMONA_REQUIRE_KEYS", "true");
     machine.set("POMONA_API_KEY", "a-secret-of-the-user");
@@ -130,10 +115,7 @@ fn selftest_passes_beside_a_running_node_and_cleans_up() {
     assert_eq!(steps_that(&report, "passed"), passed, "{report:#}");
     assert_eq!(steps_that(&report, "skipped"), ["mDNS"]);
     let sensors = step(&report, "sensors")["details"].as_array().unwrap();
-    assert!(
-        sensors.iter().any(|sensor| sensor["raw"].is_string()),
-        "{sensors:?}"
-    );
+    assert!(sensors.iter().any(|sensor| sensor["raw"].is_string()), "{sensors:?}");
     assert!(!report.to_string().contains("a-secret"));
     assert!(!machine.path("node/engine-selftest.json").exists());
     assert_eq!(get_from(machine.node, "/healthz").0, 200);
@@ -181,10 +163,7 @@ fn missing_engine_and_invalid_config_appear_in_the_report() {
     machine.set("POMONA_ENGINE_PROGRAM", machine.path("nothing").to_string_lossy());
     let (code, table, errors) = Run::start(&machine, &["selftest"]).finish();
     assert!(code == Some(1) && errors.contains("failed: engine\n"), "{errors}");
-    assert!(
-        table.contains("FAILED") && table.contains("install.sh"),
-        "{table}"
-    );
+    assert!(table.contains("FAILED") && table.contains("install.sh"), "{table}");
 
     // The engine is looked for beside the program then.
     let alone = tempfile::tempdir().unwrap();
@@ -209,21 +188,14 @@ fn faulty_fast_path_stays_disabled_and_doctor_reports_it() {
         "device": "cpu", "mlx_version": "0", "gpu_limit": null, "elapsed_ms": 1, "checks": [check],
     });
     let runs = machine.path("runs");
-    let arms = format!(
-        "selftest) echo run >>'{}'; echo '{result}'; exit ;;",
-        runs.display()
-    );
+    let arms = format!("selftest) echo run >>'{}'; echo '{result}'; exit ;;", runs.display());
     wrap_engine(&mut machine, &arms);
     assert_eq!(diagnosis(&machine, "engine self-test"), None);
     for starts in [1, 2] {
         serve(&mut machine);
         machine.stop();
         let log = machine.log();
-        assert_eq!(
-            log.matches("disabled=\"sorted-experts\"").count(),
-            starts,
-            "{log}"
-        );
+        assert_eq!(log.matches("disabled=\"sorted-experts\"").count(), starts, "{log}");
         assert_eq!(log.matches("are switched off").count(), starts, "{log}");
         assert_eq!(fs::read_to_string(&runs).unwrap(), "run\n");
     }
@@ -236,15 +208,9 @@ fn faulty_fast_path_stays_disabled_and_doctor_reports_it() {
     serve(&mut machine);
     let (level, found) = diagnosis(&machine, "engine self-test").unwrap();
     assert_eq!(level, "ok", "{found}");
-    assert_eq!(
-        post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0,
-        200
-    );
+    assert_eq!(post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0, 200);
     let record = fs::read_to_string(machine.path("node/engine-selftest.json")).unwrap();
-    assert!(
-        record.contains("libmlx"),
-        "the library is part of the build: {record}"
-    );
+    assert!(record.contains("libmlx"), "the library is part of the build: {record}");
 }
 
 /// BLAS's product of a row-major matrix and a vector, 10 % too large.
@@ -266,9 +232,7 @@ fn a_planted_wrong_kernel_is_caught() {
     let (source, library) = (machine.path("wrong.c"), machine.path("wrong.so"));
     fs::write(&source, WRONG_KERNEL).unwrap();
     let mut compiler = Command::new("cc");
-    compiler
-        .args(["-O2", "-shared", "-fPIC", "-o"])
-        .args([&library, &source]);
+    compiler.args(["-O2", "-shared", "-fPIC", "-o"]).args([&library, &source]);
     assert!(compiler.status().unwrap().success());
     machine.set("LD_PRELOAD", library.to_string_lossy());
     machine.set("POMONA_ENGINE_DEVICE", "cpu");
@@ -276,18 +240,11 @@ fn a_planted_wrong_kernel_is_caught() {
     let report = report(&machine);
     let kernels = step(&report, "kernels");
     assert_eq!(kernels["verdict"], "failed", "{report:#}");
-    assert!(
-        kernels["details"]["failed"].to_string().contains("product/"),
-        "{kernels:#}"
-    );
+    assert!(kernels["details"]["failed"].to_string().contains("product/"), "{kernels:#}");
 
     machine.pull_model();
     serve(&mut machine);
-    assert!(
-        machine.log().contains("answers may be wrong"),
-        "{}",
-        machine.log()
-    );
+    assert!(machine.log().contains("answers may be wrong"), "{}", machine.log());
     let (level, found) = diagnosis(&machine, "engine self-test").unwrap();
     assert!(level == "broken" && found.contains("product/"), "{found}");
 }
@@ -299,34 +256,21 @@ fn missing_library_is_reported_with_a_remedy() {
     let mut machine = Machine::empty();
     let whole = fs::read(programs().join("pomona-engine")).unwrap();
     let (needed, missing) = (b"libmlx.so\0", b"libnot.so\0");
-    let at = whole
-        .windows(needed.len())
-        .position(|bytes| bytes == needed)
-        .unwrap();
-    install_engine(
-        &mut machine,
-        &[&whole[..at], missing, &whole[at + needed.len()..]].concat(),
-    );
+    let at = whole.windows(needed.len()).position(|bytes| bytes == needed).unwrap();
+    install_engine(&mut machine, &[&whole[..at], missing, &whole[at + needed.len()..]].concat());
     let says_so = |text: &str| text.contains("libnot.so") && text.contains("install Pomona again");
 
     let report = report(&machine);
     assert_eq!(steps_that(&report, "failed"), ["engine"]);
-    assert!(
-        says_so(step(&report, "engine")["found"].as_str().unwrap()),
-        "{report:#}"
-    );
+    assert!(says_so(step(&report, "engine")["found"].as_str().unwrap()), "{report:#}");
     assert_eq!(step(&report, "chat")["verdict"], "skipped");
     assert!(says_so(&diagnosis(&machine, "engine").unwrap().1));
 
     machine.pull_model();
     machine.start_node("mlx");
-    eventually("the node says why", SOON, || {
-        says_so(&get_from(machine.node, "/v1/ready").1)
-    });
+    eventually("the node says why", SOON, || says_so(&get_from(machine.node, "/v1/ready").1));
     // As an installer does: the old file may be running.
     fs::remove_file(machine.path("pomona-engine")).unwrap();
     std::os::unix::fs::symlink(programs().join("pomona-engine"), machine.path("pomona-engine")).unwrap();
-    eventually("it recovers", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
+    eventually("it recovers", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
 }

@@ -16,11 +16,7 @@ pub(crate) fn stand_in(folder: &Path, name: &str, then: &str) {
     fs::write(&draft, script).unwrap();
     // By another process: what is open for writing here is inherited by whatever a test beside this
     // one starts, and "busy" until that is gone.
-    let written = Command::new("install")
-        .args(["-m", "755"])
-        .args([&draft, &path])
-        .status()
-        .unwrap();
+    let written = Command::new("install").args(["-m", "755"]).args([&draft, &path]).status().unwrap();
     assert!(written.success(), "install: {written}");
 }
 
@@ -33,21 +29,13 @@ fn service_install_captures_the_current_settings() {
     stand_in(folder, "systemctl", "");
     stand_in(folder, "launchctl", "");
     // install -m 644 DRAFT TARGET
-    stand_in(
-        folder,
-        "install",
-        &format!("cp \"$3\" {}/installed", folder.display()),
-    );
+    stand_in(folder, "install", &format!("cp \"$3\" {}/installed", folder.display()));
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
     stand_in(folder, "rm", "");
     let run = |arguments: &[&str]| {
         let mut command = machine.command(arguments);
         command.env_remove("SUDO_USER");
-        let output = command
-            .env("PATH", &path)
-            .env("POMONA_NODE_NAME", "50 % \"mini\"")
-            .output()
-            .unwrap();
+        let output = command.env("PATH", &path).env("POMONA_NODE_NAME", "50 % \"mini\"").output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         assert!(output.status.success(), "{}", text(&output.stderr));
         text(&output.stdout)
@@ -61,15 +49,9 @@ fn service_install_captures_the_current_settings() {
     assert!(installed.contains(state), "{installed}");
     let record = fs::read_to_string(folder.join("record")).unwrap();
     if cfg!(target_os = "linux") {
-        assert!(
-            installed.contains(r#"Environment="POMONA_NODE_NAME=50 %% \"mini\"""#),
-            "{installed}"
-        );
+        assert!(installed.contains(r#"Environment="POMONA_NODE_NAME=50 %% \"mini\"""#), "{installed}");
         assert!(record.contains("install -m 644"), "{record}");
-        assert!(
-            record.contains("systemctl restart pomona-node.service"),
-            "{record}"
-        );
+        assert!(record.contains("systemctl restart pomona-node.service"), "{record}");
     }
 }
 
@@ -83,14 +65,9 @@ fn join_command_starts_the_service_and_can_be_retried() {
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
     let join = || {
         let mut join = machine.command(&["join", &token, "--coordinator", &cluster.quic(), "--service"]);
-        join.env("PATH", &path)
-            .env("POMONA_ENGINE", "echo")
-            .env_remove("SUDO_USER");
+        join.env("PATH", &path).env("POMONA_ENGINE", "echo").env_remove("SUDO_USER");
         let output = join.output().unwrap();
-        (
-            output.status.success(),
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        )
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let node = pomona_tests::programs().join("pomona");
     let start = format!(
@@ -118,10 +95,7 @@ fn join_command_starts_the_service_and_can_be_retried() {
 fn up_service_replaces_a_foreground_process_and_can_be_repeated() {
     let (mut machine, system) = (Machine::empty(), tempfile::tempdir().unwrap());
     let folder = system.path();
-    machine.set(
-        "PATH",
-        format!("{}:{}", folder.display(), std::env::var("PATH").unwrap()),
-    );
+    machine.set("PATH", format!("{}:{}", folder.display(), std::env::var("PATH").unwrap()));
     let program = pomona_tests::programs().join("pomona");
     let start = format!(
         "case \"$*\" in restart*coordinator*|bootstrap*coordinator*) part=coordinator ;; \
@@ -139,10 +113,7 @@ fn up_service_replaces_a_foreground_process_and_can_be_repeated() {
         command.env("POMONA_ENGINE", "echo").env_remove("SUDO_USER");
         let output = command.output().unwrap();
         let ports = [machine.coordinator, machine.node];
-        (
-            output,
-            ports.map(|port| pomona_tests::get_from(port, "/healthz").0),
-        )
+        (output, ports.map(|port| pomona_tests::get_from(port, "/healthz").0))
     };
     let (refused, statuses) = up(&machine);
     assert!(!refused.status.success() && statuses == [200, 200], "{refused:?}");
@@ -156,9 +127,7 @@ fn up_service_replaces_a_foreground_process_and_can_be_repeated() {
         assert!(output.status.success() && statuses == [200, 200], "{output:?}");
         assert!(String::from_utf8_lossy(&output.stdout).contains("This Mac:"));
     }
-    eventually("the foreground process has ended", SOON, || {
-        machine.has_ended_well()
-    });
+    eventually("the foreground process has ended", SOON, || machine.has_ended_well());
     assert_eq!(machine.node_id(), id);
 }
 
@@ -200,10 +169,7 @@ fn diagnosis(machine: &Machine) -> Vec<(String, String)> {
     let found: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out} {errors}"));
     let text = |one: &Value, field: &str| one[field].as_str().unwrap_or_default().to_owned();
     let found = found.as_array().cloned().unwrap_or_default();
-    found
-        .iter()
-        .map(|one| (text(one, "what"), text(one, "level")))
-        .collect()
+    found.iter().map(|one| (text(one, "what"), text(one, "level"))).collect()
 }
 
 fn doctor_reports(machine: &Machine, what: &str, level: &str) -> bool {
@@ -216,30 +182,14 @@ fn doctor_distinguishes_healthy_and_disconnected_nodes() {
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
-    assert!(
-        doctor_reports(&node, "place in the cluster", "warning"),
-        "it has joined nothing"
-    );
+    assert!(doctor_reports(&node, "place in the cluster", "warning"), "it has joined nothing");
     node.join(&coordinator, &["token", "create"]);
     node.start_node("echo");
-    eventually("its port answers", SOON, || {
-        doctor_reports(&node, "node's HTTP port", "ok")
-    });
-    assert!(
-        doctor_reports(&node, "coordinators", "ok"),
-        "{:?}",
-        diagnosis(&node)
-    );
+    eventually("its port answers", SOON, || doctor_reports(&node, "node's HTTP port", "ok"));
+    assert!(doctor_reports(&node, "coordinators", "ok"), "{:?}", diagnosis(&node));
     assert!(doctor_reports(&node, "place in the cluster", "ok"));
     coordinator.kill();
-    assert!(
-        doctor_reports(&node, "coordinators", "broken"),
-        "{:?}",
-        diagnosis(&node)
-    );
+    assert!(doctor_reports(&node, "coordinators", "broken"), "{:?}", diagnosis(&node));
     let (ok, out, errors) = node.pomona(&["doctor"]);
-    assert!(
-        !ok && out.contains("is unreachable") && errors.contains("failed"),
-        "{out}{errors}"
-    );
+    assert!(!ok && out.contains("is unreachable") && errors.contains("failed"), "{out}{errors}");
 }

@@ -46,15 +46,9 @@ fn the_default_file_is_changed_read_and_mended() {
     let (ok, _, errors) = machine.pomona(&["status"]);
     assert!(!ok && errors.contains("config.toml"), "{errors}");
     let (ok, out, errors) = machine.pomona(&["config"]);
-    assert!(
-        !ok && out.contains("node.offload") && errors.contains("node.ofload"),
-        "{errors}"
-    );
+    assert!(!ok && out.contains("node.offload") && errors.contains("node.ofload"), "{errors}");
     machine.json(&["config", "unset", "node.ofload"]);
-    assert_eq!(
-        machine.json(&["config", "set", "node.name", "first"])["restart"],
-        false
-    );
+    assert_eq!(machine.json(&["config", "set", "node.name", "first"])["restart"], false);
     let written = "# Ours.\n[node]\nname = \"first\"\n";
     for (key, value, advice) in [
         ("node.nmae", "a", "`node.name`"),
@@ -67,35 +61,18 @@ fn the_default_file_is_changed_read_and_mended() {
     }
 
     start(&mut machine);
-    eventually("the node has the file's name", SOON, || {
-        machine.pomona(&["nodes"]).1.contains("first")
-    });
+    eventually("the node has the file's name", SOON, || machine.pomona(&["nodes"]).1.contains("first"));
     let saved = machine.json(&["config", "set", "node.name", "second"]);
     assert_eq!(saved["restart"], true);
-    let remedy = saved["notes"][0]
-        .as_str()
-        .unwrap()
-        .split('`')
-        .nth(1)
-        .unwrap()
-        .replace('\'', "");
-    assert!(
-        machine.pomona(&Vec::from_iter(remedy.split(' ').skip(1))).0,
-        "{remedy}"
-    );
+    let remedy = saved["notes"][0].as_str().unwrap().split('`').nth(1).unwrap().replace('\'', "");
+    assert!(machine.pomona(&Vec::from_iter(remedy.split(' ').skip(1))).0, "{remedy}");
     assert!(machine.pomona(&["nodes"]).1.contains("second"));
     let (ok, _, errors) = machine.pomona(&["config", "set", "tls.certificate", "/none", "tls.key", "/none"]);
     assert!(!ok && errors.contains("would not start again"), "{errors}");
     let name = setting(&machine, "node.name");
-    assert_eq!(
-        [&name["value"], &name["source"], &name["running"]["node"]],
-        ["second", "file", "first"]
-    );
+    assert_eq!([&name["value"], &name["source"], &name["running"]["node"]], ["second", "file", "first"]);
     let (_, out, _) = machine.pomona(&["config", "set", "engine.kind", "none"]);
-    assert!(
-        out.contains("POMONA_ENGINE overrides engine.kind in the running node"),
-        "{out}"
-    );
+    assert!(out.contains("POMONA_ENGINE overrides engine.kind in the running node"), "{out}");
     machine.stop();
     start(&mut machine);
     assert_eq!(setting(&machine, "node.name")["running"], json!({}));

@@ -11,11 +11,7 @@ const TOKENS: u32 = 900;
 
 /// Time within which a laptop that wakes is back. Only a full run has the machine to itself, and can measure it.
 fn wake_timeout() -> Duration {
-    if is_full_run() {
-        Duration::from_secs(5)
-    } else {
-        SOON
-    }
+    if is_full_run() { Duration::from_secs(5) } else { SOON }
 }
 
 fn coordinator() -> Machine {
@@ -46,9 +42,7 @@ fn presence(at: &Machine, name: &str) -> String {
 }
 
 fn is_loaded(at: &Machine, name: &str) -> bool {
-    let models = seen(at, name)["report"]["engine"]["models"]
-        .as_object()
-        .map_or(0, serde_json::Map::len);
+    let models = seen(at, name)["report"]["engine"]["models"].as_object().map_or(0, serde_json::Map::len);
     models > 0
 }
 
@@ -57,9 +51,7 @@ fn running(at: &Machine, name: &str) -> Option<u64> {
 }
 
 fn steps(at: &Machine, name: &str) -> u64 {
-    seen(at, name)["report"]["engine"]["steps"]
-        .as_u64()
-        .unwrap_or_default()
+    seen(at, name)["report"]["engine"]["steps"].as_u64().unwrap_or_default()
 }
 
 fn wait_for_reports(at: &Machine, name: &str, count: u64) {
@@ -99,9 +91,7 @@ fn returns(machines: &[&Machine], at: &Machine, name: &str) {
     eventually("it is back, in a new session", wake_timeout(), || {
         let node = seen(at, name);
         node["presence"] == "here"
-            && node["connected_s"]
-                .as_u64()
-                .is_some_and(|age_s| age_s <= began.elapsed().as_secs())
+            && node["connected_s"].as_u64().is_some_and(|age_s| age_s <= began.elapsed().as_secs())
     });
     println!("{name} is back after {:?}", began.elapsed());
 }
@@ -125,37 +115,22 @@ fn sleeping_laptop_is_away_and_stalled_one_is_not_lost() {
         slept_ms.is_some_and(|ms| ms / 1000 >= 2 * HOUR - 1)
     });
     // What it was working on is done elsewhere: it does not go on with it.
-    eventually("it drops the answer", SOON, || {
-        running(&coordinator, "laptop") == Some(0)
-    });
+    eventually("it drops the answer", SOON, || running(&coordinator, "laptop") == Some(0));
     let before = steps(&coordinator, "laptop");
     assert!(before < u64::from(TOKENS), "it went on for {before} steps");
     wait_for_reports(&coordinator, "laptop", 3);
     assert_eq!(steps(&coordinator, "laptop"), before, "no work is repeated");
-    assert_eq!(
-        post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 3)).0,
-        200
-    );
+    assert_eq!(post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 3)).0, 200);
 
     // Five seconds of swapping are no sleep, and no end.
     let plan = coordinator.json(&["plan", "show"])["plan"].clone();
     laptop.signal("STOP");
     std::thread::sleep(Duration::from_secs(5));
-    eventually("its session ends", SOON, || {
-        seen(&coordinator, "laptop")["connected"] == false
-    });
+    eventually("its session ends", SOON, || seen(&coordinator, "laptop")["connected"] == false);
     returns(&[&laptop], &coordinator, "laptop");
     eventually("it reports", SOON, || is_loaded(&coordinator, "laptop"));
-    assert_eq!(
-        laptop.log().matches("the machine slept").count(),
-        1,
-        "a stall is no sleep"
-    );
-    assert_eq!(
-        coordinator.json(&["plan", "show"])["plan"],
-        plan,
-        "what it holds stays its own"
-    );
+    assert_eq!(laptop.log().matches("the machine slept").count(), 1, "a stall is no sleep");
+    assert_eq!(coordinator.json(&["plan", "show"])["plan"], plan, "what it holds stays its own");
 }
 
 #[test]
@@ -187,11 +162,7 @@ fn after_days_without_power_the_cluster_forms_again() {
         });
     }
     // Its certificate of 24 hours had run out.
-    assert!(
-        node.log().contains("renewed an expired certificate"),
-        "{}",
-        node.log()
-    );
+    assert!(node.log().contains("renewed an expired certificate"), "{}", node.log());
 
     // Machines that all sleep at once find each other again.
     let machines = [&first, &others[0], &others[1], &node];
@@ -200,9 +171,7 @@ fn after_days_without_power_the_cluster_forms_again() {
     machines.iter().for_each(|machine| machine.sleep(80 * HOUR));
     returns(&machines, &others[0], "rack");
     for machine in machines {
-        eventually("it has noticed", SOON, || {
-            machine.log().contains("the machine slept")
-        });
+        eventually("it has noticed", SOON, || machine.log().contains("the machine slept"));
     }
     eventually("writes are taken", SOON, || first.pomona(&["token", "create"]).0);
 }
@@ -227,9 +196,7 @@ fn expired_sleeper_needs_manual_approval_again() {
         node.sleep(days * 30 * HOUR);
         coordinator.sleep(days * 30 * HOUR);
         node.start_node("echo");
-        eventually("it is to be approved again", SOON, || {
-            seen(&coordinator, "rack")["approved"] == false
-        });
+        eventually("it is to be approved again", SOON, || seen(&coordinator, "rack")["approved"] == false);
         std::thread::sleep(Duration::from_secs(2));
         assert_ne!(presence(&coordinator, "rack"), "here");
         approve();

@@ -19,10 +19,7 @@ fn slos_reach_every_queue_and_misses_are_counted() {
     missed_budgets_are_counted(&home);
     queues_keep_their_bounds(&home);
     let (ok, out, _) = home.pomona(&["slo", "show"]);
-    assert!(
-        ok && out.contains("Version 5") && out.contains("ttft_us_per_token"),
-        "{out}"
-    );
+    assert!(ok && out.contains("Version 5") && out.contains("ttft_us_per_token"), "{out}");
 }
 
 fn queues_keep_their_bounds(home: &Cluster) {
@@ -33,9 +30,7 @@ fn queues_keep_their_bounds(home: &Cluster) {
     assert!(home.pomona(&adopt).0);
     let mut batch = greedy("Hi", 1);
     batch["model"] = "served:batch".into();
-    eventually("it answers", SOON, || {
-        home.post("/v1/chat/completions", &batch).0 == 200
-    });
+    eventually("it answers", SOON, || home.post("/v1/chat/completions", &batch).0 == 200);
     let mut long = batch.clone();
     long["max_tokens"] = 1000.into();
     let held = hold_request(home.coordinator, long);
@@ -55,9 +50,7 @@ fn queues_keep_their_bounds(home: &Cluster) {
     set_wait("batch.wait_s=600", 5);
     let answers: [(u16, Value); 3] = std::thread::scope(|scope| {
         let asked = [(); 3].map(|()| scope.spawn(ask));
-        eventually("two are refused", SOON, || {
-            asked.iter().filter(|one| one.is_finished()).count() >= 2
-        });
+        eventually("two are refused", SOON, || asked.iter().filter(|one| one.is_finished()).count() >= 2);
         drop(held);
         asked.map(|one| one.join().unwrap())
     });
@@ -95,12 +88,7 @@ fn missed_budgets_are_counted(home: &Cluster) {
     };
     assert_counted((1, 0));
     // Its steps take twenty milliseconds.
-    let strict = [
-        "slo",
-        "set",
-        "interactive.ttft_ms=10",
-        "interactive.ttft_us_per_token=1",
-    ];
+    let strict = ["slo", "set", "interactive.ttft_ms=10", "interactive.ttft_us_per_token=1"];
     assert!(home.pomona(&strict).0);
     ask();
     assert_counted((2, 1));

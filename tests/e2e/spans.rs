@@ -19,10 +19,7 @@ fn one_id_follows_a_request_to_a_real_engine() {
     let mut id = String::new();
     eventually("it answers", SOON, || {
         let response = agent().post(&url).send_json(greedy("Name a quince.", 3)).unwrap();
-        id = response.headers()["x-pomona-request-id"]
-            .to_str()
-            .unwrap()
-            .to_owned();
+        id = response.headers()["x-pomona-request-id"].to_str().unwrap().to_owned();
         response.status() == 200
     });
 
@@ -36,8 +33,7 @@ fn one_id_follows_a_request_to_a_real_engine() {
     ] {
         eventually(message, SOON, || {
             let log = machine.log();
-            log.lines()
-                .any(|line| line.contains(&span) && line.contains(message))
+            log.lines().any(|line| line.contains(&span) && line.contains(message))
         });
         assert!(!machine.log().contains("quince"));
     }

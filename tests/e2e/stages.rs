@@ -34,9 +34,7 @@ fn assert_three_nodes_share(family: &str, layers: u64) {
     assert_energy_covers_all_stages(&rack);
     rack.assert_as_one_engine(&shared.prompt, &shared.answer, None);
     let (_, metrics) = get_from(rack.coordinator.coordinator, "/metrics");
-    let started = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("pomona_shared_prefills_total "));
+    let started = metrics.lines().find_map(|line| line.strip_prefix("pomona_shared_prefills_total "));
     assert!(started.is_some_and(|count| count != "0"), "{metrics}");
 }
 
@@ -45,9 +43,7 @@ fn assert_energy_covers_all_stages(rack: &Rack) {
     let folder = rack.coordinator.path("coordinator/usage");
     let mut last = None;
     eventually("the answer is recorded", SOON, || {
-        last = pomona_journal::lines(&folder)
-            .ok()
-            .and_then(|mut lines| lines.pop());
+        last = pomona_journal::lines(&folder).ok().and_then(|mut lines| lines.pop());
         last.is_some()
     });
     let record: Value = serde_json::from_str(&last.unwrap()).unwrap();
@@ -114,10 +110,7 @@ fn real_engines_start_no_stage_for_a_turn_that_a_disk_holds() {
     rack.share(1100);
     rack.wait_until_idle();
     let before = rack.mark();
-    let next = complete(
-        rack.coordinator.coordinator,
-        &format!("{}Which row is first?", first.prompt),
-    );
+    let next = complete(rack.coordinator.coordinator, &format!("{}Which row is first?", first.prompt));
     assert!(cached(&next) >= 7 * 512, "{next}");
     let stages = rack.stages_since(&before);
     assert!(stages.is_empty(), "{stages:?}");

@@ -37,19 +37,12 @@ struct StandIn {
 impl StandIn {
     /// It listens until the test's process ends.
     fn start(tells: bool, is_loaded: bool) -> Arc<Self> {
-        Self::listen(Self {
-            tells,
-            is_loaded: is_loaded.into(),
-            ..Self::default()
-        })
+        Self::listen(Self { tells, is_loaded: is_loaded.into(), ..Self::default() })
     }
 
     fn listen(server: Self) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = Arc::new(Self {
-            port: listener.local_addr().unwrap().port(),
-            ..server
-        });
+        let server = Arc::new(Self { port: listener.local_addr().unwrap().port(), ..server });
         let listening = server.clone();
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
@@ -87,20 +80,16 @@ impl StandIn {
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
         match first.split(' ').nth(1) {
-            _ if self.key.is_some() && shown.as_deref() != self.key => document(
-                &socket,
-                401,
-                &json!({"error": {"message": "no key", "code": "invalid_api_key"}}),
-            ),
+            _ if self.key.is_some() && shown.as_deref() != self.key => {
+                document(&socket, 401, &json!({"error": {"message": "no key", "code": "invalid_api_key"}}))
+            }
             Some(path) if self.is_ollama && path != "/v1/chat/completions" => {
                 let (status, answer) = ollama(path, &serde_json::from_slice(&body).unwrap_or_default());
                 document(&socket, status, &answer)
             }
-            Some("/v1/models") => document(
-                &socket,
-                200,
-                &json!({"object": "list", "data": [{"id": UPSTREAM_MODEL}]}),
-            ),
+            Some("/v1/models") => {
+                document(&socket, 200, &json!({"object": "list", "data": [{"id": UPSTREAM_MODEL}]}))
+            }
             Some("/v1/batch/stats") if self.tells => document(&socket, 200, &self.stats()),
             Some("/v1/chat/completions") if self.is_encoder => {
                 document(&socket, 400, &json!({"error": {"message": "no chat"}}))
@@ -120,11 +109,9 @@ impl StandIn {
                 self.active.fetch_sub(1, Ordering::SeqCst);
                 done
             }
-            Some("/v1/embeddings") => document(
-                &socket,
-                200,
-                &embeddings(&serde_json::from_slice(&body).unwrap_or_default()),
-            ),
+            Some("/v1/embeddings") => {
+                document(&socket, 200, &embeddings(&serde_json::from_slice(&body).unwrap_or_default()))
+            }
             _ => document(&socket, 404, &json!({"error": {"message": "no such path"}})),
         }
     }
@@ -150,18 +137,13 @@ impl StandIn {
 fn ollama(path: &str, asked: &Value) -> (u16, Value) {
     let is_too_long = asked["messages"].to_string().matches(' ').count() > 4096;
     match path {
-        "/v1/models" => (
-            200,
-            json!({"object": "list", "data": [{"id": "coder:7b"}, {"id": "coder:latest"}]}),
-        ),
-        "/api/ps" => (
-            200,
-            json!({"models": [{"name": "coder:latest", "context_length": 4096}]}),
-        ),
-        "/api/chat" if is_too_long && asked["truncate"] == false => (
-            400,
-            json!({"error": "the input length exceeds the context length"}),
-        ),
+        "/v1/models" => {
+            (200, json!({"object": "list", "data": [{"id": "coder:7b"}, {"id": "coder:latest"}]}))
+        }
+        "/api/ps" => (200, json!({"models": [{"name": "coder:latest", "context_length": 4096}]})),
+        "/api/chat" if is_too_long && asked["truncate"] == false => {
+            (400, json!({"error": "the input length exceeds the context length"}))
+        }
         "/api/chat" => (200, json!({"done": true})),
         _ => (404, json!("404 page not found")),
     }
@@ -180,10 +162,7 @@ fn document(mut socket: &TcpStream, status: u16, body: &Value) -> std::io::Resul
     let body = body.to_string();
     let head = "content-type: application/json\r\nconnection: close";
     let length = body.len();
-    write!(
-        socket,
-        "HTTP/1.1 {status} x\r\n{head}\r\ncontent-length: {length}\r\n\r\n{body}"
-    )
+    write!(socket, "HTTP/1.1 {status} x\r\n{head}\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
 /// Numbers for each text: more than one event of an answer may hold.
@@ -200,10 +179,7 @@ fn embeddings(asked: &Value) -> Value {
 /// An answer of as many words as are asked for, streamed.
 fn stream(mut socket: &TcpStream, asked: &Value) -> std::io::Result<()> {
     let tokens = asked["max_tokens"].as_u64().unwrap_or(1);
-    write!(
-        socket,
-        "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n"
-    )?;
+    write!(socket, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n")?;
     let mut send = |event: Value| write!(socket, "data: {event}\n\n");
     for _ in 0..tokens {
         send(json!({"choices": [{"index": 0, "delta": {"content": "apple "}}]}))?;
@@ -253,17 +229,11 @@ fn directly_used_batch_server_sheds_batch_work() {
 
     // A request without a slot is refused after a second.
     assert!(home.pomona(&["slo", "set", "batch.wait_s=1"]).0);
-    assert!(
-        home.pomona(&["fallback", "set", "batch=laptop,rack,rented,local"])
-            .0
-    );
+    assert!(home.pomona(&["fallback", "set", "batch=laptop,rack,rented,local"]).0);
     server.pending.store(2, Ordering::SeqCst);
     eventually("the load is known", SOON, || interactive(&home) == 2);
     let (status, answer) = ask(&home, &batch, 3);
-    assert!(
-        status == 429 && answer.contains("came free in time"),
-        "{status}: {answer}"
-    );
+    assert!(status == 429 && answer.contains("came free in time"), "{status}: {answer}");
     assert_eq!(ask(&home, SERVED, 3).0, 200, "who waits is answered");
     server.pending.store(0, Ordering::SeqCst);
     eventually("batch work begins again", SOON, || ask(&home, &batch, 3).0 == 200);
@@ -283,10 +253,7 @@ fn server_is_adopted_once_its_model_loads() {
     eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
     let fill = json!({ "model": SERVED, "prompt": "a", "suffix": "b" });
     let (status, answer) = post_to(home.node, "/v1/completions", &fill);
-    assert!(
-        status == 400 && answer.to_string().contains("its server ignores `suffix`"),
-        "{answer}"
-    );
+    assert!(status == 400 && answer.to_string().contains("its server ignores `suffix`"), "{answer}");
 
     for port in [home.coordinator, home.node] {
         let texts = json!({ "model": SERVED, "input": ["one", "two", "three"] });
@@ -296,62 +263,36 @@ fn server_is_adopted_once_its_model_loads() {
         assert_eq!(answer["usage"]["prompt_tokens"], 5);
         let own = json!({ "model": MODEL, "input": "one" });
         let (status, answer) = post_to(port, "/v1/embeddings", &own);
-        assert!(
-            status == 400 && answer.to_string().contains("does not support embeddings"),
-            "{answer}"
-        );
+        assert!(status == 400 && answer.to_string().contains("does not support embeddings"), "{answer}");
     }
 }
 
 #[test]
 fn server_without_chat_is_adopted_for_embeddings_and_rerank() {
-    let server = StandIn::listen(StandIn {
-        is_encoder: true,
-        ..StandIn::default()
-    });
+    let server = StandIn::listen(StandIn { is_encoder: true, ..StandIn::default() });
     let home = Cluster::start("echo:1");
     // The answer comes in more pieces than this context has tokens.
-    home.json(&[
-        "engine",
-        "adopt",
-        &server.url(),
-        "--name",
-        SERVED,
-        "--context",
-        "4",
-    ]);
+    home.json(&["engine", "adopt", &server.url(), "--name", SERVED, "--context", "4"]);
     let texts = json!({ "model": SERVED, "input": vec!["a"; 16] });
-    eventually("it embeds", SOON, || {
-        post_to(home.node, "/v1/embeddings", &texts).0 == 200
-    });
+    eventually("it embeds", SOON, || post_to(home.node, "/v1/embeddings", &texts).0 == 200);
     let (_, answer) = post_to(home.node, "/v1/embeddings", &texts);
     assert_eq!(answer["data"][15]["embedding"][8191], 1.875);
     let query = json!({ "model": SERVED, "query": "q", "documents": ["a", "b"] });
     let (status, answer) = post_to(home.node, "/v1/rerank", &query);
-    assert_eq!(
-        (status, &answer["results"][0]["index"]),
-        (200, &json!(1)),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["results"][0]["index"]), (200, &json!(1)), "{answer}");
 }
 
 #[test]
 fn adopted_server_key_is_read_from_a_file() {
-    let server = StandIn::listen(StandIn {
-        is_loaded: true.into(),
-        key: Some("sk-there"),
-        ..StandIn::default()
-    });
+    let server =
+        StandIn::listen(StandIn { is_loaded: true.into(), key: Some("sk-there"), ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("key");
     let url = server.url();
     let adopt = ["engine", "adopt", &url, "--name", SERVED];
     let (ok, _, errors) = home.pomona(&adopt);
-    assert!(
-        !ok && errors.contains("--key-file") && errors.contains("401"),
-        "{errors}"
-    );
+    assert!(!ok && errors.contains("--key-file") && errors.contains("401"), "{errors}");
     let with_key = [&adopt[..], &["--key-file", key.to_str().unwrap()]].concat();
     let (ok, _, errors) = home.pomona(&with_key);
     assert!(!ok && errors.contains("No such file"), "{errors}");
@@ -363,33 +304,20 @@ fn adopted_server_key_is_read_from_a_file() {
     assert!(ok, "{errors}");
     eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
     let shown = home.json(&["engine", "show"]).to_string();
-    assert!(
-        !shown.contains("sk-there") && !home.log().contains("sk-there"),
-        "{shown}"
-    );
+    assert!(!shown.contains("sk-there") && !home.log().contains("sk-there"), "{shown}");
 }
 
 #[test]
 fn ollama_keeps_its_names_and_context_and_drops_no_history() {
-    let server = StandIn::listen(StandIn {
-        is_loaded: true.into(),
-        is_ollama: true,
-        ..StandIn::default()
-    });
+    let server = StandIn::listen(StandIn { is_loaded: true.into(), is_ollama: true, ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let host = format!("127.0.0.1:{}", server.port);
     let adoption = home.json(&["engine", "adopt", &host, "--model", "coder"]);
-    assert_eq!(
-        (&adoption["name"], &adoption["context_from"]),
-        (&json!("coder"), &json!("server"))
-    );
+    assert_eq!((&adoption["name"], &adoption["context_from"]), (&json!("coder"), &json!("server")));
     assert_eq!(adoption["adopted"]["context"], 4096);
     eventually("it answers", SOON, || ask(&home, "coder:latest", 3).0 == 200);
     // An estimate from bytes would refuse both.
-    for (words, expected, code) in [
-        (4000, 200, Value::Null),
-        (4200, 400, json!("context_length_exceeded")),
-    ] {
+    for (words, expected, code) in [(4000, 200, Value::Null), (4200, 400, json!("context_length_exceeded"))] {
         let body = json!({"model": "coder", "messages": long_history(words), "max_tokens": 3});
         let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &body);
         assert_eq!((status, &answer["error"]["code"]), (expected, &code), "{answer}");

@@ -122,10 +122,7 @@ fn ask_cached(coordinator: &Machine, body: &Value) -> Value {
     assert_eq!(cached["choices"][0]["message"], cold["choices"][0]["message"]);
     let logprobs = |answer: &Value| -> Vec<f64> {
         let tokens = answer["choices"][0]["logprobs"]["content"].as_array().unwrap();
-        tokens
-            .iter()
-            .map(|token| token["logprob"].as_f64().unwrap())
-            .collect()
+        tokens.iter().map(|token| token["logprob"].as_f64().unwrap()).collect()
     };
     assert_same_logprobs(&logprobs(&cached), &logprobs(&cold));
     cached
@@ -152,10 +149,7 @@ fn survives_its_coordinator_and_its_node(family: &str, tokens: usize) {
     let third = ask_cached(&coordinator, &turn("Rule", tokens, 2));
     // Whichever turn ran on the second node has found nothing but the copy there.
     let from_disk = [&second, &third].map(|answer| share(answer, "disk_tokens"));
-    assert!(
-        from_disk.iter().any(|share| *share >= MIN_CACHED_SHARE),
-        "{second}\n{third}"
-    );
+    assert!(from_disk.iter().any(|share| *share >= MIN_CACHED_SHARE), "{second}\n{third}");
 }
 
 #[test]
@@ -204,9 +198,7 @@ fn real_engine_copies_only_the_unmarked_turns_of_a_laptop_that_asks() {
     // Three blocks and a tail.
     let files = rack.cache("files");
     assert!((3..=4).contains(&files), "{files} files");
-    eventually("the rack counts the copy", SOON, || {
-        rack.cache("copied_today_bytes") > 0
-    });
+    eventually("the rack counts the copy", SOON, || rack.cache("copied_today_bytes") > 0);
 
     asking.machine.kill();
     let next = ask_cached(&coordinator, &turn("Rule", LONG, 1));

@@ -26,14 +26,9 @@ fn status_is_not_ready_while_a_pinned_model_cannot_answer() {
     mini.pull_model_as("other");
     studio.start_node("echo");
     mini.start_node("echo");
-    eventually("both models are loaded", SOON, || {
-        coordinator.json(&["ps"]).as_array().unwrap().len() == 2
-    });
+    eventually("both models are loaded", SOON, || coordinator.json(&["ps"]).as_array().unwrap().len() == 2);
     let replicas = coordinator.json(&["ps"]);
-    assert!(
-        replicas[1]["node"] == "studio" && replicas[1]["model"] == MODEL,
-        "{replicas}"
-    );
+    assert!(replicas[1]["node"] == "studio" && replicas[1]["model"] == MODEL, "{replicas}");
 
     let mut rented = joined(&coordinator, "rented", "mini-9");
     rented.start_node("echo");
@@ -47,13 +42,8 @@ fn status_is_not_ready_while_a_pinned_model_cannot_answer() {
     assert!(!own.contains("studio") && !own.contains(MODEL), "{own}");
 
     studio.stop();
-    eventually("the node is lost", SOON, || {
-        seen(&coordinator, "studio")["state"] == "lost"
-    });
-    assert!(
-        output(&coordinator, "status").contains("ready     yes"),
-        "the model is only stored"
-    );
+    eventually("the node is lost", SOON, || seen(&coordinator, "studio")["state"] == "lost");
+    assert!(output(&coordinator, "status").contains("ready     yes"), "the model is only stored");
     let (ok, _, errors) = coordinator.pomona(&["model", "place", MODEL, "--pin", "studio"]);
     assert!(ok, "{errors}");
     let cause = format!("{MODEL} (pinned) cannot answer");
@@ -65,7 +55,5 @@ fn status_is_not_ready_while_a_pinned_model_cannot_answer() {
     assert!(coordinator.pomona(&["--json", "doctor"]).1.contains(&cause));
 
     studio.start_node("echo");
-    eventually("it is ready again", SOON, || {
-        output(&coordinator, "status").contains("ready     yes")
-    });
+    eventually("it is ready again", SOON, || output(&coordinator, "status").contains("ready     yes"));
 }

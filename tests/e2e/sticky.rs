@@ -25,18 +25,11 @@ fn conversation_sticks_to_its_cached_prefix() {
     let nodes = ["one", "two"].map(|name| {
         let mut node = Machine::empty();
         node.pull_model();
-        node.join(
-            &coordinator,
-            &["token", "create", "--role", "rack", "--name", name],
-        );
+        node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
         node.start_node("echo:20");
         node
     });
-    assert!(
-        coordinator
-            .pomona(&["model", "place", MODEL, "--replicas", "2"])
-            .0
-    );
+    assert!(coordinator.pomona(&["model", "place", MODEL, "--replicas", "2"]).0);
     eventually("both hold it", SOON, || {
         let holders = holders(&coordinator);
         holders.len() == nodes.len() && holders.iter().all(|(_, loaded)| *loaded)

@@ -9,10 +9,7 @@ const ECHO: &str = "echo:20";
 fn loaded(at: &Machine) -> Vec<String> {
     let (_, listed, _) = at.pomona(&["--json", "ps"]);
     let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap_or_default();
-    listed
-        .iter()
-        .map(|one| one["node"].as_str().unwrap().to_owned())
-        .collect()
+    listed.iter().map(|one| one["node"].as_str().unwrap().to_owned()).collect()
 }
 
 /// The answers that a node is reported to generate.
@@ -55,20 +52,13 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
     eventually("it is loaded", SOON, || loaded(&home).len() == 1);
     let typo = MODEL.replace("instruct", "instrcut");
     assert_fails(&home, &["stop", &typo], &format!("did you mean `{MODEL}`?"));
-    assert_fails(
-        &home,
-        &["stop", MODEL, "--node", "nowhere"],
-        "no node is named `nowhere`",
-    );
+    assert_fails(&home, &["stop", MODEL, "--node", "nowhere"], "no node is named `nowhere`");
 
     assert!(home.pomona(&["model", "place", MODEL, "--keep", "always"]).0);
     let policy = home.json(&["plan", "show"])["models"][0]["policy"].clone();
     assert_eq!(home.json(&["stop", MODEL])["model"], MODEL);
     eventually("it is unloaded", SOON, || loaded(&home).is_empty());
-    assert_eq!(
-        home.pomona(&["stop", MODEL]).1,
-        format!("{MODEL} is not loaded.\n")
-    );
+    assert_eq!(home.pomona(&["stop", MODEL]).1, format!("{MODEL} is not loaded.\n"));
 
     home.stop();
     home.start_up(ECHO);
@@ -79,9 +69,7 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
 
     // The command does not return before the answer ends, or its own wait.
     let answer = hold_stream(home.coordinator, "Count");
-    eventually("the answer is reported", SOON, || {
-        home.json(&["ps"])[0]["running"] == 1
-    });
+    eventually("the answer is reported", SOON, || home.json(&["ps"])[0]["running"] == 1);
     std::thread::scope(|scope| {
         scope.spawn(|| home.json(&["stop", MODEL]));
         eventually("the stop is recorded", SOON, || {
@@ -91,9 +79,7 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
         assert_answers(home.coordinator);
         drop(answer);
     });
-    eventually("it is unloaded after the answer", SOON, || {
-        loaded(&home).is_empty()
-    });
+    eventually("it is unloaded after the answer", SOON, || loaded(&home).is_empty());
     assert_eq!(home.json(&["status"])["not_ready"], json!([]));
     assert_answers(home.coordinator);
 }
@@ -150,9 +136,7 @@ fn laptop_away_from_its_coordinator_loads_a_stopped_model() {
     assert_eq!(running(&office, "laptop"), 1, "the answer goes on");
     assert!(is_stopped_in_plan(&office), "it has not been asked for again");
     drop(answer);
-    eventually("the plan counts again", SOON, || {
-        is_stopped_in_plan(&office) && loaded(&office).is_empty()
-    });
+    eventually("the plan counts again", SOON, || is_stopped_in_plan(&office) && loaded(&office).is_empty());
     assert_answers(laptop.node);
 }
 
@@ -178,11 +162,7 @@ fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
     });
 
     let is_stored = || laptop.pomona(&["model", "list"]).1.contains(MODEL);
-    assert_fails(
-        &laptop,
-        &["rm", MODEL, "smollm2"],
-        &format!("did you mean `{MODEL}`?"),
-    );
+    assert_fails(&laptop, &["rm", MODEL, "smollm2"], &format!("did you mean `{MODEL}`?"));
     assert!(is_stored(), "an unknown name deletes nothing");
     assert_eq!(laptop.json(&["rm", MODEL, MODEL]).as_array().unwrap().len(), 1);
     assert!(!is_stored());
@@ -191,11 +171,7 @@ fn owner_without_a_grant_stops_and_removes_only_the_laptops_copy() {
         !ok && errors.contains(&format!("but on {}: add --node", others[0]))
     });
     // The coordinator judges a name that is not in the catalogue, which may be a first download.
-    assert_fails(
-        &rack,
-        &["rm", MODEL, "smollm2", "--all"],
-        "no model is named `smollm2`",
-    );
+    assert_fails(&rack, &["rm", MODEL, "smollm2", "--all"], "no model is named `smollm2`");
     assert!(rack.pomona(&["model", "list"]).1.contains(MODEL));
     let removed = rack.json(&["rm", MODEL, "--all"]);
     assert_eq!(removed[0]["model"], MODEL);

@@ -39,10 +39,7 @@ fn desk() -> Machine {
 
 fn laptop(office: &Machine) -> Machine {
     let mut laptop = with_room_for_one();
-    laptop.join(
-        office,
-        &["token", "create", "--role", "laptop", "--name", "laptop"],
-    );
+    laptop.join(office, &["token", "create", "--role", "laptop", "--name", "laptop"]);
     laptop.start_node(ECHO);
     eventually("one is loaded", SOON, || is_ready(office));
     laptop
@@ -58,9 +55,7 @@ fn loaded(port: u16) -> Vec<String> {
     let listed: Value = serde_json::from_str(&get_from(port, "/api/ps").1).unwrap();
     let models = listed["models"].as_array().unwrap().iter();
     let names = models.map(|model| model["name"].as_str().unwrap());
-    names
-        .map(|name| name.trim_end_matches(":latest").to_owned())
-        .collect()
+    names.map(|name| name.trim_end_matches(":latest").to_owned()).collect()
 }
 
 fn chat(model: &str, tokens: usize) -> Value {
@@ -84,11 +79,7 @@ fn assert_refused(port: u16, model: &str, part: &str) {
 }
 
 fn unload(port: u16, model: &str) -> (u16, Value) {
-    post_to(
-        port,
-        "/api/generate",
-        &json!({ "model": model, "keep_alive": 0, "stream": false }),
-    )
+    post_to(port, "/api/generate", &json!({ "model": model, "keep_alive": 0, "stream": false }))
 }
 
 #[test]
@@ -99,9 +90,7 @@ fn twenty_alternating_requests_are_all_answered() {
         assert_answers(port, model, 2);
         assert_eq!(loaded(desk.node), [model]);
     }
-    eventually("both count as available", SOON, || {
-        desk.json(&["status"])["not_ready"] == json!([])
-    });
+    eventually("both count as available", SOON, || desk.json(&["status"])["not_ready"] == json!([]));
 }
 
 #[test]
@@ -127,10 +116,7 @@ fn two_clients_that_keep_asking_take_turns() {
         });
     });
     let log = desk.log();
-    assert!(
-        !log.contains("continues on another target"),
-        "an answer was cut off: {log}"
-    );
+    assert!(!log.contains("continues on another target"), "an answer was cut off: {log}");
 }
 
 #[test]
@@ -141,24 +127,17 @@ fn a_laptops_model_gives_way_to_its_owner_unless_it_is_pinned() {
     assert_refused(office.coordinator, "b", "laptop is a laptop");
     assert_answers(laptop.node, "b", 2);
 
-    eventually("the switch is reported", SOON, || {
-        loaded(office.coordinator) == ["b"]
-    });
+    eventually("the switch is reported", SOON, || loaded(office.coordinator) == ["b"]);
     office.json(&["model", "place", "b", "--pin", "laptop"]);
     assert_refused(laptop.node, "a", "`b` is pinned or kept on laptop");
     let not_ready = office.json(&["status"])["not_ready"].to_string();
     assert!(not_ready.contains("a (in demand) cannot answer"), "{not_ready}");
     eventually("the laptop has saved the pin", SOON, || is_kept(&laptop, "b"));
     let (status, refusal) = unload(laptop.node, "b");
-    assert!(
-        status == 400 && refusal.to_string().contains("`pomona stop b`"),
-        "{refusal}"
-    );
+    assert!(status == 400 && refusal.to_string().contains("`pomona stop b`"), "{refusal}");
     drop(office);
     eventually("the pin holds without a coordinator", SOON, || {
-        try_stream(laptop.node, &chat("a", 2))
-            .unwrap_err()
-            .contains("does not fit")
+        try_stream(laptop.node, &chat("a", 2)).unwrap_err().contains("does not fit")
     });
     assert_eq!(loaded(laptop.node), ["b"]);
 }
@@ -184,9 +163,7 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
         assert!(!desk.pomona(&["plan", "explain", "a"]).1.contains("stopped"));
         let (status, answer) = unload(port, "a");
         assert_eq!((status, &answer["done_reason"]), (200, &json!("unload")));
-        eventually("it is unloaded", SOON, || {
-            !loaded(desk.node).contains(&"a".to_owned())
-        });
+        eventually("it is unloaded", SOON, || !loaded(desk.node).contains(&"a".to_owned()));
         eventually("the other one takes its place", SOON, || loaded(port) == ["b"]);
     }
 
@@ -195,9 +172,7 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
     assert_eq!(loaded(desk.node), ["b"]);
     assert!(!desk.log().contains("continues on another target"));
     drop(answer);
-    eventually("it is unloaded after the answer", SOON, || {
-        loaded(desk.node).is_empty()
-    });
+    eventually("it is unloaded after the answer", SOON, || loaded(desk.node).is_empty());
 }
 
 #[test]
@@ -206,9 +181,7 @@ fn own_requests_need_no_majority() {
     let laptop = laptop(&first);
     assert_answers(laptop.node, "a", 2);
     laptop.json(&["stop", "a"]);
-    eventually("the other one takes its place", SOON, || {
-        loaded(laptop.node) == ["b"]
-    });
+    eventually("the other one takes its place", SOON, || loaded(laptop.node) == ["b"]);
     second.kill();
     third.kill();
 
@@ -220,8 +193,6 @@ fn own_requests_need_no_majority() {
     eventually("it is unloaded", SOON, || loaded(laptop.node).is_empty());
 
     second.start_coordinator();
-    eventually("a commit succeeds", SOON, || {
-        first.pomona(&["knobs", "set", "batch.window_ms=60"]).0
-    });
+    eventually("a commit succeeds", SOON, || first.pomona(&["knobs", "set", "batch.window_ms=60"]).0);
     eventually("the plan counts again", SOON, || loaded(laptop.node) == ["b"]);
 }

@@ -31,23 +31,15 @@ fn telemetry_reaches_history_metrics_and_watch() {
     });
     // What cannot be true is not there.
     let (_, gpu) = history(&cluster, "gpu/60");
-    assert!(
-        gpu["nodes"]
-            .as_object()
-            .unwrap()
-            .values()
-            .all(|points| points == &Value::Array(vec![]))
-    );
+    assert!(gpu["nodes"].as_object().unwrap().values().all(|points| points == &Value::Array(vec![])));
     let (code, refused) = history(&cluster, "wats/60");
     assert_eq!(code, 400);
     assert!(refused["error"].as_str().unwrap().contains("power"), "{refused}");
 
     let metrics = cluster.get("/metrics").1;
-    for wanted in [
-        "pomona_node_on_battery{",
-        "pomona_node_battery_percent{",
-        "pomona_node_report_age_seconds{",
-    ] {
+    for wanted in
+        ["pomona_node_on_battery{", "pomona_node_battery_percent{", "pomona_node_report_age_seconds{"]
+    {
         assert!(metrics.contains(wanted), "{wanted} in\n{metrics}");
     }
     assert!(!metrics.contains("pomona_node_gpu_percent"), "{metrics}");
@@ -62,14 +54,8 @@ fn telemetry_reaches_history_metrics_and_watch() {
     let seen: Vec<String> = lines.map_while(Result::ok).take(4).collect();
     watch.kill().unwrap();
     watch.wait().unwrap();
-    assert!(
-        seen[0].contains("LAST MINUTE") && seen[2].contains("LAST MINUTE"),
-        "{seen:?}"
-    );
+    assert!(seen[0].contains("LAST MINUTE") && seen[2].contains("LAST MINUTE"), "{seen:?}");
     let row = &seen[1];
-    assert!(
-        row.contains("42 W (scripted)") && row.contains("battery 61 % (scripted)"),
-        "{row}"
-    );
+    assert!(row.contains("42 W (scripted)") && row.contains("battery 61 % (scripted)"), "{row}");
     assert!(row.contains('▅'), "{row}");
 }

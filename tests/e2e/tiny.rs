@@ -30,10 +30,7 @@ pub(crate) fn pull(machine: &Machine, name: &str, tiny: &str, change: impl FnOnc
     for (file, content) in [
         ("config.json", config),
         ("tokenizer.json", tokenizer()),
-        (
-            "tokenizer_config.json",
-            json!({ "eos_token": END, "chat_template": TEMPLATE }),
-        ),
+        ("tokenizer_config.json", json!({ "eos_token": END, "chat_template": TEMPLATE })),
     ] {
         fs::write(folder.join(file), content.to_string()).unwrap();
     }
@@ -44,10 +41,7 @@ pub(crate) fn pull(machine: &Machine, name: &str, tiny: &str, change: impl FnOnc
 
 /// A token for each printable character of ASCII; `a` is 64.
 fn tokenizer() -> Value {
-    let words = ('!'..='~')
-        .chain(['\u{120}'])
-        .map(String::from)
-        .chain([END.to_owned()]);
+    let words = ('!'..='~').chain(['\u{120}']).map(String::from).chain([END.to_owned()]);
     let vocab: Map<String, Value> = words.enumerate().map(|(id, word)| (word, id.into())).collect();
     let end = json!({
         "id": vocab[END], "content": END, "special": true,

@@ -29,11 +29,7 @@ fn run_client(folder: &Path, scenario: &str, ports: [u16; 2], argument: &str) {
         .current_dir(folder)
         .output()
         .expect("python3");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
@@ -45,11 +41,7 @@ fn streams_continue_while_the_certificate_is_replaced() {
     self_signed(folder, "new");
     let files = |certificate: &str, key: &str| {
         let (certificate, key) = (folder.join(certificate), folder.join(key));
-        format!(
-            "[tls]\ncertificate = '{}'\nkey = '{}'\n",
-            certificate.display(),
-            key.display()
-        )
+        format!("[tls]\ncertificate = '{}'\nkey = '{}'\n", certificate.display(), key.display())
     };
 
     let mismatched = Machine::empty();
@@ -62,12 +54,7 @@ fn streams_continue_while_the_certificate_is_replaced() {
     // The cluster is awaited over plain HTTP on loopback.
     let cluster = Cluster::configured("echo:20", &files("live.crt", "live.key"));
     let log = cluster.state.path().join("log");
-    run_client(
-        folder,
-        "replace",
-        [cluster.coordinator, cluster.node],
-        log.to_str().unwrap(),
-    );
+    run_client(folder, "replace", [cluster.coordinator, cluster.node], log.to_str().unwrap());
 }
 
 #[test]

@@ -11,18 +11,13 @@ fn granite_calls_a_tool_and_answers_with_its_result() {
     let (is_stored, _, why) = machine.pomona(&["model", "pull", "--name", MODEL, folder.to_str().unwrap()]);
     assert!(is_stored, "{why}");
     machine.start_up("mlx");
-    eventually("the model is loaded", SOON, || {
-        get_from(machine.node, "/v1/ready").0 == 200
-    });
+    eventually("the model is loaded", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
     let output = python(&installed("POMONA_TEST_SDKS"))
         .arg(root().join("tests/clients/tool_loops.py"))
         .args([format!("http://127.0.0.1:{}", machine.node), MODEL.to_owned()])
         .output()
         .unwrap();
     let [text, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(
-        output.status.success() && text.contains("all good"),
-        "{text}{errors}"
-    );
+    assert!(output.status.success() && text.contains("all good"), "{text}{errors}");
     println!("{text}");
 }

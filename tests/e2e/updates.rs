@@ -53,12 +53,7 @@ fn under_requests(ports: &[u16], work: impl FnOnce()) -> Vec<String> {
                 for port in ports {
                     let (status, body) = post_to(*port, CHAT, &chat("m", 8));
                     assert_eq!(status, 200, "{body}");
-                    answers.push(
-                        body["choices"][0]["message"]["content"]
-                            .as_str()
-                            .unwrap()
-                            .to_owned(),
-                    );
+                    answers.push(body["choices"][0]["message"]["content"].as_str().unwrap().to_owned());
                 }
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -76,21 +71,14 @@ fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that
     let (mut studio, mut air) = (Machine::empty(), Machine::empty());
     update(&studio, 0);
     studio.start_up("echo:20");
-    eventually("it answers", SOON, || {
-        version_at(studio.coordinator, "m") == Some(0)
-    });
+    eventually("it answers", SOON, || version_at(studio.coordinator, "m") == Some(0));
     air.join(&studio, &["token", "create", "--name", "air"]);
     update(&air, 0);
     air.start_node("echo:20");
     assert!(studio.pomona(&["model", "alias", "gpt-*", "m"]).0);
     assert!(studio.pomona(&["model", "place", "m", "--keep", "always"]).0);
-    eventually("the laptop knows the team", SOON, || {
-        version_at(air.node, "gpt-5") == Some(0)
-    });
-    let (policy, before) = (
-        studio.json(&["plan", "explain", "m"])["policy"].clone(),
-        digests(&air),
-    );
+    eventually("the laptop knows the team", SOON, || version_at(air.node, "gpt-5") == Some(0));
+    let (policy, before) = (studio.json(&["plan", "explain", "m"])["policy"].clone(), digests(&air));
 
     let (ok, errors) = pull(&air, 1);
     assert!(!ok && errors.contains("nothing was changed"), "{errors}");
@@ -101,9 +89,7 @@ fn an_update_keeps_policy_aliases_and_running_answers_and_reaches_a_machine_that
     let running = hold_request(studio.coordinator, chat("m", 8000));
     under_requests(&ports, || {
         update(&studio, 1);
-        eventually("all have it", SOON, || {
-            ports.iter().all(|port| version_at(*port, "gpt-5") == Some(1))
-        });
+        eventually("all have it", SOON, || ports.iter().all(|port| version_at(*port, "gpt-5") == Some(1)));
     });
     assert_eq!(studio.json(&["plan", "explain", "m"])["policy"], policy);
     assert_eq!(crate::pulls::audited(&studio, "model.update").len(), 1);
@@ -136,9 +122,7 @@ fn a_new_model_answers_when_its_pull_returns() {
     let mut studio = Machine::empty();
     update(&studio, 0);
     studio.start_up("echo");
-    eventually("it answers", SOON, || {
-        version_at(studio.coordinator, "m") == Some(0)
-    });
+    eventually("it answers", SOON, || version_at(studio.coordinator, "m") == Some(0));
     assert!(studio.pomona(&["model", "alias", "new-*", "m"]).0);
     let source = studio.path("source");
     model_folder::write(&source, 1);
@@ -146,9 +130,7 @@ fn a_new_model_answers_when_its_pull_returns() {
     studio.json(&["pull", source.to_str().unwrap(), "--name", "new-1"]);
     // On a stalled machine the pull gives up its wait.
     if began.elapsed() >= Duration::from_secs(10) {
-        eventually("it answers late", SOON, || {
-            version_at(studio.coordinator, "new-1") == Some(1)
-        });
+        eventually("it answers late", SOON, || version_at(studio.coordinator, "new-1") == Some(1));
     }
     for port in [studio.coordinator, studio.node] {
         assert_eq!(version_at(port, "new-1"), Some(1), "{}", studio.log());
@@ -160,9 +142,7 @@ fn a_rented_machine_cannot_pull_under_the_name_of_a_team_model_that_it_lacks() {
     let mut studio = Machine::empty();
     update(&studio, 0);
     studio.start_up("echo");
-    eventually("it answers", SOON, || {
-        version_at(studio.coordinator, "m") == Some(0)
-    });
+    eventually("it answers", SOON, || version_at(studio.coordinator, "m") == Some(0));
     // In demand, it would be copied to the rented machine.
     let own_machines = ["model", "place", "m", "--pool", "laptop", "--pool", "rack"];
     assert!(studio.pomona(&own_machines).0);
@@ -194,19 +174,13 @@ fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them
     mini.configure("[models.m]\nkv_bits = 8\n");
     update(&mini, 0);
     mini.start_up("mlx");
-    eventually("it answers", SOON, || {
-        version_at(mini.coordinator, "m") == Some(0)
-    });
+    eventually("it answers", SOON, || version_at(mini.coordinator, "m") == Some(0));
     let ports = [mini.coordinator, mini.node];
     let answer_of = |version| favourite(version).to_string().repeat(8);
     let answer = || post_to(mini.node, CHAT, &chat("m", 8)).1["choices"][0]["message"]["content"].clone();
 
     for (old, new, available) in [(0, 1, 8_u64 << 30), (1, 3, 1)] {
-        std::fs::write(
-            &readings,
-            json!({ "memory_available_bytes": available }).to_string(),
-        )
-        .unwrap();
+        std::fs::write(&readings, json!({ "memory_available_bytes": available }).to_string()).unwrap();
         eventually("the reading arrives", SOON, || {
             mini.json(&["nodes"])[0]["report"]["machine"]["memory_available"]
                 .to_string()
@@ -226,27 +200,15 @@ fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them
             model_folder::write(&mini.path("source"), new);
             let weights = mini.path("source/model.safetensors");
             let bytes = std::fs::read(&weights).unwrap();
-            std::fs::write(
-                weights,
-                [&bytes[..bytes.len() - 4], &f32::NAN.to_le_bytes()].concat(),
-            )
-            .unwrap();
+            std::fs::write(weights, [&bytes[..bytes.len() - 4], &f32::NAN.to_le_bytes()].concat()).unwrap();
             let (ok, errors) = pull_source(&mini);
             assert!(!ok && errors.contains("its first request failed"), "{errors}");
             assert_eq!(answer(), answer_of(old));
             update(&mini, new);
             assert_eq!(answer(), answer_of(new));
         });
-        assert!(
-            answers
-                .iter()
-                .all(|text| *text == answer_of(old) || *text == answer_of(new)),
-            "{answers:?}"
-        );
+        assert!(answers.iter().all(|text| *text == answer_of(old) || *text == answer_of(new)), "{answers:?}");
     }
     let log = mini.log();
-    assert!(
-        log.contains("is_alone=true") && log.contains("is_alone=false"),
-        "{log}"
-    );
+    assert!(log.contains("is_alone=true") && log.contains("is_alone=false"), "{log}");
 }

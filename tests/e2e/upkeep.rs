@@ -15,10 +15,7 @@ impl Home {
     fn new() -> Self {
         let home = Self(tempfile::Builder::new().prefix("a home ").tempdir().unwrap());
         let mut install = Command::new("sh");
-        install
-            .arg(root().join("install.sh"))
-            .arg("--from")
-            .arg(home.pack("v1", ""));
+        install.arg(root().join("install.sh")).arg("--from").arg(home.pack("v1", ""));
         let output = install.env("HOME", home.0.path()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         home
@@ -47,21 +44,14 @@ impl Home {
         fs::create_dir(tree.join("bin")).unwrap();
         symlink("../libexec/pomona/pomona", tree.join("bin/pomona")).unwrap();
         let pack = "tar -czf $0 pomona && { sha256sum $0 || shasum -a 256 $0; } >$0.sha256";
-        let packed = Command::new("sh")
-            .args(["-c", pack, &archive()])
-            .current_dir(&folder)
-            .output();
+        let packed = Command::new("sh").args(["-c", pack, &archive()]).current_dir(&folder).output();
         assert!(packed.unwrap().status.success());
         folder
     }
 
     /// The built program, which is not the installed one, with the stand-ins of `tools`.
     fn command(&self, machine: &Machine, arguments: &[&str]) -> Command {
-        let path = format!(
-            "{}:{}",
-            self.path("tools").display(),
-            std::env::var("PATH").unwrap()
-        );
+        let path = format!("{}:{}", self.path("tools").display(), std::env::var("PATH").unwrap());
         let mut command = machine.command(arguments);
         command.env("HOME", self.0.path()).env("PATH", path);
         command.env("POMONA_ENGINE", "echo").env_remove("SUDO_USER");
@@ -80,21 +70,11 @@ impl Home {
     }
 
     fn uninstall(&self, machine: &Machine) -> (bool, String) {
-        self.run(
-            machine,
-            &[
-                "uninstall",
-                "--yes",
-                "--prefix",
-                self.path(".local").to_str().unwrap(),
-            ],
-        )
+        self.run(machine, &["uninstall", "--yes", "--prefix", self.path(".local").to_str().unwrap()])
     }
 
     fn assert_has(&self, name: &str) {
-        let printed = Command::new(self.path(".local/bin/pomona"))
-            .arg("--version")
-            .output();
+        let printed = Command::new(self.path(".local/bin/pomona")).arg("--version").output();
         assert_eq!(printed.unwrap().stdout, format!("pomona {name}\n").into_bytes());
         let shared = fs::read_dir(self.path(".local/share")).unwrap();
         let shared: Vec<_> = shared.map(|entry| entry.unwrap().file_name()).collect();
@@ -152,11 +132,7 @@ fn a_failed_update_goes_back_unless_it_has_committed() {
     machine.json(&["key", "create", "ada"]);
 
     let good = home.pack("v2", "");
-    let other = if OS == "macos" {
-        "linux-x86_64"
-    } else {
-        "macos-aarch64"
-    };
+    let other = if OS == "macos" { "linux-x86_64" } else { "macos-aarch64" };
     let foreign = good.join(format!("pomona-{other}.tar.gz"));
     fs::copy(good.join(archive()), &foreign).unwrap();
     let (ok, printed) = home.update(&machine, &foreign);
@@ -167,10 +143,7 @@ fn a_failed_update_goes_back_unless_it_has_committed() {
     let damage = "echo new >\"$POMONA_STATE/cluster/ca.key\"; echo no luck; exit 1";
     let (ok, printed) = home.update(&machine, &home.pack("early", damage));
     assert!(!ok && printed.contains("no luck"), "{printed}");
-    assert!(
-        printed.contains("pomona v1 is back, with its state.\nStart it again"),
-        "{printed}"
-    );
+    assert!(printed.contains("pomona v1 is back, with its state.\nStart it again"), "{printed}");
     home.assert_has("v1");
     assert_eq!(fs::read(machine.path("cluster/ca.key")).unwrap(), key);
     machine.stop();
@@ -214,10 +187,7 @@ fn a_killed_update_is_finished_and_a_node_uninstalls_without_its_cluster() {
 
     cluster.stop();
     let (ok, printed) = home.uninstall(&node);
-    assert!(
-        ok && printed.contains(&format!("pomona node remove {id}")),
-        "{printed}"
-    );
+    assert!(ok && printed.contains(&format!("pomona node remove {id}")), "{printed}");
     assert!(!home.path(".local/libexec/pomona").exists());
 }
 
@@ -245,16 +215,10 @@ esac"#;
 
     let package = home.pack("v2", "touch \"$HOME/started\"");
     let (ok, printed) = home.update(&node, &package);
-    assert!(
-        ok && printed.contains("Draining") && printed.contains("It runs again"),
-        "{printed}"
-    );
+    assert!(ok && printed.contains("Draining") && printed.contains("It runs again"), "{printed}");
     assert!(home.path("started").exists());
     let now = listed(&cluster, &id);
-    assert!(
-        now["connected"] == true && now["availability"] == "Cordoned",
-        "{now}"
-    );
+    assert!(now["connected"] == true && now["availability"] == "Cordoned", "{now}");
     let (ok, printed) = home.update(&node, &package);
     assert!(ok && printed.contains("installed already"), "{printed}");
 
@@ -267,10 +231,7 @@ esac"#;
     assert!(!node.path("running-node.json").exists() && !home.path(".local/libexec/pomona").exists());
     let record = fs::read_to_string(home.path("record")).unwrap();
     assert_eq!(record.matches("restart pomona-node").count(), 1, "{record}");
-    assert!(
-        record.contains("rm -f /etc/systemd/system/pomona-node.service"),
-        "{record}"
-    );
+    assert!(record.contains("rm -f /etc/systemd/system/pomona-node.service"), "{record}");
 }
 
 #[test]
@@ -302,15 +263,9 @@ fn a_single_coordinator_goes_back_on_request_after_it_has_committed() {
 fn installed_and_updated_programs_are_on_the_disk() {
     let (home, machine) = (Home::new(), Machine::empty());
     let mut install = Command::new("sh");
-    install
-        .arg(root().join("install.sh"))
-        .arg("--from")
-        .arg(home.pack("v2", ""));
+    install.arg(root().join("install.sh")).arg("--from").arg(home.pack("v2", ""));
     install.env("HOME", home.0.path());
-    let update = home.command(
-        &machine,
-        &["update", home.pack("v3", "").to_str().unwrap(), "--yes"],
-    );
+    let update = home.command(&machine, &["update", home.pack("v3", "").to_str().unwrap(), "--yes"]);
     for (name, mut command) in [("v2", install), ("v3", update)] {
         let disk = pomona_tests::power_cut::Disk::build();
         let output = disk.watch(&mut command).output().unwrap();
@@ -346,10 +301,7 @@ fn the_old_programs_stay_until_the_new_ones_have_answered() {
     let crashing = pack("crashing", crashes);
     let (ok, printed) = home.update(&machine, &crashing);
     let refusal = "pomona crashing does not answer with m: ";
-    assert!(
-        !ok && printed.contains(refusal) && printed.contains("pomona good is back"),
-        "{printed}"
-    );
+    assert!(!ok && printed.contains(refusal) && printed.contains("pomona good is back"), "{printed}");
     home.assert_has("good");
 
     // Nothing runs now, so nothing is loaded.
@@ -359,10 +311,7 @@ fn the_old_programs_stay_until_the_new_ones_have_answered() {
         (output.status.success(), String::from_utf8(output.stderr).unwrap())
     };
     let (ok, printed) = update(&pack("better", ""));
-    assert!(
-        ok && printed.contains("with a tiny model") && !printed.contains("warning"),
-        "{printed}"
-    );
+    assert!(ok && printed.contains("with a tiny model") && !printed.contains("warning"), "{printed}");
 
     // An engine that is broken already holds no update back.
     write_script(&home.path(".local/libexec/pomona/pomona-engine"), "exit 1");

@@ -30,10 +30,7 @@ fn hub_encoders_match_sentence_transformers() {
             println!("{model}, {how}: the least cosine is {least:.8}");
             assert!(least >= MIN_COSINE, "{model}, {how}");
             assert!((dot(&vectors[0], &vectors[0]) - dot(&expected[0], &expected[0])).abs() < 1e-4);
-            assert_eq!(
-                ranking(&similarities(&vectors)),
-                ranking(&similarities(&expected))
-            );
+            assert_eq!(ranking(&similarities(&vectors)), ranking(&similarities(&expected)));
         }
     }
     for (model, expected) in oracle["scores"].as_object().unwrap() {
@@ -68,8 +65,7 @@ fn embed(cluster: &Cluster, texts: &[Value]) -> Vec<Vec<f64>> {
     let (status, answer) = cluster.post("/v1/embeddings", &json!({"model": "encoder", "input": texts}));
     assert_eq!(status, 200, "{answer}");
     let rows = answer["data"].as_array().unwrap().iter();
-    rows.map(|row| serde_json::from_value(row["embedding"].clone()).unwrap())
-        .collect()
+    rows.map(|row| serde_json::from_value(row["embedding"].clone()).unwrap()).collect()
 }
 
 /// The scores of these documents, in their order.
@@ -79,10 +75,7 @@ fn scores(cluster: &Cluster, query: &Value, documents: &[Value]) -> Vec<f64> {
     assert_eq!(status, 200, "{answer}");
     let mut results = answer["results"].as_array().unwrap().clone();
     results.sort_by_key(|result| result["index"].as_u64());
-    results
-        .iter()
-        .map(|result| result["relevance_score"].as_f64().unwrap())
-        .collect()
+    results.iter().map(|result| result["relevance_score"].as_f64().unwrap()).collect()
 }
 
 fn dot(a: &[f64], b: &[f64]) -> f64 {
@@ -96,10 +89,7 @@ fn cosine(a: &[f64], b: &[f64]) -> f64 {
 
 /// Similarity of the first vector with each of the others.
 fn similarities(vectors: &[Vec<f64>]) -> Vec<f64> {
-    vectors[1..]
-        .iter()
-        .map(|document| cosine(&vectors[0], document))
-        .collect()
+    vectors[1..].iter().map(|document| cosine(&vectors[0], document)).collect()
 }
 
 fn ranking(scores: &[f64]) -> Vec<usize> {

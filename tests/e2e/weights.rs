@@ -8,9 +8,7 @@ use serde_json::Value;
 use crate::sleep::seen;
 
 fn shows_progress(coordinator: &Machine, is_copy: bool) -> bool {
-    let (_, overview) = coordinator
-        .admin("GET", "/admin/v1/overview", &Value::Null)
-        .unwrap();
+    let (_, overview) = coordinator.admin("GET", "/admin/v1/overview", &Value::Null).unwrap();
     overview["nodes"].as_array().unwrap().iter().any(|node| {
         let bar = &node["progress"][0];
         bar["is_copy"] == is_copy && bar["model"] == MODEL && bar["total"].as_u64() > Some(0)
@@ -27,28 +25,17 @@ fn new_replica_fetches_weights_from_a_peer() {
     nodes[0].pull_model();
     for (node, (name, engine)) in nodes.iter_mut().zip([("first", "echo:50"), ("second", "mlx")]) {
         let token = coordinator.json(&["token", "create", "--role", "rack", "--name", name]);
-        node.json(&[
-            "join",
-            token["token"].as_str().unwrap(),
-            "--coordinator",
-            &coordinator.quic(),
-        ]);
+        node.json(&["join", token["token"].as_str().unwrap(), "--coordinator", &coordinator.quic()]);
         node.set("POMONA_PROBE_INTERVAL_MS", "100");
         node.start_node(engine);
     }
     let loaded = || {
         let plan = coordinator.json(&["plan", "show"]);
-        let holders = plan["models"][0]["holders"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let holders = plan["models"][0]["holders"].as_array().cloned().unwrap_or_default();
         holders.iter().filter(|holder| holder["loaded"] == true).count()
     };
     eventually("the first one answers", SOON, || loaded() == 1);
-    assert_eq!(
-        nodes[1].json(&["model", "list"]).as_array().map(Vec::len),
-        Some(0)
-    );
+    assert_eq!(nodes[1].json(&["model", "list"]).as_array().map(Vec::len), Some(0));
 
     // A busy node limits the rate of copies, so this one takes seconds on any machine.
     let held = hold_stream(coordinator.coordinator, "Count");
@@ -70,10 +57,7 @@ fn new_replica_fetches_weights_from_a_peer() {
     });
     send("CONT", engine);
     eventually("both answer", SOON, || loaded() == 2);
-    let (first, second) = (
-        nodes[0].json(&["model", "list"]),
-        nodes[1].json(&["model", "list"]),
-    );
+    let (first, second) = (nodes[0].json(&["model", "list"]), nodes[1].json(&["model", "list"]));
     assert_eq!(first[0]["digests"], second[0]["digests"]);
     nodes[0].kill();
     let (status, answer) = post_to(nodes[1].node, "/v1/chat/completions", &greedy("Hi", 4));

@@ -59,11 +59,7 @@ impl Mac {
         for (name, body) in TOOLS {
             write_script(&home.path().join("tools").join(name), body);
         }
-        Self {
-            home,
-            chip: "apple",
-            macos,
-        }
+        Self { home, chip: "apple", macos }
     }
 
     /// A Mac that has version 1, and the packages of version 2 in `v2`.
@@ -113,10 +109,7 @@ impl Mac {
         // The file server only cuts long answers.
         fs::copy(root().join("LICENSE-APACHE"), tree.join("share/LICENSE")).unwrap();
         let sum = format!("{{ sha256sum {ARCHIVE} || shasum -a 256 {ARCHIVE}; }} >{ARCHIVE}.sha256");
-        let packed = self.shell(&[
-            "-c",
-            &format!("cd {version} && tar -czf {ARCHIVE} pomona && {sum}"),
-        ]);
+        let packed = self.shell(&["-c", &format!("cd {version} && tar -czf {ARCHIVE} pomona && {sum}")]);
         assert!(packed.status.success(), "{packed:?}");
     }
 
@@ -175,10 +168,7 @@ fn each_macos_gets_the_newest_mlx_that_it_can_load() {
     ] {
         mac.macos = macos;
         mac.assert_installs("v1");
-        let listed = mac.shell(&[
-            "-c",
-            "cd .local/libexec/pomona && ls -d mlx-* && cat mlx/libmlx.dylib",
-        ]);
+        let listed = mac.shell(&["-c", "cd .local/libexec/pomona && ls -d mlx-* && cat mlx/libmlx.dylib"]);
         let listed = String::from_utf8(listed.stdout).unwrap();
         assert_eq!(listed, format!("mlx-{expected}\n{expected}"), "{macos}");
     }

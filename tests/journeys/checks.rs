@@ -39,26 +39,19 @@ pub(crate) fn laptop_stays_cool(world: &World, _: &[String]) {
     wait_for(laptop, MODEL, ON_RACK, ANY_ANSWER);
     let running_here = || laptop.json("why")["unmarked"]["running_here"].take();
     let streams = Vec::from_iter((0..AGENT_STREAMS).map(|number| Stream::start(laptop, number)));
-    eventually("the cool laptop runs all agents", SOON, || {
-        running_here() == AGENT_STREAMS
-    });
+    eventually("the cool laptop runs all agents", SOON, || running_here() == AGENT_STREAMS);
 
     laptop.draw(HOT_WATTS);
     eventually("the hot laptop keeps two agents", SOON, || running_here() == 2);
     for stream in &streams {
         let before = stream.events();
         // More than a failed stream's last events.
-        eventually("every agent's answer continues", SOON, || {
-            stream.events() > before + 5
-        });
+        eventually("every agent's answer continues", SOON, || stream.events() > before + 5);
     }
     let editor = ask(laptop, MODEL, EDITOR, SOON);
     assert!(editor.contains(&answer_of(&id)), "{editor}");
     let agent = ask(laptop, MODEL, AGENT, SOON);
-    assert!(
-        agent.contains(ANY_ANSWER) && !agent.contains(&answer_of(&id)),
-        "{agent}"
-    );
+    assert!(agent.contains(ANY_ANSWER) && !agent.contains(&answer_of(&id)), "{agent}");
     laptop.draw(COOL_WATTS);
 }
 
@@ -89,11 +82,7 @@ pub(crate) fn node_id(world: &World, name: &str, role: &str) -> String {
     let mut node = Value::Null;
     eventually(&format!("{name} is connected"), SOON, || {
         let nodes = world.at("desk").json("nodes");
-        let found = nodes
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|node| node["name"] == name);
+        let found = nodes.as_array().into_iter().flatten().find(|node| node["name"] == name);
         node = found.cloned().unwrap_or_default();
         node["connected"] == true
     });
@@ -123,10 +112,7 @@ fn wait_until_it_has(what: &str, wanted: &str, ask: impl Fn(Duration) -> String)
         if response.contains(wanted) {
             return;
         }
-        assert!(
-            began.elapsed() < SOON,
-            "{what} never gave {wanted}; last:\n{response}"
-        );
+        assert!(began.elapsed() < SOON, "{what} never gave {wanted}; last:\n{response}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -137,17 +123,9 @@ pub(crate) fn ask(at: &Computer, model: &str, header: &str, timeout: Duration) -
     let prompt = format!("{:?}", std::time::UNIX_EPOCH.elapsed().unwrap());
     let mut curl = at.curl();
     curl.args(["--include", "--max-time", &timeout.as_secs().to_string()]);
-    curl.args([
-        "--header",
-        header,
-        "--data",
-        &chat(model, &prompt, 1).to_string(),
-        THIS_MAC,
-    ]);
+    curl.args(["--header", header, "--data", &chat(model, &prompt, 1).to_string(), THIS_MAC]);
     let response = String::from_utf8_lossy(&curl.output().unwrap().stdout).into_owned();
-    let node = response
-        .lines()
-        .find_map(|line| line.strip_prefix("x-pomona-node: "));
+    let node = response.lines().find_map(|line| line.strip_prefix("x-pomona-node: "));
     let answer = node.filter(|_| response.contains(ANY_ANSWER)).map(answer_of);
     format!("{response}\n{}", answer.unwrap_or_default())
 }
@@ -176,10 +154,7 @@ impl Stream {
         let mut curl = at.curl();
         curl.args(["--header", AGENT, "--data", &body.to_string(), THIS_MAC]);
         let curl = Process::spawn(curl.stdout(File::create(&file).unwrap())).unwrap();
-        Self {
-            _curl: curl.without_grace(),
-            file,
-        }
+        Self { _curl: curl.without_grace(), file }
     }
 
     fn events(&self) -> usize {

@@ -10,11 +10,8 @@ use pomona_tests::root;
 use serde_json::{Value, json};
 
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const USER_VARIABLES: [&str; 3] = [
-    "HOME=/home/admin",
-    "USER=admin",
-    "PATH=/home/admin/.local/bin:/usr/local/bin:/usr/bin:/bin",
-];
+const USER_VARIABLES: [&str; 3] =
+    ["HOME=/home/admin", "USER=admin", "PATH=/home/admin/.local/bin:/usr/local/bin:/usr/bin:/bin"];
 /// Only a hung command reaches it.
 const COMMAND_TIMEOUT_S: &str = "400";
 const LOG_LINES: usize = 60;
@@ -37,12 +34,7 @@ impl Computer {
         prepare.arg(root().join("tests/journeys/prepare.sh"));
         assert!(prepare.arg(&folder).arg(name).status().unwrap().success());
         let script = "POMONA_PROBE_SCRIPT=/run/machine/readings.json".to_owned();
-        Self {
-            name,
-            folder,
-            variables: variables.iter().cloned().chain([script]).collect(),
-            power: None,
-        }
+        Self { name, folder, variables: variables.iter().cloned().chain([script]).collect(), power: None }
     }
 
     /// The place of one of its files on this machine.
@@ -88,14 +80,7 @@ impl Computer {
     pub(crate) fn boot(&mut self) {
         let mut command = command_on(&Internet::namespace(self.name), "unshare");
         command
-            .args([
-                "--mount",
-                "--uts",
-                "--pid",
-                "--fork",
-                "--kill-child",
-                "--mount-proc",
-            ])
+            .args(["--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"])
             .arg("usr/local/bin/init")
             .current_dir(&self.folder)
             .env_clear()
@@ -136,10 +121,7 @@ impl Computer {
             .stderr(file)
             .status();
         let printed = fs::read(output.path()).unwrap();
-        (
-            status.unwrap().success(),
-            String::from_utf8_lossy(&printed).into_owned(),
-        )
+        (status.unwrap().success(), String::from_utf8_lossy(&printed).into_owned())
     }
 
     /// What a `pomona` command prints as JSON; null if it fails.
@@ -159,10 +141,7 @@ impl Computer {
         let parent = self.power.as_ref().expect("a machine that is on").id();
         let mut command = Command::new("nsenter");
         command
-            .args([
-                format!("--target={parent}"),
-                format!("--pid=/proc/{parent}/ns/pid_for_children"),
-            ])
+            .args([format!("--target={parent}"), format!("--pid=/proc/{parent}/ns/pid_for_children")])
             .args(["--net", "--mount", "--uts", program])
             .env_clear()
             .env("PATH", SYSTEM_PATH)

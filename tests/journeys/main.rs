@@ -1,12 +1,6 @@
 //! Runs the commands of `docs/start/guide.md` on machines in network namespaces. After each section all machines restart, and
 //! all checks so far run again. `cargo xtask test journeys` uses real engines, and holds times to their limit.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod checks;
 mod computer;
@@ -88,11 +82,7 @@ fn follow_the_guide() {
     // Otherwise the machines' logs would bury these verdicts.
     drop(world);
 
-    assert!(
-        mismatches.is_empty(),
-        "docs/start/guide.md differs:\n\n{}",
-        mismatches.join("\n")
-    );
+    assert!(mismatches.is_empty(), "docs/start/guide.md differs:\n\n{}", mismatches.join("\n"));
     // The short form shares its machine, and only notices a timer that is missing or far too long.
     let limit_s = RECONNECT_LIMIT_S + if is_full_run() { 0.0 } else { 30.0 };
     assert!(laptop_back_s.max(lan_back_s) <= limit_s, "{figures}");
@@ -108,10 +98,7 @@ fn type_in(world: &World, section: &Section, outputs: &mut Vec<String>) -> Vec<S
         println!("{typed}\n{printed}");
         assert!(has_succeeded, "{typed} failed:\n{printed}");
         if !transcript::matches(&shown.output, &printed) {
-            mismatches.push(format!(
-                "{typed}\n--- shown\n{}--- printed\n{printed}",
-                shown.output
-            ));
+            mismatches.push(format!("{typed}\n--- shown\n{}--- printed\n{printed}", shown.output));
         }
         outputs.push(printed);
     }

@@ -52,31 +52,21 @@ impl World {
         let internet = networks();
         let hub_address = format!("{}:80", Internet::GATEWAY);
         let hub = start_hub(&folder.path().join("hub"), &hub_address);
-        let variables = [
-            format!("POMONA_ENGINE={engine}"),
-            format!("HF_ENDPOINT=http://{}", Internet::GATEWAY),
-        ];
+        let variables =
+            [format!("POMONA_ENGINE={engine}"), format!("HF_ENDPOINT=http://{}", Internet::GATEWAY)];
         let names = ["desk", "mini", "laptop", "hosted"];
         let mut computers = names.map(|name| Computer::new(name, folder.path(), &variables));
         let [desk, mini, laptop, hosted] = &computers;
         laptop.add_battery();
         copy_package(desk);
         copy_package(laptop);
-        let known_hosts = [
-            mini.allow_ssh("mini.local", desk),
-            hosted.allow_ssh(HOSTED_NAME, desk),
-        ];
+        let known_hosts = [mini.allow_ssh("mini.local", desk), hosted.allow_ssh(HOSTED_NAME, desk)];
         desk.write("home/admin/.ssh/known_hosts", &known_hosts.concat());
         for computer in &mut computers {
             computer.draw(COOL_WATTS);
             computer.boot();
         }
-        let world = Self {
-            computers,
-            _hub: hub,
-            internet,
-            _folder: folder,
-        };
+        let world = Self { computers, _hub: hub, internet, _folder: folder };
         world.publish_names(DESK);
         let probe = format!("curl --silent --max-time 5 {hub_address}");
         eventually("the hub answers", SOON, || world.at("desk").run(&probe).0);

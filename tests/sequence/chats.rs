@@ -31,17 +31,14 @@ pub(crate) fn models_answer(world: &World, expected: &Expected) -> Outcome {
             if expected.must_answer(model) {
                 wait_for(ANSWERS, || match answering_version(endpoint, model)? {
                     version if version == wanted.version => Ok(()),
-                    version => Err(format!(
-                        "{endpoint} has version {version} of {name}, not {}",
-                        wanted.version
-                    )),
+                    version => {
+                        Err(format!("{endpoint} has version {version} of {name}, not {}", wanted.version))
+                    }
                 })?;
             } else if wanted.status == Status::Absent {
-                wait_for("a removed model is gone", || {
-                    match post(endpoint, &body(model, PROMPT, 1))? {
-                        (404, _) => Ok(()),
-                        (status, _) => Err(format!("{endpoint} answers {status} for {name}")),
-                    }
+                wait_for("a removed model is gone", || match post(endpoint, &body(model, PROMPT, 1))? {
+                    (404, _) => Ok(()),
+                    (status, _) => Err(format!("{endpoint} answers {status} for {name}")),
                 })?;
             }
         }
@@ -73,10 +70,7 @@ fn granted(endpoint: Endpoint, request: &Value) -> Result<ureq::Body, String> {
     let (status, mut answer) = post(endpoint, request)?;
     if status != 200 {
         let text = answer.read_to_string().unwrap_or_default();
-        return Err(format!(
-            "{endpoint} answers {status} for {}: {text}",
-            request["model"]
-        ));
+        return Err(format!("{endpoint} answers {status} for {}: {text}", request["model"]));
     }
     Ok(answer)
 }
@@ -134,10 +128,8 @@ impl RunningAnswer {
             Streamed::read(self.events.into_reader(), Instant::now(), &AtomicUsize::new(0)).expect("JSON");
         let looks_complete = streamed.error.is_none() && (streamed.done || streamed.finish.is_some());
         let is_whole = streamed.text.len() == STREAM_TOKENS;
-        let detail = format!(
-            "text {:?}, finish {:?}, error {:?}",
-            streamed.text, streamed.finish, streamed.error
-        );
+        let detail =
+            format!("text {:?}, finish {:?}, error {:?}", streamed.text, streamed.finish, streamed.error);
         if !engine.is_unbroken(&streamed.text) || (looks_complete && !is_whole) {
             return fail("a stream loses and repeats no token", detail);
         }

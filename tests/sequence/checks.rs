@@ -29,9 +29,7 @@ fn only_valid_secrets_open(world: &World, expected: &Expected) -> Outcome {
             wait_for("exactly the valid keys open", || {
                 let (status, _) = endpoint.client(secret).call("GET", "/v1/models", &Value::Null);
                 if status != wanted {
-                    return Err(format!(
-                        "{endpoint} answers {status} to secret {number}, not {wanted}"
-                    ));
+                    return Err(format!("{endpoint} answers {status} to secret {number}, not {wanted}"));
                 }
                 Ok(())
             })?;
@@ -49,12 +47,7 @@ pub(crate) fn state_is_as_expected(world: &World, expected: &Expected) -> Outcom
                 compared.map_err(|detail| format!("on {}: {detail}", machine_name(machine)))
             })
         };
-        wait(
-            "the coordinators have a leader",
-            "coordinators",
-            "coordinators",
-            compare_coordinators,
-        )?;
+        wait("the coordinators have a leader", "coordinators", "coordinators", compare_coordinators)?;
         wait("the nodes are as expected", "status", "nodes", compare_nodes)?;
         wait("the keys are as expected", "keys", "keys", compare_keys)?;
     }
@@ -95,26 +88,16 @@ fn compare_nodes(expected: &Expected, rows: &[Value]) -> Result<(), String> {
     let mut wanted = Vec::new();
     for &machine in expected.machines.keys() {
         let is_connected = expected.away != Some(machine);
-        wanted.push((
-            machine_name(machine),
-            is_connected,
-            expected.drained == Some(machine),
-        ));
+        wanted.push((machine_name(machine), is_connected, expected.drained == Some(machine)));
     }
     let mut listed = Vec::new();
     for row in rows {
-        listed.push((
-            name_of(row),
-            row["connected"] == true,
-            row["availability"] != "Open",
-        ));
+        listed.push((name_of(row), row["connected"] == true, row["availability"] != "Open"));
     }
     wanted.sort();
     listed.sort();
     if listed != wanted {
-        return Err(format!(
-            "name, connected and drained are {listed:?}, not {wanted:?}"
-        ));
+        return Err(format!("name, connected and drained are {listed:?}, not {wanted:?}"));
     }
     Ok(())
 }

@@ -38,18 +38,14 @@ pub(crate) fn warns_exactly(world: &World, expected: &Expected) -> Outcome {
     let machine = machines[world.step_count % machines.len()];
     let is_of_host_disk = |warning: &str| warning.starts_with(DISK) && !world.has_own_disk(machine);
     wait(world, machine, "doctor warns of nothing else", |warnings| {
-        warnings
-            .iter()
-            .all(|warning| is_of_host_disk(warning) || is_explained(expected, warning))
+        warnings.iter().all(|warning| is_of_host_disk(warning) || is_explained(expected, warning))
     })
 }
 
 /// Waits for a warning with one of these phrases.
 pub(crate) fn names(world: &World, machine: usize, phrases: &[&str]) -> Outcome {
     wait(world, machine, NAMES, |warnings| {
-        warnings
-            .iter()
-            .any(|warning| phrases.iter().any(|phrase| warning.contains(phrase)))
+        warnings.iter().any(|warning| phrases.iter().any(|phrase| warning.contains(phrase)))
     })
 }
 
@@ -69,18 +65,8 @@ fn wait(world: &World, machine: usize, check: &'static str, holds: impl Fn(&[Str
 
 /// The findings that are not `ok`, as `WHAT: FOUND`.
 fn warnings(findings: &Value) -> Vec<String> {
-    let problems = findings
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|one| one["level"] != "ok");
-    let text = |one: &Value| {
-        format!(
-            "{}: {}",
-            one["what"].as_str().unwrap(),
-            one["found"].as_str().unwrap()
-        )
-    };
+    let problems = findings.as_array().unwrap().iter().filter(|one| one["level"] != "ok");
+    let text = |one: &Value| format!("{}: {}", one["what"].as_str().unwrap(), one["found"].as_str().unwrap());
     let is_of_cluster = |warning: &String| !OF_THE_HOST.iter().any(|words| warning.contains(words));
     problems.map(text).filter(is_of_cluster).collect()
 }
@@ -106,11 +92,8 @@ mod tests {
     fn a_warning_needs_its_cause() {
         let mut expected = Expected::founded();
         expected.machines.insert(1, Part::Rack);
-        let warnings = [
-            "node: m1 is lost: no sign",
-            "node: m0 is lost: no sign",
-            "models: alpha cannot answer",
-        ];
+        let warnings =
+            ["node: m1 is lost: no sign", "node: m0 is lost: no sign", "models: alpha cannot answer"];
         let explained = |expected: &Expected| warnings.map(|warning| is_explained(expected, warning));
         assert_eq!(explained(&expected), [false; 3]);
         expected.away = Some(1);

@@ -29,9 +29,7 @@ impl Engine {
     pub(crate) fn is_unbroken(self, answer: &str) -> bool {
         match self {
             Self::Echo => model_folder::is_unbroken(answer),
-            Self::Real => answer
-                .chars()
-                .all(|one| one.is_ascii_uppercase() && answer.starts_with(one)),
+            Self::Real => answer.chars().all(|one| one.is_ascii_uppercase() && answer.starts_with(one)),
         }
     }
 }

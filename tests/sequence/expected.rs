@@ -8,11 +8,7 @@ pub(crate) type Limit = (&'static str, u64);
 
 /// Keeps a key's jobs running through several steps.
 const FIRST_LIMIT: Limit = ("concurrency", 12);
-const LIMITS: [Limit; 3] = [
-    ("concurrency", 8),
-    ("requests_per_minute", 600),
-    ("tokens_per_minute", 50_000),
-];
+const LIMITS: [Limit; 3] = [("concurrency", 8), ("requests_per_minute", 600), ("tokens_per_minute", 50_000)];
 
 /// A machine's part in the cluster. Each one runs a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -220,11 +216,8 @@ impl Expected {
     }
 
     fn pull(&mut self, model: usize, source: usize) {
-        self.models[model] = Model {
-            status: Status::Wanted,
-            version: self.models[model].version + 1,
-            source,
-        };
+        self.models[model] =
+            Model { status: Status::Wanted, version: self.models[model].version + 1, source };
     }
 
     fn add(&mut self, part: Part) {
@@ -266,8 +259,7 @@ impl Expected {
             self.jobs.retain(|_, job| job.has_two_copies);
             return;
         }
-        self.jobs
-            .retain(|number, _| backup.jobs.get(number).is_some_and(|job| job.has_two_copies));
+        self.jobs.retain(|number, _| backup.jobs.get(number).is_some_and(|job| job.has_two_copies));
         for (model, former) in self.models.iter_mut().zip(backup.models) {
             if model.status == Status::Absent && former.status == Status::Wanted {
                 model.status = Status::Unknown;
@@ -284,12 +276,7 @@ mod tests {
     fn after(steps: &[(Kind, usize)]) -> Expected {
         let mut expected = Expected::founded();
         for &(kind, subject) in steps {
-            expected.apply(&Step {
-                kind,
-                at: 0,
-                subject,
-                variant: 0,
-            });
+            expected.apply(&Step { kind, at: 0, subject, variant: 0 });
         }
         expected
     }
@@ -315,12 +302,8 @@ mod tests {
 
     #[test]
     fn a_revocation_ends_only_the_jobs_of_its_key() {
-        let expected = after(&[
-            (Kind::CreateKey, 0),
-            (Kind::SubmitWithKey, 0),
-            (Kind::Submit, 0),
-            (Kind::RevokeKey, 0),
-        ]);
+        let expected =
+            after(&[(Kind::CreateKey, 0), (Kind::SubmitWithKey, 0), (Kind::Submit, 0), (Kind::RevokeKey, 0)]);
         assert_eq!(Vec::from_iter(expected.jobs.keys().copied()), [1]);
     }
 }

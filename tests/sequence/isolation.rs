@@ -17,22 +17,12 @@ pub(crate) fn has_run_isolated(test: &str) -> bool {
     let mut again = isolated();
     again.arg(std::env::current_exe().unwrap());
     again.args(["--exact", test, "--nocapture"]).env(MARK, "1");
-    assert!(
-        again.status().unwrap().success(),
-        "the output above has the failures"
-    );
+    assert!(again.status().unwrap().success(), "the output above has the failures");
     true
 }
 
 fn isolated() -> Command {
     let mut command = Command::new("unshare");
-    command.args([
-        "--net",
-        "--mount",
-        "sh",
-        "-c",
-        r#"ip link set lo up && exec "$@""#,
-        "sh",
-    ]);
+    command.args(["--net", "--mount", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
     command
 }

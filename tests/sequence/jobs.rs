@@ -17,22 +17,14 @@ const FAULTY_LINE: usize = 7;
 
 /// Short lines give early results, and a few long ones keep the job running for some seconds at little cost.
 fn max_tokens(line: usize) -> usize {
-    if line.is_multiple_of(4) {
-        2 + 2 * line
-    } else {
-        2 + line % 7
-    }
+    if line.is_multiple_of(4) { 2 + 2 * line } else { 2 + line % 7 }
 }
 
 /// Submits the newest job of `expected`.
 pub(crate) fn submit(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
     let job = expected.jobs[&world.job_ids.len()];
     let input = batches::input((0..LINES).map(|line| {
-        let length = if line == FAULTY_LINE {
-            CONTEXT + 1
-        } else {
-            line + 1
-        };
+        let length = if line == FAULTY_LINE { CONTEXT + 1 } else { line + 1 };
         chats::body(job.model, &"x".repeat(length), max_tokens(line))
     }));
     let endpoint = step.choose(&world.endpoints(expected, &[job.machine])).unwrap();
@@ -41,9 +33,7 @@ pub(crate) fn submit(world: &mut World, expected: &Expected, step: &Step) -> Out
         200 => Ok(id_of(&answer)),
         _ => Err(format!("{endpoint} answers {status}: {answer}")),
     };
-    let file = wait_for("an upload is accepted", || {
-        id_in(client.try_upload(input.as_bytes()))
-    })?;
+    let file = wait_for("an upload is accepted", || id_in(client.try_upload(input.as_bytes())))?;
     let id = wait_for("a job is accepted", || id_in(client.try_create(&file)))?;
     let key = job.key.map_or("no key".to_owned(), key_name);
     let event = format!("{id} for {} starts at {endpoint}, with {key}", MODELS[job.model]);
@@ -62,9 +52,7 @@ pub(crate) fn are_reachable(world: &World, expected: &Expected) -> Outcome {
             }
             Ok(())
         };
-        wait_for("every endpoint reaches a coordinator", || {
-            get(NO_KEY, "/v1/batches", 200)
-        })?;
+        wait_for("every endpoint reaches a coordinator", || get(NO_KEY, "/v1/batches", 200))?;
         for (&number, job) in &expected.jobs {
             let path = format!("/v1/batches/{}", world.job_ids[number]);
             let key = world.secret(expected, job.key);
@@ -84,20 +72,10 @@ pub(crate) fn end_whole(world: &World, expected: &Expected) -> Outcome {
         let client = endpoint.client(world.secret(expected, job.key));
         let batch = wait_for("every job ends", || {
             let batch = client.batch(&world.job_ids[number]);
-            if has_ended(&batch) {
-                Ok(batch)
-            } else {
-                Err(batch.to_string())
-            }
+            if has_ended(&batch) { Ok(batch) } else { Err(batch.to_string()) }
         })?;
         let download = |file: &str| wait_for("results can be downloaded", || lines_of(client, &batch[file]));
-        check_results(
-            world.engine,
-            job,
-            &batch,
-            &download("output_file_id")?,
-            &download("error_file_id")?,
-        )?;
+        check_results(world.engine, job, &batch, &download("output_file_id")?, &download("error_file_id")?)?;
     }
     Ok(())
 }
@@ -125,12 +103,7 @@ fn check_results(engine: Engine, job: &Job, batch: &Value, answers: &[Value], er
     let mut cancelled = 0;
     for line in 0..LINES {
         let id = custom_id(line);
-        let results = Vec::from_iter(
-            answers
-                .iter()
-                .chain(errors)
-                .filter(|result| result["custom_id"] == id),
-        );
+        let results = Vec::from_iter(answers.iter().chain(errors).filter(|result| result["custom_id"] == id));
         let [result] = results[..] else {
             let detail = format!("{id} has {} results in {batch}", results.len());
             return fail("each line has one result", detail);
@@ -151,10 +124,7 @@ fn check_results(engine: Engine, job: &Job, batch: &Value, answers: &[Value], er
     let total = answers.len() + errors.len();
     let counts = json!({ "total": total, "completed": answers.len(), "failed": failed });
     if total != LINES || batch["request_counts"] != counts {
-        return fail(
-            "the counts match the files",
-            format!("the files have {counts}: {batch}"),
-        );
+        return fail("the counts match the files", format!("the files have {counts}: {batch}"));
     }
     Ok(())
 }
@@ -178,24 +148,14 @@ mod tests {
     /// The check that fails after this change of sound results.
     fn verdict(change: fn(&mut Value, &mut Vec<Value>)) -> Option<&'static str> {
         let mut expected = Expected::founded();
-        expected.apply(&Step {
-            kind: Kind::Submit,
-            at: 0,
-            subject: 0,
-            variant: 0,
-        });
+        expected.apply(&Step { kind: Kind::Submit, at: 0, subject: 0, variant: 0 });
         let counts = json!({ "total": LINES, "completed": LINES - 1, "failed": 1 });
         let mut batch = json!({ "status": "completed", "request_counts": counts });
         let lines = (0..LINES).filter(|&line| line != FAULTY_LINE);
         let mut answers = Vec::from_iter(lines.map(|line| answer(line, max_tokens(line))));
         change(&mut batch, &mut answers);
-        let checked = check_results(
-            Engine::Echo,
-            &expected.jobs[&0],
-            &batch,
-            &answers,
-            &[error(FAULTY_LINE)],
-        );
+        let checked =
+            check_results(Engine::Echo, &expected.jobs[&0], &batch, &answers, &[error(FAULTY_LINE)]);
         checked.err().map(|failure| failure.check)
     }
 

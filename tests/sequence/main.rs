@@ -1,12 +1,6 @@
 //! Seeded sequences of operators' commands on real processes, with jobs and streams in flight. A seed decides the steps,
 //! not their timing. `cargo xtask test sequence` runs many seeds.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod chats;
 mod checks;

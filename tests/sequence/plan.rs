@@ -75,11 +75,7 @@ fn insert_fault(steps: &mut Vec<Step>, kind: Kind, random: &mut Random) {
 }
 
 fn commands(seed: u64) -> Vec<Step> {
-    let mut planner = Planner {
-        random: Random::new(seed),
-        expected: Expected::founded(),
-        steps: Vec::new(),
-    };
+    let mut planner = Planner { random: Random::new(seed), expected: Expected::founded(), steps: Vec::new() };
     planner.add_one_of(&[(Kind::AddRack, 2), (Kind::AddLaptop, 1)]);
     planner.add_one_of(&[(Kind::CreateKey, 1)]);
     for drawn in 0..DRAWN_STEPS {

@@ -18,11 +18,8 @@ const LISTS: [(&str, &[&str]); 5] = [
 ];
 
 pub(crate) fn command(expected: &Expected, step: &Step) -> String {
-    let commands = if step.kind == Kind::Mistake {
-        mistakes(expected, step.at)
-    } else {
-        operators_commands(expected)
-    };
+    let commands =
+        if step.kind == Kind::Mistake { mistakes(expected, step.at) } else { operators_commands(expected) };
     step.choose(&commands).unwrap()
 }
 
@@ -85,21 +82,14 @@ pub(crate) fn check(world: &mut World, expected: &Expected, at: usize, line: &st
     }
     let after = wait_for(UNCHANGED, || Snapshot::take(world, expected, at))?;
     if before.state != after.state {
-        return fail(
-            UNCHANGED,
-            format!("before: {}\nafter: {}", before.state, after.state),
-        );
+        return fail(UNCHANGED, format!("before: {}\nafter: {}", before.state, after.state));
     }
     // The planner may bring the catalogue's version meanwhile.
     let catalogue = before.state["list"].as_array().unwrap();
     let is_known = |model: &Value| before.stored.contains(model) || catalogue.contains(model);
     let is_kept = |model: &Value| after.stored.iter().any(|other| other["name"] == model["name"]);
     if !after.stored.iter().all(is_known) || !before.stored.iter().all(is_kept) {
-        let detail = format!(
-            "stored before: {}\nafter: {}",
-            json!(before.stored),
-            json!(after.stored)
-        );
+        let detail = format!("stored before: {}\nafter: {}", json!(before.stored), json!(after.stored));
         return fail(UNCHANGED, detail);
     }
     Ok(())

@@ -72,10 +72,7 @@ fn report(world: &World, seed: u64, stage: &str, failure: &Failure) -> String {
     fs::create_dir_all(&folder).unwrap();
     let mut lines = vec![format!("── seed {seed}")];
     lines.extend(world.transcript.iter().cloned());
-    lines.push(format!(
-        "FAILED at {stage}: {}\n{}",
-        failure.check, failure.detail
-    ));
+    lines.push(format!("FAILED at {stage}: {}\n{}", failure.check, failure.detail));
     fs::write(folder.join("steps.txt"), lines.join("\n")).unwrap();
     for (number, machine) in world.machines.iter().enumerate() {
         let log = machine.log();
@@ -85,8 +82,6 @@ fn report(world: &World, seed: u64, stage: &str, failure: &Failure) -> String {
         let skipped = log.lines().count().saturating_sub(LOG_TAIL_LINES);
         lines.extend(log.lines().skip(skipped).map(str::to_owned));
     }
-    lines.push(format!(
-        "── to repeat it: cargo xtask test sequence --first-seed {seed} --seeds 1"
-    ));
+    lines.push(format!("── to repeat it: cargo xtask test sequence --first-seed {seed} --seeds 1"));
     lines.join("\n")
 }

@@ -42,19 +42,13 @@ impl Vision {
             let key = &create_key(&machine, &format!("cold{number}"), &[]);
             let answer = ask(Client { port, key }, &chat)?;
             let logprobs = top_logprobs(&answer).concat();
-            let is_distinct = recorded
-                .iter()
-                .all(|(_, other): &(Value, Vec<f64>)| !agree(other, &logprobs));
+            let is_distinct = recorded.iter().all(|(_, other): &(Value, Vec<f64>)| !agree(other, &logprobs));
             if cached_tokens(&answer) > 0 || logprobs.is_empty() || !is_distinct {
                 return fail("the references are uncached and distinct", answer.to_string());
             }
             recorded.push((chat, logprobs));
         }
-        Ok(Self {
-            chats: recorded,
-            asked: Cell::new(0),
-            cached_tokens: Cell::new(0),
-        })
+        Ok(Self { chats: recorded, asked: Cell::new(0), cached_tokens: Cell::new(0) })
     }
 
     /// Sends the next chat to each endpoint of the team.
@@ -67,8 +61,7 @@ impl Vision {
                 let detail = format!("{endpoint} answers chat {number} with {answer}, not {uncached:?}");
                 return fail("an answer equals the uncached one", detail);
             }
-            self.cached_tokens
-                .set(self.cached_tokens.get() + cached_tokens(&answer));
+            self.cached_tokens.set(self.cached_tokens.get() + cached_tokens(&answer));
         }
         Ok(())
     }
@@ -76,10 +69,7 @@ impl Vision {
     /// Without a hit, the comparisons would have shown nothing.
     pub(crate) fn has_met_caches(&self) -> Outcome {
         match self.cached_tokens.get() {
-            0 => fail(
-                "some answers come from a cache",
-                format!("none of {}", self.asked.get()),
-            ),
+            0 => fail("some answers come from a cache", format!("none of {}", self.asked.get())),
             _ => Ok(()),
         }
     }
@@ -90,11 +80,7 @@ fn chats() -> [Value; 3] {
     let said = |role: &str, text: &str| json!({ "role": role, "content": text });
     let system = String::from_iter((100..170).map(|row| format!("Fig {row} is ripe. ")));
     let [first, other] = pictures().map(|picture| vec![said("system", &system), question(&picture)]);
-    let next = [
-        first.clone(),
-        vec![said("assistant", "Red"), said("user", "Why?")],
-    ]
-    .concat();
+    let next = [first.clone(), vec![said("assistant", "Red"), said("user", "Why?")]].concat();
     [first, other, next].map(|messages| images::chat(MODEL, &messages))
 }
 
@@ -110,9 +96,5 @@ fn cached_tokens(answer: &Value) -> u64 {
 }
 
 fn agree(one: &[f64], other: &[f64]) -> bool {
-    one.len() == other.len()
-        && one
-            .iter()
-            .zip(other)
-            .all(|(one, other)| (one - other).abs() < TOLERANCE)
+    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| (one - other).abs() < TOLERANCE)
 }

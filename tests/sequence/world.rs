@@ -79,15 +79,9 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Self {
-        let fill = plan::plan(seed)
-            .into_iter()
-            .find(|step| step.kind == Kind::FillDisk);
+        let fill = plan::plan(seed).into_iter().find(|step| step.kind == Kind::FillDisk);
         Self {
-            engine: if plan::has_real_engines(seed) {
-                Engine::Real
-            } else {
-                Engine::Echo
-            },
+            engine: if plan::has_real_engines(seed) { Engine::Real } else { Engine::Echo },
             vision: None,
             filled_machine: fill.map(|step| step.subject).filter(|_| isolation::is_isolated()),
             mounted: None,
@@ -107,8 +101,7 @@ impl World {
     }
 
     pub(crate) fn note(&mut self, machine: usize, event: &str) {
-        self.transcript
-            .push(format!("{}: {event}", machine_name(machine)));
+        self.transcript.push(format!("{}: {event}", machine_name(machine)));
     }
 
     /// The endpoints of these machines: each one's node, and its coordinator.
@@ -157,13 +150,8 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, expected: &Expected, machine: usize) {
-        let command = if expected.is_coordinator(machine) {
-            "up"
-        } else {
-            "node"
-        };
-        self.transcript
-            .push(format!("{}$ pomona {command} &", machine_name(machine)));
+        let command = if expected.is_coordinator(machine) { "up" } else { "node" };
+        self.transcript.push(format!("{}$ pomona {command} &", machine_name(machine)));
         self.machines[machine].start_with(&[command], self.engine.name());
     }
 
@@ -253,8 +241,7 @@ impl World {
     }
 
     pub(crate) fn try_run(&mut self, machine: usize, line: &str) -> Outcome<Ended> {
-        self.transcript
-            .push(format!("{}$ pomona {line}", machine_name(machine)));
+        self.transcript.push(format!("{}$ pomona {line}", machine_name(machine)));
         let ended = self.execute(machine, line)?;
         for printed in ended.errors.lines() {
             self.transcript.push(format!("    {printed}"));

@@ -53,11 +53,7 @@ impl Client<'_> {
 
     /// Sends JSON, or nothing for null. An answer that is not JSON comes as a string.
     pub fn call(self, method: &str, path: &str, body: &Value) -> (u16, Value) {
-        let text = if body.is_null() {
-            String::new()
-        } else {
-            body.to_string()
-        };
+        let text = if body.is_null() { String::new() } else { body.to_string() };
         parsed(self.send(method, path, "application/json", text.as_bytes()))
     }
 
@@ -128,9 +124,7 @@ impl Client<'_> {
 
     /// The lines of a batch's `output_file_id` or `error_file_id`; none for null.
     pub fn lines(self, file: &Value) -> Vec<Value> {
-        let content = file
-            .as_str()
-            .map(|id| self.download(&format!("/v1/files/{id}/content")));
+        let content = file.as_str().map(|id| self.download(&format!("/v1/files/{id}/content")));
         let parse = |line: &str| line.parse().expect("JSON");
         content.unwrap_or_default().lines().map(parse).collect()
     }
@@ -172,10 +166,7 @@ pub fn id_of(object: &Value) -> String {
 
 pub fn has_ended(batch: &Value) -> bool {
     let status = batch["status"].as_str().or(batch["processing_status"].as_str());
-    matches!(
-        status,
-        Some("completed" | "failed" | "cancelled" | "expired" | "ended")
-    )
+    matches!(status, Some("completed" | "failed" | "cancelled" | "expired" | "ended"))
 }
 
 pub fn succeeded(batch: &Value) -> u64 {
@@ -218,9 +209,7 @@ pub fn assert_billed_once(coordinator: &Machine, key_name: &str, output: &[Value
     let expected = [output.len() as u64, tokens_of(output)];
     let of_key = |rows: &Value| {
         let mut rows = rows.as_array().into_iter().flatten();
-        rows.find(|row| row["name"] == key_name)
-            .cloned()
-            .unwrap_or_default()
+        rows.find(|row| row["name"] == key_name).cloned().unwrap_or_default()
     };
     let count = |value: &Value| value.as_u64().unwrap_or(0);
     let deadline = Instant::now() + SOON;
@@ -234,11 +223,7 @@ pub fn assert_billed_once(coordinator: &Machine, key_name: &str, output: &[Value
         // Records of a coordinator that has just returned may still be on their way.
         if reported[0].min(spent[0]) >= expected[0] || Instant::now() > deadline {
             let incomplete = &report["incomplete"];
-            assert_eq!(
-                [reported, spent],
-                [expected; 2],
-                "report and spending; {incomplete}"
-            );
+            assert_eq!([reported, spent], [expected; 2], "report and spending; {incomplete}");
             return;
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -33,10 +33,7 @@ pub fn write(folder: &Path, task: ModelTask) {
         let modules = ["Transformer", "Pooling", "Normalize"]
             .map(|name| json!({ "type": format!("sentence_transformers.models.{name}") }));
         files.push(("modules.json", json!(modules)));
-        files.push((
-            "1_Pooling/config.json",
-            json!({ "pooling_mode_mean_tokens": true }),
-        ));
+        files.push(("1_Pooling/config.json", json!({ "pooling_mode_mean_tokens": true })));
     }
     fs::create_dir_all(folder.join("1_Pooling")).expect("a folder");
     for (name, content) in files {

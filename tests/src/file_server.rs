@@ -61,10 +61,7 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
         Err(_) => (404, Vec::new()),
     };
     let length = body.len();
-    write!(
-        client,
-        "HTTP/1.1 {status} -\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
-    )?;
+    write!(client, "HTTP/1.1 {status} -\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n")?;
     let hold = folder.join(HOLD);
     if path.ends_with(".safetensors") && hold.exists() {
         // A client that only reads the header disconnects here, and is not held.
@@ -78,19 +75,11 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
 
 /// Answers a query with the parameters `search`, `filter`, `sort` and `limit`.
 fn search(folder: &Path, query: &str) -> io::Result<Vec<u8>> {
-    let parameter = |name: &str| {
-        query
-            .split('&')
-            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
-    };
+    let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let words = parameter("search").unwrap_or_default().to_lowercase();
     let matches = |entry: &Value| {
         let id = entry["id"].as_str().unwrap_or_default().to_lowercase();
-        let has_tag = |tag: &str| {
-            entry["tags"]
-                .as_array()
-                .is_some_and(|tags| tags.contains(&json!(tag)))
-        };
+        let has_tag = |tag: &str| entry["tags"].as_array().is_some_and(|tags| tags.contains(&json!(tag)));
         words.split('+').all(|word| id.contains(word)) && parameter("filter").is_none_or(has_tag)
     };
     let index = fs::read_to_string(folder.join(SEARCH_INDEX))?;
@@ -114,10 +103,7 @@ impl Hub {
     pub fn with_model(name: &str) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         publish_model(folder.path(), name);
-        let hub = Self {
-            url: serve(folder.path()),
-            folder,
-        };
+        let hub = Self { url: serve(folder.path()), folder };
         hub.list(name, "mlx");
         hub
     }
@@ -189,10 +175,6 @@ pub fn publish_model(root: &Path, name: &str) -> PathBuf {
         .expect("a folder")
         .flatten()
         .map(|file| json!({ "rfilename": file.file_name().to_str() }));
-    fs::write(
-        listing,
-        json!({ "siblings": Value::from_iter(siblings) }).to_string(),
-    )
-    .expect("a listing");
+    fs::write(listing, json!({ "siblings": Value::from_iter(siblings) }).to_string()).expect("a listing");
     files
 }

@@ -30,9 +30,6 @@ pub(crate) fn detach_volume(state: &Path) {
     let models = state.join("node/models");
     let [outer, inner] = [state, &models].map(|path| path.metadata().map(|found| found.dev()).ok());
     if cfg!(target_os = "macos") && inner.is_some() && inner != outer {
-        let _ = Command::new("hdiutil")
-            .args(["detach", "-force"])
-            .arg(models)
-            .output();
+        let _ = Command::new("hdiutil").args(["detach", "-force"]).arg(models).output();
     }
 }

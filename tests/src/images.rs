@@ -56,10 +56,7 @@ pub fn question(file: &Path) -> Value {
 /// Whether an endpoint lists a model with `vision`; `None` while it does not list it.
 pub fn is_listed_with_vision(port: u16, model: &str) -> Option<bool> {
     let listed: Value = serde_json::from_str(&crate::get_from(port, "/v1/models").1).ok()?;
-    let entry = listed["data"]
-        .as_array()?
-        .iter()
-        .find(|entry| entry["id"] == model)?;
+    let entry = listed["data"].as_array()?.iter().find(|entry| entry["id"] == model)?;
     entry["vision"].as_bool()
 }
 
@@ -76,9 +73,7 @@ pub fn top_logprobs(answer: &Value) -> Vec<Vec<f64>> {
     let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
     let of_token = |token: &Value| -> Vec<f64> {
         let top = items(&token["top_logprobs"]);
-        top.iter()
-            .map(|entry| entry["logprob"].as_f64().unwrap())
-            .collect()
+        top.iter().map(|entry| entry["logprob"].as_f64().unwrap()).collect()
     };
     let tokens = items(&answer["choices"][0]["logprobs"]["content"]);
     tokens.iter().map(of_token).collect()

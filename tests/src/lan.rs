@@ -20,10 +20,7 @@ impl Lan {
     /// A bridge without hosts.
     #[expect(clippy::new_without_default, reason = "it changes the system")]
     pub fn new() -> Self {
-        let lan = Self {
-            name: format!("pom{}", std::process::id()),
-            hosts: Vec::new(),
-        };
+        let lan = Self { name: format!("pom{}", std::process::id()), hosts: Vec::new() };
         let switch = lan.switch();
         let made = ip(&["netns", "add", &switch])
             && ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"])
@@ -54,15 +51,7 @@ impl Lan {
     /// Gives a host another address, as a DHCP server would.
     pub fn address(&self, namespace: &str, address: &str) {
         let done = ip(&["-n", namespace, "addr", "flush", "dev", "eth0"])
-            && ip(&[
-                "-n",
-                namespace,
-                "addr",
-                "add",
-                &format!("{address}/16"),
-                "dev",
-                "eth0",
-            ])
+            && ip(&["-n", namespace, "addr", "add", &format!("{address}/16"), "dev", "eth0"])
             && ip(&["-n", namespace, "route", "replace", "default", "dev", "eth0"]);
         assert!(done, "{namespace} got no address");
     }
@@ -83,10 +72,7 @@ impl Lan {
         let mut tc = command_on(namespace, "tc");
         tc.args(["qdisc", "replace", "dev", "eth0", "root", "tbf", "rate", rate]);
         let shaped = tc.args(["burst", "256kb", "latency", "10ms"]).status();
-        assert!(
-            shaped.is_ok_and(|status| status.success()),
-            "shaping needs tc and the kernel's sch_tbf"
-        );
+        assert!(shaped.is_ok_and(|status| status.success()), "shaping needs tc and the kernel's sch_tbf");
     }
 
     /// Plugs a host's cable in or out.

@@ -58,16 +58,9 @@ pub fn check(initial: &str, history: &[Operation]) -> Result<(), String> {
 /// Computes the zone of each value. Fails on reads that no write explains.
 fn zones<'a>(initial: &'a str, history: &'a [Operation]) -> Result<BTreeMap<&'a str, Zone>, String> {
     let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
-    let beginning = Zone {
-        first_end: 0,
-        last_begin: 0,
-    };
+    let beginning = Zone { first_end: 0, last_begin: 0 };
     zones.insert(initial, beginning);
-    let reads = || {
-        history
-            .iter()
-            .filter(|op| !op.write && op.outcome == Outcome::Done)
-    };
+    let reads = || history.iter().filter(|op| !op.write && op.outcome == Outcome::Done);
     for write in history.iter().filter(|op| op.write) {
         let seen = reads().filter(|read| read.value == write.value);
         let first_seen = seen.map(|read| read.answered).min();
@@ -80,21 +73,12 @@ fn zones<'a>(initial: &'a str, history: &'a [Operation]) -> Result<BTreeMap<&'a 
             (Outcome::Failed | Outcome::Unknown, None) => continue,
             (Outcome::Unknown, Some(first_seen)) => first_seen,
         };
-        let zone = Zone {
-            first_end: answered,
-            last_begin: write.asked,
-        };
+        let zone = Zone { first_end: answered, last_begin: write.asked };
         if zones.insert(&write.value, zone).is_some() {
-            return Err(format!(
-                "`{}` is written twice: this history cannot be checked",
-                write.value
-            ));
+            return Err(format!("`{}` is written twice: this history cannot be checked", write.value));
         }
         if let Some(early) = reads().find(|read| read.value == write.value && read.answered < write.asked) {
-            return Err(format!(
-                "`{}` was read at {}, before it was written",
-                early.value, early.answered
-            ));
+            return Err(format!("`{}` was read at {}, before it was written", early.value, early.answered));
         }
     }
     for read in reads() {
@@ -109,11 +93,8 @@ fn zones<'a>(initial: &'a str, history: &'a [Operation]) -> Result<BTreeMap<&'a 
 
 /// Checks that no forward zone overlaps another one or contains a backward zone.
 fn check_overlaps(zones: &BTreeMap<&str, Zone>) -> Result<(), String> {
-    let forward: Vec<(&str, Zone)> = zones
-        .iter()
-        .map(|(v, z)| (*v, *z))
-        .filter(|(_, z)| z.is_forward())
-        .collect();
+    let forward: Vec<(&str, Zone)> =
+        zones.iter().map(|(v, z)| (*v, *z)).filter(|(_, z)| z.is_forward()).collect();
     for (i, (value, zone)) in forward.iter().enumerate() {
         for (other, inner) in zones {
             let clash = if inner.is_forward() {
@@ -143,13 +124,7 @@ mod tests {
     use super::*;
 
     fn op(write: bool, value: &str, asked: u64, answered: u64, outcome: Outcome) -> Operation {
-        Operation {
-            write,
-            value: value.into(),
-            asked,
-            answered,
-            outcome,
-        }
+        Operation { write, value: value.into(), asked, answered, outcome }
     }
 
     fn write(value: &str, asked: u64, answered: u64) -> Operation {
@@ -199,13 +174,7 @@ mod tests {
                 read("a", 9, 10),
             ],
             // Two readers that see two writes in different orders.
-            vec![
-                write("a", 1, 20),
-                write("b", 1, 20),
-                read("a", 2, 3),
-                read("b", 4, 5),
-                read("a", 6, 7),
-            ],
+            vec![write("a", 1, 20), write("b", 1, 20), read("a", 2, 3), read("b", 4, 5), read("a", 6, 7)],
         ] {
             assert!(check("0", &history).is_err(), "{history:?}");
         }
@@ -223,12 +192,8 @@ mod tests {
             if op.asked > first_end || op.outcome == Outcome::Failed {
                 return false;
             }
-            let rest: Vec<Operation> = left
-                .iter()
-                .enumerate()
-                .filter(|(j, _)| *j != i)
-                .map(|(_, op)| op.clone())
-                .collect();
+            let rest: Vec<Operation> =
+                left.iter().enumerate().filter(|(j, _)| *j != i).map(|(_, op)| op.clone()).collect();
             match (op.write, op.value == current) {
                 (true, _) => brute_force(&op.value, &rest),
                 (false, same) => same && brute_force(current, &rest),

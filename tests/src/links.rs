@@ -28,11 +28,7 @@ pub fn problems_of_manual(root: &Path) -> Vec<String> {
     }
     // The repository's README leads to the manual, and needs no way back.
     targets.remove(&root.join("README.md"));
-    problems.extend(
-        targets
-            .keys()
-            .map(|page| format!("{}: the index does not lead to it", name(page))),
-    );
+    problems.extend(targets.keys().map(|page| format!("{}: the index does not lead to it", name(page))));
     problems
 }
 
@@ -48,12 +44,7 @@ pub fn problems_of_source(root: &Path, source: &str) -> Vec<String> {
     };
     let paths =
         paths.filter(|path| (path.starts_with("docs/") || is_top_page(path)) && !path.contains(['{', '*']));
-    let broken = |path: &str| {
-        Some(format!(
-            "{path}: {}",
-            follow(&root.join("README.md"), path).err()?
-        ))
-    };
+    let broken = |path: &str| Some(format!("{path}: {}", follow(&root.join("README.md"), path).err()?));
     paths.filter_map(broken).collect()
 }
 
@@ -82,21 +73,10 @@ fn without_blocks(page: &str) -> String {
 /// The targets of a page's links and pictures, except those on other hosts.
 fn links(page: &str) -> Vec<String> {
     let prose = without_blocks(page);
-    let prose: String = prose
-        .lines()
-        .flat_map(|line| line.split('`').step_by(2))
-        .collect();
+    let prose: String = prose.lines().flat_map(|line| line.split('`').step_by(2)).collect();
     let mut links = Vec::new();
-    for (start, end) in [
-        ("](", ')'),
-        (" src=\"", '"'),
-        (" srcset=\"", '"'),
-        (" href=\"", '"'),
-    ] {
-        let targets = prose
-            .split(start)
-            .skip(1)
-            .filter_map(|rest| rest.split(end).next());
+    for (start, end) in [("](", ')'), (" src=\"", '"'), (" srcset=\"", '"'), (" href=\"", '"')] {
+        let targets = prose.split(start).skip(1).filter_map(|rest| rest.split(end).next());
         links.extend(targets.filter(|link| !link.contains("://")).map(str::to_owned));
     }
     links
@@ -107,9 +87,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for heading in without_blocks(page).lines().filter(|line| line.starts_with('#')) {
         let kept = heading.trim_start_matches('#').trim().chars();
-        let kept: String = kept
-            .filter(|sign| sign.is_alphanumeric() || " -_".contains(*sign))
-            .collect();
+        let kept: String = kept.filter(|sign| sign.is_alphanumeric() || " -_".contains(*sign)).collect();
         let first = kept.replace(' ', "-").to_lowercase();
         let (mut anchor, mut repeats) = (first.clone(), 0);
         while !anchors.insert(anchor) {

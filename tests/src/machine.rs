@@ -37,20 +37,12 @@ impl Machine {
 
     /// A machine on a LAN of the test's own, with the default ports.
     pub fn on_lan(namespace: &str) -> Self {
-        let ports = Ports {
-            node: 7710,
-            coordinator: 7711,
-            quic: 7712,
-        };
+        let ports = Ports { node: 7710, coordinator: 7711, quic: 7712 };
         Self::new(ports, Some(namespace.to_owned()))
     }
 
     fn new(ports: Ports, namespace: Option<String>) -> Self {
-        let Ports {
-            node,
-            coordinator,
-            quic,
-        } = ports;
+        let Ports { node, coordinator, quic } = ports;
         let state = tempfile::tempdir().expect("a temporary folder");
         Self {
             state,
@@ -113,11 +105,7 @@ impl Machine {
         let from = self.state.path().join("node");
         // What runs there may replace a file meanwhile, and `cp` misses the one that it has listed.
         let copied = (0..5).any(|_| {
-            let status = Command::new("cp")
-                .arg("-r")
-                .arg(&from)
-                .arg(copy.state.path())
-                .status();
+            let status = Command::new("cp").arg("-r").arg(&from).arg(copy.state.path()).status();
             status.expect("cp").success()
         });
         assert!(copied, "no copy");
@@ -308,11 +296,7 @@ impl Machine {
     }
 
     fn ports(&self) -> Ports {
-        Ports {
-            node: self.node,
-            coordinator: self.coordinator,
-            quic: self.quic,
-        }
+        Ports { node: self.node, coordinator: self.coordinator, quic: self.quic }
     }
 
     /// Sends a request to its coordinator's admin socket: status and answer.
@@ -339,11 +323,7 @@ impl Machine {
     /// The `pomona` command there, with the settings of the machine.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = self.program(&self.programs.join("pomona").to_string_lossy());
-        let listens = if self.namespace.is_some() {
-            "0.0.0.0"
-        } else {
-            "127.0.0.1"
-        };
+        let listens = if self.namespace.is_some() { "0.0.0.0" } else { "127.0.0.1" };
         host::calm_sensors(&mut command, &self.configuration());
         if self.configuration().exists() {
             command.arg("--config").arg(self.configuration());
@@ -371,9 +351,7 @@ impl Machine {
 
 /// Sends a signal to a process that the test has started.
 pub fn send(signal: &str, pid: u32) {
-    let sent = Command::new("kill")
-        .args([&format!("-{signal}"), &pid.to_string()])
-        .status();
+    let sent = Command::new("kill").args([&format!("-{signal}"), &pid.to_string()]).status();
     assert!(sent.expect("kill").success());
     if signal == "STOP" {
         processes::wait_until_stopped(pid);

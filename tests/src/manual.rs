@@ -44,9 +44,7 @@ fn commands_in(page: &str) -> Vec<String> {
 /// The command after `$ ` or `MACHINE$ `.
 fn without_prompt(line: &str) -> Option<&str> {
     let (machine, command) = line.split_once("$ ")?;
-    let is_name = machine
-        .chars()
-        .all(|sign| sign.is_ascii_alphanumeric() || sign == '-');
+    let is_name = machine.chars().all(|sign| sign.is_ascii_alphanumeric() || sign == '-');
     is_name.then_some(command)
 }
 
@@ -55,9 +53,6 @@ mod tests {
     #[test]
     fn console_blocks_give_their_commands_and_not_their_output() {
         let page = "pomona a\n```sh\npomona b\n```\n```console\n$ pomona c \\\n--all\npomona d costs 5$ a day\nmini-1$ pomona e\n```";
-        assert_eq!(
-            super::commands_in(page),
-            ["pomona b", "pomona c --all", "pomona e"]
-        );
+        assert_eq!(super::commands_in(page), ["pomona b", "pomona c --all", "pomona e"]);
     }
 }

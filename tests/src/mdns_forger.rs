@@ -37,10 +37,7 @@ fn service(cluster: &str, i: u64, draw: u64) -> Vec<u8> {
     let kind = ["_pomona", "_udp", "local"];
     let instance = format!("coordinator-{i}-{draw:08x}");
     let host = format!("forged-{i}-{draw:08x}");
-    let (instance, host) = (
-        [instance.as_str(), kind[0], kind[1], kind[2]],
-        [host.as_str(), "local"],
-    );
+    let (instance, host) = ([instance.as_str(), kind[0], kind[1], kind[2]], [host.as_str(), "local"]);
     let mut packet = vec![0, 0, 0x84, 0, 0, 0, 0, 4, 0, 0, 0, 0];
     let mut record = |owner: &[&str], kind: u16, data: Vec<u8>| {
         packet.extend(name(owner));
@@ -52,27 +49,15 @@ fn service(cluster: &str, i: u64, draw: u64) -> Vec<u8> {
     };
     record(&kind, 12, name(&instance));
     let port = 1024 + (draw % 60_000) as u16;
-    record(
-        &instance,
-        33,
-        [&[0, 0, 0, 0][..], &port.to_be_bytes(), &name(&host)].concat(),
-    );
-    let text = [
-        "v=1".to_owned(),
-        format!("cluster={cluster}"),
-        format!("n={}", draw % 1_000_000),
-    ];
-    let text = text
-        .iter()
-        .flat_map(|part| [&[part.len() as u8], part.as_bytes()].concat());
+    record(&instance, 33, [&[0, 0, 0, 0][..], &port.to_be_bytes(), &name(&host)].concat());
+    let text = ["v=1".to_owned(), format!("cluster={cluster}"), format!("n={}", draw % 1_000_000)];
+    let text = text.iter().flat_map(|part| [&[part.len() as u8], part.as_bytes()].concat());
     record(&instance, 16, text.collect());
     record(&host, 1, [&[10, 77], &(draw as u16).to_be_bytes()[..]].concat());
     packet
 }
 
 fn name(labels: &[&str]) -> Vec<u8> {
-    let labels = labels
-        .iter()
-        .flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat());
+    let labels = labels.iter().flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat());
     labels.chain([0]).collect()
 }

@@ -8,18 +8,8 @@ use pomona_rig::wrapped;
 
 /// Where groups are made, with the names of what is in use, of the limit, and of what keeps it from swap at 0.
 const VERSIONS: [(&str, &str, &str, &str); 2] = [
-    (
-        "/sys/fs/cgroup/memory",
-        "memory.usage_in_bytes",
-        "memory.limit_in_bytes",
-        "memory.swappiness",
-    ),
-    (
-        "/sys/fs/cgroup",
-        "memory.current",
-        "memory.max",
-        "memory.swap.max",
-    ),
+    ("/sys/fs/cgroup/memory", "memory.usage_in_bytes", "memory.limit_in_bytes", "memory.swappiness"),
+    ("/sys/fs/cgroup", "memory.current", "memory.max", "memory.swap.max"),
 ];
 
 /// A memory cgroup. Dropping it removes the group if it is empty.
@@ -48,9 +38,7 @@ impl MemoryGroup {
     /// A command that goes into the group before it begins, with all that it starts.
     pub fn confine(&self, command: &Command) -> Command {
         let mut shell = Command::new("sh");
-        shell
-            .args(["-c", "echo $$ > \"$0\" && exec \"$@\""])
-            .arg(self.folder.join("cgroup.procs"));
+        shell.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(self.folder.join("cgroup.procs"));
         wrapped(shell, command)
     }
 

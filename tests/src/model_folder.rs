@@ -76,10 +76,7 @@ fn weights(version: usize, width: usize) -> Vec<u8> {
         shapes.push((format!("model.layers.0.{norm}_layernorm"), vec![width]));
     }
     for part in ["q", "k", "v", "o"] {
-        shapes.push((
-            format!("model.layers.0.self_attn.{part}_proj"),
-            vec![width, width],
-        ));
+        shapes.push((format!("model.layers.0.self_attn.{part}_proj"), vec![width, width]));
     }
     for part in ["gate", "up", "down"] {
         shapes.push((format!("model.layers.0.mlp.{part}_proj"), vec![width, width]));

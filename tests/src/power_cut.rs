@@ -13,9 +13,7 @@ impl Disk {
     pub fn build() -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         let mut compiler = Command::new("cc");
-        compiler
-            .args(["-shared", "-fPIC", "-o"])
-            .arg(disk.path("syncs.so"));
+        compiler.args(["-shared", "-fPIC", "-o"]).arg(disk.path("syncs.so"));
         compiler.arg(crate::root().join("tests/src/power_cut/syncs.c"));
         assert!(compiler.status().unwrap().success());
         disk
@@ -82,11 +80,7 @@ fn lacks_contents(synced: &BTreeSet<String>, path: &Path) -> bool {
 fn below(path: &Path) -> Vec<PathBuf> {
     let mut paths = vec![path.to_owned()];
     if path.symlink_metadata().unwrap().is_dir() {
-        paths.extend(
-            fs::read_dir(path)
-                .unwrap()
-                .flat_map(|entry| below(&entry.unwrap().path())),
-        );
+        paths.extend(fs::read_dir(path).unwrap().flat_map(|entry| below(&entry.unwrap().path())));
     }
     paths
 }

@@ -32,9 +32,7 @@ pub(crate) fn wait_until_stopped(pid: u32) {
     let threads: &[&str] = if cfg!(target_os = "linux") { &["-L"] } else { &[] };
     eventually("the process has stopped", SOON, || {
         let states = ps(&[threads, &["-o", "state=", "-p", &pid.to_string()]].concat());
-        states
-            .split_whitespace()
-            .all(|state| state.starts_with(['T', 'Z']))
+        states.split_whitespace().all(|state| state.starts_with(['T', 'Z']))
     });
 }
 
@@ -42,9 +40,7 @@ pub(crate) fn wait_until_stopped(pid: u32) {
 pub(crate) fn pin(pid: u32, core: usize) {
     if cfg!(target_os = "linux") {
         // `taskset` fails if a thread ends meanwhile.
-        eventually("the process is pinned", SOON, || {
-            resources::pin(pid, &core.to_string()).is_ok()
-        });
+        eventually("the process is pinned", SOON, || resources::pin(pid, &core.to_string()).is_ok());
     }
 }
 

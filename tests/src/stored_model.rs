@@ -21,11 +21,8 @@ pub(crate) fn copy_to(state: &Path) {
     fs::create_dir_all(&models).expect("a folder");
     // A running node skips folders with this ending.
     let partial = models.join(format!("{MODEL}.partial"));
-    let copied = Command::new("cp")
-        .arg("-Rp")
-        .arg(template.join("node/models").join(MODEL))
-        .arg(&partial)
-        .status();
+    let copied =
+        Command::new("cp").arg("-Rp").arg(template.join("node/models").join(MODEL)).arg(&partial).status();
     assert!(copied.expect("cp").success());
     // A node trusts a record without stamps that is newer than the files, and would otherwise hash the copy.
     let path = partial.join("pomona.json");

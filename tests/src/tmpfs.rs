@@ -36,10 +36,7 @@ impl Mounted {
     /// Makes it little larger than its contents, so that filling it takes no memory.
     pub fn shrink(&self) {
         eventually("the file system shrinks", SOON, || {
-            let df = Command::new("df")
-                .args(["-B1", "--output=used"])
-                .arg(&self.0)
-                .output();
+            let df = Command::new("df").args(["-B1", "--output=used"]).arg(&self.0).output();
             let printed = String::from_utf8(df.expect("df").stdout).unwrap();
             let used: u64 = printed.split_whitespace().last().unwrap().parse().unwrap();
             self.resize(used + SPARE_BYTES)

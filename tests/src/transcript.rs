@@ -27,10 +27,7 @@ pub fn sections(page: &str) -> Vec<Section> {
         } else if is_console {
             sections.last_mut().expect("a heading").add(line);
         } else if let Some(heading) = line.strip_prefix("## ") {
-            sections.push(Section {
-                heading: heading.to_owned(),
-                commands: Vec::new(),
-            });
+            sections.push(Section { heading: heading.to_owned(), commands: Vec::new() });
         }
     }
     sections.retain(|section| !section.commands.is_empty());
@@ -62,9 +59,7 @@ pub fn matches(shown: &str, printed: &str) -> bool {
 }
 
 fn normalised(text: &str) -> Vec<String> {
-    let lines = text
-        .lines()
-        .map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+    let lines = text.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
     lines.filter(|line| !line.is_empty()).collect()
 }
 

@@ -136,10 +136,7 @@ fn modules_have_no_import_cycles() {
         }
         circles.extend(find_circle(graph).map(|circle| format!("{}: {circle}", root.display())));
     }
-    assert!(
-        crates_with_imports > 20,
-        "only {crates_with_imports} crates have imports"
-    );
+    assert!(crates_with_imports > 20, "only {crates_with_imports} crates have imports");
     assert!(circles.is_empty(), "import circles:\n{}", circles.join("\n"));
 }
 
@@ -157,22 +154,13 @@ fn cycles_are_found_through_groups_and_reexports_but_not_comments_or_tests() {
     for (b, expected) in [
         ("use crate::a::A;", Some("a -> b -> a")),
         ("use crate::{\n    c::{C, D},\n    A,\n};", Some("a -> b -> a")),
-        (
-            "#[cfg(test)]\nfn t() {\n}\nfn f(_: crate::A) {}",
-            Some("a -> b -> a"),
-        ),
+        ("#[cfg(test)]\nfn t() {\n}\nfn f(_: crate::A) {}", Some("a -> b -> a")),
         ("use crate::{c::{C, a},};", None),
         ("// See crate::a.", None),
-        (
-            "#[cfg(test)]\nmod tests {\n    use x;\n    use crate::A;\n}",
-            None,
-        ),
+        ("#[cfg(test)]\nmod tests {\n    use x;\n    use crate::A;\n}", None),
     ] {
-        let files = [
-            ("lib.rs", "mod a; mod b; mod c; pub use a::A;"),
-            ("a.rs", "use crate::b::B;"),
-            ("b.rs", b),
-        ];
+        let files =
+            [("lib.rs", "mod a; mod b; mod c; pub use a::A;"), ("a.rs", "use crate::b::B;"), ("b.rs", b)];
         assert_eq!(circle_in(&files).as_deref(), expected, "{b}");
     }
 }

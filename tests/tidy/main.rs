@@ -30,22 +30,14 @@ fn metadata() -> &'static Value {
 /// Direct dependencies of every crate of ours, tests and build scripts left out.
 fn direct() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = metadata();
-    let members: BTreeSet<&str> = metadata["workspace_members"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|id| id.as_str().unwrap())
-        .collect();
+    let members: BTreeSet<&str> =
+        metadata["workspace_members"].as_array().unwrap().iter().map(|id| id.as_str().unwrap()).collect();
     let packages = metadata["packages"].as_array().unwrap();
     packages
         .iter()
         .filter(|package| members.contains(package["id"].as_str().unwrap()))
         .map(|package| {
-            let normal = package["dependencies"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .filter(|d| d["kind"].is_null());
+            let normal = package["dependencies"].as_array().unwrap().iter().filter(|d| d["kind"].is_null());
             let names = normal.map(|d| d["name"].as_str().unwrap().to_owned()).collect();
             (package["name"].as_str().unwrap().to_owned(), names)
         })
@@ -67,22 +59,15 @@ fn transitive(name: &str) -> BTreeSet<String> {
         .iter()
         .map(|node| (node["id"].as_str().unwrap(), node))
         .collect();
-    let start = packages
-        .iter()
-        .find(|(_, n)| **n == name)
-        .map(|(id, _)| *id)
-        .expect("a member");
+    let start = packages.iter().find(|(_, n)| **n == name).map(|(id, _)| *id).expect("a member");
     let (mut seen, mut todo) = (BTreeSet::new(), vec![start]);
     while let Some(id) = todo.pop() {
         if !seen.insert(id) {
             continue;
         }
         for dependency in nodes[id]["deps"].as_array().unwrap() {
-            let normal = dependency["dep_kinds"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .any(|kind| kind["kind"].is_null());
+            let normal =
+                dependency["dep_kinds"].as_array().unwrap().iter().any(|kind| kind["kind"].is_null());
             if normal {
                 todo.push(dependency["pkg"].as_str().unwrap());
             }
@@ -96,16 +81,9 @@ fn sources() -> Vec<PathBuf> {
 }
 
 fn tracked(patterns: &[&str]) -> Vec<PathBuf> {
-    let output = Command::new("git")
-        .arg("ls-files")
-        .args(patterns)
-        .current_dir(root())
-        .output()
-        .expect("git");
-    String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .map(|line| root().join(line))
-        .collect()
+    let output =
+        Command::new("git").arg("ls-files").args(patterns).current_dir(root()).output().expect("git");
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| root().join(line)).collect()
 }
 
 fn is_test(path: &Path) -> bool {
@@ -132,9 +110,7 @@ fn pure_crates_link_no_runtime_socket_mlx_or_randomness() {
         "pomona-image",
     ] {
         let linked = transitive(name);
-        for banned in [
-            "tokio", "quinn", "rustls", "axum", "hyper", "mlx-rs", "openraft", "ureq",
-        ] {
+        for banned in ["tokio", "quinn", "rustls", "axum", "hyper", "mlx-rs", "openraft", "ureq"] {
             assert!(!linked.contains(banned), "{name} links {banned}");
         }
     }
@@ -174,26 +150,14 @@ fn each_heavy_library_lives_in_one_crate() {
         ("image", vec!["pomona-image"]),
         ("fast_image_resize", vec!["pomona-image"]),
         ("minijinja", vec!["pomona-text"]),
-        (
-            "axum",
-            vec![
-                "pomona-admin",
-                "pomona-api",
-                "pomona-coordinator",
-                "pomona-dispatch",
-                "pomona-node",
-            ],
-        ),
+        ("axum", vec!["pomona-admin", "pomona-api", "pomona-coordinator", "pomona-dispatch", "pomona-node"]),
         ("prometheus", vec!["pomona-api"]),
         ("macmon", vec!["pomona-probe"]),
         ("sysinfo", vec!["pomona-probe"]),
         ("rustix", vec!["pomona-clocks", "pomona-probe", "pomona-store"]),
     ] {
-        let users: Vec<&str> = direct
-            .iter()
-            .filter(|(_, deps)| deps.contains(library))
-            .map(|(name, _)| name.as_str())
-            .collect();
+        let users: Vec<&str> =
+            direct.iter().filter(|(_, deps)| deps.contains(library)).map(|(name, _)| name.as_str()).collect();
         let mut home = home;
         home.sort_unstable();
         assert_eq!(users, home, "users of {library}");
@@ -205,11 +169,7 @@ fn crate_dependencies_follow_the_layering() {
     let direct = direct();
     assert!(!direct["pomona-coordinator"].contains("pomona-node"));
     assert!(!direct["pomona-node"].contains("pomona-coordinator"));
-    assert!(
-        direct["pomona-common"]
-            .iter()
-            .all(|name| !name.starts_with("pomona"))
-    );
+    assert!(direct["pomona-common"].iter().all(|name| !name.starts_with("pomona")));
     for name in [
         "pomona-wire",
         "pomona-routing",
@@ -218,10 +178,7 @@ fn crate_dependencies_follow_the_layering() {
         "pomona-batch",
         "pomona-image",
     ] {
-        let ours: Vec<&String> = direct[name]
-            .iter()
-            .filter(|dep| dep.starts_with("pomona"))
-            .collect();
+        let ours: Vec<&String> = direct[name].iter().filter(|dep| dep.starts_with("pomona")).collect();
         assert_eq!(ours, ["pomona-common"], "{name}");
     }
     for name in ["pomona-decide", "pomona-node-decide"] {
@@ -230,10 +187,7 @@ fn crate_dependencies_follow_the_layering() {
     }
     // It links that crate for the types of the admin API, but cannot call it.
     assert!(!direct["pomona-node"].contains("pomona-decide"));
-    assert!(
-        !transitive("pomona").contains("mlx-rs"),
-        "only the engine links MLX"
-    );
+    assert!(!transitive("pomona").contains("mlx-rs"), "only the engine links MLX");
 }
 
 #[test]
@@ -289,11 +243,8 @@ fn code_for_linux_is_linted() {
     for path in sources() {
         let text = fs::read_to_string(&path).unwrap();
         for (line, next) in text.lines().zip(text.lines().skip(1)) {
-            let is_hidden = [
-                r#"#[cfg(target_os = "linux")]"#,
-                r#"#[cfg(not(target_os = "macos"))]"#,
-            ]
-            .contains(&line.trim());
+            let is_hidden = [r#"#[cfg(target_os = "linux")]"#, r#"#[cfg(not(target_os = "macos"))]"#]
+                .contains(&line.trim());
             assert!(
                 !is_hidden || (next.ends_with(';') && !next.contains("mod ")),
                 "{}: write `cfg(any(target_os = \"linux\", clippy))` before `{next}`",
@@ -307,12 +258,7 @@ fn code_for_linux_is_linted() {
 fn no_todo_markers_remain() {
     for path in sources() {
         let text = fs::read_to_string(&path).unwrap();
-        for word in [
-            concat!("TO", "DO"),
-            concat!("FIX", "ME"),
-            concat!("XX", "X"),
-            concat!("todo", "!("),
-        ] {
+        for word in [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("todo", "!(")] {
             assert!(!text.contains(word), "{} contains {word}", path.display());
         }
     }
@@ -322,10 +268,7 @@ fn no_todo_markers_remain() {
 fn every_variable_that_is_read_is_documented() {
     let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     for name in pomona_cluster_config::VARIABLES {
-        assert!(
-            page.contains(&format!("`{name}`")),
-            "{name} is not in docs/reference/configuration.md"
-        );
+        assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/reference/configuration.md");
     }
 }
 
@@ -339,22 +282,12 @@ fn every_route_is_documented_with_its_access() {
             assert!(forwarded.is_some() && row.open_to == "operator", "{row:?}");
             continue;
         }
-        let path = row
-            .path
-            .replace("{*id}", "NAME")
-            .replace("{id}", "ID")
-            .replace("{class}", "CLASS");
+        let path = row.path.replace("{*id}", "NAME").replace("{id}", "ID").replace("{class}", "CLASS");
         assert!(page.contains(&path), "{path} is not in docs/reference/api.md");
-        assert!(
-            matches!(row.open_to, "everybody" | "loopback" | "operator"),
-            "{path}"
-        );
+        assert!(matches!(row.open_to, "everybody" | "loopback" | "operator"), "{path}");
     }
-    let open: Vec<&str> = pomona_api::ROUTES
-        .iter()
-        .filter(|row| row.open_to == "everybody")
-        .map(|row| row.path)
-        .collect();
+    let open: Vec<&str> =
+        pomona_api::ROUTES.iter().filter(|row| row.open_to == "everybody").map(|row| row.path).collect();
     assert_eq!(
         open,
         ["/healthz", "/", "/page/files/{*id}", "/page/session"],
@@ -365,18 +298,10 @@ fn every_route_is_documented_with_its_access() {
 #[test]
 fn the_manual_lists_exactly_the_admin_routes_with_their_access() {
     let page = fs::read_to_string(root().join("docs/reference/admin-api.md")).unwrap();
-    let rows = page
-        .lines()
-        .filter(|line| line.contains(" /admin/v1/") && line.starts_with("| `"));
+    let rows = page.lines().filter(|line| line.contains(" /admin/v1/") && line.starts_with("| `"));
     let documented = rows.map(|row| row.split(" | ").take(2).collect::<Vec<_>>().join(" | "));
-    let declared = pomona_admin::routes().map(|route| {
-        format!(
-            "| `{} {}` | {:?}",
-            route.method.as_str(),
-            route.path,
-            route.access
-        )
-    });
+    let declared = pomona_admin::routes()
+        .map(|route| format!("| `{} {}` | {:?}", route.method.as_str(), route.path, route.access));
     let (documented, declared): (BTreeSet<_>, BTreeSet<_>) = (documented.collect(), declared.collect());
     let differing: Vec<_> = documented.symmetric_difference(&declared).collect();
     assert!(differing.is_empty(), "{differing:#?}");
@@ -409,12 +334,8 @@ fn every_planted_patch_applies() {
     let mut count = 0;
     for entry in std::fs::read_dir(root().join("tests/sim/planted")).unwrap() {
         let patch = entry.unwrap().path();
-        let checked = Command::new("git")
-            .args(["apply", "--check"])
-            .arg(&patch)
-            .current_dir(root())
-            .output()
-            .unwrap();
+        let checked =
+            Command::new("git").args(["apply", "--check"]).arg(&patch).current_dir(root()).output().unwrap();
         let why = String::from_utf8_lossy(&checked.stderr);
         assert!(checked.status.success(), "{}: {why}", patch.display());
         count += 1;

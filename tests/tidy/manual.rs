@@ -9,30 +9,15 @@ use pomona_tests::root;
 use crate::{is_test, tracked};
 
 /// Files whose text users may see: programs, scripts, the dashboard, alert rules and the Grafana dashboard.
-const SOURCES: &[&str] = &[
-    "*.rs",
-    "*.sh",
-    "*.js",
-    "*.html",
-    "*.py",
-    "*.yml",
-    "docs/monitoring/*.json",
-];
+const SOURCES: &[&str] = &["*.rs", "*.sh", "*.js", "*.html", "*.py", "*.yml", "docs/monitoring/*.json"];
 
 #[test]
 fn every_link_of_the_manual_and_of_messages_resolves() {
     let mut problems = problems_of_manual(&root());
     // This file plants bad links.
-    for file in tracked(SOURCES)
-        .iter()
-        .filter(|file| !file.ends_with("tidy/manual.rs"))
-    {
+    for file in tracked(SOURCES).iter().filter(|file| !file.ends_with("tidy/manual.rs")) {
         let broken = problems_of_source(&root(), &fs::read_to_string(file).unwrap());
-        problems.extend(
-            broken
-                .iter()
-                .map(|problem| format!("{}: {problem}", file.display())),
-        );
+        problems.extend(broken.iter().map(|problem| format!("{}: {problem}", file.display())));
     }
     assert!(problems.is_empty(), "{problems:#?}");
 }
@@ -62,19 +47,13 @@ fn planted_bad_links_are_found() {
     assert_eq!(problems_of_manual(root), expected);
     let source =
         r#"bail!("see docs/guides/keys.md#keys."); echo '(docs/keys.md)'; "docs/guides/keys.md#limits""#;
-    let expected = [
-        "docs/keys.md: no such file",
-        "docs/guides/keys.md#limits: no such heading",
-    ];
+    let expected = ["docs/keys.md: no such file", "docs/guides/keys.md#limits: no such heading"];
     assert_eq!(problems_of_source(root, source), expected);
 }
 
 /// The code of a source file, without comments and unit tests, and with continued strings joined.
 fn printed_text(source: &str) -> String {
-    let code = source
-        .split("#[cfg(test)]\nmod tests {")
-        .next()
-        .unwrap_or_default();
+    let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
     Vec::from_iter(lines).join("\n").replace("\\\n", "")
 }
@@ -106,8 +85,5 @@ fn reworded_error_is_found() {
     let source =
         "// no quorum\nbail!(\"{name} is \\\n    too old\");\n#[cfg(test)]\nmod tests { \"no answer\" }";
     let page = "- **`… is too old`**, **`no quorum`**: a\n- **`no answer`**: b\n- **It is slow.** c";
-    assert_eq!(
-        stale_quotes(page, &[printed_text(source)]),
-        ["no quorum", "no answer"]
-    );
+    assert_eq!(stale_quotes(page, &[printed_text(source)]), ["no quorum", "no answer"]);
 }

@@ -7,12 +7,7 @@ use pomona_tests::root;
 use crate::{is_test, sources};
 
 /// The module itself, and code that users do not run.
-const EXEMPT: [&str; 4] = [
-    "common/src/durable.rs",
-    "xtask",
-    "fuzz",
-    "node/engine/src/kernel/emulator",
-];
+const EXEMPT: [&str; 4] = ["common/src/durable.rs", "xtask", "fuzz", "node/engine/src/kernel/emulator"];
 
 #[test]
 fn the_product_renames_files_only_through_durable() {
@@ -23,17 +18,8 @@ fn the_product_renames_files_only_through_durable() {
         }
         let text = fs::read_to_string(&path).unwrap();
         let product = text.split("mod tests {").next().unwrap();
-        for bare in [
-            "fs::rename",
-            ".persist(",
-            ".persist_noclobber(",
-            "Command::new(\"mv\")",
-        ] {
-            assert!(
-                !product.contains(bare),
-                "{} has {bare}: use `durable::publish`",
-                path.display()
-            );
+        for bare in ["fs::rename", ".persist(", ".persist_noclobber(", "Command::new(\"mv\")"] {
+            assert!(!product.contains(bare), "{} has {bare}: use `durable::publish`", path.display());
         }
     }
 }

@@ -134,14 +134,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Stages => ("stages", stages::stages(&programs, rounds)),
         Kind::Images => ("images", images::images(&programs, rounds)),
         Kind::Gateway => ("gateway", gateway::gateway(&programs)),
-        Kind::Viewer => (
-            "viewer",
-            viewer::viewer(&programs).map(|figures| (figures, Value::Null)),
-        ),
-        Kind::Idle => (
-            "idle",
-            idle::idle(&programs).map(|figures| (figures, Value::Null)),
-        ),
+        Kind::Viewer => ("viewer", viewer::viewer(&programs).map(|figures| (figures, Value::Null))),
+        Kind::Idle => ("idle", idle::idle(&programs).map(|figures| (figures, Value::Null))),
         Kind::Telemetry => ("telemetry", of_crate("pomona-decide", "telemetry")),
         Kind::Planner => ("planner", of_crate("pomona-decide", "planner")),
         Kind::Weights => ("weights", of_crate("pomona-node", "weights")),
@@ -180,10 +174,9 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
             up::build().map(drop)
         }
         // Without MLX.
-        Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => run(
-            "build",
-            cargo().args(["build", "--release", "--locked", "-p", "pomona"]),
-        ),
+        Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => {
+            run("build", cargo().args(["build", "--release", "--locked", "-p", "pomona"]))
+        }
         _ => Ok(()),
     }
 }

@@ -10,9 +10,8 @@ use sha2::{Digest, Sha256};
 
 /// Runs a command with its output on the terminal.
 pub(crate) fn run(what: &str, command: &mut Command) -> anyhow::Result<()> {
-    let status = command
-        .status()
-        .with_context(|| format!("{what}: cannot start {:?}", command.get_program()))?;
+    let status =
+        command.status().with_context(|| format!("{what}: cannot start {:?}", command.get_program()))?;
     if !status.success() {
         bail!("{what}: {:?} ended with {status}", command.get_program());
     }
@@ -52,10 +51,7 @@ pub(crate) fn build_tool(program: impl AsRef<OsStr>) -> Command {
 
 /// The packages of the lockfile, as `cargo metadata` describes them.
 pub(crate) fn locked_packages() -> anyhow::Result<Vec<serde_json::Value>> {
-    let json = output(
-        "cargo metadata",
-        cargo().args(["metadata", "--format-version", "1", "--locked"]),
-    )?;
+    let json = output("cargo metadata", cargo().args(["metadata", "--format-version", "1", "--locked"]))?;
     let mut metadata: serde_json::Value = serde_json::from_str(&json)?;
     Ok(serde_json::from_value(metadata["packages"].take())?)
 }

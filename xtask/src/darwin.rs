@@ -50,20 +50,14 @@ pub(crate) fn cross_build(run_path: &str) -> anyhow::Result<PathBuf> {
     let (zig, wheels) = (zig()?, METAL_BUILDS[0].wheels);
     let libraries = wheels.install()?.join(LIBRARIES);
     let archive = c_layer::compile(&Toolchain::zig_for_macos(&zig), &mlx::mlx_sys_folder()?, wheels)?;
-    let link = Link {
-        search: vec![archive, libraries],
-        bindings: None,
-        run_path: run_path.into(),
-    };
+    let link = Link { search: vec![archive, libraries], bindings: None, run_path: run_path.into() };
     let (settings, stubs) = (mlx::folder().join("cross.toml"), mlx::folder().join("sdk"));
     write_if_changed(&settings, &config::cross(&link))?;
     sdk::write(&stubs, &zig)?;
 
     let mut command = cargo();
     command.args(["build", "--profile", RELEASE, "--locked", "--target", MAC_TARGET]);
-    command
-        .args(["-p", "pomona", "-p", "pomona-engine", "--config"])
-        .arg(settings);
+    command.args(["-p", "pomona", "-p", "pomona-engine", "--config"]).arg(settings);
     command
         .env("SDKROOT", stubs)
         .env("MACOSX_DEPLOYMENT_TARGET", MIN_MACOS.to_string())
@@ -82,11 +76,7 @@ pub(crate) fn ensure_target() -> anyhow::Result<()> {
     if has_target()? {
         return Ok(());
     }
-    run(
-        "rustup",
-        Command::new("rustup").args(["target", "add", MAC_TARGET]),
-    )
-    .with_context(|| {
+    run("rustup", Command::new("rustup").args(["target", "add", MAC_TARGET])).with_context(|| {
         format!("Rust lacks its library for Macs: with a network, run rustup target add {MAC_TARGET}")
     })
 }
@@ -96,15 +86,12 @@ pub(crate) fn rust_tool(name: &str) -> anyhow::Result<Command> {
     let mut tool = Command::new(rustc_path(&["target-libdir"])?.with_file_name("bin").join(name));
     // Not every tool finds rustc's LLVM library by itself.
     let libraries = rustc_path(&["sysroot"])?.join("lib");
-    tool.env("LD_LIBRARY_PATH", &libraries)
-        .env("DYLD_FALLBACK_LIBRARY_PATH", libraries);
+    tool.env("LD_LIBRARY_PATH", &libraries).env("DYLD_FALLBACK_LIBRARY_PATH", libraries);
     Ok(tool)
 }
 
 fn rustc_path(query: &[&str]) -> anyhow::Result<PathBuf> {
-    Ok(output("rustc", Command::new("rustc").arg("--print").args(query))?
-        .trim()
-        .into())
+    Ok(output("rustc", Command::new("rustc").arg("--print").args(query))?.trim().into())
 }
 
 fn zig() -> anyhow::Result<PathBuf> {

@@ -45,11 +45,7 @@ enum Build {
 }
 
 impl Build {
-    const NATIVE: Self = if cfg!(target_os = "macos") {
-        Self::Mac
-    } else {
-        Self::Linux
-    };
+    const NATIVE: Self = if cfg!(target_os = "macos") { Self::Mac } else { Self::Linux };
 
     fn is_for_mac(self) -> bool {
         self != Self::Linux
@@ -58,18 +54,10 @@ impl Build {
 
 pub(crate) fn dist(target: Option<Target>, url: Option<&str>) -> anyhow::Result<()> {
     // It becomes part of a shell script and of Ruby.
-    let is_plain = |url: &str| {
-        url.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b":/._-~%+@".contains(&byte))
-    };
-    ensure!(
-        url.is_none_or(is_plain),
-        "--url takes a plain address of a folder, without a query"
-    );
-    let (out, url) = (
-        crate::target().join("dist"),
-        url.map(|url| url.trim_end_matches('/')),
-    );
+    let is_plain =
+        |url: &str| url.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":/._-~%+@".contains(&byte));
+    ensure!(url.is_none_or(is_plain), "--url takes a plain address of a folder, without a query");
+    let (out, url) = (crate::target().join("dist"), url.map(|url| url.trim_end_matches('/')));
     if target.is_none() || Build::NATIVE.is_for_mac() {
         mlx::ensure_for_packages()?;
         return pack(&up::build()?, &out, url);
@@ -101,16 +89,10 @@ fn pack_build(build: Build, programs: &Path, out: &Path, url: Option<&str>) -> a
     let sum = write_checksum(out, &name)?;
 
     let published = format!("\nfrom='{}'\n", url.unwrap_or_default());
-    fs::write(
-        out.join("install.sh"),
-        include_str!("../../install.sh").replace("\nfrom=''\n", &published),
-    )?;
+    fs::write(out.join("install.sh"), include_str!("../../install.sh").replace("\nfrom=''\n", &published))?;
     if build.is_for_mac() {
         let url = url.map_or_else(|| format!("file://{}", out.display()), str::to_owned);
-        fs::write(
-            out.join("pomona.rb"),
-            packages::formula(&format!("{url}/{name}"), &sum),
-        )?;
+        fs::write(out.join("pomona.rb"), packages::formula(&format!("{url}/{name}"), &sum))?;
     } else if exists("dpkg-deb") {
         write_checksum(out, &packages::deb(&tree, &staging, out)?)?;
     }
@@ -136,10 +118,7 @@ fn stage(build: Build, programs: &Path, tree: &Path) -> anyhow::Result<()> {
     let pomona = || Command::new(&runnable);
     run("manual pages", pomona().arg("man-pages").arg(man))?;
     for (shell, path) in COMPLETIONS {
-        write_if_changed(
-            &tree.join(path),
-            &output("completions", pomona().args(["completions", shell]))?,
-        )?;
+        write_if_changed(&tree.join(path), &output("completions", pomona().args(["completions", shell]))?)?;
     }
     let mut documents = Command::new("cp");
     documents.current_dir(crate::root());
@@ -149,10 +128,7 @@ fn stage(build: Build, programs: &Path, tree: &Path) -> anyhow::Result<()> {
     run("cp", documents.arg(&doc))?;
     notices::write(build, &doc, &libexec, &bundled)?;
     // Packages must not depend on the builder's umask.
-    run(
-        "chmod",
-        Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree),
-    )
+    run("chmod", Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree))
 }
 
 /// An unoptimised `pomona` for this machine. Its commands are the same on every platform.

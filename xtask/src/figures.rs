@@ -62,16 +62,13 @@ pub(crate) fn commit() -> Option<String> {
         return Some(packed.trim().to_owned());
     }
     let mut git = Command::new("git");
-    git.current_dir(crate::root())
-        .args(["rev-parse", "--short", "HEAD"]);
+    git.current_dir(crate::root()).args(["rev-parse", "--short", "HEAD"]);
     Some(output("git", &mut git).ok()?.trim().to_owned())
 }
 
 fn machine() -> String {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info
-        .lines()
-        .find_map(|line| line.strip_prefix("model name")?.split(": ").nth(1));
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split(": ").nth(1));
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let processor = format!("{} cores, {}", cores, model.unwrap_or("unknown processor").trim());
     match gpu() {
@@ -83,22 +80,16 @@ fn machine() -> String {
 /// The name of an NVIDIA GPU.
 pub(crate) fn gpu() -> Option<String> {
     let mut ask = Command::new("nvidia-smi");
-    let answer = ask
-        .args(["--query-gpu=name", "--format=csv,noheader"])
-        .output()
-        .ok()?;
+    let answer = ask.args(["--query-gpu=name", "--format=csv,noheader"]).output().ok()?;
     let names = String::from_utf8_lossy(&answer.stdout).into_owned();
     let name = names.lines().next().filter(|_| answer.status.success())?;
     Some(name.trim().to_owned())
 }
 
 fn openblas() -> String {
-    let packages = Command::new("dpkg-query")
-        .args(["-W", "-f", "${Version}", "libopenblas0-pthread"])
-        .output();
-    packages
-        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-        .unwrap_or_default()
+    let packages =
+        Command::new("dpkg-query").args(["-W", "-f", "${Version}", "libopenblas0-pthread"]).output();
+    packages.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -111,9 +102,7 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 
 /// Tells a cell of `bench::rounds` from a group of figures.
 fn is_cell(value: &Value) -> bool {
-    ["value", "rounds", "failures"]
-        .iter()
-        .all(|field| value.get(*field).is_some())
+    ["value", "rounds", "failures"].iter().all(|field| value.get(*field).is_some())
 }
 
 fn rows(figures: &Value) -> Vec<Row<'_>> {
@@ -233,10 +222,7 @@ mod tests {
     #[test]
     fn numbers_are_rounded_and_counts_are_exact() {
         let numbers = json!([0.2194, 1.544, 80.039, 1566.65, -123.0, 1_048_576, 27]);
-        assert_eq!(
-            number(&numbers),
-            "0.219 to 1.54 to 80.0 to 1,567 to -123 to 1,048,576 to 27"
-        );
+        assert_eq!(number(&numbers), "0.219 to 1.54 to 80.0 to 1,567 to -123 to 1,048,576 to 27");
     }
 
     #[test]

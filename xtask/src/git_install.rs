@@ -9,11 +9,7 @@ use crate::commands::run;
 
 pub(crate) fn install(prefix: &Path) -> anyhow::Result<()> {
     let repository = tempfile::tempdir()?;
-    for arguments in [
-        "init -q",
-        "add -A",
-        "-c user.name=test -c user.email= commit -qm snapshot",
-    ] {
+    for arguments in ["init -q", "add -A", "-c user.name=test -c user.email= commit -qm snapshot"] {
         let mut git = Command::new("git");
         git.current_dir(crate::root())
             .env("GIT_DIR", repository.path())
@@ -28,10 +24,6 @@ pub(crate) fn install(prefix: &Path) -> anyhow::Result<()> {
         .args(["--git", &url, "--prefix", "."])
         .current_dir(prefix)
         .output()?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

@@ -73,19 +73,10 @@ impl HubModel {
         let partial = folder.with_extension("partial");
         for file in self.files {
             let mut curl = Command::new("curl");
-            curl.args([
-                "--fail",
-                "--silent",
-                "--show-error",
-                "--location",
-                "--create-dirs",
-            ])
-            .args(["--max-time", "600", "--output"])
-            .arg(partial.join(file))
-            .arg(format!(
-                "https://huggingface.co/{}/resolve/main/{file}",
-                self.repository
-            ));
+            curl.args(["--fail", "--silent", "--show-error", "--location", "--create-dirs"])
+                .args(["--max-time", "600", "--output"])
+                .arg(partial.join(file))
+                .arg(format!("https://huggingface.co/{}/resolve/main/{file}", self.repository));
             run(&format!("download of {file}"), &mut curl)?;
         }
         let digest = sha256(&fs::read(partial.join(WEIGHTS))?);

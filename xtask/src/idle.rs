@@ -22,19 +22,14 @@ pub(crate) fn beside(
         eprintln!("error: {error:#}");
     }
     first?;
-    second
-        .map_err(|_| anyhow!("a step panicked"))?
-        .unwrap_or_else(|| background(report))
+    second.map_err(|_| anyhow!("a step panicked"))?.unwrap_or_else(|| background(report))
 }
 
 /// Lowers this thread, and so every process that it starts.
 fn become_idle() -> bool {
     let thread = std::fs::read_link("/proc/thread-self").unwrap_or_default();
     thread.file_name().is_some_and(|id| {
-        let lowered = Command::new("chrt")
-            .args(["--idle", "--pid", "0"])
-            .arg(id)
-            .status();
+        let lowered = Command::new("chrt").args(["--idle", "--pid", "0"]).arg(id).status();
         lowered.is_ok_and(|status| status.success())
     })
 }

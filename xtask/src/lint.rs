@@ -31,17 +31,13 @@ pub(crate) fn verify(report: &mut Report) -> anyhow::Result<()> {
 /// Lists the files that git does not ignore, each with its first line.
 fn files() -> anyhow::Result<Vec<(String, String)>> {
     let mut git = Command::new("git");
-    git.current_dir(crate::root())
-        .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+    git.current_dir(crate::root()).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let paths = output("git", &mut git)?;
     let files = paths.split_terminator('\0').filter_map(|path| {
         // Git lists a deleted file until that is staged.
         let file = File::open(crate::root().join(path)).ok()?;
         let first_line = BufReader::new(file.take(MAX_SHEBANG_BYTES)).lines().next();
-        Some((
-            path.to_owned(),
-            first_line.and_then(Result::ok).unwrap_or_default(),
-        ))
+        Some((path.to_owned(), first_line.and_then(Result::ok).unwrap_or_default()))
     });
     Ok(files.collect())
 }
@@ -49,11 +45,7 @@ fn files() -> anyhow::Result<Vec<(String, String)>> {
 /// Runs a tool in the script's folder, where it finds the script's neighbours and their configuration.
 fn check(script: &Script<'_>, tool: &mut Command) -> anyhow::Result<()> {
     let path = crate::root().join(script.path);
-    run(
-        script.path,
-        tool.current_dir(path.parent().unwrap_or(Path::new("/")))
-            .arg(&path),
-    )
+    run(script.path, tool.current_dir(path.parent().unwrap_or(Path::new("/"))).arg(&path))
 }
 
 fn javascript(scripts: &[&Script<'_>]) -> anyhow::Result<()> {
@@ -74,10 +66,7 @@ fn python(scripts: &[&Script<'_>]) -> anyhow::Result<()> {
     let tools = python::install("lint")?;
     for script in scripts {
         let mut ruff = Command::new(tools.join("bin/ruff"));
-        check(
-            script,
-            ruff.args(["check", "--quiet", "--isolated", "--no-cache"]),
-        )?;
+        check(script, ruff.args(["check", "--quiet", "--isolated", "--no-cache"]))?;
         if !script.is_test {
             let mut mypy = python::python(&tools);
             mypy.args(["-m", "mypy", "--config-file"])
@@ -97,9 +86,6 @@ fn shell_and_workflows(scripts: &[&Script<'_>]) -> anyhow::Result<()> {
         check(script, Command::new(&shellcheck).arg("--norc"))?;
     }
     let mut actionlint = Command::new(tools.join("actionlint"));
-    actionlint
-        .current_dir(crate::root())
-        .args(["-pyflakes=", "-shellcheck"])
-        .arg(shellcheck);
+    actionlint.current_dir(crate::root()).args(["-pyflakes=", "-shellcheck"]).arg(shellcheck);
     run("workflows", &mut actionlint)
 }

@@ -107,9 +107,7 @@ pub(crate) fn chat(agent: &ureq::Agent, base: &str, mut body: Value) -> anyhow::
         last_s: streamed.last.context("no content")?.as_secs_f64(),
         whole_s,
         prompt_tokens,
-        cached_tokens: streamed.usage["prompt_tokens_details"]["cached_tokens"]
-            .as_u64()
-            .unwrap_or(0),
+        cached_tokens: streamed.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0),
         tokens,
         drafted_tokens: accounting["drafted_tokens"].as_u64().unwrap_or(0),
         accepted_tokens: accounting["accepted_tokens"].as_u64().unwrap_or(0),
@@ -156,9 +154,7 @@ pub(crate) fn closed_loop_with(
         };
         let clients: Vec<_> = (0..streams).map(|nth| scope.spawn(move || client(nth))).collect();
         for client in clients {
-            client
-                .join()
-                .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+            client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
         Ok(())
     })?;
@@ -184,9 +180,7 @@ pub(crate) fn mixed(
     one(&agent, server, &server.model, "warm up", 4, &server.batch)?;
     let mut mixed = Mixed::default();
     for i in 0..6 {
-        mixed
-            .unloaded_s
-            .push(interactive(&format!("def add_{i}(a, b):"))?.first_s);
+        mixed.unloaded_s.push(interactive(&format!("def add_{i}(a, b):"))?.first_s);
     }
     let began = Instant::now();
     let end = began + time;
@@ -203,9 +197,7 @@ pub(crate) fn mixed(
             }
             Ok(())
         };
-        let clients: Vec<_> = (0..streams)
-            .map(|stream| scope.spawn(move || batch(stream)))
-            .collect();
+        let clients: Vec<_> = (0..streams).map(|stream| scope.spawn(move || batch(stream))).collect();
         std::thread::sleep(3 * pause);
         let mut samples = Vec::new();
         while Instant::now() + 2 * pause < end {
@@ -213,9 +205,7 @@ pub(crate) fn mixed(
             std::thread::sleep(pause);
         }
         for client in clients {
-            client
-                .join()
-                .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+            client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
         Ok(samples)
     })?;

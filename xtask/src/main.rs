@@ -1,11 +1,7 @@
 //! `cargo xtask`: the development commands. Each does the set-up it needs, and reports at its end
 //! what ran, and what was skipped and why.
 #![forbid(unsafe_code)]
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "this is a tool for the terminal"
-)]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "this is a tool for the terminal")]
 
 mod bench;
 mod commands;

@@ -14,14 +14,8 @@ pub(crate) const NAME: &str = "smollm2-135m-instruct";
 const SHA256: &str = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53";
 /// Real models of other families for tests: the requirements file with their parts, and the SHA-256 of the whole.
 const OTHER_FAMILIES: [(&str, &str); 2] = [
-    (
-        "gemma",
-        "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818",
-    ),
-    (
-        "qwen",
-        "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32",
-    ),
+    ("gemma", "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818"),
+    ("qwen", "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32"),
 ];
 
 /// Imports the GGUF file into the store below `state` unless it is there.
@@ -35,8 +29,7 @@ pub(crate) fn ensure(state: &Path, pomona: &Path) -> anyhow::Result<&'static str
 /// Pulls a file or folder into the store below `state`, and returns the stored folder.
 pub(crate) fn import(pomona: &Path, state: &Path, name: &str, source: &Path) -> anyhow::Result<PathBuf> {
     let mut pull = Command::new(pomona);
-    pull.env("POMONA_STATE", state)
-        .args(["model", "pull", "--name", name]);
+    pull.env("POMONA_STATE", state).args(["model", "pull", "--name", name]);
     run("model pull", pull.arg(source))?;
     Ok(state.join("node/models").join(name))
 }
@@ -52,10 +45,7 @@ pub(crate) fn gguf() -> anyhow::Result<PathBuf> {
 
 /// The checked GGUF files of Gemma 3 270M and Qwen2.5-Coder 0.5B.
 pub(crate) fn other_families() -> anyhow::Result<Vec<PathBuf>> {
-    OTHER_FAMILIES
-        .into_iter()
-        .map(|(name, sha256)| join_parts(name, sha256))
-        .collect()
+    OTHER_FAMILIES.into_iter().map(|(name, sha256)| join_parts(name, sha256)).collect()
 }
 
 /// The checked GGUF file of Qwen2.5-Coder 0.5B.

@@ -23,26 +23,13 @@ pub(crate) fn install(file: &str) -> anyhow::Result<PathBuf> {
     std::fs::write(folder.join("package.json"), &wanted)?;
     println!("installing coding agents (packages for Node)");
     let mut npm = Command::new("npm");
-    npm.args([
-        "install",
-        "--no-audit",
-        "--no-fund",
-        "--ignore-scripts",
-        "--silent",
-    ]);
+    npm.args(["install", "--no-audit", "--no-fund", "--ignore-scripts", "--silent"]);
     run("npm", npm.current_dir(&folder))?;
     // These two put the program for this machine in its place.
-    for script in [
-        "@anthropic-ai/claude-code/install.cjs",
-        "opencode-ai/postinstall.mjs",
-    ] {
+    for script in ["@anthropic-ai/claude-code/install.cjs", "opencode-ai/postinstall.mjs"] {
         let script = folder.join("node_modules").join(script);
         let mut node = Command::new("node");
-        run(
-            "node",
-            node.arg(&script)
-                .current_dir(script.parent().context("no folder")?),
-        )?;
+        run("node", node.arg(&script).current_dir(script.parent().context("no folder")?))?;
     }
     std::fs::write(done, wanted)?;
     Ok(folder)

@@ -10,11 +10,8 @@ use crate::python;
 
 /// The page's folder, from the repository's root.
 pub(crate) const FOLDER: &str = "common/api/page";
-const BROWSERS: [&str; 3] = [
-    "chromium",
-    "google-chrome",
-    "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome",
-];
+const BROWSERS: [&str; 3] =
+    ["chromium", "google-chrome", "/Applications/Google Chrome.app/Contents/MacOS/Google Chrome"];
 
 /// Finds Chromium, or installs it where this user may.
 pub(crate) fn browser() -> anyhow::Result<&'static str> {
@@ -27,10 +24,7 @@ pub(crate) fn browser() -> anyhow::Result<&'static str> {
 
 /// The variables with which the test of the page runs.
 pub(crate) fn test_variables(browser: &str) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
-    Ok(vec![
-        ("POMONA_TEST_BROWSER", browser.into()),
-        ("POMONA_TEST_PLAYWRIGHT", python::install("browser")?),
-    ])
+    Ok(vec![("POMONA_TEST_BROWSER", browser.into()), ("POMONA_TEST_PLAYWRIGHT", python::install("browser")?)])
 }
 
 /// Checks format, lints and types.

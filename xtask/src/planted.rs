@@ -51,11 +51,7 @@ impl Bug {
             Some(test) => vec![Check::tests(test)],
         };
         Ok(Self {
-            name: patch
-                .file_stem()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned(),
+            name: patch.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             does: text.lines().next().unwrap_or_default().to_owned(),
             checks,
             patch: patch.to_owned(),
@@ -76,10 +72,7 @@ pub(crate) fn planted(folder: Option<&Path>) -> anyhow::Result<()> {
     patches.retain(|path| path.extension().is_some_and(|extension| extension == "patch"));
     patches.sort();
     ensure!(!patches.is_empty(), "no *.patch in {}", folder.display());
-    let bugs: Vec<Bug> = patches
-        .iter()
-        .map(|patch| Bug::read(patch))
-        .collect::<Result<_, _>>()?;
+    let bugs: Vec<Bug> = patches.iter().map(|patch| Bug::read(patch)).collect::<Result<_, _>>()?;
 
     let copy = Copy::make()?;
     println!("the sources as they are");
@@ -89,10 +82,7 @@ pub(crate) fn planted(folder: Option<&Path>) -> anyhow::Result<()> {
     for check in checks {
         copy.build(check)?;
         let (notices, report) = copy.check(check)?;
-        ensure!(
-            !notices,
-            "{check:?} finds fault with the sources as they are: {report}"
-        );
+        ensure!(!notices, "{check:?} finds fault with the sources as they are: {report}");
     }
     let mut rows = Vec::new();
     for bug in &bugs {
@@ -109,10 +99,7 @@ pub(crate) fn planted(folder: Option<&Path>) -> anyhow::Result<()> {
         println!("{verdict:10} {:14} {}\n{:25} {report}", bug.name, bug.does, "");
         rows.push(json!({ "bug": bug.name, "does": bug.does, "caught": caught, "by": report }));
     }
-    let missed = rows
-        .iter()
-        .filter(|row| row["caught"] == Value::Bool(false))
-        .count();
+    let missed = rows.iter().filter(|row| row["caught"] == Value::Bool(false)).count();
     let outcome = json!({ "planted": rows, "ran": bugs.len(), "skipped": [] }).to_string();
     let raw = crate::target().join("sim");
     fs::create_dir_all(&raw)?;
@@ -134,13 +121,9 @@ impl Copy {
     /// Brings the copy up to date; files that have not changed keep their times, so that little is built again.
     fn make() -> anyhow::Result<Self> {
         let folder = crate::target().join("planted");
-        let copy = Self {
-            tree: folder.join("tree"),
-            build: folder.join("build"),
-        };
+        let copy = Self { tree: folder.join("tree"), build: folder.join("build") };
         let mut list = Command::new("git");
-        list.args(["ls-files", "--cached", "--others", "--exclude-standard"])
-            .current_dir(crate::root());
+        list.args(["ls-files", "--cached", "--others", "--exclude-standard"]).current_dir(crate::root());
         // Files that the sources no longer have would be built too.
         let names = output("git ls-files", &mut list)?;
         copy.drop_others(&copy.tree, &names.lines().map(Path::new).collect())?;
@@ -184,9 +167,7 @@ impl Copy {
             git.arg("--reverse");
         }
         // This folder does not exist: otherwise git would patch the repository around the copy.
-        git.arg(patch)
-            .current_dir(&self.tree)
-            .env("GIT_DIR", self.build.join("none"));
+        git.arg(patch).current_dir(&self.tree).env("GIT_DIR", self.build.join("none"));
         run(&format!("{}", patch.display()), &mut git)
     }
 
@@ -222,9 +203,7 @@ impl Copy {
             Check::Sim => cargo.args(["build", "--profile", CI, "--locked", "-q", "-p", "pomona-sim"]),
             Check::Tests(arguments) if arguments.first().is_some_and(|first| first == "test") => {
                 let (packages, _) = split(&arguments[1..]);
-                cargo
-                    .args(["test", "--profile", CI, "--locked", "-q", "--no-run"])
-                    .args(packages)
+                cargo.args(["test", "--profile", CI, "--locked", "-q", "--no-run"]).args(packages)
             }
             Check::Tests(other) => bail!("a bug is caught by `sim` or by `test ...`, not by {other:?}"),
         };
@@ -242,27 +221,17 @@ impl Copy {
             Check::Tests(arguments) => {
                 let (packages, filter) = split(arguments.get(1..).unwrap_or_default());
                 let mut cargo = self.cargo();
-                cargo
-                    .args(["test", "--profile", CI, "--locked", "-q"])
-                    .args(packages)
-                    .arg("--")
-                    .args(filter);
+                cargo.args(["test", "--profile", CI, "--locked", "-q"]).args(packages).arg("--").args(filter);
                 cargo
             }
         };
-        let done = command
-            .stderr(Stdio::null())
-            .output()
-            .context("cannot run the check")?;
+        let done = command.stderr(Stdio::null()).output().context("cannot run the check")?;
         let report = String::from_utf8_lossy(&done.stdout);
         let says =
             |line: &&str| line.starts_with("seed ") || line.contains("panicked") || line.ends_with("FAILED");
         let first = report.lines().find(says);
         let is_caught = !done.status.success() && first.is_some();
-        Ok((
-            is_caught,
-            first.unwrap_or("nothing was noticed").trim().to_owned(),
-        ))
+        Ok((is_caught, first.unwrap_or("nothing was noticed").trim().to_owned()))
     }
 }
 

@@ -12,20 +12,14 @@ pub(crate) fn program() -> anyhow::Result<PathBuf> {
     if exists("prometheus") {
         return Ok("prometheus".into());
     }
-    ensure!(
-        cfg!(target_os = "linux"),
-        "Prometheus is missing: brew install prometheus"
-    );
+    ensure!(cfg!(target_os = "linux"), "Prometheus is missing: brew install prometheus");
     let folder = crate::target().join("prometheus");
     let program = folder.join("usr/bin/prometheus");
     if !program.exists() {
         std::fs::create_dir_all(&folder)?;
         let unpack = "{ apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; } \
                       && dpkg-deb --extract prometheus_*.deb .";
-        run(
-            "Prometheus",
-            Command::new("sh").args(["-c", unpack]).current_dir(folder),
-        )?;
+        run("Prometheus", Command::new("sh").args(["-c", unpack]).current_dir(folder))?;
     }
     Ok(program)
 }

@@ -35,9 +35,7 @@ pub(crate) fn install_for_platform(requirements: &str, platform: &str) -> anyhow
 }
 
 fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
-    let file = crate::root()
-        .join("xtask/mlx")
-        .join(format!("{requirements}.txt"));
+    let file = crate::root().join("xtask/mlx").join(format!("{requirements}.txt"));
     let folder = crate::target().join("py").join(requirements);
     let wanted = fs::read_to_string(&file)?;
     let is_current = fs::read_to_string(folder.join(".done")).is_ok_and(|installed| installed == wanted);
@@ -45,11 +43,7 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
         return Ok(folder);
     }
     let has_hashes = wanted.contains("--hash=");
-    let python = if has_hashes {
-        interpreter::any()?
-    } else {
-        interpreter::supported()?
-    };
+    let python = if has_hashes { interpreter::any()? } else { interpreter::supported()? };
     // The installed version stays whole until the new one is.
     let partial = folder.with_added_extension("partial");
     let _ = fs::remove_dir_all(&partial);
@@ -66,10 +60,7 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
         pip.args(["--no-deps", "--require-hashes", "--ignore-requires-python"]);
     }
     run_pip(requirements, &mut pip)?;
-    fs::write(
-        partial.join(INTERPRETER_FILE),
-        python.as_os_str().as_encoded_bytes(),
-    )?;
+    fs::write(partial.join(INTERPRETER_FILE), python.as_os_str().as_encoded_bytes())?;
     fs::write(partial.join(".done"), wanted)?;
     let _ = fs::remove_dir_all(&folder);
     fs::rename(partial, &folder)?;
@@ -106,12 +97,8 @@ pub(crate) fn run_pip(what: &str, pip: &mut Command) -> anyhow::Result<()> {
 
 /// The message for a failure of pip that printed these errors.
 fn explain(what: &str, errors: &str) -> String {
-    const NO_NETWORK: [&str; 4] = [
-        "NewConnectionError",
-        "NameResolutionError",
-        "ConnectTimeoutError",
-        "ProxyError",
-    ];
+    const NO_NETWORK: [&str; 4] =
+        ["NewConnectionError", "NameResolutionError", "ConnectTimeoutError", "ProxyError"];
     const CUT_DOWNLOAD: [&str; 5] = [
         "DO NOT MATCH THE HASHES",
         "IncompleteRead",
@@ -150,11 +137,7 @@ pub(crate) fn with_openblas(packages: &Path) -> anyhow::Result<()> {
         .context("OpenBLAS is not installed")?;
     for entry in fs::read_dir(packages.join("mlx_cpu.libs"))? {
         let path = entry?.path();
-        let name = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name.starts_with("libblas-") && !path.is_symlink() {
             fs::remove_file(&path)?;
             std::os::unix::fs::symlink(&system, &path)?;
@@ -172,10 +155,7 @@ mod tests {
         let offline = "WARNING: Retrying (Retry(total=0)) after connection broken by 'NewConnectionError(': Failed to \
             establish a new connection')': /simple/deno/\nERROR: No matching distribution found for deno==2.9.8\n";
         let cut = "ERROR: THESE PACKAGES DO NOT MATCH THE HASHES FROM THE REQUIREMENTS FILE.\n    Expected sha256 bc\n";
-        for (errors, way_out) in [
-            (offline, "connect to the network"),
-            (cut, "run the command again"),
-        ] {
+        for (errors, way_out) in [(offline, "connect to the network"), (cut, "run the command again")] {
             let message = explain("deno", errors);
             assert!(message.contains(way_out) && !message.contains('\n'), "{message}");
         }

@@ -23,10 +23,7 @@ fn build_commit(commit: &str) -> anyhow::Result<PathBuf> {
     let (source, archive) = (folder.join("source"), folder.join("source.tar"));
     fs::create_dir_all(&source)?;
     let mut git = Command::new("git");
-    git.current_dir(crate::root())
-        .args(["archive", "--output"])
-        .arg(&archive)
-        .arg(commit);
+    git.current_dir(crate::root()).args(["archive", "--output"]).arg(&archive).arg(commit);
     run("the released source", &mut git)?;
     // With today's times, or cargo would take the crates of the other release for current.
     let mut tar = Command::new("tar");

@@ -78,10 +78,7 @@ fn unpack_llama(folder: &Path) -> anyhow::Result<()> {
 fn entry(folder: &Path, part: &str) -> anyhow::Result<PathBuf> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        if path
-            .file_name()
-            .is_some_and(|name| name.to_string_lossy().contains(part))
-        {
+        if path.file_name().is_some_and(|name| name.to_string_lossy().contains(part)) {
             return Ok(path);
         }
     }

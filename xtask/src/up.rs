@@ -9,16 +9,7 @@ use crate::mlx;
 /// Builds the programs in release; gives their folder.
 pub(crate) fn build() -> anyhow::Result<PathBuf> {
     let mut command = cargo();
-    command.args([
-        "build",
-        "--profile",
-        RELEASE,
-        "--locked",
-        "-p",
-        "pomona",
-        "-p",
-        "pomona-engine",
-    ]);
+    command.args(["build", "--profile", RELEASE, "--locked", "-p", "pomona", "-p", "pomona-engine"]);
     run("build", &mut command)?;
     Ok(crate::target().join(RELEASE))
 }

@@ -32,8 +32,5 @@ fn deny() -> anyhow::Result<()> {
     };
     let mut command = Command::new(program);
     command.current_dir(crate::root());
-    run(
-        "deny",
-        command.args(["--log-level", "warn", "check", "bans", "licenses", "sources"]),
-    )
+    run("deny", command.args(["--log-level", "warn", "check", "bans", "licenses", "sources"]))
 }

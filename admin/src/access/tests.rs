@@ -49,10 +49,8 @@ const READABLE: &[&str] = &[
     "updates",
 ];
 /// Routes that they may read in other areas.
-const READABLE_ROUTES: &[&str] = &[
-    "GET nodes/{node}/history/{series}/{span_s}",
-    "GET usage/series/{since_s}/{step_s}",
-];
+const READABLE_ROUTES: &[&str] =
+    &["GET nodes/{node}/history/{series}/{span_s}", "GET usage/series/{since_s}/{step_s}"];
 
 fn token(admits: Admits) -> TokenRecord {
     TokenRecord {
@@ -67,18 +65,8 @@ fn token(admits: Admits) -> TokenRecord {
 fn open_token(id: u128, admits: Admits, operator: Option<&str>) -> Command {
     let (id, token, now_s) = (TokenId::from_bits(id), token(admits), 1);
     match operator.map(str::to_owned) {
-        Some(operator) => Command::OpenOperatorToken {
-            id,
-            token,
-            operator,
-            now_s,
-        },
-        None => Command::OpenToken {
-            id,
-            token,
-            lease: None,
-            now_s,
-        },
+        Some(operator) => Command::OpenOperatorToken { id, token, operator, now_s },
+        None => Command::OpenToken { id, token, lease: None, now_s },
     }
 }
 
@@ -94,18 +82,11 @@ fn join(token: u128, node: NodeId, name: &str) -> Command {
 }
 
 fn grant(node: NodeId, name: &str) -> Command {
-    Command::GrantOperator {
-        node,
-        name: name.into(),
-        now_s: 3,
-    }
+    Command::GrantOperator { node, name: name.into(), now_s: 3 }
 }
 
 fn revoke(name: &str, node: Option<NodeId>) -> Command {
-    Command::RevokeOperator {
-        name: name.into(),
-        node,
-    }
+    Command::RevokeOperator { name: name.into(), node }
 }
 
 #[track_caller]
@@ -172,30 +153,14 @@ fn every_route_admits_exactly_its_callers() {
             (NEW, "other", any),
         ] {
             let verdict = authorize(&state, Caller::Node(caller), route, target).map_err(|error| error.code);
-            let expected = if expected {
-                Ok(())
-            } else {
-                Err(ErrorCode::Forbidden)
-            };
-            assert_eq!(
-                verdict,
-                expected,
-                "{label} by {} on {target}",
-                state.node_name(caller)
-            );
+            let expected = if expected { Ok(()) } else { Err(ErrorCode::Forbidden) };
+            assert_eq!(verdict, expected, "{label} by {} on {target}", state.node_name(caller));
         }
-        assert_eq!(
-            authorize(&state, Caller::Local, route, "other"),
-            Ok(()),
-            "{label}"
-        );
+        assert_eq!(authorize(&state, Caller::Local, route, "other"), Ok(()), "{label}");
         labels.push(label);
     }
     for expected in [LOCAL_ONLY, ANY_NODE, OWN_NODE, READABLE_ROUTES].concat() {
-        assert!(
-            labels.iter().any(|label| label == expected),
-            "{expected} is no route"
-        );
+        assert!(labels.iter().any(|label| label == expected), "{expected} is no route");
     }
 }
 
@@ -205,24 +170,11 @@ fn node_cannot_impersonate_another_by_name() {
     let comfort = route("PUT", "/admin/v1/nodes/x/comfort");
     let (own, other) = (LAPTOP.to_string(), OTHER.to_string());
     for text in ["laptop", "%6Captop", &own, &own[..8]] {
-        assert_eq!(
-            authorize(&state, Caller::Node(LAPTOP), comfort, text),
-            Ok(()),
-            "{text}"
-        );
+        assert_eq!(authorize(&state, Caller::Node(LAPTOP), comfort, text), Ok(()), "{text}");
     }
     for name in [&other, &other[..8]] {
-        done(
-            &mut state,
-            &Command::RenameNode {
-                node: LAPTOP,
-                name: name.into(),
-            },
-        );
-        assert!(
-            authorize(&state, Caller::Node(LAPTOP), comfort, name).is_err(),
-            "{name}"
-        );
+        done(&mut state, &Command::RenameNode { node: LAPTOP, name: name.into() });
+        assert!(authorize(&state, Caller::Node(LAPTOP), comfort, name).is_err(), "{name}");
     }
 }
 
@@ -230,21 +182,12 @@ fn node_cannot_impersonate_another_by_name() {
 fn denial_names_the_coordinator_and_the_grant_command() {
     let mut state = cluster();
     let keys = route("GET", "/admin/v1/keys");
-    let message = |state: &ClusterState, node| {
-        authorize(state, Caller::Node(node), keys, "")
-            .unwrap_err()
-            .message
-    };
+    let message =
+        |state: &ClusterState, node| authorize(state, Caller::Node(node), keys, "").unwrap_err().message;
     let hint = "run it on studio, or grant access there with `pomona operator add NAME --node";
     assert!(message(&state, LAPTOP).ends_with(&format!("{hint} laptop`")));
     assert!(!message(&state, RENTED).contains("operator add"));
-    done(
-        &mut state,
-        &Command::RenameNode {
-            node: LAPTOP,
-            name: "Zoë's Mac".into(),
-        },
-    );
+    done(&mut state, &Command::RenameNode { node: LAPTOP, name: "Zoë's Mac".into() });
     assert!(message(&state, LAPTOP).ends_with(&format!("{hint} {LAPTOP}`")));
 }
 
@@ -269,11 +212,7 @@ fn a_node_commits_only_changes_to_itself() {
             assert_eq!(permits(Command::RevokeNode { node, now_s }), node == own);
             assert_eq!(permits(set_availability(node, Availability::Open)), node == own);
             assert!(!permits(set_availability(node, Availability::Cordoned)));
-            assert!(!permits(Command::SetLease {
-                node,
-                lease: None,
-                now_s
-            }));
+            assert!(!permits(Command::SetLease { node, lease: None, now_s }));
             assert!(!permits(grant(node, "eve")));
         }
     }
@@ -289,9 +228,7 @@ fn a_node_undoes_its_own_drain_but_not_an_operators() {
     let mut state = cluster();
     let drain = Availability::Draining { until_s: 50 };
     let own = |availability| {
-        Caller::Node(RENTED)
-            .permit(&cluster(), set_availability(RENTED, availability))
-            .unwrap()
+        Caller::Node(RENTED).permit(&cluster(), set_availability(RENTED, availability)).unwrap()
     };
     for before in [Open, Cordoned] {
         apply(&mut state, &set_availability(RENTED, before));
@@ -314,23 +251,14 @@ fn invalid_grants_change_nothing() {
     refused(&mut state, &grant(RENTED, "eve"));
     refused(&mut state, &grant(OPERATOR, "eve"));
     refused(&mut state, &grant(NEW, "eve"));
-    refused(
-        &mut state,
-        &open_token(9, Admits::Node(MachineRole::Rented), Some("eve")),
-    );
+    refused(&mut state, &open_token(9, Admits::Node(MachineRole::Rented), Some("eve")));
     refused(&mut state, &open_token(9, Admits::Coordinator, Some("eve")));
     for name in ["", "..", "ann@studio", "a b", "zoë", &"a".repeat(33)] {
         refused(&mut state, &grant(LAPTOP, name));
-        refused(
-            &mut state,
-            &open_token(9, Admits::Node(MachineRole::Laptop), Some(name)),
-        );
+        refused(&mut state, &open_token(9, Admits::Node(MachineRole::Laptop), Some(name)));
     }
     // A rented member that joins again keeps its role.
-    done(
-        &mut state,
-        &open_token(9, Admits::Node(MachineRole::Laptop), Some("eve")),
-    );
+    done(&mut state, &open_token(9, Admits::Node(MachineRole::Laptop), Some("eve")));
     done(&mut state, &join(9, RENTED, "rented"));
     assert!(!state.operators.of_nodes.contains_key(&RENTED));
 }
@@ -340,32 +268,17 @@ fn revocation_invalidates_grants_and_unused_tokens() {
     let mut state = cluster();
     done(&mut state, &grant(LAPTOP, "ann"));
     done(&mut state, &grant(OTHER, "ann"));
-    done(
-        &mut state,
-        &open_token(9, Admits::Node(MachineRole::Laptop), Some("ann")),
-    );
+    done(&mut state, &open_token(9, Admits::Node(MachineRole::Laptop), Some("ann")));
     done(&mut state, &revoke("ann", Some(LAPTOP)));
-    done(
-        &mut state,
-        &Command::RevokeNode {
-            node: OTHER,
-            now_s: 5,
-        },
-    );
+    done(&mut state, &Command::RevokeNode { node: OTHER, now_s: 5 });
     let list = OperatorList::of(&state, 5);
-    assert_eq!(
-        (list.grants.len(), list.grants[0].node, list.tokens.len()),
-        (1, OPERATOR, 1)
-    );
+    assert_eq!((list.grants.len(), list.grants[0].node, list.tokens.len()), (1, OPERATOR, 1));
     assert!(OperatorList::of(&state, 100).tokens.is_empty());
     done(&mut state, &revoke("ann", None));
     refused(&mut state, &join(9, NEW, "new"));
     assert_eq!(state.operators, pomona_decide::Operators::default());
     // Replaying the token that carried a grant does not bring it back.
-    assert_eq!(
-        apply(&mut state, &join(1, OPERATOR, "anns-mac")),
-        Reply::Unchanged
-    );
+    assert_eq!(apply(&mut state, &join(1, OPERATOR, "anns-mac")), Reply::Unchanged);
     assert_eq!(Caller::Node(OPERATOR).role(&state), Role::Node);
 }
 
@@ -377,16 +290,10 @@ fn an_identity_lists_the_callers_routes() {
         Identity::of(&state, caller, caller.audit_name(&state).unwrap())
     };
     let (operator, rented) = (of(OPERATOR), of(RENTED));
-    assert_eq!(
-        (operator.name.as_str(), operator.is_operator),
-        ("ann@anns-mac", true)
-    );
+    assert_eq!((operator.name.as_str(), operator.is_operator), ("ann@anns-mac", true));
     assert!(
         operator.allowed.contains(&"POST /admin/v1/keys".to_owned()) && operator.own_node_only.is_empty()
     );
     assert_eq!((rented.name.as_str(), rented.is_operator), ("node:rented", false));
-    assert_eq!(
-        (rented.allowed.len(), rented.own_node_only.len()),
-        (ANY_NODE.len(), OWN_NODE.len())
-    );
+    assert_eq!((rented.allowed.len(), rented.own_node_only.len()), (ANY_NODE.len(), OWN_NODE.len()));
 }

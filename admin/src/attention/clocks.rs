@@ -18,10 +18,7 @@ pub fn wrong(status: &Status) -> impl Iterator<Item = Item> {
         }
         WrongClock::Differs { node, name, by_s } => {
             let direction = if *by_s < 0 { "behind" } else { "ahead of" };
-            let problem = format!(
-                "the clock of {name} is {} {direction} the coordinator's",
-                span(*by_s)
-            );
+            let problem = format!("the clock of {name} is {} {direction} the coordinator's", span(*by_s));
             Item::new(Warn, problem, SET_CLOCK).on(*node)
         }
     })

@@ -43,11 +43,7 @@ pub fn stopped_peers(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
         let problem = format!("coordinator {number} ({name}) has stopped writing: {why}");
         Some(Item::new(Bad, problem, MEND_DISK))
     };
-    coordinators
-        .iter()
-        .filter(|one| !one.this)
-        .filter_map(item)
-        .collect()
+    coordinators.iter().filter(|one| !one.this).filter_map(item).collect()
 }
 
 /// The coordinators that are too far from the one that answered.
@@ -57,9 +53,7 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
         None => "away".to_owned(),
     };
     let item = |coordinator: &CoordinatorStatus| {
-        let round_trip_ms = coordinator
-            .round_trip_ms
-            .filter(|ms| *ms > COORDINATOR_ROUND_TRIP_MS)?;
+        let round_trip_ms = coordinator.round_trip_ms.filter(|ms| *ms > COORDINATOR_ROUND_TRIP_MS)?;
         Some(Item::new(
             Warn,
             format!(
@@ -98,10 +92,7 @@ pub fn not_ready(status: &Status) -> Vec<Item> {
     }
     let item = |model: &UnavailableModel| {
         let is_on_its_way = status.nodes.iter().any(|node| prepares(node, &model.model));
-        let problem = format!(
-            "{} ({}) cannot answer: {}",
-            model.model, model.expected, model.cause
-        );
+        let problem = format!("{} ({}) cannot answer: {}", model.model, model.expected, model.cause);
         Item::new(if is_on_its_way { Warn } else { Bad }, problem, &model.advice)
     };
     let mut items = Vec::from_iter(status.unavailable.iter().map(item));
@@ -158,10 +149,7 @@ pub fn mixed_versions(status: &Status) -> Option<Item> {
     (!others.is_empty()).then(|| {
         Item::new(
             Warn,
-            format!(
-                "{} {run} another version than this coordinator ({here})",
-                others.join(", ")
-            ),
+            format!("{} {run} another version than this coordinator ({here})", others.join(", ")),
             "update one machine after the other: see docs/guides/upgrading.md",
         )
     })

@@ -45,11 +45,7 @@ pub fn of_state(node: &NodeStatus) -> Option<Item> {
             // These reasons end with their remedy.
             let (cause, remedy) = reason.split_once(": ")?;
             let is_missed = kind == NodeState::Lost && !node.availability.is_draining();
-            let severity = if is_missed || kind == NodeState::Crashing {
-                Bad
-            } else {
-                Warn
-            };
+            let severity = if is_missed || kind == NodeState::Crashing { Bad } else { Warn };
             Some(Item::new(severity, format!("{name} is {state}: {cause}"), remedy))
         }
         NodeState::Degraded => {
@@ -60,10 +56,7 @@ pub fn of_state(node: &NodeStatus) -> Option<Item> {
         NodeState::Stalled => {
             let stalled = node.stalled.as_ref().filter(|stalled| !stalled.is_moving())?;
             let problem = format!("{name}: {} been paused: {}", stalled.subject(), stalled.reason);
-            let remedy = format!(
-                "{}; `pomona node add USER@HOST` adds a machine for them",
-                stalled.next
-            );
+            let remedy = format!("{}; `pomona node add USER@HOST` adds a machine for them", stalled.next);
             Some(Item::new(Warn, problem, remedy))
         }
         _ => None,
@@ -77,10 +70,7 @@ fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
         Item::new(
             Warn,
             format!("the lease of {name} ends in {} min", left_s.div_ceil(60)),
-            format!(
-                "to keep the machine, run `pomona node lease {} --hours 24`",
-                shell_word(name)
-            ),
+            format!("to keep the machine, run `pomona node lease {} --hours 24`", shell_word(name)),
         )
     })
 }
@@ -94,19 +84,11 @@ fn of_disk(node: &NodeStatus) -> Option<Item> {
 }
 
 pub(super) fn of_ticket(ticket: &Ticket, status: &Status) -> Item {
-    let Ticket {
-        number, reason, text, ..
-    } = ticket;
-    let name = status
-        .node(ticket.node)
-        .map_or("a removed node", |node| node.name.as_str());
+    let Ticket { number, reason, text, .. } = ticket;
+    let name = status.node(ticket.node).map_or("a removed node", |node| node.name.as_str());
     let problem = format!("ticket {number} on {name} is open: {reason}");
-    Item::new(
-        Warn,
-        problem,
-        format!("{text}; `pomona gates close {number}` closes the ticket"),
-    )
-    .on(ticket.node)
+    Item::new(Warn, problem, format!("{text}; `pomona gates close {number}` closes the ticket"))
+        .on(ticket.node)
 }
 
 pub(super) fn of_certificate(expires_s: u64, now_s: u64) -> Option<Item> {

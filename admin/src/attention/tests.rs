@@ -41,10 +41,7 @@ fn healthy() -> Status {
     };
     Status {
         version: "0.4.0".into(),
-        raft: RaftStatus {
-            leader: Some(1),
-            ..RaftStatus::default()
-        },
+        raft: RaftStatus { leader: Some(1), ..RaftStatus::default() },
         coordinators: [1, 2, 3].map(coordinator).into(),
         nodes: vec![node(MINI, "mini")],
         ..Status::default()
@@ -52,12 +49,7 @@ fn healthy() -> Status {
 }
 
 fn facts(status: &Status) -> Facts<'_> {
-    Facts {
-        status,
-        tickets: &[],
-        certificate_expires_s: None,
-        now_s: NOW_S,
-    }
+    Facts { status, tickets: &[], certificate_expires_s: None, now_s: NOW_S }
 }
 
 fn items_after(change: impl FnOnce(&mut Status)) -> Vec<Item> {
@@ -78,27 +70,15 @@ fn severities(items: &[Item]) -> Vec<Severity> {
 fn sleeping_laptops_drains_and_a_fresh_cluster_need_no_attention() {
     assert_eq!(items_after(|_| ()), []);
     assert_eq!(items_of_node(|node| node.presence = Presence::Away), []);
-    assert_eq!(
-        items_of_node(|node| node.availability = Availability::Cordoned),
-        []
-    );
-    assert_eq!(
-        items_after(|status| status.not_ready.push("no model is loaded yet".into())),
-        []
-    );
+    assert_eq!(items_of_node(|node| node.availability = Availability::Cordoned), []);
+    assert_eq!(items_after(|status| status.not_ready.push("no model is loaded yet".into())), []);
 }
 
 #[test]
 fn a_lost_node_is_bad_unless_it_was_drained() {
-    let expected = Item::new(
-        Bad,
-        "mini is lost: it is not connected to this coordinator",
-        "run `pomona doctor` there",
-    );
-    assert_eq!(
-        items_of_node(|node| node.presence = Presence::Lost),
-        [expected.on(MINI)]
-    );
+    let expected =
+        Item::new(Bad, "mini is lost: it is not connected to this coordinator", "run `pomona doctor` there");
+    assert_eq!(items_of_node(|node| node.presence = Presence::Lost), [expected.on(MINI)]);
     let drained = items_of_node(|node| {
         node.presence = Presence::Lost;
         node.availability = Availability::Draining { until_s: 1 };
@@ -117,10 +97,7 @@ fn a_stopped_node_and_a_crashing_engine_have_their_own_verdicts() {
         }));
     });
     let problem = "mini is crashing: the engine keeps crashing";
-    assert_eq!(
-        crashing,
-        [Item::new(Bad, problem, "run `pomona doctor` there").on(MINI)]
-    );
+    assert_eq!(crashing, [Item::new(Bad, problem, "run `pomona doctor` there").on(MINI)]);
 }
 
 #[test]
@@ -133,11 +110,7 @@ fn states_of_nodes_come_with_their_remedies() {
     );
     let stalled = |next: &str| {
         items_of_node(|node| {
-            node.stalled = Some(Stalled {
-                requests: 2,
-                reason: "it is hot".into(),
-                next: next.into(),
-            });
+            node.stalled = Some(Stalled { requests: 2, reason: "it is hot".into(), next: next.into() });
         })
     };
     let expected = Item::new(
@@ -148,10 +121,8 @@ fn states_of_nodes_come_with_their_remedies() {
     assert_eq!(stalled("they wait"), [expected.on(MINI)]);
     assert_eq!(stalled("they go to other nodes now"), []);
     let degraded = items_of_node(|node| {
-        node.report = Some(Arc::new(NodeReport {
-            failed: vec!["coder".parse().unwrap()],
-            ..NodeReport::default()
-        }));
+        node.report =
+            Some(Arc::new(NodeReport { failed: vec!["coder".parse().unwrap()], ..NodeReport::default() }));
     });
     assert_eq!(degraded[0].problem, "mini is degraded: it failed to copy coder");
 }
@@ -165,17 +136,11 @@ fn leases_disks_and_certificates_are_named_from_their_thresholds() {
     assert_eq!((disk(1 << 30), disk((1 << 30) - 1)), (vec![Warn], vec![Bad]));
     let status = healthy();
     let certificate = |expires_s| {
-        let facts = Facts {
-            certificate_expires_s: Some(expires_s),
-            ..facts(&status)
-        };
+        let facts = Facts { certificate_expires_s: Some(expires_s), ..facts(&status) };
         severities(&Attention::of(facts).items)
     };
     assert!(certificate(NOW_S + 3 * 86_400).is_empty());
-    assert_eq!(
-        (certificate(NOW_S + 1), certificate(NOW_S - 1)),
-        (vec![Warn], vec![Bad])
-    );
+    assert_eq!((certificate(NOW_S + 1), certificate(NOW_S - 1)), (vec![Warn], vec![Bad]));
 }
 
 #[test]
@@ -188,14 +153,8 @@ fn missing_coordinators_are_bad_once_the_quorum_is_lost() {
         })
     };
     assert_eq!(without(1)[0].problem, "coordinator 3 (studio-3) is unreachable");
-    assert_eq!(
-        (severities(&without(1)), severities(&without(2))),
-        (vec![Warn], vec![Bad, Bad])
-    );
-    assert_eq!(
-        severities(&items_after(|status| status.raft.leader = None)),
-        [Bad]
-    );
+    assert_eq!((severities(&without(1)), severities(&without(2))), (vec![Warn], vec![Bad, Bad]));
+    assert_eq!(severities(&items_after(|status| status.raft.leader = None)), [Bad]);
 }
 
 #[test]
@@ -223,11 +182,7 @@ fn only_round_trips_above_the_limit_are_named() {
         status.coordinators[2].round_trip_ms = Some(251);
     });
     assert_eq!(items.len(), 1);
-    assert!(
-        items[0]
-            .problem
-            .starts_with("coordinator 3 is 251 ms from coordinator 1")
-    );
+    assert!(items[0].problem.starts_with("coordinator 3 is 251 ms from coordinator 1"));
 }
 
 #[test]
@@ -253,10 +208,7 @@ fn machines_of_another_version_are_named() {
     let items = items_after(|status| {
         status.nodes[0].version = Some("0.3.0".into());
         status.nodes.push(node(NodeId::from_bits(2), "current"));
-        status.nodes.push(NodeStatus {
-            version: None,
-            ..node(NodeId::from_bits(3), "away")
-        });
+        status.nodes.push(NodeStatus { version: None, ..node(NodeId::from_bits(3), "away") });
         status.coordinators[1].stored_version = Some(17);
         status.coordinators[2].stored_version = None;
     });
@@ -277,10 +229,7 @@ fn only_open_tickets_are_listed() {
         samples: Vec::new(),
     };
     let (status, tickets) = (healthy(), [(6, true), (7, false)].map(ticket));
-    let attention = Attention::of(Facts {
-        tickets: &tickets,
-        ..facts(&status)
-    });
+    let attention = Attention::of(Facts { tickets: &tickets, ..facts(&status) });
     let expected = Item::new(
         Warn,
         "ticket 7 on mini is open: 2 kills",
@@ -292,16 +241,10 @@ fn only_open_tickets_are_listed() {
 #[test]
 fn a_long_list_keeps_the_worst_and_counts_the_rest() {
     let items = items_after(|status| {
-        let unapproved = |bits| NodeStatus {
-            approved: false,
-            ..node(NodeId::from_bits(bits), "new")
-        };
+        let unapproved = |bits| NodeStatus { approved: false, ..node(NodeId::from_bits(bits), "new") };
         status.nodes = (1..=200).map(unapproved).collect();
         (status.nodes[199].approved, status.nodes[199].presence) = (true, Presence::Lost);
     });
-    assert_eq!(
-        (items.len(), items[0].node),
-        (MAX_ITEMS, Some(NodeId::from_bits(200)))
-    );
+    assert_eq!((items.len(), items[0].node), (MAX_ITEMS, Some(NodeId::from_bits(200))));
     assert_eq!(items[MAX_ITEMS - 1].problem, "161 more problems are not listed");
 }

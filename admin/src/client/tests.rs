@@ -38,10 +38,7 @@ fn serve(folder: &Path, ping: String, response: Vec<(Duration, String)>) -> (Cli
 }
 
 fn response(status: u16, body: &str) -> String {
-    format!(
-        "HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    )
+    format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,12 +78,7 @@ async fn the_error_of_a_change_is_preferred_to_that_of_its_ping() {
 async fn a_stream_ends_when_the_node_loses_its_coordinator() {
     let folder = tempfile::tempdir().unwrap();
     let ping = response(503, r#"{"error":"frozen","code":"unreachable"}"#);
-    let parts = [
-        STREAM_HEAD,
-        ":\n\nid: 1\nevent: n\nda",
-        "ta: 1",
-        "2\n\ndata: 3\n\n",
-    ];
+    let parts = [STREAM_HEAD, ":\n\nid: 1\nevent: n\nda", "ta: 1", "2\n\ndata: 3\n\n"];
     let parts = parts.map(|part| (Duration::from_millis(1), part.to_owned()));
     let (client, _server) = serve(folder.path(), ping, parts.into());
     let mut seen = Vec::new();

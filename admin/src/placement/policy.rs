@@ -57,8 +57,7 @@ enum NumberOrWord {
 
 impl From<&str> for NumberOrWord {
     fn from(text: &str) -> Self {
-        text.parse()
-            .map_or_else(|_| Self::Word(text.to_owned()), Self::Number)
+        text.parse().map_or_else(|_| Self::Word(text.to_owned()), Self::Number)
     }
 }
 
@@ -142,18 +141,9 @@ mod tests {
 
     #[test]
     fn invalid_numbers_and_words_are_refused() {
-        for replicas in [
-            json!(-1),
-            json!(1.5),
-            json!(1u64 << 32),
-            json!("many"),
-            json!([1]),
-        ] {
+        for replicas in [json!(-1), json!(1.5), json!(1u64 << 32), json!("many"), json!([1])] {
             let parsed = serde_json::from_value::<PolicyChange>(json!({ "replicas": replicas }));
-            assert!(
-                parsed.unwrap_err().to_string().contains("whole number"),
-                "{replicas}"
-            );
+            assert!(parsed.unwrap_err().to_string().contains("whole number"), "{replicas}");
         }
         assert_eq!("1h".parse::<KeepSetting>(), Err(KEEP_FORMS));
         assert_eq!("0".parse(), Ok(ReplicasSetting(Replicas::Count(0))));

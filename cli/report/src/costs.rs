@@ -24,10 +24,7 @@ pub(crate) fn cloud_cost(totals: &Totals) -> Option<f64> {
 }
 
 pub(crate) fn rented(summary: &Summary) -> impl Iterator<Item = &Machine> {
-    summary
-        .machines
-        .iter()
-        .filter(|machine| machine.role == Some(MachineRole::Rented))
+    summary.machines.iter().filter(|machine| machine.role == Some(MachineRole::Rented))
 }
 
 pub(crate) fn rent(machine: &Machine, prices: &PriceList) -> Option<f64> {
@@ -54,10 +51,7 @@ pub(crate) struct Bill<'a> {
 
 impl<'a> Bill<'a> {
     pub(crate) fn of(summary: &Summary, prices: &'a PriceList) -> Self {
-        let mut own = summary
-            .machines
-            .iter()
-            .filter(|machine| machine.role != Some(MachineRole::Rented));
+        let mut own = summary.machines.iter().filter(|machine| machine.role != Some(MachineRole::Rented));
         let uses_energy = own.any(|machine| machine.totals.tokens.total() > 0);
         let energy = energy_cost(&summary.total, prices).or((!uses_energy).then_some(0.0));
         let parts = [

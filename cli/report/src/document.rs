@@ -55,11 +55,7 @@ pub struct Bar {
 
 pub fn text(text: impl fmt::Display) -> Cell {
     let text = printable(&text.to_string());
-    if text.is_empty() {
-        Cell::Empty
-    } else {
-        Cell::Text(text)
-    }
+    if text.is_empty() { Cell::Empty } else { Cell::Text(text) }
 }
 
 pub fn count(count: impl Into<u64>) -> Cell {
@@ -69,18 +65,13 @@ pub fn count(count: impl Into<u64>) -> Cell {
 pub fn number(value: impl Into<Option<f64>>, decimals: usize) -> Cell {
     let value = value.into().filter(|value| value.is_finite());
     // Adding zero turns the -0 of an empty sum into 0.
-    value.map_or(Cell::Empty, |value| {
-        Cell::Number(format!("{:.decimals$}", value + 0.0))
-    })
+    value.map_or(Cell::Empty, |value| Cell::Number(format!("{:.decimals$}", value + 0.0)))
 }
 
 /// A number with commas between its thousands, from five digits on.
 pub fn grouped(number: impl fmt::Display) -> String {
     let mut text = number.to_string();
-    let (start, end) = (
-        usize::from(text.starts_with('-')),
-        text.find('.').unwrap_or(text.len()),
-    );
+    let (start, end) = (usize::from(text.starts_with('-')), text.find('.').unwrap_or(text.len()));
     if end - start > 4 {
         for at in (start + 1..end).rev().skip(2).step_by(3) {
             text.insert(at, ',');
@@ -93,13 +84,7 @@ pub fn grouped(number: impl fmt::Display) -> String {
 pub fn utc(at_s: u64) -> Cell {
     let at = time::OffsetDateTime::from_unix_timestamp(at_s as i64);
     at.map_or(Cell::Empty, |at| {
-        text(format!(
-            "{} {:02}:{:02}:{:02} UTC",
-            at.date(),
-            at.hour(),
-            at.minute(),
-            at.second()
-        ))
+        text(format!("{} {:02}:{:02}:{:02} UTC", at.date(), at.hour(), at.minute(), at.second()))
     })
 }
 
@@ -115,12 +100,7 @@ pub fn heading(name: &str) -> String {
         .replace("percent", "%")
         .replace('_', " ");
     let mut letters = words.chars();
-    letters
-        .next()
-        .into_iter()
-        .flat_map(char::to_uppercase)
-        .chain(letters)
-        .collect()
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
 
 /// One line that cannot steer a terminal.
@@ -155,10 +135,7 @@ impl Cell {
 
 impl Table {
     pub fn new(name: &'static str, rows: impl IntoIterator<Item = Row>) -> Self {
-        Self {
-            name,
-            rows: rows.into_iter().collect(),
-        }
+        Self { name, rows: rows.into_iter().collect() }
     }
 
     pub fn columns(&self) -> impl Iterator<Item = &'static str> {
@@ -166,24 +143,15 @@ impl Table {
     }
 
     fn is_numeric(&self, column: &str) -> bool {
-        self.rows
-            .iter()
-            .flatten()
-            .any(|(name, cell)| *name == column && matches!(cell, Cell::Number(_)))
+        self.rows.iter().flatten().any(|(name, cell)| *name == column && matches!(cell, Cell::Number(_)))
     }
 }
 
 impl Chart {
     /// Each bar with its length, from 0 to 1.
     fn scaled(&self) -> impl Iterator<Item = (&Bar, f64)> {
-        let longest = self
-            .bars
-            .iter()
-            .map(|bar| bar.value)
-            .fold(f64::MIN_POSITIVE, f64::max);
-        self.bars
-            .iter()
-            .map(move |bar| (bar, (bar.value / longest).max(0.0)))
+        let longest = self.bars.iter().map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
+        self.bars.iter().map(move |bar| (bar, (bar.value / longest).max(0.0)))
     }
 }
 
@@ -203,11 +171,7 @@ impl Document {
         let incomplete = dropped.iter().filter(|table| table.name == INCOMPLETE);
         let cells = incomplete.flat_map(|table| table.rows.iter().flatten());
         let reasons = Vec::from_iter(cells.map(|(_, cell)| cell.as_str().to_owned()));
-        self.notes.extend(
-            reasons
-                .iter()
-                .map(|why| format!("Records may be missing: {why}.")),
-        );
+        self.notes.extend(reasons.iter().map(|why| format!("Records may be missing: {why}.")));
         self.tables = kept;
         self.charts.clear();
         Ok(reasons)
@@ -234,12 +198,8 @@ impl Document {
 
     pub fn json(&self) -> Value {
         let mut json = json!({ "title": self.title, "summary": self.summary, "notes": self.notes });
-        let object = |row: &Row| {
-            Map::from_iter(
-                row.iter()
-                    .map(|(column, cell)| ((*column).to_owned(), cell.json())),
-            )
-        };
+        let object =
+            |row: &Row| Map::from_iter(row.iter().map(|(column, cell)| ((*column).to_owned(), cell.json())));
         for table in &self.tables {
             json[table.name] = table.rows.iter().map(object).collect();
         }
@@ -252,24 +212,14 @@ mod tests {
     use super::*;
 
     fn document(name: &str) -> Document {
-        let row = vec![
-            ("name", text(name)),
-            ("ms", number(2.799_999_95, 1)),
-            ("joules", number(None, 0)),
-        ];
-        Document {
-            tables: vec![Table::new("rows", [row])],
-            ..Document::default()
-        }
+        let row = vec![("name", text(name)), ("ms", number(2.799_999_95, 1)), ("joules", number(None, 0))];
+        Document { tables: vec![Table::new("rows", [row])], ..Document::default() }
     }
 
     #[test]
     fn formats_agree_on_numbers_and_leave_unknowns_empty() {
         let document = document("a");
-        assert_eq!(
-            document.json()["rows"],
-            json!([{ "name": "a", "ms": 2.8, "joules": null }])
-        );
+        assert_eq!(document.json()["rows"], json!([{ "name": "a", "ms": 2.8, "joules": null }]));
         assert!(document.markdown().contains("| a | 2.8 |  |"));
         assert!(document.html().contains(">2.8</td><td></td>"));
         assert_eq!(document.csv().unwrap(), "\u{feff}name,ms,joules\r\na,2.8,\r\n");
@@ -279,9 +229,7 @@ mod tests {
     fn missing_records_are_flagged_in_every_format() {
         let reason = "mini is not connected";
         let mut document = document("a");
-        document
-            .tables
-            .push(Table::new(INCOMPLETE, [vec![("reason", text(reason))]]));
+        document.tables.push(Table::new(INCOMPLETE, [vec![("reason", text(reason))]]));
         assert!(document.clone().keep_table("row").is_err());
         let reasons = document.keep_table("ROWS").unwrap();
         for content in [document.json().to_string(), document.markdown(), document.html()] {
@@ -304,29 +252,17 @@ mod tests {
 
     #[test]
     fn text_cells_are_escaped() {
-        for name in [
-            "=1+1", " =A1", "@SUM(A1)", "-2", "+2", "007", "1e5", "2026-12", "TRUE", "mar-1",
-        ] {
-            assert!(
-                document(name).csv().unwrap().contains(&format!("\n'{name},2.8")),
-                "{name}"
-            );
+        for name in ["=1+1", " =A1", "@SUM(A1)", "-2", "+2", "007", "1e5", "2026-12", "TRUE", "mar-1"] {
+            assert!(document(name).csv().unwrap().contains(&format!("\n'{name},2.8")), "{name}");
         }
         assert!(document("a;=A1").csv().unwrap().contains("a;'=A1"));
         let name = "<script>|[a](b)\n";
-        let bars = vec![Bar {
-            label: name.into(),
-            value: 1.0,
-            is_alarming: false,
-        }];
+        let bars = vec![Bar { label: name.into(), value: 1.0, is_alarming: false }];
         let hostile = Document {
             title: name.into(),
             summary: name.into(),
             notes: vec![name.into()],
-            charts: vec![Chart {
-                title: name.into(),
-                bars,
-            }],
+            charts: vec![Chart { title: name.into(), bars }],
             ..document(name)
         };
         assert_eq!(hostile.html().matches("&lt;script&gt;").count(), 7);

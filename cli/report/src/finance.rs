@@ -16,11 +16,7 @@ const NOTES: [&str; 4] = [
 ];
 
 pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) -> Document {
-    let machines: Vec<Totals> = summary
-        .machines
-        .iter()
-        .map(|machine| machine.totals.clone())
-        .collect();
+    let machines: Vec<Totals> = summary.machines.iter().map(|machine| machine.totals.clone()).collect();
     let usage = |name, rows: &[Totals]| Table::new(name, rows.iter().map(|totals| usage_row(totals, prices)));
     let bill = Bill::of(summary, prices);
     let mut tables = vec![
@@ -35,45 +31,27 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     ];
     tables.extend(options::tables(summary, prices, assumptions));
     tables.push(price_table(prices));
-    tables.push(Table::new(
-        INCOMPLETE,
-        summary.incomplete.iter().map(|why| vec![("reason", text(why))]),
-    ));
+    tables.push(Table::new(INCOMPLETE, summary.incomplete.iter().map(|why| vec![("reason", text(why))])));
     let mut notes = NOTES.map(String::from).to_vec();
     notes.extend(price_notes(summary, prices));
     notes.extend(options::missing_inputs(summary, prices));
     Document {
-        title: format!(
-            "Pomona in {}{}",
-            summary.month,
-            if summary.is_over { "" } else { ", so far" }
-        ),
+        title: format!("Pomona in {}{}", summary.month, if summary.is_over { "" } else { ", so far" }),
         summary: sentence(summary, &bill),
-        charts: vec![
-            chart("Tokens by key", &summary.keys),
-            chart("Tokens by machine", &machines),
-        ],
+        charts: vec![chart("Tokens by key", &summary.keys), chart("Tokens by machine", &machines)],
         tables,
         notes,
     }
 }
 
 fn sentence(summary: &Summary, bill: &Bill<'_>) -> String {
-    let Totals {
-        requests,
-        tokens,
-        missed_minutes,
-        ..
-    } = &summary.total;
+    let Totals { requests, tokens, missed_minutes, .. } = &summary.total;
     let caveat = match summary.incomplete.as_slice() {
         [] => String::new(),
         [why] => format!("; records may be missing, since {why}"),
         [why, ..] => format!("; records may be missing, since {why}, and for other reasons"),
     };
-    let cost = bill
-        .in_words()
-        .map(|cost| format!(", cost: {cost}"))
-        .unwrap_or_default();
+    let cost = bill.in_words().map(|cost| format!(", cost: {cost}")).unwrap_or_default();
     if requests + missed_minutes == 0 && cost.is_empty() {
         return format!("The ledger has no records of this month{caveat}.");
     }
@@ -119,10 +97,7 @@ fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
         ("used_hours", number(used, 2)),
         ("used_percent", number(used.map(|used| 100.0 * used / rented), 1)),
         ("rent", number(rent, 2)),
-        (
-            "rent_per_request",
-            number(rent.map(|rent| rent / totals.requests as f64), 4),
-        ),
+        ("rent_per_request", number(rent.map(|rent| rent / totals.requests as f64), 4)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
     ]
 }
@@ -130,10 +105,7 @@ fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
 /// Shows how the list was understood.
 fn price_table(prices: &PriceList) -> Table {
     let rows = ITEMS.into_iter().flat_map(|(item, called, unit)| {
-        let listed = prices
-            .prices
-            .iter()
-            .filter(move |((listed, _), _)| *listed == item);
+        let listed = prices.prices.iter().filter(move |((listed, _), _)| *listed == item);
         listed.map(move |((_, name), price)| {
             vec![
                 ("item", text(called)),
@@ -150,10 +122,7 @@ fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
     if prices.prices.is_empty() {
         return vec!["For costs, give a price list with --prices.".into()];
     }
-    let known = summary
-        .models
-        .iter()
-        .chain(summary.machines.iter().map(|machine| &machine.totals));
+    let known = summary.models.iter().chain(summary.machines.iter().map(|machine| &machine.totals));
     let mut names: std::collections::BTreeSet<_> = prices.prices.keys().map(|(_, name)| name).collect();
     names.retain(|name| !name.is_empty() && known.clone().all(|totals| totals.name != **name));
     names
@@ -171,8 +140,5 @@ fn chart(title: &str, rows: &[Totals]) -> Chart {
     let mut bars: Vec<Bar> = rows.iter().map(bar).collect();
     bars.sort_by(|a, b| b.value.total_cmp(&a.value));
     bars.truncate(MAX_BARS);
-    Chart {
-        title: title.into(),
-        bars,
-    }
+    Chart { title: title.into(), bars }
 }

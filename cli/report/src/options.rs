@@ -31,11 +31,7 @@ struct Basis {
 impl Basis {
     fn of(summary: &Summary) -> Self {
         let observed = hours(summary.observed_s as f64);
-        let scale = if observed < MIN_OBSERVED_HOURS {
-            f64::NAN
-        } else {
-            MONTH_HOURS / observed
-        };
+        let scale = if observed < MIN_OBSERVED_HOURS { f64::NAN } else { MONTH_HOURS / observed };
         let sum = |roles: &[MachineRole], value: fn(&Totals) -> Option<f64>| -> f64 {
             let machines = summary
                 .machines
@@ -45,17 +41,10 @@ impl Basis {
         };
         let minis = [MachineRole::Rack, MachineRole::Rented];
         Self {
-            cloud_tokens: scale
-                * summary
-                    .clouds
-                    .iter()
-                    .map(|cloud| cloud.tokens.total() as f64)
-                    .sum::<f64>(),
+            cloud_tokens: scale * summary.clouds.iter().map(|cloud| cloud.tokens.total() as f64).sum::<f64>(),
             cloud_cost: scale * cloud_cost(&summary.total).unwrap_or(f64::NAN),
             laptop_tokens: scale
-                * sum(&[MachineRole::Laptop], |totals| {
-                    Some(totals.batch_tokens.total() as f64)
-                }),
+                * sum(&[MachineRole::Laptop], |totals| Some(totals.batch_tokens.total() as f64)),
             mini_tokens_per_hour: sum(&minis, |totals| {
                 totals.engine_ms.map(|_| totals.tokens.total() as f64)
             }) / hours(sum(&minis, |totals| totals.engine_ms) / 1e3),
@@ -74,10 +63,7 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
         (1.0, 0.0)
     } else {
         let taken = (capacity / overflow).clamp(0.0, 1.0);
-        (
-            taken,
-            kwh(taken * overflow * basis.mini_joules_per_token) * price(Item::Energy),
-        )
+        (taken, kwh(taken * overflow * basis.mini_joules_per_token) * price(Item::Energy))
     };
     let (rent, purchase) = (price(Item::Rent) * MONTH_HOURS, price(Item::Purchase));
     let option = |name, machine: f64, energy: f64, taken: f64| {
@@ -88,10 +74,7 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
             ("energy_cost", number(energy, 2)),
             ("cloud_cost", number(clouds, 2)),
             ("monthly_cost", number(machine + energy + clouds, 2)),
-            (
-                "batch_tokens_on_laptops",
-                number((1.0 - taken) * basis.laptop_tokens, 0),
-            ),
+            ("batch_tokens_on_laptops", number((1.0 - taken) * basis.laptop_tokens, 0)),
         ]
     };
     let write_off = purchase / f64::from(assumed.life_months);
@@ -101,40 +84,17 @@ pub(crate) fn tables(summary: &Summary, prices: &PriceList, assumed: &Assumption
         option("buy a mini", write_off, energy, taken),
     ];
     let assumptions = [
-        (
-            "Hours observed; a day or more is scaled to a month of 730",
-            hours(summary.observed_s as f64),
-            1,
-        ),
+        ("Hours observed; a day or more is scaled to a month of 730", hours(summary.observed_s as f64), 1),
         ("Tokens a month at clouds", basis.cloud_tokens, 0),
         ("Batch tokens a month on laptops", basis.laptop_tokens, 0),
-        (
-            "Tokens per busy hour of a new mini, as of today's minis",
-            basis.mini_tokens_per_hour,
-            0,
-        ),
-        (
-            "Joules per token of a new mini, likewise; rent includes them",
-            basis.mini_joules_per_token,
-            3,
-        ),
-        (
-            "Percent of the month in which it can be kept busy",
-            assumed.busy_percent.into(),
-            0,
-        ),
+        ("Tokens per busy hour of a new mini, as of today's minis", basis.mini_tokens_per_hour, 0),
+        ("Joules per token of a new mini, likewise; rent includes them", basis.mini_joules_per_token, 3),
+        ("Percent of the month in which it can be kept busy", assumed.busy_percent.into(), 0),
         ("Percent of those tokens that it takes over", 100.0 * taken, 0),
-        (
-            "Months over which a purchase is written off",
-            assumed.life_months.into(),
-            0,
-        ),
+        ("Months over which a purchase is written off", assumed.life_months.into(), 0),
         ("Months of rent that equal the purchase", purchase / rent, 1),
     ];
-    [
-        Table::new("rent_buy_or_wait", options),
-        assumption_table(&assumptions),
-    ]
+    [Table::new("rent_buy_or_wait", options), assumption_table(&assumptions)]
 }
 
 /// Takes each assumption's text, value and decimals.
@@ -149,29 +109,15 @@ pub(crate) fn missing_inputs(summary: &Summary, prices: &PriceList) -> Option<St
     let overflows = basis.cloud_tokens + basis.laptop_tokens > 0.0;
     let lacks = |item| prices.get(item, "").is_none();
     let inputs = [
-        (
-            hours(summary.observed_s as f64) < MIN_OBSERVED_HOURS,
-            "a day of records",
-        ),
+        (hours(summary.observed_s as f64) < MIN_OBSERVED_HOURS, "a day of records"),
         (lacks(Item::Rent), "a rent without a machine's name"),
         (lacks(Item::Purchase), "a purchase price"),
-        (
-            summary.total.cloud_cost.is_none(),
-            "configured prices of every cloud that answered",
-        ),
+        (summary.total.cloud_cost.is_none(), "configured prices of every cloud that answered"),
         (overflows && lacks(Item::Energy), "a price of energy"),
-        (
-            overflows && basis.mini_tokens_per_hour.is_nan(),
-            "answers of a rack or rented machine",
-        ),
-        (
-            overflows && basis.mini_joules_per_token.is_nan(),
-            "power readings of a rack or rented machine",
-        ),
+        (overflows && basis.mini_tokens_per_hour.is_nan(), "answers of a rack or rented machine"),
+        (overflows && basis.mini_joules_per_token.is_nan(), "power readings of a rack or rented machine"),
     ];
-    let missing = inputs
-        .into_iter()
-        .filter_map(|(is_missing, input)| is_missing.then_some(input));
+    let missing = inputs.into_iter().filter_map(|(is_missing, input)| is_missing.then_some(input));
     let missing = Vec::from_iter(missing).join("; ");
     (!missing.is_empty())
         .then(|| format!("To compare renting, buying and waiting, this report lacks: {missing}."))

@@ -40,9 +40,7 @@ pub struct PriceList {
 
 impl PriceList {
     pub fn get(&self, item: Item, name: &str) -> Option<f64> {
-        [name, ""]
-            .into_iter()
-            .find_map(|name| self.prices.get(&(item, name.to_owned())).copied())
+        [name, ""].into_iter().find_map(|name| self.prices.get(&(item, name.to_owned())).copied())
     }
 
     pub fn currency(&self) -> &str {
@@ -62,22 +60,13 @@ impl PriceList {
         let entries = b",;\t|".iter().find_map(|delimiter| entries(&text, *delimiter));
         let entries = entries.ok_or("no row has the headings `item`, `name` and `price`")??;
         let currency = only_currency(&entries)?;
-        let marks: BTreeSet<char> = entries
-            .iter()
-            .filter_map(|entry| entry.amount.decimal_mark())
-            .collect();
+        let marks: BTreeSet<char> = entries.iter().filter_map(|entry| entry.amount.decimal_mark()).collect();
         let mark = marks.first().copied().filter(|_| marks.len() == 1);
         let mut prices = BTreeMap::new();
         for entry in entries {
             let line = entry.line;
-            let price = entry
-                .amount
-                .value(mark)
-                .map_err(|why| format!("line {line}: {why}"))?;
-            if prices
-                .insert((entry.item, entry.name), price)
-                .is_some_and(|earlier| earlier != price)
-            {
+            let price = entry.amount.value(mark).map_err(|why| format!("line {line}: {why}"))?;
+            if prices.insert((entry.item, entry.name), price).is_some_and(|earlier| earlier != price) {
                 return Err(format!(
                     "line {line}: an earlier line has another price for the same item and name"
                 ));
@@ -91,9 +80,7 @@ impl PriceList {
 }
 
 fn decode(bytes: &[u8]) -> String {
-    let (text, used, _) = encoding::detect(bytes)
-        .unwrap_or(encoding_rs::UTF_8)
-        .decode(bytes);
+    let (text, used, _) = encoding::detect(bytes).unwrap_or(encoding_rs::UTF_8).decode(bytes);
     // Mac Roman's euro sign, in a list without the letters that would reveal that encoding.
     match used == encoding_rs::WINDOWS_1252 {
         true => text.replace('Û', "€"),
@@ -102,18 +89,11 @@ fn decode(bytes: &[u8]) -> String {
 }
 
 fn only_currency(entries: &[Entry]) -> Result<String, String> {
-    let mut named: BTreeSet<&str> = entries
-        .iter()
-        .flat_map(|entry| &entry.currencies)
-        .map(String::as_str)
-        .collect();
-    for (symbol, codes) in [
-        ("€", "EUR"),
-        ("£", "GBP"),
-        ("₹", "INR"),
-        ("¥", "JPY CNY"),
-        ("$", "USD CAD AUD NZD SGD HKD"),
-    ] {
+    let mut named: BTreeSet<&str> =
+        entries.iter().flat_map(|entry| &entry.currencies).map(String::as_str).collect();
+    for (symbol, codes) in
+        [("€", "EUR"), ("£", "GBP"), ("₹", "INR"), ("¥", "JPY CNY"), ("$", "USD CAD AUD NZD SGD HKD")]
+    {
         if codes.split(' ').any(|code| named.contains(code)) {
             named.remove(symbol);
         }

@@ -8,12 +8,7 @@ use crate::document::{Bar, Cell, Chart, Document, Row, Table, count, number, tex
 
 /// `None` if the run does not begin with a plan.
 pub fn of_run(run: &Run) -> Option<Document> {
-    let StoredStep {
-        at_s,
-        step: Step::Planned { by, plan, .. },
-        ..
-    } = run.steps.first()?
-    else {
+    let StoredStep { at_s, step: Step::Planned { by, plan, .. }, .. } = run.steps.first()? else {
         return None;
     };
     let version_after = match run.last()? {
@@ -30,24 +25,15 @@ pub fn of_run(run: &Run) -> Option<Document> {
         ("knob_version_after", version_after),
     ];
     let digests = &plan.model.digests;
-    let digests = [
-        ("weights", &digests.weights),
-        ("tokenizer", &digests.tokenizer),
-        ("template", &digests.template),
-    ];
+    let digests =
+        [("weights", &digests.weights), ("tokenizer", &digests.tokenizer), ("template", &digests.template)];
     let tables = vec![
         Table::new("ticket", [overview]),
         Table::new("budgets", run.checks().map(check_row)),
         Table::new("measurements", run.measurements().map(measurement_row)),
-        Table::new(
-            "conditions",
-            run.measurements().map(|measured| conditions_row(plan, measured)),
-        ),
+        Table::new("conditions", run.measurements().map(|measured| conditions_row(plan, measured))),
         machines(plan),
-        Table::new(
-            "digests",
-            digests.map(|(part, sum)| vec![("part", text(part)), ("sha256", text(sum))]),
-        ),
+        Table::new("digests", digests.map(|(part, sum)| vec![("part", text(part)), ("sha256", text(sum))])),
         knobs(plan),
         Table::new("steps", run.steps.iter().map(step_row)),
     ];
@@ -64,17 +50,7 @@ fn verdict(run: &Run, plan: &Plan) -> String {
     let change = plan.change_text();
     match (run.last(), run.broken_budget()) {
         (Some(Step::Stopped { reason }), _) => format!("Stopped: {reason}."),
-        (
-            _,
-            Some(Check {
-                budget,
-                load,
-                limit,
-                baseline,
-                candidate,
-                ..
-            }),
-        ) => {
+        (_, Some(Check { budget, load, limit, baseline, candidate, .. })) => {
             let [baseline, candidate] = [baseline, candidate].map(|value| number(*value, 1));
             format!(
                 "Rolled back: with {change}, {load} had {} against the budget {budget}={limit} ({} before).",
@@ -112,9 +88,7 @@ fn notes(run: &Run, plan: &Plan) -> Vec<String> {
     notes.extend(
         unmeasured.map(|check| format!("{} could not be measured for {}.", check.budget, check.load)),
     );
-    let others = run
-        .measurements()
-        .map(|measured| measured.conditions.other_requests);
+    let others = run.measurements().map(|measured| measured.conditions.other_requests);
     if let Some(others @ 1..) = others.max() {
         notes.push(format!(
             "Other requests, up to {others} in one measurement, may have slowed it. An idle engine's self-test counts as one."
@@ -134,20 +108,13 @@ fn untried(run: &Run, plan: &Plan) -> Vec<String> {
         notes.push("No laptop took part (see --laptops); knobs that are kept hold for laptops too.".into());
     }
     for [baseline, candidate] in Vec::from_iter(run.measurements()).as_chunks().0 {
-        let (load, idle) = (
-            candidate.load,
-            plan.names(|id| !candidate.answered_by.contains(id)),
-        );
+        let (load, idle) = (candidate.load, plan.names(|id| !candidate.answered_by.contains(id)));
         if !idle.is_empty() {
-            notes.push(format!(
-                "The figures for {load} say nothing of {idle}, which answered none of it."
-            ));
+            notes.push(format!("The figures for {load} say nothing of {idle}, which answered none of it."));
         }
         if baseline.answered_by != candidate.answered_by {
             let names = plan.names(|id| baseline.answered_by.contains(id));
-            notes.push(format!(
-                "The baseline of {load} is of other machines than its candidate: {names}."
-            ));
+            notes.push(format!("The baseline of {load} is of other machines than its candidate: {names}."));
         }
     }
     for class in Class::ALL {
@@ -168,11 +135,7 @@ fn yes_no(value: Option<bool>) -> Cell {
 }
 
 fn side(measured: &Measurement) -> &'static str {
-    if measured.is_candidate {
-        "candidate"
-    } else {
-        "baseline"
-    }
+    if measured.is_candidate { "candidate" } else { "baseline" }
 }
 
 fn check_row(check: &Check) -> Row {
@@ -201,11 +164,8 @@ fn measurement_row(measured: &Measurement) -> Row {
 }
 
 fn conditions_row(plan: &Plan, measured: &Measurement) -> Row {
-    let knobs = EngineKnobs::default().with(if measured.is_candidate {
-        &plan.candidate
-    } else {
-        &plan.baseline
-    });
+    let knobs =
+        EngineKnobs::default().with(if measured.is_candidate { &plan.candidate } else { &plan.baseline });
     let (knobs, conditions) = (knobs.class(measured.load.class), &measured.conditions);
     vec![
         ("load", text(measured.load)),
@@ -224,15 +184,7 @@ fn machines(plan: &Plan) -> Table {
         vec![
             ("name", text(&machine.name)),
             ("chip", text(&machine.chip)),
-            (
-                "memory_gib",
-                number(
-                    machine
-                        .memory_bytes
-                        .map(|bytes| bytes as f64 / f64::from(1 << 30)),
-                    1,
-                ),
-            ),
+            ("memory_gib", number(machine.memory_bytes.map(|bytes| bytes as f64 / f64::from(1 << 30)), 1)),
             ("system", text(&machine.os)),
             ("pomona", text(&machine.version)),
             ("backend", text(&machine.build.backend)),
@@ -258,11 +210,7 @@ fn knobs(plan: &Plan) -> Table {
     Table::new(
         "knobs",
         rows.map(|((knob, baseline), (_, candidate))| {
-            vec![
-                ("knob", text(knob)),
-                ("baseline", baseline),
-                ("candidate", candidate),
-            ]
+            vec![("knob", text(knob)), ("baseline", baseline), ("candidate", candidate)]
         }),
     )
 }
@@ -285,20 +233,13 @@ fn step_row(stored: &StoredStep) -> Row {
 }
 
 fn chart(check: &Check) -> Option<Chart> {
-    let bar = |label: &str, value, is_alarming| Bar {
-        label: label.into(),
-        value,
-        is_alarming,
-    };
+    let bar = |label: &str, value, is_alarming| Bar { label: label.into(), value, is_alarming };
     let bars = vec![
         bar("baseline", check.baseline?, false),
         bar("candidate", check.candidate?, !check.holds?),
         bar("budget", check.limit.into(), false),
     ];
-    Some(Chart {
-        title: format!("{}: {}", check.load, check.budget.rsplit('.').next()?),
-        bars,
-    })
+    Some(Chart { title: format!("{}: {}", check.load, check.budget.rsplit('.').next()?), bars })
 }
 
 /// A ticket that a gate opened.
@@ -324,26 +265,17 @@ pub fn of_gate(ticket: GateEvidence) -> Document {
         ("model", ticket.model.map_or(Cell::Empty, text)),
         ("closed", yes_no(Some(ticket.closed))),
     ];
-    let samples = ticket
-        .samples
-        .iter()
-        .map(|(ago_s, value)| (*ago_s, (value * 100.0).round() / 100.0));
+    let samples = ticket.samples.iter().map(|(ago_s, value)| (*ago_s, (value * 100.0).round() / 100.0));
     let rows = samples
         .clone()
         .map(|(ago_s, value)| vec![("seconds_before", count(ago_s)), ("value", number(value, 2))]);
-    let bars = samples.map(|(ago_s, value)| Bar {
-        label: format!("{ago_s} s before"),
-        value,
-        is_alarming: false,
-    });
+    let bars =
+        samples.map(|(ago_s, value)| Bar { label: format!("{ago_s} s before"), value, is_alarming: false });
     Document {
         title: format!("Ticket {} of the {} gate", ticket.number, ticket.gate),
         summary: ticket.text,
         tables: vec![Table::new("ticket", [overview]), Table::new("samples", rows)],
-        charts: vec![Chart {
-            title: ticket.gate,
-            bars: bars.collect(),
-        }],
+        charts: vec![Chart { title: ticket.gate, bars: bars.collect() }],
         notes: vec![ticket.reason],
     }
 }

@@ -7,19 +7,13 @@ use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
 use serde_json::{Value, json};
 
-const ASSUMPTIONS: Assumptions = Assumptions {
-    life_months: 36,
-    busy_percent: 20,
-};
+const ASSUMPTIONS: Assumptions = Assumptions { life_months: 36, busy_percent: 20 };
 
 /// Half a month: a rented mini works for 73 hours, and a cloud and a laptop get the same tokens each.
 fn report(prices: &PriceList) -> Value {
     let month: Month = "2026-12".parse().unwrap();
     let [mini, laptop] = [1, 2].map(NodeId::from_bits);
-    let cloud = Prices {
-        input: Money::ONE,
-        output: Money::ONE,
-    };
+    let cloud = Prices { input: Money::ONE, output: Money::ONE };
     let facts = [(mini, MachineRole::Rented), (laptop, MachineRole::Laptop)].map(|(id, role)| Fact::Joined {
         id,
         name: role.to_string(),
@@ -31,11 +25,9 @@ fn report(prices: &PriceList) -> Value {
         facts.into(),
         [(("sky".parse().unwrap(), "m".parse().unwrap()), cloud)].into(),
     );
-    for (node, cloud, joules) in [
-        (Some(mini), None, Some(36e6)),
-        (Some(laptop), None, Some(72e6)),
-        (None, Some("sky"), None),
-    ] {
+    for (node, cloud, joules) in
+        [(Some(mini), None, Some(36e6)), (Some(laptop), None, Some(72e6)), (None, Some("sky"), None)]
+    {
         let answer = json!({
             "prompt_tokens": 80_000_000, "cached_tokens": 30_000_000, "completion_tokens": 20_000_000,
             "node": node, "joules": joules, "step_share_ms": 73 * 3_600_000,
@@ -48,12 +40,7 @@ fn report(prices: &PriceList) -> Value {
 }
 
 fn column(table: &Value, name: &str) -> Value {
-    table
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row[name].clone())
-        .collect()
+    table.as_array().unwrap().iter().map(|row| row[name].clone()).collect()
 }
 
 #[test]
@@ -63,10 +50,7 @@ fn costs_follow_from_the_records_and_the_prices() {
     assert_eq!(column(&report["machines"], "energy_cost"), json!([6.0, null]));
     assert_eq!(report["cost"][0]["total"], 6.0 + 36.5 + 100.0);
     assert_eq!(report["title"], "Pomona in 2026-12, so far");
-    assert_eq!(
-        report["summary"],
-        "Requests: 3, tokens: 300,000,000, missed minutes: 0, cost: 142.50 €."
-    );
+    assert_eq!(report["summary"], "Requests: 3, tokens: 300,000,000, missed minutes: 0, cost: 142.50 €.");
     assert_eq!(report["total"][0]["metered_percent"], 67);
     assert_eq!(report["total"][0]["cloud_cost"], 100.0);
     assert_eq!(report["total"][0]["cost_elsewhere"], 3.0 * (50.0 + 3.0 + 80.0));
@@ -83,50 +67,27 @@ fn costs_follow_from_the_records_and_the_prices() {
 fn unpriced_usage_has_an_empty_cost() {
     let report = report(&PriceList::default());
     assert!(report["cost"][0]["total"].is_null());
-    assert!(
-        report["summary"]
-            .to_string()
-            .contains("cost: 100.00 without energy and rent.")
-    );
-    assert!(
-        report["notes"]
-            .to_string()
-            .contains("name; a purchase price; a price of energy.")
-    );
+    assert!(report["summary"].to_string().contains("cost: 100.00 without energy and rent."));
+    assert!(report["notes"].to_string().contains("name; a purchase price; a price of energy."));
     assert_eq!(column(&report["machines"], "cost_elsewhere"), json!([null, null]));
-    assert_eq!(
-        column(&report["rent_buy_or_wait"], "monthly_cost"),
-        json!([200.0, null, null])
-    );
+    assert_eq!(column(&report["rent_buy_or_wait"], "monthly_cost"), json!([200.0, null, null]));
 }
 
 #[test]
 fn an_idle_month_costs_its_rent() {
-    let joined = Fact::Joined {
-        id: NodeId::from_bits(1),
-        name: "mini".into(),
-        role: MachineRole::Rented,
-        at_s: 0,
-    };
+    let joined =
+        Fact::Joined { id: NodeId::from_bits(1), name: "mini".into(), role: MachineRole::Rented, at_s: 0 };
     let summary = SummaryBuilder::new(Month::of(0), vec![joined], [].into()).finish(u64::MAX);
     let prices = PriceList::parse(b"item,name,price\nrent,,1\npurchase,,360").unwrap();
     let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
     assert_eq!(report["cost"][0]["total"], 31.0 * 24.0);
-    assert_eq!(
-        column(&report["rent_buy_or_wait"], "monthly_cost"),
-        json!([0.0, 730.0, 10.0])
-    );
+    assert_eq!(column(&report["rent_buy_or_wait"], "monthly_cost"), json!([0.0, 730.0, 10.0]));
 }
 
 #[test]
 fn rented_utilisation_is_capped_at_100_percent() {
     let (month, id): (Month, _) = ("2026-12".parse().unwrap(), NodeId::from_bits(1));
-    let joined = Fact::Joined {
-        id,
-        name: "mini".into(),
-        role: MachineRole::Rented,
-        at_s: 0,
-    };
+    let joined = Fact::Joined { id, name: "mini".into(), role: MachineRole::Rented, at_s: 0 };
     let mut builder = SummaryBuilder::new(month, vec![joined], [].into());
     let answer = json!({ "node": id, "step_share_ms": 3_000_000 });
     let record = json!({ "at_ms": 0, "model": "m", "class": "batch", "outcome": "finished", "answers": [answer, answer] });

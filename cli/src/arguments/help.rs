@@ -31,12 +31,7 @@ const EXAMPLE: &str = "  pomona up --service       # start, also after a reboot
   pomona run MODEL Hello    # download it, and ask it";
 
 const GROUPS: [(&str, &[&str]); 8] = [
-    (
-        "Start",
-        &[
-            "up", "down", "launch", "listen", "join", "leave", "status", "page",
-        ],
-    ),
+    ("Start", &["up", "down", "launch", "listen", "join", "leave", "status", "page"]),
     (
         "Models",
         &[
@@ -44,26 +39,9 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "cache",
         ],
     ),
-    (
-        "Machines",
-        &[
-            "nodes",
-            "node",
-            "token",
-            "coordinator",
-            "init",
-            "backup",
-            "restore",
-        ],
-    ),
-    (
-        "Access and cost",
-        &["key", "tls", "operator", "audit", "cloud", "report"],
-    ),
-    (
-        "Tuning",
-        &["fallback", "knobs", "slo", "accept", "ticket", "bench"],
-    ),
+    ("Machines", &["nodes", "node", "token", "coordinator", "init", "backup", "restore"]),
+    ("Access and cost", &["key", "tls", "operator", "audit", "cloud", "report"]),
+    ("Tuning", &["fallback", "knobs", "slo", "accept", "ticket", "bench"]),
     ("Diagnosis", &["why", "doctor", "logs", "gates", "selftest"]),
     ("Upkeep", &["config", "update", "uninstall"]),
     ("Other", &["import", "completions"]),
@@ -77,14 +55,8 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
     let command = Arguments::command();
     let parsed = if asks_for_all(words) {
         let template = grouped_help(&command);
-        let footer = format!(
-            "Settings and variables: docs/reference/configuration.md\n{}",
-            manual_line()
-        );
-        command
-            .help_template(template)
-            .after_help(footer)
-            .try_get_matches_from(["pomona", "--help"])
+        let footer = format!("Settings and variables: docs/reference/configuration.md\n{}", manual_line());
+        command.help_template(template).after_help(footer).try_get_matches_from(["pomona", "--help"])
     } else {
         let help = short_help(&command);
         command.override_help(help).try_get_matches_from(words)
@@ -92,10 +64,9 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
     match parsed {
         Ok(matches) => Arguments::from_arg_matches(&matches),
         // clap suggests hidden commands too.
-        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => Err(without_hidden()
-            .try_get_matches_from(words)
-            .err()
-            .unwrap_or(error)),
+        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
+            Err(without_hidden().try_get_matches_from(words).err().unwrap_or(error))
+        }
         Err(error) => Err(error),
     }
 }
@@ -104,10 +75,7 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
 fn asks_for_all(words: &[OsString]) -> bool {
     let words = words.iter().skip(1).map(|word| word.to_str().unwrap_or_default());
     let words = Vec::from_iter(words.filter(|word| *word != "--json"));
-    matches!(
-        words.as_slice(),
-        ["help" | "--help" | "-h", "--all"] | ["--all", "--help" | "-h"]
-    )
+    matches!(words.as_slice(), ["help" | "--help" | "-h", "--all"] | ["--all", "--help" | "-h"])
 }
 
 fn short_help(command: &Command) -> String {
@@ -162,9 +130,7 @@ fn grouped_help(command: &Command) -> String {
     let mut groups = String::new();
     for (heading, names) in GROUPS {
         let members = names.iter().filter_map(|name| command.find_subcommand(name));
-        let members = members
-            .zip(0..)
-            .map(|(one, order)| one.clone().display_order(order));
+        let members = members.zip(0..).map(|(one, order)| one.clone().display_order(order));
         let mut group = Command::new("pomona")
             .max_term_width(100)
             .disable_help_subcommand(true)

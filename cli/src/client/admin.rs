@@ -68,9 +68,7 @@ pub(crate) fn events<Q: Serialize, E: DeserializeOwned, B, const N: usize>(
     body: &Q,
     each: impl FnMut(Reply<E>) -> ControlFlow<B>,
 ) -> anyhow::Result<Option<B>> {
-    run(config, async |client| {
-        client.follow(endpoint, parameters, body, each).await
-    })
+    run(config, async |client| client.follow(endpoint, parameters, body, each).await)
 }
 
 /// Asks this machine's node about itself; `None` if it is frozen, revoked or of a released version.
@@ -131,11 +129,7 @@ fn run<T>(config: &Config, call: impl AsyncFnOnce(&Client) -> Result<T, ClientEr
 }
 
 fn unresponsive(config: &Config) -> String {
-    let process = if has_coordinator(config) {
-        "coordinator"
-    } else {
-        "node"
-    };
+    let process = if has_coordinator(config) { "coordinator" } else { "node" };
     format!(
         "this machine's {process} does not respond: its process is stopped (Ctrl-Z, SIGSTOP) or hung. \
          Resume it with `fg` or `kill -CONT`, or restart it: {}",
@@ -148,10 +142,7 @@ fn not_running(config: &Config) -> String {
     let setup = Setup::of(config);
     let start = setup.start_command();
     if has_removed_coordinator(config) {
-        format!(
-            "this machine's coordinator was removed: {}",
-            setup.removed_coordinator_remedy()
-        )
+        format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy())
     } else if has_coordinator(config) {
         format!("this machine's coordinator does not run: `{start}` starts it (its state is in {state})")
     } else if is_member(config) {

@@ -42,9 +42,7 @@ pub(crate) fn assignments<V>(
 ) -> anyhow::Result<BTreeMap<String, V>> {
     let mut values = BTreeMap::new();
     for text in texts {
-        let (name, value) = text
-            .split_once('=')
-            .with_context(|| format!("`{text}` is not {form}"))?;
+        let (name, value) = text.split_once('=').with_context(|| format!("`{text}` is not {form}"))?;
         let earlier = values.insert(name.to_owned(), parse(name, value)?);
         ensure!(earlier.is_none(), "{name} is given twice: keep one");
     }
@@ -54,12 +52,7 @@ pub(crate) fn assignments<V>(
 /// Parses whole numbers by name, written as in `example`.
 pub(crate) fn numbers(texts: &[String], example: &str) -> anyhow::Result<BTreeMap<String, u32>> {
     assignments(texts, &format!("NAME=VALUE, such as {example}"), |name, value| {
-        let invalid = || {
-            format!(
-                "{name} must be a whole number from 0 to {}, not `{value}`",
-                u32::MAX
-            )
-        };
+        let invalid = || format!("{name} must be a whole number from 0 to {}, not `{value}`", u32::MAX);
         value.parse().ok().with_context(invalid)
     })
 }
@@ -89,15 +82,8 @@ mod tests {
     #[test]
     fn invalid_assignment_error_shows_the_expected_form() {
         let parse = |texts: &str| numbers(&Vec::from_iter(texts.split(' ').map(String::from)), "a=1");
-        assert_eq!(
-            parse("a=1 b=2").unwrap(),
-            [("a".into(), 1), ("b".into(), 2)].into()
-        );
-        for (texts, why) in [
-            ("a", "such as a=1"),
-            ("a=-1", "whole number"),
-            ("a=1 a=2", "given twice"),
-        ] {
+        assert_eq!(parse("a=1 b=2").unwrap(), [("a".into(), 1), ("b".into(), 2)].into());
+        for (texts, why) in [("a", "such as a=1"), ("a=-1", "whole number"), ("a=1 a=2", "given twice")] {
             assert!(parse(texts).unwrap_err().to_string().contains(why), "{texts}");
         }
     }

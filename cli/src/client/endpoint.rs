@@ -145,10 +145,7 @@ impl Endpoint {
 
     /// The endpoint of a cluster that does not know the user's key.
     pub(crate) fn without_key(config: &Config) -> Self {
-        Self {
-            key: None,
-            ..Self::new(config)
-        }
+        Self { key: None, ..Self::new(config) }
     }
 
     /// Whether a node serves it, which knows only its own loaded models.
@@ -168,10 +165,7 @@ impl Endpoint {
         if response.status() != StatusCode::SERVICE_UNAVAILABLE {
             response = self.checked(response)?;
         }
-        response
-            .body_mut()
-            .read_json()
-            .map_err(|error| self.failure(error))
+        response.body_mut().read_json().map_err(|error| self.failure(error))
     }
 
     /// Whether the endpoint knows a model by this name or alias.
@@ -295,9 +289,7 @@ fn has_serving_coordinator(config: &Config) -> bool {
 
 /// Prefers a loaded model, and then any other to the starter model.
 pub(crate) fn default_model(listed: Vec<String>, loaded: &[String]) -> anyhow::Result<String> {
-    let first = listed
-        .into_iter()
-        .min_by_key(|name| (!loaded.contains(name), name == STARTER_MODEL));
+    let first = listed.into_iter().min_by_key(|name| (!loaded.contains(name), name == STARTER_MODEL));
     first.context("no model is stored: download one with `pomona pull OWNER/MODEL`")
 }
 
@@ -323,10 +315,7 @@ mod tests {
         };
         let encoders = r#"{"id":"e","task":"embedding"},{"id":"r","task":"rerank"}"#;
         let others = r#"{"id":"c","task":"chat"},{"id":"adopted","task":null},{"id":"old"}"#;
-        assert_eq!(
-            of(&format!("{encoders},{others}")).unwrap(),
-            ["c", "adopted", "old"]
-        );
+        assert_eq!(of(&format!("{encoders},{others}")).unwrap(), ["c", "adopted", "old"]);
         assert!(of(encoders).unwrap_err().to_string().contains("only embedding"));
         assert!(of("").unwrap().is_empty());
     }

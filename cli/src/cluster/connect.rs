@@ -77,10 +77,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
         tables::print_json(&json!({ "addresses": rows, "dial_back": dial_back }));
         return Ok(());
     }
-    tables::table(
-        &["address", "source", "answers"],
-        rows.iter().map(cells).collect(),
-    );
+    tables::table(&["address", "source", "answers"], rows.iter().map(cells).collect());
     if !options.addresses.is_empty() || !options.forget.is_empty() {
         tables::say("Saved. A running node follows within seconds.");
     }
@@ -104,10 +101,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
 /// The given addresses after the command.
 fn changed(before: &[HostPort], options: &Connect, configured: &[HostPort]) -> anyhow::Result<Vec<HostPort>> {
     for address in &options.forget {
-        ensure!(
-            !options.addresses.contains(address),
-            "{address} is both added and forgotten: give it once"
-        );
+        ensure!(!options.addresses.contains(address), "{address} is both added and forgotten: give it once");
         match (before.contains(address), configured.contains(address)) {
             (true, _) => {}
             (false, true) => bail!(
@@ -215,10 +209,7 @@ mod tests {
     }
 
     fn change(before: &[HostPort], add: &[&str], forget: &[&str]) -> anyhow::Result<Vec<HostPort>> {
-        let options = Connect {
-            addresses: list(add),
-            forget: list(forget),
-        };
+        let options = Connect { addresses: list(add), forget: list(forget) };
         changed(before, &options, &list(&["configured"]))
     }
 
@@ -244,10 +235,7 @@ mod tests {
 
     #[test]
     fn address_from_two_sources_has_one_row() {
-        let rows = merged([
-            (Source::Given, list(&["a"])),
-            (Source::Cluster, list(&["b", "a", "a"])),
-        ]);
+        let rows = merged([(Source::Given, list(&["a"])), (Source::Cluster, list(&["b", "a", "a"]))]);
         assert_eq!(rows.len(), 2);
         assert_eq!(cells(&rows[0]), ["a:7712", "given, cluster", "no: no answer"]);
     }

@@ -63,15 +63,10 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let rows = listed.value.iter().map(row).collect();
-    tables::table(
-        &["NUMBER", "NAME", "ADDRESS", "ROLE", "STATE", "ROUND TRIP"],
-        rows,
-    );
+    tables::table(&["NUMBER", "NAME", "ADDRESS", "ROLE", "STATE", "ROUND TRIP"], rows);
     let own = listed.value.iter().find(|one| one.this);
     if let Some(why) = own.and_then(|own| own.stopped.as_ref()) {
-        tables::say(&format!(
-            "warning: this coordinator has stopped writing: {why}; {MEND_DISK}"
-        ));
+        tables::say(&format!("warning: this coordinator has stopped writing: {why}; {MEND_DISK}"));
     }
     for warning in warnings(&listed.value) {
         tables::say(&warning);
@@ -117,10 +112,7 @@ fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
 /// Only a removed coordinator itself knows whether it served the team.
 fn note_closed_endpoint(config: &Config) {
     let status = admin::status(config).ok().filter(|status| status.raft.member);
-    if status
-        .and_then(|status| status.team)
-        .is_some_and(|team| team.url.is_none())
-    {
+    if status.and_then(|status| status.team).is_some_and(|team| team.url.is_none()) {
         tables::inform(OPEN_ENDPOINT);
     }
 }

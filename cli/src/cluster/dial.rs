@@ -87,10 +87,7 @@ pub(crate) fn join(
 
 /// Whether a join failed after a coordinator had dialled this machine. Only open tokens and members are dialled.
 pub(crate) fn was_dialled(error: &anyhow::Error) -> bool {
-    matches!(
-        error.downcast_ref::<NodeError>(),
-        Some(NodeError::Link(LinkError::Refused(_)))
-    )
+    matches!(error.downcast_ref::<NodeError>(), Some(NodeError::Link(LinkError::Refused(_))))
 }
 
 /// Whether the cluster accepts this machine's running node; `None` if it does not run, or has no session.

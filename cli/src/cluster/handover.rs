@@ -50,40 +50,18 @@ fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
     let (default, _) = Config::inspect("", &BTreeMap::<String, String>::new());
     let tls = config.tls.source_of(HttpEndpoint::Coordinator);
     let changed = [
-        (
-            "tls.certificate, tls.key",
-            matches!(tls, Some(TlsSource::Files { .. })),
-        ),
+        ("tls.certificate, tls.key", matches!(tls, Some(TlsSource::Files { .. }))),
         ("http.origins", config.origins != default.origins),
-        (
-            "security.approve",
-            config.approve_manually != default.approve_manually,
-        ),
-        (
-            "security.require_keys",
-            config.require_keys != default.require_keys,
-        ),
-        (
-            "security.metrics_keys",
-            config.metrics_keys != default.metrics_keys,
-        ),
-        (
-            "placement.copy_on_demand",
-            config.copy_on_demand != default.copy_on_demand,
-        ),
+        ("security.approve", config.approve_manually != default.approve_manually),
+        ("security.require_keys", config.require_keys != default.require_keys),
+        ("security.metrics_keys", config.metrics_keys != default.metrics_keys),
+        ("placement.copy_on_demand", config.copy_on_demand != default.copy_on_demand),
         ("gates.swap.literal", config.literal_swap != default.literal_swap),
-        (
-            "coordinator.shared_prefill",
-            config.shared_prefill != default.shared_prefill,
-        ),
+        ("coordinator.shared_prefill", config.shared_prefill != default.shared_prefill),
         ("timeouts", config.timeouts != default.timeouts),
         ("cloud", !config.clouds.is_empty()),
     ];
-    Vec::from_iter(
-        changed
-            .into_iter()
-            .filter_map(|(key, is_set)| is_set.then_some(key)),
-    )
+    Vec::from_iter(changed.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)))
 }
 
 #[cfg(test)]
@@ -102,10 +80,8 @@ mod tests {
         assert!(said("", None).starts_with("This machine no longer operates"));
         let secured =
             format!("{open}tls = {{ certificate = '/a', key = '/b' }}\nsecurity.approve = 'manual'");
-        let refused = Handover {
-            url_problem: Some("mini: the port is taken".to_owned()),
-            ..Handover::default()
-        };
+        let refused =
+            Handover { url_problem: Some("mini: the port is taken".to_owned()), ..Handover::default() };
         let text = said(&secured, Some(&refused));
         for part in [
             "(mini: the port is taken): run `pomona listen --http --tls`",

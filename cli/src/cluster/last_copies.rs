@@ -57,13 +57,9 @@ pub(crate) fn confirm_loss(
     let (holdings, knows_copies) = holdings(config, node)?;
     let name = &holdings.name;
     if !knows_copies {
-        tables::inform(&format!(
-            "The coordinator is too old to tell whether a model is only on {name}."
-        ));
+        tables::inform(&format!("The coordinator is too old to tell whether a model is only on {name}."));
     } else if !holdings.connected {
-        tables::inform(&format!(
-            "{name} is not connected: it may store the last copy of further models."
-        ));
+        tables::inform(&format!("{name} is not connected: it may store the last copy of further models."));
     }
     for copy in &holdings.last_copies {
         tables::inform(&format!("Would be lost: {copy}."));
@@ -136,11 +132,7 @@ struct DrainWait {
 
 impl DrainWait {
     fn new(within: Duration) -> Self {
-        Self {
-            within,
-            copying: Duration::ZERO,
-            unblocked: Duration::ZERO,
-        }
+        Self { within, copying: Duration::ZERO, unblocked: Duration::ZERO }
     }
 
     fn is_over(&mut self, holdings: &NodeHoldings, elapsed: Duration) -> anyhow::Result<bool> {
@@ -160,11 +152,7 @@ impl DrainWait {
             return Ok(false);
         }
         let left: Vec<String> = match copies.is_empty() {
-            true => holdings
-                .models
-                .iter()
-                .map(|model| format!("it holds `{model}`"))
-                .collect(),
+            true => holdings.models.iter().map(|model| format!("it holds `{model}`")).collect(),
             false => copies.iter().map(LastCopy::to_string).collect(),
         };
         bail!(
@@ -228,11 +216,7 @@ mod tests {
             let mut holdings = unloaded(blocked);
             let skipped = IfBlocked::for_role(role).skip(&mut holdings);
             let ended = DrainWait::new(GRACE).is_over(&holdings, Duration::ZERO).unwrap();
-            assert_eq!(
-                (ended, !skipped.is_empty()),
-                (is_over, is_over),
-                "{role} {blocked:?}"
-            );
+            assert_eq!((ended, !skipped.is_empty()), (is_over, is_over), "{role} {blocked:?}");
         }
     }
 }

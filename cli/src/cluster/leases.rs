@@ -31,10 +31,7 @@ pub(crate) fn set(
     let copies = holdings(config, node)?.0.last_copies;
     let bytes = copies.iter().map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let has_time = terms.leave_time_to_copy(bytes);
-    let at_risk: Vec<_> = copies
-        .iter()
-        .filter(|copy| !has_time || copy.blocked.is_some())
-        .collect();
+    let at_risk: Vec<_> = copies.iter().filter(|copy| !has_time || copy.blocked.is_some()).collect();
     for copy in &at_risk {
         tables::inform(&format!("May be lost when the lease ends: {copy}."));
     }
@@ -44,9 +41,7 @@ pub(crate) fn set(
         bail!("cancelled: nothing was changed");
     }
     admin::call(config, &api::SET, [&node], &terms)?;
-    tables::say(&format!(
-        "{node} leaves in {hours} hours; it is drained {drain_minutes} minutes before."
-    ));
+    tables::say(&format!("{node} leaves in {hours} hours; it is drained {drain_minutes} minutes before."));
     Ok(())
 }
 
@@ -68,9 +63,7 @@ pub(crate) fn evict(config: &Config, node: &str, yes: bool, json: bool) -> anyho
         tables::print_json(&eviction.json);
         return Ok(());
     }
-    tables::say(&format!(
-        "{node} deletes its cluster data and leaves; `pomona nodes` shows when it has."
-    ));
+    tables::say(&format!("{node} deletes its cluster data and leaves; `pomona nodes` shows when it has."));
     for copy in &eviction.value.lost {
         tables::say(&format!(
             "`{}` is lost: no connected node that stays stores it. `pomona model pull` brings it back.",

@@ -18,13 +18,7 @@ use crate::terminal::tables;
 pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyhow::Result<()> {
     match command {
         TokenCommand::Create(options) => {
-            create(
-                config,
-                &request(options),
-                options.listen,
-                options.dial.as_ref(),
-                json,
-            )?;
+            create(config, &request(options), options.listen, options.dial.as_ref(), json)?;
         }
         TokenCommand::List => {
             let listed = reply(config, &api::LIST_TOKENS, [], &())?;
@@ -88,11 +82,7 @@ fn create(
     }
     match json {
         true => tables::print_json(&shown),
-        false => tables::say(&instructions(
-            &token,
-            dial,
-            request.ttl_s.unwrap_or_default() / 60,
-        )),
+        false => tables::say(&instructions(&token, dial, request.ttl_s.unwrap_or_default() / 60)),
     }
     Ok(())
 }
@@ -122,11 +112,7 @@ fn instructions(token: &CreatedToken, dial: Option<&HostPort>, minutes: u64) -> 
     let Token { role, operator, .. } = &token.details;
     let is_coordinator = role == api::COORDINATOR_ROLE;
     let is_local = token.coordinator.ip().is_loopback();
-    let listen = if is_coordinator && !is_local {
-        " --listen"
-    } else {
-        ""
-    };
+    let listen = if is_coordinator && !is_local { " --listen" } else { "" };
     let route = match dial {
         Some(address) => dial::join_option(address),
         None => format!("--coordinator {}{listen}", token.coordinator),
@@ -142,11 +128,7 @@ fn instructions(token: &CreatedToken, dial: Option<&HostPort>, minutes: u64) -> 
             None => format!("The token admits one {role} machine. Keep it secret."),
         },
     };
-    let machine = if token.details.uses_left.is_some() {
-        "each"
-    } else {
-        "the"
-    };
+    let machine = if token.details.uses_left.is_some() { "each" } else { "the" };
     let is_out_of_reach = *role == MachineRole::Rented.to_string() && is_private(token.coordinator.ip());
     let note = match (is_local, dial) {
         (true, Some(_)) => {
@@ -183,10 +165,7 @@ fn show_tokens(tokens: &[Token]) {
             token.uses_left.unwrap_or(1).to_string(),
         ]
     });
-    tables::table(
-        &["TOKEN", "ROLE", "NAME", "EXPIRES IN", "OPERATOR", "USES LEFT"],
-        rows.collect(),
-    );
+    tables::table(&["TOKEN", "ROLE", "NAME", "EXPIRES IN", "OPERATOR", "USES LEFT"], rows.collect());
 }
 
 pub(crate) fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
@@ -216,20 +195,14 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
 }
 
 pub(crate) fn rename(config: &Config, node: &str, name: &str) -> anyhow::Result<()> {
-    let change = NodeChange {
-        name: Some(name.to_owned()),
-        role: None,
-    };
+    let change = NodeChange { name: Some(name.to_owned()), role: None };
     call(config, &api::CHANGE_NODE, [&node], &change)?;
     tables::say(&format!("{node} is now called {name}."));
     Ok(())
 }
 
 pub(crate) fn set_role(config: &Config, node: &str, role: MachineRole) -> anyhow::Result<()> {
-    let change = NodeChange {
-        name: None,
-        role: Some(role),
-    };
+    let change = NodeChange { name: None, role: Some(role) };
     call(config, &api::CHANGE_NODE, [&node], &change)?;
     tables::say(&format!("{node} is a {role} machine now."));
     Ok(())
@@ -266,19 +239,12 @@ mod tests {
             };
             let text = instructions(&token, None, 10);
             let lines = text.lines().filter(|line| line.starts_with("  pomona "));
-            let flags = lines.map(|line| {
-                match Arguments::try_parse_from(line.split_whitespace())
-                    .unwrap()
-                    .command
-                {
+            let flags =
+                lines.map(|line| match Arguments::try_parse_from(line.split_whitespace()).unwrap().command {
                     Command::Join(join) => (join.service, join.start, join.listen),
                     other => panic!("{other:?}"),
-                }
-            });
-            assert_eq!(
-                Vec::from_iter(flags),
-                [(true, false, listens), (false, true, listens)]
-            );
+                });
+            assert_eq!(Vec::from_iter(flags), [(true, false, listens), (false, true, listens)]);
             assert_eq!(text.contains("pomona listen"), warns, "{text}");
         }
     }

@@ -85,10 +85,7 @@ impl<'a> Machine<'a> {
     fn check(config: &'a Config, options: &'a AddNode) -> anyhow::Result<Self> {
         checks::check_options(options)?;
         if let Some(path) = options.package.as_ref().filter(|path| !path.exists()) {
-            bail!(
-                "there is no {}: give --package an archive, or its folder",
-                path.display()
-            );
+            bail!("there is no {}: give --package an archive, or its folder", path.display());
         }
         let ssh = Ssh::new(options)?;
         let status = admin::status(config)?;
@@ -114,16 +111,7 @@ impl<'a> Machine<'a> {
         let package = Package::find(options.package.as_deref(), &program, platform)?;
         facts.check_macos(name, package.oldest_macos)?;
         facts.check_disk(name, package.bytes)?;
-        Ok(Self {
-            config,
-            options,
-            remote,
-            host,
-            facts,
-            package,
-            action,
-            status,
-        })
+        Ok(Self { config, options, remote, host, facts, package, action, status })
     }
 
     /// Returns the installed version, and the machine's node.
@@ -161,10 +149,7 @@ impl<'a> Machine<'a> {
             true => self.remote.update(&self.package, self.facts.sudo),
             false => self.remote.install(),
         };
-        if updated
-            .as_ref()
-            .is_err_and(|error| error.is::<interrupt::Interrupted>())
-        {
+        if updated.as_ref().is_err_and(|error| error.is::<interrupt::Interrupted>()) {
             // The update still reads the temporary folder.
             tables::inform("Waiting for the update to end.");
             let _ = self.remote.settle();

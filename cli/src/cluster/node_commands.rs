@@ -47,13 +47,9 @@ pub(crate) fn run(
         NodeCommand::Revoke { node, yes } => membership::revoke(config, node, *yes),
         NodeCommand::Rename { node, name } => membership::rename(config, node, name),
         NodeCommand::Role { node, role } => membership::set_role(config, node, *role),
-        NodeCommand::Lease {
-            node,
-            hours: Some(hours),
-            drain_minutes,
-            yes,
-            ..
-        } => leases::set(config, node, *hours, *drain_minutes, *yes),
+        NodeCommand::Lease { node, hours: Some(hours), drain_minutes, yes, .. } => {
+            leases::set(config, node, *hours, *drain_minutes, *yes)
+        }
         NodeCommand::Lease { node, .. } => leases::remove(config, node),
         NodeCommand::Comfort { node, watts, off, .. } => {
             let (comfort, budget) = comfort(*watts, *off);
@@ -71,9 +67,7 @@ pub(crate) fn run(
 fn uncordon(config: &Config, node: &str, subject: &str) -> anyhow::Result<()> {
     let availability = || {
         let nodes = admin::status(config).ok()?.nodes;
-        let found = nodes
-            .iter()
-            .find(|one| one.name == node || one.id.to_string() == node);
+        let found = nodes.iter().find(|one| one.name == node || one.id.to_string() == node);
         found.map(|one| one.availability)
     };
     let was_draining = matches!(availability(), Some(Availability::Draining { .. }));
@@ -91,10 +85,7 @@ fn comfort(watts: Option<u16>, off: bool) -> (Comfort, String) {
     match watts {
         Some(watts) => (Comfort::Watts(watts), format!("a power budget of {watts} W")),
         None if off => (Comfort::Off, "no power budget".into()),
-        None => (
-            Comfort::Usual,
-            "the default power budget: see `pomona nodes`".into(),
-        ),
+        None => (Comfort::Usual, "the default power budget: see `pomona nodes`".into()),
     }
 }
 
@@ -111,32 +102,19 @@ pub(crate) fn drain(
 ) -> anyhow::Result<()> {
     let (holdings, knows_copies) = last_copies::holdings(config, node)?;
     let name = &holdings.name;
-    admin::call(
-        config,
-        &SET_AVAILABILITY,
-        [&node],
-        &AvailabilityChange::Draining { within_s },
-    )?;
+    admin::call(config, &SET_AVAILABILITY, [&node], &AvailabilityChange::Draining { within_s })?;
     for copy in &holdings.last_copies {
-        let label = if copy.blocked.is_some() {
-            "At risk"
-        } else {
-            "Copied first"
-        };
+        let label = if copy.blocked.is_some() { "At risk" } else { "Copied first" };
         tables::say(&format!("{label}: {copy}."));
     }
     if !knows_copies {
-        tables::inform(&format!(
-            "The coordinator is too old to copy models that are only on {name}."
-        ));
+        tables::inform(&format!("The coordinator is too old to copy models that are only on {name}."));
     }
     if let Some(if_blocked) = wait {
         last_copies::wait_until_empty(config, node, Duration::from_secs(within_s), if_blocked)?;
         tables::say(&format!("{name} is empty."));
     } else {
-        tables::say(&format!(
-            "{name} is drained within {within_s} s: `pomona plan show`."
-        ));
+        tables::say(&format!("{name} is drained within {within_s} s: `pomona plan show`."));
     }
     Ok(())
 }

@@ -51,10 +51,7 @@ fn clear(config: &Config, json: bool) -> anyhow::Result<()> {
         tables::print_json(&deleted);
     } else {
         let blocks = format::counted(deleted.files, "block");
-        tables::say(&format!(
-            "Deleted {blocks} ({}) from the disk cache.",
-            gib(deleted.bytes)
-        ));
+        tables::say(&format!("Deleted {blocks} ({}) from the disk cache.", gib(deleted.bytes)));
     }
     Ok(())
 }
@@ -67,26 +64,11 @@ fn describe(status: &Status, bounds: &DiskCacheConfig) -> String {
     };
     let (usage, counters) = (status.usage, status.counters);
     let blocks = |count: u64| format::counted(count, "block");
-    let size = format!(
-        "{} of {}, in {}",
-        gib(usage.bytes),
-        gib(status.limit_bytes),
-        blocks(usage.files)
-    );
-    let today = format!(
-        "{} of {}",
-        gib(status.written_today_bytes),
-        gib(bounds.daily_write_bytes())
-    );
-    let age = format!(
-        "{} after the last use",
-        format::counted(bounds.max_age_days, "day")
-    );
+    let size = format!("{} of {}, in {}", gib(usage.bytes), gib(status.limit_bytes), blocks(usage.files));
+    let today = format!("{} of {}", gib(status.written_today_bytes), gib(bounds.daily_write_bytes()));
+    let age = format!("{} after the last use", format::counted(bounds.max_age_days, "day"));
     let read = format!("{}, {}", blocks(counters.read), gib(counters.read_bytes));
-    let failed = format!(
-        "{} damaged, {} not written",
-        counters.missed_damaged, counters.dropped_write_error
-    );
+    let failed = format!("{} damaged, {} not written", counters.missed_damaged, counters.dropped_write_error);
     let rows = [
         ("Disk cache", state),
         ("Folder", status.folder.display().to_string()),
@@ -101,11 +83,7 @@ fn describe(status: &Status, bounds: &DiskCacheConfig) -> String {
 }
 
 fn describe_copies(status: &Status) -> String {
-    let today = format!(
-        "{} of {} today",
-        gib(status.copied_today_bytes),
-        gib(status.daily_copy_bytes)
-    );
+    let today = format!("{} of {} today", gib(status.copied_today_bytes), gib(status.daily_copy_bytes));
     match status.counters.dropped_copy_limit {
         0 => today,
         dropped => format!("{today}; {dropped} dropped so far at this half of disk_cache.daily_write_mib"),
@@ -114,10 +92,7 @@ fn describe_copies(status: &Status) -> String {
 
 fn off_reason(off: DiskCacheOff) -> Reason {
     match off {
-        DiskCacheOff::Configuration => (
-            "configuration",
-            "disk_cache.max_mib or POMONA_DISK_CACHE_MIB is 0",
-        ),
+        DiskCacheOff::Configuration => ("configuration", "disk_cache.max_mib or POMONA_DISK_CACHE_MIB is 0"),
         DiskCacheOff::NoEngine => ("no_engine", "this node does not run Pomona's engine"),
         DiskCacheOff::Rented => ("rented", "this machine is rented"),
         DiskCacheOff::RoleUnknown => ("role_unknown", "no coordinator has sent this node its role yet"),
@@ -127,19 +102,10 @@ fn off_reason(off: DiskCacheOff) -> Reason {
 fn pause_reason(status: &Status, bounds: &DiskCacheConfig) -> Option<Reason> {
     if status.off.is_some() {
         None
-    } else if status
-        .free_disk_bytes
-        .is_some_and(|free| free < bounds.min_free_bytes())
-    {
-        Some((
-            "low_disk",
-            "the disk has less free space than disk_cache.min_free_mib",
-        ))
+    } else if status.free_disk_bytes.is_some_and(|free| free < bounds.min_free_bytes()) {
+        Some(("low_disk", "the disk has less free space than disk_cache.min_free_mib"))
     } else if status.written_today_bytes >= bounds.daily_write_bytes() {
-        Some((
-            "daily_limit",
-            "today's writes have reached disk_cache.daily_write_mib",
-        ))
+        Some(("daily_limit", "today's writes have reached disk_cache.daily_write_mib"))
     } else {
         None
     }
@@ -189,12 +155,7 @@ mod tests {
             (None, None, 0, "on"),
             (None, Some(9), 0, "min_free_mib"),
             (None, Some(10), 64, "daily_write_mib"),
-            (
-                Some(DiskCacheOff::Rented),
-                Some(9),
-                64,
-                "off: this machine is rented",
-            ),
+            (Some(DiskCacheOff::Rented), Some(9), 64, "off: this machine is rented"),
         ] {
             let status = Status {
                 off,

@@ -34,13 +34,7 @@ impl<'a> Shell<'a> {
             read => Some(read.with_context(|| format!("cannot read {}", path.display()))?),
         };
         let (config, problems) = Config::inspect(text.as_deref().unwrap_or_default(), environment);
-        Ok(Self {
-            path,
-            text,
-            environment,
-            config,
-            problems,
-        })
+        Ok(Self { path, text, environment, config, problems })
     }
 
     fn text(&self) -> &str {
@@ -68,18 +62,13 @@ pub(crate) fn run(
             let mut pairs = vec![(key, value)];
             for pair in more.chunks(2) {
                 let [key, value] = pair else {
-                    bail!(
-                        "`{}` has no value: put a value with spaces in quotes",
-                        pair.concat()
-                    );
+                    bail!("`{}` has no value: put a value with spaces in quotes", pair.concat());
                 };
                 pairs.push((key, value));
             }
             let keys = Vec::from_iter(pairs.iter().map(|(key, _)| edit::plain_key(key)));
             change::run((path, environment), &keys, json, |text| {
-                pairs
-                    .iter()
-                    .try_fold(text, |text, (key, value)| edit::set(&text, key, value))
+                pairs.iter().try_fold(text, |text, (key, value)| edit::set(&text, key, value))
             })
         }
         Some(ConfigCommand::Unset { keys }) => {

@@ -22,15 +22,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
     let node = config.state.join("node");
     match command {
         EngineCommand::Detect => list_detected(config, json),
-        EngineCommand::Adopt {
-            url,
-            model,
-            name,
-            slots,
-            context,
-            key_file,
-            force,
-        } => {
+        EngineCommand::Adopt { url, model, name, slots, context, key_file, force } => {
             if slots.is_some_and(|slots| !(1..=SLOTS_MAX).contains(&slots)) || *context == Some(0) {
                 bail!("--slots must be between 1 and {SLOTS_MAX}, and --context at least 1");
             }
@@ -91,9 +83,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
 fn list_detected(config: &Config, json: bool) -> anyhow::Result<()> {
     let found = detect(config)?;
     if json {
-        let listed = found
-            .iter()
-            .map(|one| json!({ "who": one.who, "url": one.url, "models": one.models }));
+        let listed = found.iter().map(|one| json!({ "who": one.who, "url": one.url, "models": one.models }));
         tables::print_json(&listed.collect::<Value>());
     } else {
         offer(&found);
@@ -108,11 +98,8 @@ pub(crate) fn not_adopted(config: &Config) -> Vec<(&'static str, String)> {
         return Vec::new();
     }
     let found = detect(config).unwrap_or_default().into_iter();
-    let others = found.filter(|one| {
-        lease
-            .as_ref()
-            .is_none_or(|lease| !is_same_server(&lease.server, &one.url))
-    });
+    let others =
+        found.filter(|one| lease.as_ref().is_none_or(|lease| !is_same_server(&lease.server, &one.url)));
     others.map(|one| (one.who, one.url)).collect()
 }
 
@@ -130,9 +117,7 @@ fn detect(config: &Config) -> anyhow::Result<Vec<Found>> {
 
 /// Whether Pomona answers on this port, as far as this command knows its settings.
 fn is_own(config: &Config, port: u16) -> bool {
-    [config.coordinator_http, config.node_http]
-        .iter()
-        .any(|own| own.port() == port)
+    [config.coordinator_http, config.node_http].iter().any(|own| own.port() == port)
 }
 
 fn models(node: &Path) -> PathBuf {
@@ -141,10 +126,7 @@ fn models(node: &Path) -> PathBuf {
 
 fn offer(found: &[Found]) {
     if found.is_empty() {
-        let ports: Vec<String> = KNOWN
-            .iter()
-            .map(|(port, who)| format!("{port} ({who})"))
-            .collect();
+        let ports: Vec<String> = KNOWN.iter().map(|(port, who)| format!("{port} ({who})")).collect();
         tables::say(&format!(
             "No server answers on {}. For another port, run `pomona engine adopt http://127.0.0.1:PORT/v1`.",
             ports.join(", ")
@@ -153,16 +135,8 @@ fn offer(found: &[Found]) {
     }
     let rows = found.iter().map(|one| {
         let first = one.models.first().map_or("MODEL", String::as_str);
-        let more = if one.models.len() > 1 {
-            format!(" --model '{first}'")
-        } else {
-            String::new()
-        };
-        vec![
-            one.who.to_owned(),
-            one.models.join(", "),
-            format!("pomona engine adopt {}{more}", one.url),
-        ]
+        let more = if one.models.len() > 1 { format!(" --model '{first}'") } else { String::new() };
+        vec![one.who.to_owned(), one.models.join(", "), format!("pomona engine adopt {}{more}", one.url)]
     });
     tables::table(&["PROBABLY", "MODELS", "ADOPT IT"], rows.collect());
 }
@@ -177,9 +151,8 @@ struct Memory {
 fn memory(port: u16) -> Memory {
     let bytes = |reading: Reading<Bytes>| reading.value().map(|bytes| bytes.0);
     let readings = pomona_node::listener(port).map(pomona_node::process_memory);
-    let (of_server, total) = readings.map_or((None, None), |(of_server, total)| {
-        (bytes(of_server), bytes(total))
-    });
+    let (of_server, total) =
+        readings.map_or((None, None), |(of_server, total)| (bytes(of_server), bytes(total)));
     Memory { of_server, total }
 }
 
@@ -202,10 +175,7 @@ fn describe_limits(limits: &Limits, is_ollama: bool) -> String {
         _ if is_ollama => "For a longer context, start Ollama with OLLAMA_CONTEXT_LENGTH and adopt it again.",
         _ => "After changing these at the server, adopt it again.",
     };
-    format!(
-        "Context: {} tokens. Slots: {}. {advice}",
-        limits.context, limits.slots
-    )
+    format!("Context: {} tokens. Slots: {}. {advice}", limits.context, limits.slots)
 }
 
 /// Fails unless the server leaves the system enough memory.
@@ -229,18 +199,13 @@ fn fits(memory: &Memory, force: bool) -> anyhow::Result<()> {
 fn adopt(node: &Path, adopted: &Adopted, name: &ModelName) -> anyhow::Result<Value> {
     let other = lease(node)?.filter(|lease| !is_same_server(&lease.server, &adopted.url));
     if let Some(lease) = other {
-        bail!(
-            "{} is already adopted and has the GPU: run `pomona engine release` first",
-            lease.server
-        );
+        bail!("{} is already adopted and has the GPU: run `pomona engine release` first", lease.server);
     }
     let models = models(node);
     pomona_store::links::create_folder(&models)
         .with_context(|| format!("cannot use {}", models.display()))?;
     adopted.write(&models, name)?;
-    let lease = GpuLease {
-        server: adopted.url.clone(),
-    };
+    let lease = GpuLease { server: adopted.url.clone() };
     lease.write(node)?;
     Ok(json!({ "name": name, "adopted": adopted }))
 }
@@ -262,9 +227,7 @@ fn show(node: &Path, json: bool) -> anyhow::Result<()> {
     let all = adopted::all(&models(node));
     let lease = lease(node)?;
     if json {
-        let listed = all
-            .iter()
-            .map(|(name, adopted)| json!({ "name": name, "adopted": adopted }));
+        let listed = all.iter().map(|(name, adopted)| json!({ "name": name, "adopted": adopted }));
         let listed: Vec<Value> = listed.collect();
         tables::print_json(&json!({ "lent_to": lease.map(|lease| lease.server), "models": listed }));
         return Ok(());
@@ -286,10 +249,7 @@ fn show(node: &Path, json: bool) -> anyhow::Result<()> {
     });
     let rows: Vec<Vec<String>> = rows.collect();
     if !rows.is_empty() {
-        tables::table(
-            &["MODEL", "SERVER", "NAME AT SERVER", "SLOTS", "CONTEXT", "MEMORY"],
-            rows,
-        );
+        tables::table(&["MODEL", "SERVER", "NAME AT SERVER", "SLOTS", "CONTEXT", "MEMORY"], rows);
     }
     Ok(())
 }
@@ -334,11 +294,7 @@ mod tests {
             ("server", true, "OLLAMA_CONTEXT_LENGTH"),
             ("server", false, "at the server"),
         ] {
-            let limits = Limits {
-                context: 8192,
-                context_from,
-                slots: 2,
-            };
+            let limits = Limits { context: 8192, context_from, slots: 2 };
             let text = describe_limits(&limits, is_ollama);
             assert!(text.contains(expected), "{text}");
         }
@@ -356,10 +312,7 @@ mod tests {
             (None, Some(16 * gib), "another user's"),
         ] {
             let error = fits(of_server, total, false).map_err(|error| error.to_string());
-            assert!(
-                error.is_err_and(|error| error.contains(expected)),
-                "{of_server:?}"
-            );
+            assert!(error.is_err_and(|error| error.contains(expected)), "{of_server:?}");
             assert!(fits(of_server, total, true).is_ok());
         }
     }

@@ -15,10 +15,7 @@ const FILE_BYTES: u64 = 1024 * 1024;
 
 pub(crate) fn run(command: &ImportCommand, json: bool) -> anyhow::Result<()> {
     let ImportCommand::Litellm { file, models } = command;
-    let names = models
-        .iter()
-        .map(|pair| renamed(pair))
-        .collect::<anyhow::Result<_>>()?;
+    let names = models.iter().map(|pair| renamed(pair)).collect::<anyhow::Result<_>>()?;
     // As LiteLLM has it: beside the file that names them.
     let folder = file.parent().unwrap_or(Path::new(""));
     let outside = litellm::Outside {
@@ -58,18 +55,14 @@ fn whole(imported: &Imported) -> String {
     let mut text = String::new();
     let mut say = |head: &str, lines: &[String]| {
         if !lines.is_empty() {
-            let lines: String = lines
-                .iter()
-                .map(|line| format!("#   - {}\n", line.replace('\n', " ")))
-                .collect();
+            let lines: String =
+                lines.iter().map(|line| format!("#   - {}\n", line.replace('\n', " "))).collect();
             text.push_str(&format!("# {head}\n{lines}#\n"));
         }
     };
     say("Not carried over:", &imported.left);
     say("Carried over with changes, to review:", &imported.changed);
-    let money = imported
-        .monthly
-        .map_or_else(|| "20".to_owned(), |money| money.to_string());
+    let money = imported.monthly.map_or_else(|| "20".to_owned(), |money| money.to_string());
     let mut next: Vec<String> =
         vec!["add this to the configuration of a coordinator, and start it again".into()];
     next.extend(
@@ -78,14 +71,8 @@ fn whole(imported: &Imported) -> String {
             .iter()
             .map(|cloud| format!("pomona cloud approve {cloud} --days 30 --money {money} --tokens 5M")),
     );
-    let clouds: String = imported
-        .clouds
-        .iter()
-        .map(|cloud| format!("cloud:{cloud},"))
-        .collect();
-    next.push(format!(
-        "pomona fallback set batch=rack,rented,laptop,local,{clouds}pause"
-    ));
+    let clouds: String = imported.clouds.iter().map(|cloud| format!("cloud:{cloud},")).collect();
+    next.push(format!("pomona fallback set batch=rack,rented,laptop,local,{clouds}pause"));
     next.push("clouds serve models of the cluster's catalogue (`pomona models`): map the file's names to those with \
      --model FROM=TO".into());
     if imported.clouds.is_empty() {

@@ -17,11 +17,7 @@ const NO_ADDRESS: &str = "This machine has no IPv4 address for others to use: co
 const NODE_RESTART: &str = "The node's endpoint serves plain HTTP from its next start.";
 
 pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Result<()> {
-    let listener = if options.http {
-        Listener::Http
-    } else {
-        Listener::Quic
-    };
+    let listener = if options.http { Listener::Http } else { Listener::Quic };
     let request = ListenRequest {
         listener,
         network: !options.off,
@@ -44,10 +40,7 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
         lines.push(NODE_RESTART.to_owned());
     }
     let running = running_config(config, "coordinator");
-    let own_files = config
-        .tls
-        .configured()
-        .filter(|source| *source != TlsSource::Cluster);
+    let own_files = config.tls.configured().filter(|source| *source != TlsSource::Cluster);
     if options.tls && own_files.is_some() && own_files != running.tls.source_of(HttpEndpoint::Coordinator) {
         lines.push("Your own certificate is served after a restart.".to_owned());
     }
@@ -112,11 +105,7 @@ pub(crate) fn open_quic(config: &Config) -> anyhow::Result<SocketAddr> {
     if !has_coordinator(config) {
         bail!(NO_COORDINATOR);
     }
-    let request = ListenRequest {
-        listener: Listener::Quic,
-        network: true,
-        tls: None,
-    };
+    let request = ListenRequest { listener: Listener::Quic, network: true, tls: None };
     let address = call(config, &api::LISTEN, [], &request)?.address;
     tables::inform(&outcome(config, request, Some(address)));
     Ok(address)
@@ -171,16 +160,10 @@ mod tests {
     #[test]
     fn other_machines_are_never_sent_to_loopback() {
         for listener in [Listener::Quic, Listener::Http] {
-            let request = ListenRequest {
-                listener,
-                network: true,
-                tls: None,
-            };
-            for (address, is_reachable) in [
-                ("192.168.1.20:4242", true),
-                ("127.0.0.1:4242", false),
-                ("[::1]:4242", false),
-            ] {
+            let request = ListenRequest { listener, network: true, tls: None };
+            for (address, is_reachable) in
+                [("192.168.1.20:4242", true), ("127.0.0.1:4242", false), ("[::1]:4242", false)]
+            {
                 let text = describe(request, address.parse().unwrap(), "http", "");
                 assert_eq!(text.contains(address), is_reachable, "{text}");
                 assert_eq!(text.contains(NO_ADDRESS), !is_reachable, "{text}");

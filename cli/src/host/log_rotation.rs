@@ -55,10 +55,7 @@ impl LogRotation {
                 rotate();
             }
         });
-        Some(Self {
-            stop,
-            thread: Some(thread.ok()?),
-        })
+        Some(Self { stop, thread: Some(thread.ok()?) })
     }
 }
 
@@ -85,11 +82,7 @@ impl Log {
         if !named.is_file() || (named.dev(), named.ino()) != (written.dev(), written.ino()) {
             return None;
         }
-        Some(Self {
-            reader: File::open(path).ok()?,
-            writer,
-            earlier: path.with_extension("log.1"),
-        })
+        Some(Self { reader: File::open(path).ok()?, writer, earlier: path.with_extension("log.1") })
     }
 
     /// Moves the last `max_bytes` of a longer log to the earlier one. Empties the log even if the copy fails, as it does

@@ -24,10 +24,7 @@ pub(crate) fn stop(config: &Config, part: &str) -> anyhow::Result<bool> {
     // The shell's builtin: minimal systems have no `kill` program. A stopped process handles SIGTERM only after SIGCONT.
     let script = "kill -TERM \"$0\" && { kill -CONT \"$0\"; true; }";
     let signal = ["-c", script, &pid.to_string()];
-    let sent = std::process::Command::new("sh")
-        .args(signal)
-        .output()
-        .context("cannot run sh")?;
+    let sent = std::process::Command::new("sh").args(signal).output().context("cannot run sh")?;
     let deadline = Instant::now() + STOP_TIMEOUT;
     while running().is_some_and(|settings| settings.pid == Some(pid)) {
         if !sent.status.success() {

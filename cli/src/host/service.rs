@@ -56,11 +56,7 @@ pub(crate) struct Installation {
 
 impl Service {
     pub(crate) fn installation(&self) -> Installation {
-        if cfg!(target_os = "macos") {
-            launchd::installation(self)
-        } else {
-            systemd::installation(self)
-        }
+        if cfg!(target_os = "macos") { launchd::installation(self) } else { systemd::installation(self) }
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -86,11 +82,7 @@ pub(crate) fn install(
 ) -> anyhow::Result<()> {
     let installation = service(config, file, part)?.installation();
     if options.print {
-        tables::say(&format!(
-            "# {}\n{}",
-            installation.path.display(),
-            installation.content
-        ));
+        tables::say(&format!("# {}\n{}", installation.path.display(), installation.content));
         for (command, _) in &installation.load {
             tables::say(&format!("# then: {}", command.join(" ")));
         }
@@ -102,11 +94,7 @@ pub(crate) fn install(
 
 /// Installs and starts the service, and waits until it runs.
 pub(crate) fn start((config, file): (&Config, Option<&Path>), part: &'static str) -> anyhow::Result<()> {
-    let installed = apply(
-        config,
-        &with_earlier_settings(config, file, part)?.installation(),
-        part,
-    )?;
+    let installed = apply(config, &with_earlier_settings(config, file, part)?.installation(), part)?;
     let deadline = Instant::now() + START_TIMEOUT;
     while Settings::of_running(&config.state, part).is_none() {
         if Instant::now() > deadline {
@@ -143,9 +131,7 @@ fn installed_file(config: &Config, part: &str) -> Option<String> {
         true => (launchd::path(part), launchd::variable("POMONA_STATE", &state)),
         false => (systemd::path(part), systemd::variable("POMONA_STATE", &state)),
     };
-    std::fs::read_to_string(path)
-        .ok()
-        .filter(|content| content.contains(&entry))
+    std::fs::read_to_string(path).ok().filter(|content| content.contains(&entry))
 }
 
 /// Writes and loads the service. Returns the message for the user.
@@ -167,13 +153,7 @@ pub(crate) fn write(config: &Config, installation: &Installation) -> anyhow::Res
     let draft = tempfile(installation)?;
     let target = installation.path.to_string_lossy().into_owned();
     let written = run(
-        &[
-            "install".into(),
-            "-m".into(),
-            "644".into(),
-            draft.to_string_lossy().into_owned(),
-            target,
-        ],
+        &["install".into(), "-m".into(), "644".into(), draft.to_string_lossy().into_owned(), target],
         false,
     );
     let _ = std::fs::remove_file(&draft);
@@ -196,10 +176,7 @@ pub(crate) fn activate(installation: &Installation) -> anyhow::Result<()> {
 pub(crate) fn uninstall(config: &Config, part: &'static str) -> anyhow::Result<()> {
     let path = service(config, None, part)?.installation().path;
     if !path.exists() {
-        bail!(
-            "`pomona {part}` is not installed as a service: there is no {}",
-            path.display()
-        );
+        bail!("`pomona {part}` is not installed as a service: there is no {}", path.display());
     }
     control::remove(part)
 }
@@ -261,10 +238,7 @@ fn with_settings(config: &Config, settings: Settings, part: &'static str) -> any
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let state = absolute(&config.state);
     // An empty variable removes the earlier one.
-    let variables = settings
-        .variables
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty());
+    let variables = settings.variables.into_iter().filter(|(_, value)| !value.is_empty());
     let mut environment: Vec<(String, String)> = variables.collect();
     environment.push(("POMONA_STATE".into(), state.to_string_lossy().into_owned()));
     // A default file that sets `state` does not lie in the folder where the service would look.
@@ -299,11 +273,7 @@ fn load(command: &[String], may_fail: bool) -> anyhow::Result<()> {
 fn run(command: &[String], may_fail: bool) -> anyhow::Result<()> {
     let is_root = output("id", &["-u"])? == "0";
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    let words = if is_root {
-        words
-    } else {
-        [&["sudo"], &words[..]].concat()
-    };
+    let words = if is_root { words } else { [&["sudo"], &words[..]].concat() };
     let Some((program, arguments)) = words.split_first() else {
         return Ok(());
     };
@@ -325,10 +295,8 @@ fn run(command: &[String], may_fail: bool) -> anyhow::Result<()> {
 }
 
 fn output(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new(program)
-        .args(arguments)
-        .output()
-        .with_context(|| format!("cannot run {program}"))?;
+    let output =
+        Command::new(program).args(arguments).output().with_context(|| format!("cannot run {program}"))?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 

@@ -15,14 +15,8 @@ pub(crate) const FILE_NAME: &str = "config.toml";
 /// The parts of a machine, in the order in which they start.
 pub(crate) const PARTS: [&str; 2] = ["coordinator", "node"];
 /// Variables of other programs that say how to reach the hub and clouds.
-const NETWORK_VARIABLES: [&str; 6] = [
-    "HF_ENDPOINT",
-    "HTTPS_PROXY",
-    "https_proxy",
-    "NO_PROXY",
-    "no_proxy",
-    CA_FILE,
-];
+const NETWORK_VARIABLES: [&str; 6] =
+    ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE];
 const CA_FILE: &str = "SSL_CERT_FILE";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -67,9 +61,7 @@ impl Settings {
                 .chain(network_variables(&Process).0)
                 .collect(),
             pid: Some(std::process::id()),
-            log: fs::read_link("/proc/self/fd/2")
-                .ok()
-                .filter(|path| path.is_file()),
+            log: fs::read_link("/proc/self/fd/2").ok().filter(|path| path.is_file()),
             on_terminal: std::io::stderr().is_terminal(),
         }
     }
@@ -84,11 +76,7 @@ impl Settings {
     /// Fills in what these settings leave open.
     pub(crate) fn or(self, mut defaults: Self) -> Self {
         defaults.variables.extend(self.variables);
-        Self {
-            file: self.file.or(defaults.file),
-            variables: defaults.variables,
-            ..self
-        }
+        Self { file: self.file.or(defaults.file), variables: defaults.variables, ..self }
     }
 
     /// The text of the file that the process runs with. Released versions read no default file.
@@ -158,10 +146,7 @@ pub(crate) fn running_config(shell: &Config, part: &str) -> Config {
         }
         Some(config)
     });
-    let mut config = Config {
-        state: shell.state.clone(),
-        ..config.unwrap_or_else(|| shell.clone())
-    };
+    let mut config = Config { state: shell.state.clone(), ..config.unwrap_or_else(|| shell.clone()) };
     apply_stored(&mut config);
     config
 }
@@ -226,15 +211,10 @@ mod tests {
             ("NO_PROXY", ""),
             ("SSL_CERT_FILE", "/opt/homebrew/etc/openssl@3/cert.pem"),
         ];
-        let mut shell = variables(&[
-            ("HTTPS_PROXY", "http://ada:pw@proxy.example:3128"),
-            ("HF_TOKEN", "hf_a"),
-        ]);
+        let mut shell =
+            variables(&[("HTTPS_PROXY", "http://ada:pw@proxy.example:3128"), ("HF_TOKEN", "hf_a")]);
         shell.extend(variables(&public));
-        assert_eq!(
-            network_variables(&shell),
-            (variables(&public), vec!["HTTPS_PROXY"])
-        );
+        assert_eq!(network_variables(&shell), (variables(&public), vec!["HTTPS_PROXY"]));
         let (kept, _) = network_variables(&variables(&[("SSL_CERT_FILE", "ca.pem")]));
         assert!(Path::new(&kept["SSL_CERT_FILE"]).is_absolute());
     }

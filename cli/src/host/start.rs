@@ -38,9 +38,7 @@ impl Setup {
 
     /// The command that starts the parts that do not run.
     pub(crate) fn start_command(self) -> String {
-        let Self {
-            coordinator, node, ..
-        } = self;
+        let Self { coordinator, node, .. } = self;
         let command = match self.has_coordinator {
             _ if node.is_service => UP_SERVICE,
             // `up --service` would add a node.
@@ -68,11 +66,7 @@ impl Setup {
 
     /// What makes a plain node of a machine whose coordinator was removed.
     pub(crate) fn removed_coordinator_remedy(self) -> String {
-        let up = if self.has_service() {
-            UP_SERVICE
-        } else {
-            "pomona up"
-        };
+        let up = if self.has_service() { UP_SERVICE } else { "pomona up" };
         format!("`pomona down`, then `{up}`, restarts it as a plain node")
     }
 
@@ -89,34 +83,16 @@ pub(crate) fn start_command(config: &Config) -> String {
 mod tests {
     use super::*;
 
-    const ABSENT: Part = Part {
-        is_service: false,
-        is_running: false,
-    };
-    const SERVICE: Part = Part {
-        is_service: true,
-        ..ABSENT
-    };
-    const RUNNING: Part = Part {
-        is_running: true,
-        ..ABSENT
-    };
+    const ABSENT: Part = Part { is_service: false, is_running: false };
+    const SERVICE: Part = Part { is_service: true, ..ABSENT };
+    const RUNNING: Part = Part { is_running: true, ..ABSENT };
 
     fn founder(coordinator: Part, node: Part) -> Setup {
-        Setup {
-            has_coordinator: true,
-            has_joined: false,
-            coordinator,
-            node,
-        }
+        Setup { has_coordinator: true, has_joined: false, coordinator, node }
     }
 
     fn member(node: Part) -> Setup {
-        Setup {
-            has_joined: true,
-            node,
-            ..Setup::default()
-        }
+        Setup { has_joined: true, node, ..Setup::default() }
     }
 
     #[test]
@@ -137,17 +113,8 @@ mod tests {
     #[test]
     fn a_machine_with_only_a_coordinator_gains_no_node() {
         let start = founder(SERVICE, ABSENT).start_command();
-        assert!(
-            start.starts_with("sudo ") && start.contains("coordinator"),
-            "{start}"
-        );
-        assert_eq!(
-            founder(RUNNING, ABSENT).restart_commands(),
-            "`pomona down`, then `pomona coordinator`"
-        );
-        assert_eq!(
-            founder(RUNNING, RUNNING).restart_commands(),
-            "`pomona down`, then `pomona up`"
-        );
+        assert!(start.starts_with("sudo ") && start.contains("coordinator"), "{start}");
+        assert_eq!(founder(RUNNING, ABSENT).restart_commands(), "`pomona down`, then `pomona coordinator`");
+        assert_eq!(founder(RUNNING, RUNNING).restart_commands(), "`pomona down`, then `pomona up`");
     }
 }

@@ -82,10 +82,7 @@ pub(crate) fn run(
                 ));
                 return delivery.deliver(client, job);
             }
-            tables::inform(&format!(
-                "The job runs. `pomona batch results {}` writes its answers.",
-                job.id
-            ));
+            tables::inform(&format!("The job runs. `pomona batch results {}` writes its answers.", job.id));
             show(&job, &job.id, json);
         }
         BatchCommand::Results { id, output } => {
@@ -121,10 +118,8 @@ fn cancel(config: &Config, client: &BatchClient<'_>, typed: &str, json: bool) ->
         Err(error) => return all_owners::cancel(config, typed, json, error),
     };
     let job = Job::read(client.post(&format!("batches/{id}/cancel"), &json!({}))?)?;
-    let text = format!(
-        "Job {id} is {}. `pomona batch results {id}` writes the rows that are done.",
-        job.status
-    );
+    let text =
+        format!("Job {id} is {}. `pomona batch results {id}` writes the rows that are done.", job.status);
     show(&job, &text, json);
     Ok(())
 }
@@ -173,16 +168,11 @@ impl JobFiles {
         let Some(template) = &options.prompt else {
             let route =
                 requests::from_batch_lines(&mut source, BufWriter::new(&requests)).with_context(name)?;
-            return Ok(Self {
-                route,
-                requests,
-                rows: None,
-            });
+            return Ok(Self { route, requests, rows: None });
         };
         let read_schema = |path: &Path| {
-            let schema = std::fs::read(path)
-                .map_err(Into::into)
-                .and_then(|bytes| requests::parse_schema(&bytes));
+            let schema =
+                std::fs::read(path).map_err(Into::into).and_then(|bytes| requests::parse_schema(&bytes));
             schema.with_context(|| path.display().to_string())
         };
         let prompt = Prompt {
@@ -197,34 +187,20 @@ impl JobFiles {
             temperature: options.temperature,
         };
         let rows = temporary()?;
-        let converted = requests::from_rows(
-            &mut source,
-            &prompt,
-            BufWriter::new(&requests),
-            BufWriter::new(&rows),
-        );
+        let converted =
+            requests::from_rows(&mut source, &prompt, BufWriter::new(&requests), BufWriter::new(&rows));
         for note in converted.with_context(name)?.notes() {
             tables::inform(&note);
         }
         if options.model.is_none() {
-            tables::inform(&format!(
-                "The model is {}; --model chooses another.",
-                prompt.model
-            ));
+            tables::inform(&format!("The model is {}; --model chooses another.", prompt.model));
         }
-        Ok(Self {
-            route: BatchEndpoint::Chat.path().to_owned(),
-            requests,
-            rows: Some(rows),
-        })
+        Ok(Self { route: BatchEndpoint::Chat.path().to_owned(), requests, rows: Some(rows) })
     }
 
     fn submit(self, client: &BatchClient<'_>, path: &Path) -> anyhow::Result<Job> {
         let input = client.upload("requests.jsonl", &self.requests)?;
-        let rows = self
-            .rows
-            .map(|rows| client.upload("rows.jsonl", &rows))
-            .transpose();
+        let rows = self.rows.map(|rows| client.upload("rows.jsonl", &rows)).transpose();
         let rows = rows.inspect_err(|_| client.discard_file(&input))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let request = json!({
@@ -237,15 +213,10 @@ impl JobFiles {
         // The job may exist although its answer was lost.
         let created = created.or_else(|error| {
             let jobs = list(client).unwrap_or_default();
-            jobs.into_iter()
-                .find(|job| job.input_file_id == input)
-                .ok_or(error)
+            jobs.into_iter().find(|job| job.input_file_id == input).ok_or(error)
         });
-        let job = created.and_then(|job| {
-            job.check()
-                .map(|()| job)
-                .with_context(|| path.display().to_string())
-        });
+        let job =
+            created.and_then(|job| job.check().map(|()| job).with_context(|| path.display().to_string()));
         // A job keeps its own input, and the rows file gives the order of its results.
         if job.is_err() || rows.is_some() {
             client.discard_file(&input);
@@ -339,21 +310,13 @@ impl<'a> Delivery<'a> {
             object["energy_cost"] = json!(job.energy_cost(&self.prices));
             format!("{object:#}")
         } else {
-            format!(
-                "{}\n{}",
-                summary(&job.status, &written, &path),
-                job.accounting(&self.prices)
-            )
+            format!("{}\n{}", summary(&job.status, &written, &path), job.accounting(&self.prices))
         };
         match path == Path::new("-") {
             true => tables::inform(&text),
             false => tables::say(&text),
         }
-        Ok(ExitCode::from(if written.errors > 0 {
-            EXIT_ROWS_FAILED
-        } else {
-            0
-        }))
+        Ok(ExitCode::from(if written.errors > 0 { EXIT_ROWS_FAILED } else { 0 }))
     }
 
     fn write(&self, client: &BatchClient<'_>, job: &Job, path: &Path) -> anyhow::Result<Written> {
@@ -372,9 +335,7 @@ impl<'a> Delivery<'a> {
             // Only a merge of both files needs the input, which its owner may have deleted.
             None if job.output_file_id.is_none() || job.error_file_id.is_none() => fetch(None)?,
             None => fetch(Some(&job.input_file_id)).or_else(|error| {
-                tables::inform(&format!(
-                    "The errors come last, because the input is gone: {error:#}"
-                ));
+                tables::inform(&format!("The errors come last, because the input is gone: {error:#}"));
                 fetch(None)
             })?,
         };
@@ -396,10 +357,7 @@ impl<'a> Delivery<'a> {
 fn unused_path(folder: &Path, input: &str) -> PathBuf {
     let input = Path::new(input);
     let stem = input.file_stem().unwrap_or_default().to_string_lossy();
-    let extension = input
-        .extension()
-        .map(|text| format!(".{}", text.to_string_lossy()))
-        .unwrap_or_default();
+    let extension = input.extension().map(|text| format!(".{}", text.to_string_lossy())).unwrap_or_default();
     let (mut path, mut number) = (folder.join(format!("{stem}.answers{extension}")), 1);
     while path.symlink_metadata().is_ok() {
         number += 1;
@@ -413,22 +371,12 @@ fn summary(status: &str, written: &Written, path: &Path) -> String {
         true => "standard output".to_owned(),
         false => path.display().to_string(),
     };
-    let mut lines = vec![format!(
-        "Wrote {} to {target}. Job {status}.",
-        counted(written.rows, "row")
-    )];
+    let mut lines = vec![format!("Wrote {} to {target}. Job {status}.", counted(written.rows, "row"))];
     if let Some(first) = &written.first_error {
-        lines.push(format!(
-            "errors    {}, first {}",
-            counted(written.errors, "row"),
-            printable(first)
-        ));
+        lines.push(format!("errors    {}, first {}", counted(written.errors, "row"), printable(first)));
     }
     if written.cut > 0 {
-        lines.push(format!(
-            "cut       {} at --max-tokens",
-            counted(written.cut, "answer")
-        ));
+        lines.push(format!("cut       {} at --max-tokens", counted(written.cut, "answer")));
     }
     if written.empty > 0 {
         lines.push(format!(

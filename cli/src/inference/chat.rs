@@ -98,10 +98,9 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
         anyhow::bail!("{unknown} (OWNER/MODEL pulls one from the hub)");
     }
     let name = store::store(config, &run.model, None, progress)?.name;
-    store::wait_until(
-        &format!("the endpoint does not list {name} yet: see `pomona status`"),
-        || endpoint.has_model(name.as_str()),
-    )?;
+    store::wait_until(&format!("the endpoint does not list {name} yet: see `pomona status`"), || {
+        endpoint.has_model(name.as_str())
+    })?;
     endpoint.check_chat(name.as_str())?;
     converse(config, &endpoint, name.to_string(), &run.options, image_urls)
 }

@@ -89,9 +89,7 @@ fn find_program(tool: Tool) -> anyhow::Result<PathBuf> {
         let metadata = std::fs::metadata(file);
         metadata.is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
     };
-    let found = std::env::split_paths(&path)
-        .map(|folder| folder.join(tool.program()))
-        .find(is_program);
+    let found = std::env::split_paths(&path).map(|folder| folder.join(tool.program())).find(is_program);
     found.with_context(|| {
         format!(
             "{} is not installed (no `{}` on the PATH): install it with `npm install -g {}`",
@@ -118,11 +116,8 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
 /// Right after a pull, waits until the node has found the model.
 fn list_models(config: &Config, endpoint: &Endpoint, facts: &Facts) -> anyhow::Result<Vec<ModelEntry>> {
     let changed = std::fs::metadata(store::folder(config)).and_then(|folder| folder.modified());
-    let is_recent = || {
-        changed
-            .as_ref()
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < PULL_NOTICE_TIMEOUT))
-    };
+    let is_recent =
+        || changed.as_ref().is_ok_and(|at| at.elapsed().is_ok_and(|age| age < PULL_NOTICE_TIMEOUT));
     loop {
         let listed = endpoint.model_entries()?;
         let is_listed = |name: &str| listed.iter().any(|model| model.id == name);
@@ -159,10 +154,7 @@ fn load(endpoint: &Endpoint, model: ModelEntry) -> ModelEntry {
     tables::inform(&format!("Waiting for {} to answer", model.id));
     let messages = json!([{ "role": "user", "content": "Hi" }]);
     let request = json!({ "model": model.id, "max_tokens": 1, "messages": messages });
-    match endpoint
-        .chat(&request, &[])
-        .and_then(|_| endpoint.model_entry(&model.id))
-    {
+    match endpoint.chat(&request, &[]).and_then(|_| endpoint.model_entry(&model.id)) {
         Ok(loaded) => loaded.unwrap_or(model),
         Err(error) => {
             tables::inform(&format!("warning: {error:#}"));

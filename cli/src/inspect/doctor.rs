@@ -69,9 +69,7 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
 
 fn facts(config: &Config) -> Facts {
     let metadata = std::fs::metadata(&config.state).ok();
-    let is_coordinator = pomona_coordinator::authority_folder(config)
-        .join("ca.key")
-        .exists();
+    let is_coordinator = pomona_coordinator::authority_folder(config).join("ca.key").exists();
     let (belonging, damaged) = match pomona_node::reach::belonging(config) {
         Ok(belonging) => (belonging, None),
         Err(error) => (None, Some(format!("{:#}", anyhow::Error::from(error)))),
@@ -80,10 +78,7 @@ fn facts(config: &Config) -> Facts {
     let dial_back = joined.and_then(|joined| joined.dial_back);
     let probes = joined.filter(|_| dial_back.is_none());
     let cluster = cluster_of(config, joined).filter(|_| config.mdns && dial_back.is_none());
-    let ports = [
-        (NODE_PORT, config.node_http),
-        (COORDINATOR_PORT, config.coordinator_http),
-    ];
+    let ports = [(NODE_PORT, config.node_http), (COORDINATOR_PORT, config.coordinator_http)];
     // Against a frozen coordinator each probe waits for its timeout, so they run at the same time.
     let ((status, own), ports, (coordinators, reaches_all), sightings) = thread::scope(|scope| {
         let status = scope.spawn(|| statuses(config));
@@ -147,16 +142,11 @@ fn certificate(config: &Config, source: TlsSource<'_>) -> Result<Certificate, St
     };
     let read = read.map_err(|error| error.to_string())?;
     let left = |end: u64| Duration::from_secs(end.saturating_sub(pomona_clocks::wall_s()));
-    Ok(Certificate {
-        hosts: read.hosts(),
-        left: read.expires_s().map(left),
-    })
+    Ok(Certificate { hosts: read.hosts(), left: read.expires_s().map(left) })
 }
 
 fn result<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread
-        .join()
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// The cluster's status, and this machine's node in it. Away from the cluster, the node is asked about itself.
@@ -166,10 +156,7 @@ fn statuses(config: &Config) -> (Option<Result<Status, String>>, Option<NodeStat
         (cluster_status(config), result(alone).flatten())
     });
     let id = admin::own_node(config).ok().and_then(|id| id.parse().ok());
-    let known = status
-        .iter()
-        .flatten()
-        .chain(alone.iter().map(|reply| &reply.value));
+    let known = status.iter().flatten().chain(alone.iter().map(|reply| &reply.value));
     let own = known.take(1).find_map(|status| status.node(id?)).cloned();
     (status, own)
 }
@@ -187,9 +174,7 @@ type Probe = (SocketAddr, Result<Duration, String>);
 
 /// By such a clock, this machine cannot judge its own certificate.
 fn has_wrong_clock((_, reached): &Probe) -> bool {
-    reached
-        .as_ref()
-        .is_err_and(|why| why.contains(pomona_link::CLOCKS_DIFFER))
+    reached.as_ref().is_err_and(|why| why.contains(pomona_link::CLOCKS_DIFFER))
 }
 
 /// Probes all addresses, and tells whether every coordinator answers at one of them.
@@ -205,13 +190,9 @@ fn reach(membership: &ClusterMembership) -> (Vec<Probe>, bool) {
         probes.into_iter().map(result).collect()
     });
     let reached = BTreeSet::from_iter(answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.0));
-    let probes = answers
-        .into_iter()
-        .map(|(address, answer)| (address, answer.map(|(_, round_trip)| round_trip)));
-    (
-        probes.collect(),
-        reached.len() >= membership.coordinator_count.max(1),
-    )
+    let probes =
+        answers.into_iter().map(|(address, answer)| (address, answer.map(|(_, round_trip)| round_trip)));
+    (probes.collect(), reached.len() >= membership.coordinator_count.max(1))
 }
 
 /// Back end and precision of the engine; `None` if none is configured.
@@ -241,11 +222,8 @@ fn port(address: SocketAddr) -> Port {
     if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_err() {
         return Port::Free;
     }
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(PROBE_TIMEOUT))
-        .proxy(None)
-        .build()
-        .into();
+    let agent: ureq::Agent =
+        ureq::Agent::config_builder().timeout_global(Some(PROBE_TIMEOUT)).proxy(None).build().into();
     match agent.get(format!("http://{address}/healthz")).call() {
         Ok(_) => Port::Ours,
         Err(_) => Port::Taken,
@@ -255,9 +233,7 @@ fn port(address: SocketAddr) -> Port {
 /// The cluster that this machine joined, or founded.
 pub(crate) fn cluster_of(config: &Config, joined: Option<&ClusterMembership>) -> Option<ClusterId> {
     let founded = || Authority::open(&pomona_coordinator::authority_folder(config)).ok();
-    joined
-        .map(|joined| joined.cluster)
-        .or_else(|| Some(founded()?.cluster()))
+    joined.map(|joined| joined.cluster).or_else(|| Some(founded()?.cluster()))
 }
 
 /// Coordinators seen on the LAN within [`PROBE_TIMEOUT`]; `None` if discovery cannot start.

@@ -49,9 +49,7 @@ impl Traces {
     fn source(self) -> Option<Source> {
         match self.running {
             Some(Settings { log: Some(file), .. }) => Some(Source::File(file)),
-            Some(Settings {
-                on_terminal: true, ..
-            }) => Some(Source::Foreground),
+            Some(Settings { on_terminal: true, .. }) => Some(Source::Foreground),
             Some(_) => self.service.or(Some(Source::Foreground)),
             None => self.service.or(self.leftover.map(Source::File)),
         }
@@ -78,17 +76,12 @@ fn reader(source: &Source, options: &Logs) -> Option<Command> {
     let (mut command, follow, target) = match source {
         // Unlike -f, -F goes on after the log was rotated.
         Source::File(file) => (Command::new("tail"), "-F", vec![file.as_os_str()]),
-        Source::Journal(unit) => (
-            Command::new("journalctl"),
-            "-f",
-            vec!["--no-pager".as_ref(), "-u".as_ref(), unit.as_ref()],
-        ),
+        Source::Journal(unit) => {
+            (Command::new("journalctl"), "-f", vec!["--no-pager".as_ref(), "-u".as_ref(), unit.as_ref()])
+        }
         Source::Foreground => return None,
     };
-    command
-        .args(["-n", &options.lines.to_string()])
-        .args(options.follow.then_some(follow))
-        .args(target);
+    command.args(["-n", &options.lines.to_string()]).args(options.follow.then_some(follow)).args(target);
     Some(command)
 }
 
@@ -101,11 +94,7 @@ mod tests {
         let journal = || Some(Source::Journal("unit".into()));
         let file = |path: &str| Some(Source::File(path.into()));
         let running = |log: Option<&str>, on_terminal| {
-            Some(Settings {
-                log: log.map(Into::into),
-                on_terminal,
-                ..Settings::default()
-            })
+            Some(Settings { log: log.map(Into::into), on_terminal, ..Settings::default() })
         };
         for (running, service, source) in [
             (running(Some("mine"), false), journal(), file("mine")),
@@ -115,15 +104,7 @@ mod tests {
             (None, journal(), journal()),
             (None, None, file("old")),
         ] {
-            assert_eq!(
-                Traces {
-                    running,
-                    service,
-                    leftover: Some("old".into())
-                }
-                .source(),
-                source
-            );
+            assert_eq!(Traces { running, service, leftover: Some("old".into()) }.source(), source);
         }
         assert_eq!(Traces::default().source(), None);
     }
@@ -131,22 +112,11 @@ mod tests {
     #[test]
     fn log_readers_get_line_count_and_optional_follow() {
         let line = |source: Source, follow| {
-            let command = reader(
-                &source,
-                &Logs {
-                    part: None,
-                    follow,
-                    lines: 7,
-                },
-            )
-            .unwrap();
+            let command = reader(&source, &Logs { part: None, follow, lines: 7 }).unwrap();
             format!("{command:?}").replace('"', "")
         };
         assert_eq!(line(Source::File("/a.log".into()), false), "tail -n 7 /a.log");
         assert_eq!(line(Source::File("/a.log".into()), true), "tail -n 7 -F /a.log");
-        assert_eq!(
-            line(Source::Journal("x".into()), true),
-            "journalctl -n 7 -f --no-pager -u x"
-        );
+        assert_eq!(line(Source::Journal("x".into()), true), "journalctl -n 7 -f --no-pager -u x");
     }
 }

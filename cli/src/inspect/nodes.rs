@@ -109,17 +109,12 @@ fn fit(columns: &mut Vec<(&str, u8)>, rows: &mut [Vec<String>], width: usize) {
     const PADDING: usize = 2;
     while columns.len() > 2 {
         let widest = |nth: usize| {
-            rows.iter()
-                .map(|row| row[nth].chars().count())
-                .fold(columns[nth].0.len(), usize::max)
+            rows.iter().map(|row| row[nth].chars().count()).fold(columns[nth].0.len(), usize::max)
         };
         if (0..columns.len()).map(|nth| widest(nth) + PADDING).sum::<usize>() <= width {
             return;
         }
-        let least = (0..columns.len())
-            .rev()
-            .min_by_key(|nth| columns[*nth].1)
-            .unwrap_or(0);
+        let least = (0..columns.len()).rev().min_by_key(|nth| columns[*nth].1).unwrap_or(0);
         columns.remove(least);
         rows.iter_mut().for_each(|row| drop(row.remove(least)));
     }
@@ -128,11 +123,7 @@ fn fit(columns: &mut Vec<(&str, u8)>, rows: &mut [Vec<String>], width: usize) {
 fn row(node: &NodeStatus) -> [String; COLUMNS.len()] {
     let unreported = MachineReport::default();
     let machine = node.report.as_ref().map_or(&unreported, |report| &report.machine);
-    let classes = || {
-        node.engine()
-            .into_iter()
-            .flat_map(|engine| engine.classes.values())
-    };
+    let classes = || node.engine().into_iter().flat_map(|engine| engine.classes.values());
     let running: u64 = classes().map(|class| u64::from(class.running)).sum();
     let waiting: u64 = classes().map(|class| u64::from(class.waiting)).sum();
     let size = |bytes: Bytes| gib(bytes.get() as f64);
@@ -167,9 +158,9 @@ fn age(report_age_ms: Option<u64>) -> String {
 
 fn supply(conditions: &Conditions) -> String {
     match (conditions.supply.value(), conditions.battery.value()) {
-        (Some(Supply::Battery), Some(_)) => reading(conditions.battery, |percent| {
-            format!("battery {:.0} %", percent.get())
-        }),
+        (Some(Supply::Battery), Some(_)) => {
+            reading(conditions.battery, |percent| format!("battery {:.0} %", percent.get()))
+        }
         (supply, _) => or_dash(supply),
     }
 }
@@ -199,17 +190,10 @@ fn sparkline(points: &[HistoryPoint]) -> String {
         return "-".into();
     };
     let level = |value: f64| {
-        let share = if high > low {
-            (value - low) / (high - low)
-        } else {
-            0.5
-        };
+        let share = if high > low { (value - low) / (high - low) } else { 0.5 };
         LEVELS[((share * 7.0).round() as usize).min(7)]
     };
-    highest
-        .iter()
-        .map(|value| if value.is_finite() { level(*value) } else { ' ' })
-        .collect()
+    highest.iter().map(|value| if value.is_finite() { level(*value) } else { ' ' }).collect()
 }
 
 #[cfg(test)]
@@ -222,10 +206,7 @@ mod tests {
     #[test]
     fn sparkline_is_right_aligned_and_shows_gaps() {
         let point = |(age_s, watts): (u64, f32)| HistoryPoint::from((age_s, 1, watts, watts));
-        assert_eq!(
-            sparkline(&[(58, 1.0), (3, 9.0), (0, 5.0)].map(point)),
-            "▁          █"
-        );
+        assert_eq!(sparkline(&[(58, 1.0), (3, 9.0), (0, 5.0)].map(point)), "▁          █");
         assert_eq!(sparkline(&[]), "-");
         assert_eq!(sparkline(&[point((0, 4.0))]).trim_start(), "▅");
     }

@@ -17,10 +17,7 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
     } else if runs("node") {
         running_config(config, "node").own_node_http()
     } else {
-        anyhow::bail!(
-            "Pomona does not run on this machine: `{}` starts it",
-            start_command(config)
-        );
+        anyhow::bail!("Pomona does not run on this machine: `{}` starts it", start_command(config));
     };
     let secret = pomona_api::invite_operator(&config.state, &admin::user(config))
         .context("cannot write to the state folder")?;
@@ -29,13 +26,9 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
         tables::print_json(&serde_json::json!({ "link": link }));
         return Ok(());
     }
-    tables::say(&format!(
-        "{link}\n\nThe link works once, within two minutes, on this machine."
-    ));
+    tables::say(&format!("{link}\n\nThe link works once, within two minutes, on this machine."));
     if !only_print && let Err(error) = start_browser(config, &link) {
-        tables::say(&format!(
-            "Open it yourself: no browser could be started ({error})."
-        ));
+        tables::say(&format!("Open it yourself: no browser could be started ({error})."));
     }
     Ok(())
 }
@@ -43,15 +36,8 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
 /// Passes the link in a private file, since other users can read a process's arguments.
 fn start_browser(config: &Config, link: &str) -> std::io::Result<()> {
     let file = config.state.join("page.html");
-    std::fs::write(
-        &file,
-        format!("<!doctype html><meta http-equiv=refresh content=\"0;url={link}\">"),
-    )?;
-    let opener = if cfg!(target_os = "macos") {
-        "open"
-    } else {
-        "xdg-open"
-    };
+    std::fs::write(&file, format!("<!doctype html><meta http-equiv=refresh content=\"0;url={link}\">"))?;
+    let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     Command::new(opener)
         .arg(file)
         .stdin(Stdio::null())

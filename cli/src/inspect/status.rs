@@ -42,9 +42,7 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
     }
     if admin::has_removed_coordinator(config) {
         let remedy = Setup::of(config).removed_coordinator_remedy();
-        tables::say(&format!(
-            "warning: this machine's coordinator was removed: {remedy}"
-        ));
+        tables::say(&format!("warning: this machine's coordinator was removed: {remedy}"));
     }
     tables::say(&urls::endpoint_lines(config, of_cluster));
     Ok(())
@@ -62,12 +60,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
 }
 
 fn node_line(node: &NodeStatus) -> String {
-    format!(
-        "node      {} is {}: {}",
-        node.name,
-        node.state_name(),
-        node.state_reason()
-    )
+    format!("node      {} is {}: {}", node.name, node.state_name(), node.state_reason())
 }
 
 fn loaded_line(status: &Status) -> String {
@@ -85,9 +78,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         return lines;
     }
     if let Some(why) = &status.raft.stopped {
-        lines.push(format!(
-            "STOPPED   the coordinator cannot write its state: {why}; {MEND_DISK}"
-        ));
+        lines.push(format!("STOPPED   the coordinator cannot write its state: {why}; {MEND_DISK}"));
     }
     let connected = status.nodes.iter().filter(|node| node.connected).count();
     lines.extend([
@@ -120,10 +111,7 @@ fn raft(raft: &RaftStatus) -> String {
         Some(leader) => format!("follows coordinator {leader}"),
         None => "knows no leader".to_owned(),
     };
-    format!(
-        "coordinator {} {role}; term {}, applied {}",
-        raft.number, raft.term, raft.applied
-    )
+    format!("coordinator {} {role}; term {}, applied {}", raft.number, raft.term, raft.applied)
 }
 
 fn readiness(status: &Status, url: &str) -> String {
@@ -166,10 +154,7 @@ pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
         ]
     };
     let rows = status.models.iter().map(row).collect();
-    tables::table(
-        &["MODEL", "SIZE", "CONTEXT", "LOADED ON", "TRAINED", "TASK"],
-        rows,
-    );
+    tables::table(&["MODEL", "SIZE", "CONTEXT", "LOADED ON", "TRAINED", "TASK"], rows);
     view.note_unreachable();
     Ok(())
 }
@@ -255,20 +240,12 @@ pub(crate) mod fixtures {
             "id": NodeId::from_bits(1), "name": name, "role": "rack", "joined_s": 1, "approved": true,
             "connected": true, "kills_s": [], "availability": "Open", "presence": "here",
         });
-        let models = models
-            .iter()
-            .map(|name| (name.parse().unwrap(), LoadedModel::default()));
+        let models = models.iter().map(|name| (name.parse().unwrap(), LoadedModel::default()));
         let report = NodeReport {
-            engine: Some(EngineReport {
-                models: models.collect(),
-                ..EngineReport::default()
-            }),
+            engine: Some(EngineReport { models: models.collect(), ..EngineReport::default() }),
             ..NodeReport::default()
         };
-        NodeStatus {
-            report: Some(Arc::new(report)),
-            ..serde_json::from_value(node).unwrap()
-        }
+        NodeStatus { report: Some(Arc::new(report)), ..serde_json::from_value(node).unwrap() }
     }
 
     pub(crate) fn model(name: &str, weight_bytes: u64, context: u32) -> ModelStatus {
@@ -281,12 +258,7 @@ pub(crate) mod fixtures {
             context,
             created_s: 0,
         };
-        ModelStatus {
-            record,
-            task: None,
-            trained_context: None,
-            usable_context: None,
-        }
+        ModelStatus { record, task: None, trained_context: None, usable_context: None }
     }
 }
 
@@ -315,11 +287,8 @@ mod tests {
 
     #[test]
     fn rented_machine_status_omits_cluster_details() {
-        let status = Status {
-            nodes: vec![node("mini-9", &["coder"])],
-            restricted: true,
-            ..Status::default()
-        };
+        let status =
+            Status { nodes: vec![node("mini-9", &["coder"])], restricted: true, ..Status::default() };
         let text = summary(&status, "URL").join("\n");
         assert!(text.contains("mini-9 is idle"), "{text}");
         assert!(!text.contains("raft") && !text.contains("1 of 1"), "{text}");
@@ -330,10 +299,7 @@ mod tests {
         let mut engine = EngineCapacity::default();
         engine.contexts.insert("coder".parse().unwrap(), 28_000);
         let mut mini = node("mini", &["coder"]);
-        mini.capacity = Some(Arc::new(NodeCapacity {
-            engine: Some(engine),
-            ..NodeCapacity::default()
-        }));
+        mini.capacity = Some(Arc::new(NodeCapacity { engine: Some(engine), ..NodeCapacity::default() }));
         let mut away = node("away", &[]);
         away.report = None;
         let status = Status {
@@ -342,9 +308,7 @@ mod tests {
             ..Status::default()
         };
         let replicas = replicas(&status);
-        let rows = replicas
-            .iter()
-            .map(|one| (one.node, one.model.as_str(), one.context));
+        let rows = replicas.iter().map(|one| (one.node, one.model.as_str(), one.context));
         let expected = [
             ("mini", "coder", Some(28_000)),
             ("studio", "coder", Some(262_144)),

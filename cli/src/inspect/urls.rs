@@ -42,11 +42,7 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
     let Some(status) = status else {
         return "The team: unreachable from this machine".to_owned();
     };
-    let place = if has_coordinator {
-        ""
-    } else {
-        " on the coordinator's machine"
-    };
+    let place = if has_coordinator { "" } else { " on the coordinator's machine" };
     match status.team.as_ref().map(|team| &team.url) {
         Some(Some(url)) => format!("The team: {url} (needs an API key)"),
         Some(None) => {
@@ -66,9 +62,7 @@ mod tests {
     #[test]
     fn the_team_gets_a_url_only_when_other_machines_reach_it() {
         let with = |url: Option<&str>| Status {
-            team: Some(TeamEndpoint {
-                url: url.map(str::to_owned),
-            }),
+            team: Some(TeamEndpoint { url: url.map(str::to_owned) }),
             ..Status::default()
         };
         assert_eq!(
@@ -77,10 +71,7 @@ mod tests {
         );
         for has_coordinator in [true, false] {
             let closed = team_line(Some(&with(None)), has_coordinator);
-            assert!(
-                closed.contains("listen --http") && !closed.contains("://"),
-                "{closed}"
-            );
+            assert!(closed.contains("listen --http") && !closed.contains("://"), "{closed}");
             assert_eq!(closed.contains("coordinator's machine"), !has_coordinator);
         }
         assert!(team_line(None, false).contains("unreachable"));

@@ -11,10 +11,7 @@ pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
     let quorum = voters.len() / 2 + 1;
     if voters.len() > 1 && reachable < quorum {
         let (able, remedy) = match voters.iter().any(|one| one.stopped.is_some()) {
-            true => (
-                "can write",
-                "free space on full disks, and start missing coordinators",
-            ),
+            true => ("can write", "free space on full disks, and start missing coordinators"),
             false => ("reachable", "start the missing coordinators"),
         };
         warnings.push(format!(

@@ -48,13 +48,7 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
     let view = View::fetch(config)?;
     let status = &view.status;
     let folder = config.state.join("node");
-    let read_id = |name| {
-        std::fs::read_to_string(folder.join(name))
-            .ok()?
-            .trim()
-            .parse::<NodeId>()
-            .ok()
-    };
+    let read_id = |name| std::fs::read_to_string(folder.join(name)).ok()?.trim().parse::<NodeId>().ok();
     let id = ["membership/node", "id"].into_iter().find_map(read_id);
     let id = id.context("this machine has no node: `pomona nodes` lists the machines that do the work")?;
     let node = status
@@ -107,9 +101,7 @@ impl<'a> Explanation<'a> {
         let mut lines = vec![work_line(node, node.connected || self.unreachable.is_some())];
         if let Some(why) = &self.unreachable {
             lines.extend(power_line(node));
-            lines.push(format!(
-                "The cluster is unreachable, so all work stays here: {why}."
-            ));
+            lines.push(format!("The cluster is unreachable, so all work stays here: {why}."));
         } else if node.connected {
             lines.extend(power_line(node));
             lines.extend(node.stalled_line());
@@ -121,15 +113,10 @@ impl<'a> Explanation<'a> {
         lines.extend(turn.into_iter().flat_map(TurnTimes::lines));
         for (heading, counts) in [
             ("Running elsewhere now", &self.running_elsewhere),
-            (
-                "Answered elsewhere in the last ten minutes",
-                &self.answered_elsewhere,
-            ),
+            ("Answered elsewhere in the last ten minutes", &self.answered_elsewhere),
         ] {
-            let counts: Vec<String> = counts
-                .iter()
-                .map(|(name, count)| format!("{count} on {name}"))
-                .collect();
+            let counts: Vec<String> =
+                counts.iter().map(|(name, count)| format!("{count} on {name}")).collect();
             if !counts.is_empty() {
                 lines.push(format!("{heading}: {}.", counts.join(", ")));
             }
@@ -162,15 +149,11 @@ fn watts(node: &NodeStatus) -> Option<f32> {
 }
 
 fn is_over_budget(node: &NodeStatus) -> bool {
-    watts(node)
-        .zip(node.comfort_watts)
-        .is_some_and(|(watts, budget)| watts > budget.get())
+    watts(node).zip(node.comfort_watts).is_some_and(|(watts, budget)| watts > budget.get())
 }
 
 fn shed_level(node: &NodeStatus) -> ShedLevel {
-    node.shed
-        .as_ref()
-        .map_or(ShedLevel::Normal, |shed| shed.shedding.shed_level)
+    node.shed.as_ref().map_or(ShedLevel::Normal, |shed| shed.shedding.shed_level)
 }
 
 fn is_stressed_laptop(node: &NodeStatus) -> bool {
@@ -179,9 +162,8 @@ fn is_stressed_laptop(node: &NodeStatus) -> bool {
 
 fn work_line(node: &NodeStatus, is_running: bool) -> String {
     let classes = Class::ALL.into_iter().filter(|class| running(node, *class) > 0);
-    let work: Vec<String> = classes
-        .map(|class| counted(running(node, class), &format!("{class} request")))
-        .collect();
+    let work: Vec<String> =
+        classes.map(|class| counted(running(node, class), &format!("{class} request"))).collect();
     match (is_running, work.is_empty()) {
         (false, _) => format!("{} is not connected to the cluster.", node.name),
         (true, true) => format!("{} is idle.", node.name),
@@ -203,11 +185,7 @@ fn power_line(node: &NodeStatus) -> Option<String> {
 }
 
 fn batch_line(node: &NodeStatus, now_s: u64) -> String {
-    match node
-        .shed
-        .as_ref()
-        .filter(|_| shed_level(node) > ShedLevel::Normal)
-    {
+    match node.shed.as_ref().filter(|_| shed_level(node) > ShedLevel::Normal) {
         Some(shed) => format!(
             "New batch work goes to other machines. Shed level `{}`, for {} s: {}.",
             shed.shedding.shed_level,
@@ -269,9 +247,7 @@ fn rack_advice(status: &Status, node: &NodeStatus) -> String {
     };
     let rack: Vec<&NodeStatus> = status.nodes.iter().filter(is_rack).collect();
     let models = node.engine().into_iter().flat_map(|engine| &engine.models);
-    let mut busy = models
-        .filter(|(_, model)| model.running + model.waiting > 0)
-        .map(|(name, _)| name);
+    let mut busy = models.filter(|(_, model)| model.running + model.waiting > 0).map(|(name, _)| name);
     match busy.find(|model| !rack.iter().any(|other| other.has_loaded(model))) {
         _ if rack.is_empty() => {
             "no rack or rented machine is connected; add one with `pomona token create --role rack`."
@@ -301,16 +277,10 @@ struct AnswerRecord {
 /// Counts the answers that other nodes gave to requests of this machine's endpoint since then.
 fn answered_elsewhere(usage: &Path, own: NodeId, since_s: u64) -> anyhow::Result<BTreeMap<NodeId, usize>> {
     let lines = pomona_journal::lines(usage).with_context(|| format!("cannot read {}", usage.display()))?;
-    let records = lines
-        .iter()
-        .rev()
-        .filter_map(|line| serde_json::from_str::<UsageRecord>(line).ok());
+    let records = lines.iter().rev().filter_map(|line| serde_json::from_str::<UsageRecord>(line).ok());
     let recent = records.take_while(|record| record.at_ms / 1000 >= since_s);
     let mut counts = BTreeMap::new();
-    for node in recent
-        .flat_map(|record| record.answers)
-        .filter_map(|answer| answer.node)
-    {
+    for node in recent.flat_map(|record| record.answers).filter_map(|answer| answer.node) {
         if node != own {
             *counts.entry(node).or_default() += 1;
         }
@@ -331,14 +301,8 @@ mod tests {
 
     /// A connected node that draws 60 W, and runs so many interactive requests of a model.
     fn node(bits: u128, (name, role): (&str, &str), model: &str, running: u32) -> NodeStatus {
-        let loaded = LoadedModel {
-            running,
-            ..LoadedModel::default()
-        };
-        let class = ClassReport {
-            running,
-            ..ClassReport::default()
-        };
+        let loaded = LoadedModel { running, ..LoadedModel::default() };
+        let class = ClassReport { running, ..ClassReport::default() };
         let mut report = NodeReport {
             engine: Some(EngineReport {
                 build: EngineBuild::default(),
@@ -367,14 +331,9 @@ mod tests {
     fn explained(enabled: bool, unmarked_here: u32, mini_has: Option<&str>) -> String {
         let mut nodes = vec![node(1, ("laptop-3", "laptop"), "coder", unmarked_here)];
         nodes.extend(mini_has.map(|model| node(2, ("mini-7", "rack"), model, 0)));
-        let status = Status {
-            nodes,
-            ..Status::default()
-        };
+        let status = Status { nodes, ..Status::default() };
         let counts = |counts: &[(u128, usize)]| {
-            let by_id = counts
-                .iter()
-                .map(|(bits, count)| (NodeId::from_bits(*bits), *count));
+            let by_id = counts.iter().map(|(bits, count)| (NodeId::from_bits(*bits), *count));
             by_id.collect::<BTreeMap<_, _>>()
         };
         let offload = OffloadState {
@@ -385,9 +344,7 @@ mod tests {
             latest_turn: None,
         };
         let answered = counts(&[(2, 3), (8, 4), (9, 1)]);
-        Explanation::new(&status, &status.nodes[0], Some(offload), answered)
-            .lines(0)
-            .join("\n")
+        Explanation::new(&status, &status.nodes[0], Some(offload), answered).lines(0).join("\n")
     }
 
     #[test]
@@ -416,11 +373,8 @@ mod tests {
         ];
         for (enabled, unmarked_here, mini_has, expected) in rows {
             let text = explained(enabled, unmarked_here, mini_has);
-            let found: Vec<&str> = rows
-                .iter()
-                .map(|row| row.3)
-                .filter(|advice| text.contains(advice))
-                .collect();
+            let found: Vec<&str> =
+                rows.iter().map(|row| row.3).filter(|advice| text.contains(advice)).collect();
             assert_eq!(found, [expected], "{text}");
         }
     }

@@ -94,15 +94,10 @@ fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Manifest
     };
     let partial = file.with_added_extension("partial");
     let _ = fs::remove_file(&partial);
-    let out = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&partial)?;
+    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
     let mut archive = ZipWriter::new(out);
-    let options = SimpleFileOptions::default()
-        .compression_method(CompressionMethod::Deflated)
-        .large_file(true);
+    let options =
+        SimpleFileOptions::default().compression_method(CompressionMethod::Deflated).large_file(true);
     archive.start_file(MANIFEST, options)?;
     archive.write_all(&serde_json::to_vec(&manifest)?)?;
     for folder in FOLDERS.into_iter().chain(NODE_FILES) {
@@ -186,10 +181,9 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
 
 fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
     let state = &config.state;
-    for (path, what) in [
-        ("cluster/cluster", "has cluster"),
-        ("node/membership/cluster", "belongs to cluster"),
-    ] {
+    for (path, what) in
+        [("cluster/cluster", "has cluster"), ("node/membership/cluster", "belongs to cluster")]
+    {
         if let Ok(own) = fs::read_to_string(state.join(path)) {
             let own = own.trim();
             bail!(
@@ -199,10 +193,7 @@ fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
         }
     }
     if FOLDERS.iter().any(|folder| state.join(folder).exists()) {
-        bail!(
-            "this machine already has partial cluster state: move {} away first",
-            state.display()
-        );
+        bail!("this machine already has partial cluster state: move {} away first", state.display());
     }
     if Settings::of_running(state, "node").is_some() {
         bail!("a node is running on this machine: stop it with `pomona down` first");
@@ -268,10 +259,7 @@ pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: 
 
 fn manifest(archive: &mut ZipArchive<File>) -> anyhow::Result<Manifest> {
     let mut text = String::new();
-    archive
-        .by_name(MANIFEST)?
-        .take(64 * 1024)
-        .read_to_string(&mut text)?;
+    archive.by_name(MANIFEST)?.take(64 * 1024).read_to_string(&mut text)?;
     Ok(serde_json::from_str(&text)?)
 }
 
@@ -281,21 +269,14 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
         let mut entry = archive.by_index(i)?;
         let name = PathBuf::from(entry.name()?.into_owned());
         let is_plain = name.components().all(|part| matches!(part, Component::Normal(_)));
-        let is_known = FOLDERS
-            .iter()
-            .chain(&NODE_FILES)
-            .any(|folder| name.starts_with(folder));
+        let is_known = FOLDERS.iter().chain(&NODE_FILES).any(|folder| name.starts_with(folder));
         if !is_plain || !is_known || entry.is_dir() {
             continue;
         }
         let path = to.join(&name);
         let folder = path.parent().context("a file without a folder")?;
         fs::create_dir_all(folder)?;
-        let mut out = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
+        let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
         // Reads to the end, where the checksum is compared.
         let copied = io::copy(&mut entry.by_ref().take(room), &mut out)?;
         room = room.saturating_sub(copied);
@@ -341,13 +322,8 @@ mod tests {
     fn restored(folder: &Path, files: &[(&str, &str)]) -> anyhow::Result<Config> {
         let mut config = Config::load("", &BTreeMap::new())?;
         config.state = folder.join("old");
-        let needed = [
-            "cluster/cluster",
-            "cluster/number",
-            "cluster/ca.key",
-            DATABASES[0],
-        ]
-        .map(|name| (name, "1"));
+        let needed =
+            ["cluster/cluster", "cluster/number", "cluster/ca.key", DATABASES[0]].map(|name| (name, "1"));
         for (name, text) in needed.iter().chain(files) {
             let path = config.state.join(name);
             fs::create_dir_all(path.parent().context("no folder")?)?;

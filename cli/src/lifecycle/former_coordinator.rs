@@ -43,9 +43,7 @@ fn convert(config: &Config) -> anyhow::Result<()> {
     let given_addresses = given.read()?;
     pomona_node::issue_own_membership(config, addresses)?;
 
-    let aside = config
-        .state
-        .join(format!("former-coordinator-{}", pomona_clocks::wall_s()));
+    let aside = config.state.join(format!("former-coordinator-{}", pomona_clocks::wall_s()));
     fs::create_dir_all(&aside)?;
     // The authority is last: while it is there, this is repeated.
     for (folder, name) in [

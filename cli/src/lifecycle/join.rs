@@ -45,17 +45,13 @@ pub(crate) fn run(
     former_coordinator::become_node(config)?;
     let before = own_node(config);
     let replaces = replace::is_needed(config, &token);
-    let staged = replaces
-        .then(|| replace::prepare(config, &token, options.replace))
-        .transpose()?;
+    let staged = replaces.then(|| replace::prepare(config, &token, options.replace)).transpose()?;
     let joining = staged.as_ref().unwrap_or(config);
     let joined = join(joining, &token, options);
     // The token may have expired since the same line ran first.
     let may_repeat = joined.is_err() && (options.start || options.service || replaces);
     let was_dialled = joined.as_ref().is_err_and(dial::was_dialled);
-    let earlier = may_repeat
-        .then(|| joined_earlier(joining, &token, was_dialled))
-        .flatten();
+    let earlier = may_repeat.then(|| joined_earlier(joining, &token, was_dialled)).flatten();
     let mut config = config.clone();
     if let Some(staged) = staged.filter(|_| joined.is_ok() || earlier.is_some()) {
         replace::finish(&config, &staged.state)?;
@@ -71,11 +67,7 @@ pub(crate) fn run(
         (Err(error), None) => return Err(error),
     };
     if options.listen && parts == Parts::Coordinator {
-        let request = ListenRequest {
-            listener: Listener::Quic,
-            network: true,
-            tls: None,
-        };
+        let request = ListenRequest { listener: Listener::Quic, network: true, tls: None };
         pomona_coordinator::store_listen_choice(&config, request)
             .context("joined, but cannot store --listen")?;
         pomona_coordinator::apply_listen_choices(&mut config);
@@ -96,10 +88,7 @@ fn read_token(argument: &str) -> anyhow::Result<JoinToken> {
         tables::inform("Paste the token, and press Return.");
     }
     let mut line = String::new();
-    let read = std::io::stdin()
-        .lock()
-        .take(MAX_TOKEN_LINE_BYTES)
-        .read_line(&mut line);
+    let read = std::io::stdin().lock().take(MAX_TOKEN_LINE_BYTES).read_line(&mut line);
     read.context("cannot read the token from standard input")?;
     if line.trim().is_empty() {
         bail!("standard input has no token in its first line: `pomona token create` makes one");
@@ -115,11 +104,7 @@ fn start(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let part = if parts == Parts::Node {
-        "node"
-    } else {
-        "coordinator"
-    };
+    let part = if parts == Parts::Node { "node" } else { "coordinator" };
     // Without the engine, a service would fail at every start and report that only in its log.
     if parts == Parts::Node && config.engine == EngineKind::Mlx && pomona_node::engine_path(config).is_none()
     {
@@ -188,10 +173,7 @@ fn joined_earlier(config: &Config, token: &JoinToken, was_dialled: bool) -> Opti
 }
 
 fn join(config: &Config, token: &JoinToken, options: &Join) -> anyhow::Result<(Joined, SocketAddr)> {
-    let name = options
-        .name
-        .clone()
-        .unwrap_or_else(|| pomona_node::default_name(config));
+    let name = options.name.clone().unwrap_or_else(|| pomona_node::default_name(config));
     if let Some(listen) = options.dial_back {
         return dial::join(config, token, listen, &name).context("not joined");
     }
@@ -222,27 +204,16 @@ fn announce(
 ) -> Parts {
     let cluster = token.cluster();
     let next = |text| {
-        if options.start || options.service {
-            ""
-        } else {
-            text
-        }
+        if options.start || options.service { "" } else { text }
     };
     let (parts, fields, mut text);
     match joined {
-        Joined::Node {
-            membership,
-            key,
-            approved,
-        } => {
+        Joined::Node { membership, key, approved } => {
             let (node, words) = (membership.node(), key.words());
             parts = Parts::Node;
             fields = json!({ "node": node, "cluster": cluster, "coordinator": at, "approved": approved, "words": words });
             let next = next(" Start it with `pomona node`.");
-            text = format!(
-                "This machine is node {} of cluster {cluster}.{next}",
-                node.short()
-            );
+            text = format!("This machine is node {} of cluster {cluster}.{next}", node.short());
             if !approved {
                 text = format!("{text}\nAn operator must approve it first: its key reads {words}.");
             }

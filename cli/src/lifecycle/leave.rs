@@ -50,9 +50,7 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     pomona_node::leave_cluster(config)?;
     tables::say("This machine has left the cluster.");
     if options.force {
-        tables::say(&format!(
-            "The cluster still lists it: an operator runs `pomona node remove {node}`."
-        ));
+        tables::say(&format!("The cluster still lists it: an operator runs `pomona node remove {node}`."));
     }
     Ok(())
 }
@@ -78,13 +76,8 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
         true => IfBlocked::Fail,
         false => IfBlocked::Warn,
     };
-    let drained = call(
-        config,
-        &SET_AVAILABILITY,
-        [&node],
-        &AvailabilityChange::Draining { within_s },
-    )
-    .and_then(|_| wait_until_empty(config, &node, UNINSTALL_DRAIN, if_blocked));
+    let drained = call(config, &SET_AVAILABILITY, [&node], &AvailabilityChange::Draining { within_s })
+        .and_then(|_| wait_until_empty(config, &node, UNINSTALL_DRAIN, if_blocked));
     if let Err(error) = drained {
         tables::inform(&format!("warning: {error:#}."));
         if !yes && !confirmed("Leave anyway? [y/N] ")? {
@@ -131,10 +124,7 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
         tables::inform(&format!("The cluster loses: {copy}."));
     }
     if !options.yes && !confirmed("Leave anyway? [y/N] ")? {
-        bail!(
-            "this machine has not left, and stays drained: `pomona node uncordon {}` ends that",
-            held.name
-        );
+        bail!("this machine has not left, and stays drained: `pomona node uncordon {}` ends that", held.name);
     }
     Ok(())
 }

@@ -75,17 +75,10 @@ async fn run_parts(
         former_coordinator::become_node(config)?;
     }
     let is_up = parts == Parts::Both;
-    let parts = if is_up && is_plain_node(config) {
-        Parts::Node
-    } else {
-        parts
-    };
+    let parts = if is_up && is_plain_node(config) { Parts::Node } else { parts };
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let folders = [
-        pomona_coordinator::authority_folder(config),
-        config.state.join("coordinator"),
-    ];
+    let folders = [pomona_coordinator::authority_folder(config), config.state.join("coordinator")];
     let is_new = !folders.iter().any(|folder| folder.exists());
     let authority = open_authority(config, parts)?;
     let started = start(config, parts, authority.clone()).await;

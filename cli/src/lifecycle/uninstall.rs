@@ -34,10 +34,7 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
             "The inputs and results of these jobs will be deleted",
         ),
     }
-    ensure!(
-        options.yes || confirmed(question(config))?,
-        "cancelled: nothing was changed"
-    );
+    ensure!(options.yes || confirmed(question(config))?, "cancelled: nothing was changed");
     if !services.is_empty() {
         control::authorize()?;
     }
@@ -75,12 +72,7 @@ fn question(config: &Config) -> &'static str {
 /// The disk cache and batch data hold prompts.
 fn delete_private_data(config: &Config) -> anyhow::Result<()> {
     let state = &config.state;
-    let failed = || {
-        format!(
-            "cannot delete the disk cache and batch data in {}",
-            state.display()
-        )
-    };
+    let failed = || format!("cannot delete the disk cache and batch data in {}", state.display());
     if state.join("node").exists() {
         pomona_node::disk_cache::clear(config).with_context(failed)?;
     }

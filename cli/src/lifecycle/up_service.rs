@@ -64,10 +64,7 @@ pub(crate) fn run(
         running.coordinator_http = coordinator.coordinator_http;
         running.quic = coordinator.quic;
     }
-    for notice in HttpEndpoint::ALL
-        .into_iter()
-        .filter_map(|one| running.tls_notice(one))
-    {
+    for notice in HttpEndpoint::ALL.into_iter().filter_map(|one| running.tls_notice(one)) {
         tables::inform(&format!("{notice}."));
     }
     let endpoints = urls::endpoints(&running);
@@ -107,9 +104,7 @@ fn stop(config: &Config, part: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     if process::stop(config, part)? {
-        tables::inform(&format!(
-            "The running {part} has stopped; the service takes over."
-        ));
+        tables::inform(&format!("The running {part} has stopped; the service takes over."));
     }
     Ok(())
 }

@@ -50,10 +50,7 @@ pub(crate) fn run(
     let installation = find(config, options.prefix.as_deref(), &services)?;
     let services = own_services(config, &installation, &services)?;
     let _lock = installation.lock()?;
-    let machine = Machine {
-        config,
-        installation: &installation,
-    };
+    let machine = Machine { config, installation: &installation };
     private_node::remove_leftover(config, &installation)?;
     let stuck = machine.resume()?;
     let prepared = machine.prepare(package, services, stuck, options.yes);
@@ -187,10 +184,7 @@ impl Machine<'_> {
             None => self.refuse_downgrade(&to)?,
         }
         question.push_str(" [y/N] ");
-        saved_state::require_space(
-            &config.state,
-            saved_state::bytes(&config.state)?.saturating_mul(2),
-        )?;
+        saved_state::require_space(&config.state, saved_state::bytes(&config.state)?.saturating_mul(2))?;
         ensure!(yes || confirmed(&question)?, "cancelled: nothing was changed");
         if !services.is_empty() {
             control::authorize()?;
@@ -280,14 +274,8 @@ impl Machine<'_> {
         let Err(error) = self.start(journal) else {
             return self.close();
         };
-        let (state, failure) = (
-            &self.config.state,
-            format!("{} failed to start ({error:#})", journal.to),
-        );
-        journal
-            .processes
-            .stop(self.config)
-            .with_context(|| failure.clone())?;
+        let (state, failure) = (&self.config.state, format!("{} failed to start ({error:#})", journal.to));
+        journal.processes.stop(self.config).with_context(|| failure.clone())?;
         if decide::may_roll_back(saved_state::logs(state)) {
             saved_state::restore(state)
                 .with_context(|| format!("{failure}, and the state cannot be restored: run this again"))?;
@@ -296,10 +284,7 @@ impl Machine<'_> {
         journal.is_stuck = true;
         journal.write(self.installation)?;
         if let Err(error) = kept::keep(state, self.installation) {
-            tables::inform(&format!(
-                "warning: cannot keep {} and its state: {error:#}",
-                journal.from
-            ));
+            tables::inform(&format!("warning: cannot keep {} and its state: {error:#}", journal.from));
         }
         bail!(
             "{failure}. It may have voted or committed, so it stays installed, and the state is not rolled back. \
@@ -316,10 +301,7 @@ impl Machine<'_> {
         }
         let (from, started) = (&journal.from, self.start(journal));
         match self.close().and(started) {
-            Ok(()) => anyhow!(
-                "{failure}. {from} is back, with its state.{}",
-                self.restart_advice(journal)
-            ),
+            Ok(()) => anyhow!("{failure}. {from} is back, with its state.{}", self.restart_advice(journal)),
             Err(error) => anyhow!(
                 "{failure}. {from} is back, with its state, but is not healthy either ({error:#}): see `pomona doctor`. \
                  `pomona node uncordon` ends a drain that is left."
@@ -328,9 +310,7 @@ impl Machine<'_> {
     }
 
     fn start(&self, journal: &Journal) -> anyhow::Result<()> {
-        let _trial = journal
-            .processes
-            .start(self.config, &self.installation.pomona())?;
+        let _trial = journal.processes.start(self.config, &self.installation.pomona())?;
         if let Some(drain) = &journal.drain {
             drain.end(self.config);
         }
@@ -347,18 +327,15 @@ impl Machine<'_> {
         let lines = journal.processes.to_type(self.config);
         match lines.is_empty() {
             true => String::new(),
-            false => format!(
-                "\nStart it again, with the same variables as before: `{}`",
-                lines.join("` and `")
-            ),
+            false => {
+                format!("\nStart it again, with the same variables as before: `{}`", lines.join("` and `"))
+            }
         }
     }
 
     fn report(&self, journal: Option<&Journal>, json: bool) {
-        let (version, prefix) = (
-            package::version(self.installation),
-            self.installation.prefix.to_string_lossy(),
-        );
+        let (version, prefix) =
+            (package::version(self.installation), self.installation.prefix.to_string_lossy());
         if json {
             tables::print_json(&serde_json::json!({
                 "updated": journal.is_some(),
@@ -370,9 +347,7 @@ impl Machine<'_> {
             return;
         }
         let Some(journal) = journal else {
-            tables::say(&format!(
-                "This package ({version}) is installed already: nothing was changed."
-            ));
+            tables::say(&format!("This package ({version}) is installed already: nothing was changed."));
             return;
         };
         let mut after = self.restart_advice(journal);
@@ -382,9 +357,6 @@ impl Machine<'_> {
                 false => " It runs again.",
             });
         }
-        tables::say(&format!(
-            "Updated {} to {version} in {prefix}.{after}",
-            journal.from
-        ));
+        tables::say(&format!("Updated {} to {version} in {prefix}.{after}", journal.from));
     }
 }

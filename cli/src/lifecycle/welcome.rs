@@ -63,13 +63,7 @@ pub(crate) fn start(config: &Config, node: NodeId, progress: &Progress) {
         let expects_load = first_model::ensure(&config, &progress) && store_node::has_models(&config);
         let status = settled_status(&config, node, expects_load);
         let device = device(&config, capacity(&status, node));
-        tables::say(&message(
-            &program,
-            &serving(&config),
-            &status,
-            expects_load,
-            device,
-        ));
+        tables::say(&message(&program, &serving(&config), &status, expects_load, device));
     });
 }
 
@@ -89,12 +83,7 @@ pub(crate) fn start_joined(config: &Config) {
 
 /// The status once this node has reported its capacity, and a loaded model if one is expected; else the latest.
 fn settled_status(config: &Config, node: NodeId, expects_load: bool) -> Status {
-    let deadline = Instant::now()
-        + if expects_load {
-            LOAD_TIMEOUT
-        } else {
-            CAPACITY_TIMEOUT
-        };
+    let deadline = Instant::now() + if expects_load { LOAD_TIMEOUT } else { CAPACITY_TIMEOUT };
     loop {
         let status = admin::status(config).unwrap_or_default();
         let is_settled =
@@ -143,9 +132,7 @@ fn message(program: &str, endpoints: &str, status: &Status, expects_load: bool, 
         // Advice to pull another model would bury this.
         return lines.join("\n");
     } else if models.iter().any(|model| model.record.task().is_chat()) {
-        lines.push(format!(
-            "Try in another terminal:\n  {program} chat Hello\n  {program} page"
-        ));
+        lines.push(format!("Try in another terminal:\n  {program} chat Hello\n  {program} page"));
     }
     if !models.iter().any(|model| advice::suits_agents(&model.record)) {
         lines.push(agent_advice(program, device));
@@ -197,14 +184,10 @@ fn pull_advice(program: &str, recommendation: Recommendation, speed: Option<MacS
         && let Some(wait) = slow.first_wait
     {
         let (name, wait) = (slow.model.name, advice::rough_duration(wait));
-        lines.push(format!(
-            "{name} ranks higher and fits too, but would take {wait}."
-        ));
+        lines.push(format!("{name} ranks higher and fits too, but would take {wait}."));
     }
     if let Some(chip) = speed.and_then(|speed| speed.substitute) {
-        lines.push(format!(
-            "Pomona has no speeds for this chip, and assumes those of an {chip}."
-        ));
+        lines.push(format!("Pomona has no speeds for this chip, and assumes those of an {chip}."));
     }
     if speed.is_some_and(|speed| speed.needs_os_update) {
         lines.push(
@@ -231,22 +214,15 @@ mod tests {
     use super::*;
     use crate::inspect::status::fixtures;
 
-    const MAC_16_GB: Hardware = Hardware {
-        memory: 16 << 30,
-        gpu: Some(GpuLimit::Unified(12 << 30)),
-        kv_budget: None,
-        speed: None,
-    };
+    const MAC_16_GB: Hardware =
+        Hardware { memory: 16 << 30, gpu: Some(GpuLimit::Unified(12 << 30)), kv_budget: None, speed: None };
 
     fn model(weight_bytes: u64, context: u32) -> ModelStatus {
         fixtures::model("model", weight_bytes, context)
     }
 
     fn printed(models: &[ModelStatus], device: Device) -> String {
-        let status = Status {
-            models: models.to_vec(),
-            ..Status::default()
-        };
+        let status = Status { models: models.to_vec(), ..Status::default() };
         message("pomona", "ENDPOINTS", &status, false, device)
     }
 
@@ -261,23 +237,13 @@ mod tests {
             (None, &["model"], true),
         ] {
             let mut node = fixtures::node("studio", reported);
-            let capacity = NodeCapacity {
-                engine,
-                ..NodeCapacity::default()
-            };
+            let capacity = NodeCapacity { engine, ..NodeCapacity::default() };
             node.capacity = Some(capacity.into());
-            let status = Status {
-                nodes: vec![node],
-                models: vec![model(270 << 20, 8192)],
-                ..Status::default()
-            };
+            let status =
+                Status { nodes: vec![node], models: vec![model(270 << 20, 8192)], ..Status::default() };
             let text = message("pomona", "ENDPOINTS", &status, true, Device::Cpu);
             assert_eq!(text.contains("pomona chat"), is_loaded, "{text}");
-            assert_eq!(
-                text.ends_with("pomona models\n  pomona doctor"),
-                !is_loaded,
-                "{text}"
-            );
+            assert_eq!(text.ends_with("pomona models\n  pomona doctor"), !is_loaded, "{text}");
         }
     }
 
@@ -340,14 +306,8 @@ mod tests {
 
     #[test]
     fn a_machine_that_cannot_serve_agents_gets_the_reason_and_no_model() {
-        let small = Hardware {
-            gpu: Some(GpuLimit::Dedicated(4 << 30)),
-            ..MAC_16_GB
-        };
-        let configured = Hardware {
-            kv_budget: Some(64 << 20),
-            ..MAC_16_GB
-        };
+        let small = Hardware { gpu: Some(GpuLimit::Dedicated(4 << 30)), ..MAC_16_GB };
+        let configured = Hardware { kv_budget: Some(64 << 20), ..MAC_16_GB };
         for (device, reason) in [
             (Device::Cpu, "CPU"),
             (Device::Gpu(small), "this machine's memory"),

@@ -45,11 +45,7 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
         tokens: accept.tokens,
         is_isolated: accept.isolated,
     };
-    let server = if admin::is_member(config) {
-        "node"
-    } else {
-        "coordinator"
-    };
+    let server = if admin::is_member(config) { "node" } else { "coordinator" };
     let endpoint = Endpoint::new(&settings::running_config(config, server));
     // A missing API key must fail here, before the run has a ticket.
     endpoint.models()?;
@@ -58,21 +54,10 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
     let plan = Plan::new(&lease.renew()?, change, budgets, shape).map_err(anyhow::Error::msg)?;
     lease.with_laptops = Some(plan.pools.is_any());
     let bar = progress.steps(2 * plan.loads.len() as u64 * u64::from(plan.shape.requests));
-    let mut runner = Runner {
-        config,
-        endpoint,
-        lease,
-        plan,
-        bar,
-        run: Run::default(),
-    };
+    let mut runner = Runner { config, endpoint, lease, plan, bar, run: Run::default() };
     runner.begin()?;
-    let outcome = runner
-        .measure_all()
-        .and_then(|()| runner.conclude(accept.dry_run));
-    let last = outcome.unwrap_or_else(|error| Step::Stopped {
-        reason: format!("{error:#}"),
-    });
+    let outcome = runner.measure_all().and_then(|()| runner.conclude(accept.dry_run));
+    let last = outcome.unwrap_or_else(|error| Step::Stopped { reason: format!("{error:#}") });
     let stored = runner.store(last);
     let Runner { lease, bar, run, .. } = runner;
     drop(lease);
@@ -80,24 +65,13 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
 
     let mut document = ticket::of_run(&run).context("the run has no plan")?;
     if !json {
-        document
-            .tables
-            .retain(|table| matches!(table.name, "budgets" | "measurements"));
-        document.notes.push(format!(
-            "`pomona ticket show {}` has all the evidence.",
-            run.name()
-        ));
+        document.tables.retain(|table| matches!(table.name, "budgets" | "measurements"));
+        document.notes.push(format!("`pomona ticket show {}` has all the evidence.", run.name()));
     }
     documents::write(document, &Output::default(), json, Format::Text)?;
     stored.context("the ticket lacks its last step")?;
-    ensure!(
-        !matches!(run.last(), Some(Step::Stopped { .. })),
-        "the run was stopped"
-    );
-    ensure!(
-        run.broken_budget().is_none(),
-        "a budget was exceeded, so the knobs were rolled back"
-    );
+    ensure!(!matches!(run.last(), Some(Step::Stopped { .. })), "the run was stopped");
+    ensure!(run.broken_budget().is_none(), "a budget was exceeded, so the knobs were rolled back");
     Ok(())
 }
 
@@ -117,12 +91,7 @@ impl Runner<'_> {
             run: self.lease.run,
             plan: Box::new(self.plan.clone()),
         })?;
-        let budgets = Vec::from_iter(
-            self.plan
-                .budgets
-                .iter()
-                .map(|(name, limit)| format!("{name}={limit}")),
-        );
+        let budgets = Vec::from_iter(self.plan.budgets.iter().map(|(name, limit)| format!("{name}={limit}")));
         tables::inform(&format!(
             "Trying {} with {} on {}; Ctrl-C restores the knobs.\nBudgets: {}",
             self.plan.change_text(),
@@ -151,10 +120,7 @@ impl Runner<'_> {
     }
 
     fn measure(&mut self, load: Load, is_candidate: bool) -> anyhow::Result<Measurement> {
-        self.announce(format!(
-            "{load}, {}",
-            if is_candidate { "candidate" } else { "baseline" }
-        ));
+        self.announce(format!("{load}, {}", if is_candidate { "candidate" } else { "baseline" }));
         self.lease.stage = match is_candidate {
             true => TrialStage::Candidate(self.plan.candidate.clone()),
             false => TrialStage::Baseline,
@@ -185,12 +151,8 @@ impl Runner<'_> {
         }
         let parent = self.plan.baseline.version;
         let by = format!("{} ({})", admin::user(self.config), self.run.name());
-        let change = KnobChange {
-            set: self.plan.change.clone(),
-            parent: Some(parent),
-            by,
-            ..KnobChange::default()
-        };
+        let change =
+            KnobChange { set: self.plan.change.clone(), parent: Some(parent), by, ..KnobChange::default() };
         admin::call(self.config, &knobs::CHANGE, [], &change)
             .context("the change passed but was not confirmed (see `pomona knobs show`)")?;
         Ok(Step::Kept { version: parent + 1 })
@@ -229,15 +191,9 @@ impl Runner<'_> {
     }
 
     fn announce(&self, what: String) {
-        let (done, total) = (
-            self.run.measurements().count() as u32,
-            2 * self.plan.loads.len() as u32,
-        );
+        let (done, total) = (self.run.measurements().count() as u32, 2 * self.plan.loads.len() as u32);
         let left = (self.bar.elapsed() * (total - done)).checked_div(done);
-        let left = left
-            .map(|left| format!("; about {} left", HumanDuration(left)))
-            .unwrap_or_default();
-        self.bar
-            .suspend(|| tables::inform(&format!("[{}/{total}] {what}{left}", done + 1)));
+        let left = left.map(|left| format!("; about {} left", HumanDuration(left))).unwrap_or_default();
+        self.bar.suspend(|| tables::inform(&format!("[{}/{total}] {what}{left}", done + 1)));
     }
 }

@@ -44,10 +44,7 @@ use variants::Trials;
 const EVENT_QUEUE_CAPACITY: usize = 16;
 
 pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result<()> {
-    let config = Config {
-        engine: EngineKind::Mlx,
-        ..settings::running_config(shell, "node")
-    };
+    let config = Config { engine: EngineKind::Mlx, ..settings::running_config(shell, "node") };
     let store = config.state.join("node/models");
     let model = choose_model(pomona_node::store::scan(&store), options.model.as_deref())?;
     let other = other_server(options, &model)?;
@@ -76,13 +73,7 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     let available = machine.memory_available.value().map(Bytes::get);
     check_memory(&config, &model, plan.needed_bytes()?, available)?;
 
-    let mut report = Report::new(
-        (&model, kv_bits),
-        (&machine, memory),
-        &engine,
-        &plan,
-        other.as_ref(),
-    );
+    let mut report = Report::new((&model, kv_bits), (&machine, memory), &engine, &plan, other.as_ref());
     let temporary = temporary_folder()?;
     let launcher = NodeLauncher::new(config, model.name, temporary.path())?;
     let meter = Meter::start(probe);
@@ -93,12 +84,7 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     })?;
     let trials = Trials::new(&program, &folder, plan.kv_budget_bytes, kv_bits);
     let trials = (!options.no_variants).then_some(trials);
-    let runner = Runner {
-        plan,
-        other,
-        meter: meter.clone(),
-        events: sender,
-    };
+    let runner = Runner { plan, other, meter: meter.clone(), events: sender };
     // Not joined: after Ctrl-C it may wait for a long prefill, and its engine ends with this process.
     std::thread::spawn(move || runner.run(launcher, trials));
     let outcome = collect(&events, &mut report);
@@ -132,26 +118,16 @@ fn collect(events: &Receiver<Event>, report: &mut Report) -> anyhow::Result<()> 
 fn choose_model(stored: Vec<ModelRecord>, typed: Option<&str>) -> anyhow::Result<ModelRecord> {
     let is_chat = |model: &ModelRecord| model.known_task() == Some(ModelTask::Chat);
     let Some(typed) = typed else {
-        let largest = stored
-            .into_iter()
-            .filter(is_chat)
-            .max_by_key(|model| model.weight_bytes);
+        let largest = stored.into_iter().filter(is_chat).max_by_key(|model| model.weight_bytes);
         return largest
             .context("this machine stores no chat model: download one with `pomona pull OWNER/MODEL`");
     };
     let named = |name: &str| stored.iter().find(|model| model.name.as_str() == name);
     let Some(model) = named(typed).or_else(|| named(store::default_name(typed)?.as_str())) else {
         let names = Vec::from_iter(stored.iter().map(|model| model.name.to_string()));
-        bail!(
-            "{} (only this machine's models count)",
-            unknown_name("model", typed, names)
-        );
+        bail!("{} (only this machine's models count)", unknown_name("model", typed, names));
     };
-    ensure!(
-        is_chat(model),
-        "{} is no chat model of Pomona's engine, so it cannot be measured",
-        model.name
-    );
+    ensure!(is_chat(model), "{} is no chat model of Pomona's engine, so it cannot be measured", model.name);
     Ok(model.clone())
 }
 
@@ -181,10 +157,7 @@ fn check_memory(
             available.map_or_else(|| "an unknown amount".into(), |bytes| format::gib(bytes as f64));
         let (name, needed) = (&model.name, format::gib(needed as f64));
         let shortage = format!("measuring {name} takes {needed} of memory, and {available} is available");
-        ensure!(
-            !has_node,
-            "{shortage} beside the running node: stop it with `pomona down`, and try again"
-        );
+        ensure!(!has_node, "{shortage} beside the running node: stop it with `pomona down`, and try again");
         tables::inform(&format!("warning: {shortage}; swapping would lower the figures"));
     } else if has_node {
         tables::inform("warning: this machine's node is running; its work would lower the figures");

@@ -19,10 +19,7 @@ pub(crate) fn write(
     usual: Format,
 ) -> anyhow::Result<()> {
     let missing = output.table.as_ref().map(|name| document.keep_table(name));
-    let missing = missing
-        .transpose()
-        .map_err(anyhow::Error::msg)?
-        .unwrap_or_default();
+    let missing = missing.transpose().map_err(anyhow::Error::msg)?.unwrap_or_default();
     let format = match (output.format.or(json.then_some(Format::Json)), &output.file) {
         (Some(format), _) => format,
         (None, None) => usual,
@@ -44,11 +41,7 @@ pub(crate) fn write(
         return Ok(());
     };
     write_new(path, |file| Ok(file.write_all(content.as_bytes())?))?;
-    tables::say(&format!(
-        "Wrote {}. {}",
-        path.display(),
-        printable(&document.summary)
-    ));
+    tables::say(&format!("Wrote {}. {}", path.display(), printable(&document.summary)));
     Ok(())
 }
 
@@ -60,18 +53,13 @@ pub(crate) fn write_new<T>(
     let failed = || format!("cannot write {}", path.display());
     let file = match File::create_new(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            bail!(
-                "{}: it exists already; choose another name, or delete it",
-                failed()
-            )
+            bail!("{}: it exists already; choose another name, or delete it", failed())
         }
         created => created.with_context(failed)?,
     };
     let mut file = BufWriter::new(file);
     let written = write(&mut file).and_then(|value| Ok(file.flush().map(|()| value)?));
-    written
-        .inspect_err(|_| drop(std::fs::remove_file(path)))
-        .with_context(failed)
+    written.inspect_err(|_| drop(std::fs::remove_file(path))).with_context(failed)
 }
 
 fn plain(document: &Document) -> String {
@@ -87,23 +75,14 @@ fn plain(document: &Document) -> String {
 /// Saves width: columns without any value are left out, and headings have a word a line.
 fn laid_out(table: &Table) -> String {
     let is_filled = |column: &&str| {
-        table
-            .rows
-            .iter()
-            .flatten()
-            .any(|(name, cell)| name == column && *cell != Cell::Empty)
+        table.rows.iter().flatten().any(|(name, cell)| name == column && *cell != Cell::Empty)
     };
     let columns: Vec<&str> = table.columns().filter(is_filled).collect();
-    let headings: Vec<String> = columns
-        .iter()
-        .map(|column| heading(column).to_uppercase().replace(' ', "\n"))
-        .collect();
+    let headings: Vec<String> =
+        columns.iter().map(|column| heading(column).to_uppercase().replace(' ', "\n")).collect();
     let rows = table.rows.iter().map(|row| {
         let cells = row.iter().filter(|(column, _)| columns.contains(column));
         cells.map(|(_, cell)| cell.readable()).collect()
     });
-    tables::laid_out(
-        &Vec::from_iter(headings.iter().map(String::as_str)),
-        rows.collect(),
-    )
+    tables::laid_out(&Vec::from_iter(headings.iter().map(String::as_str)), rows.collect())
 }

@@ -33,26 +33,13 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
             tables::inform(&format!("warning: records may be missing: {}", printable(why)));
         }
     }
-    let assumptions = Assumptions {
-        life_months: report.life_months,
-        busy_percent: report.busy_percent,
-    };
-    documents::write(
-        finance::report(&summary, &prices, &assumptions),
-        &report.output,
-        json,
-        Format::Text,
-    )
+    let assumptions = Assumptions { life_months: report.life_months, busy_percent: report.busy_percent };
+    documents::write(finance::report(&summary, &prices, &assumptions), &report.output, json, Format::Text)
 }
 
 pub(crate) fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
     let mut bytes = Vec::new();
-    File::open(path)?
-        .take(MAX_PRICE_LIST_BYTES + 1)
-        .read_to_end(&mut bytes)?;
-    ensure!(
-        bytes.len() as u64 <= MAX_PRICE_LIST_BYTES,
-        "a price list has 1 MiB at most"
-    );
+    File::open(path)?.take(MAX_PRICE_LIST_BYTES + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= MAX_PRICE_LIST_BYTES, "a price list has 1 MiB at most");
     PriceList::parse(&bytes).map_err(anyhow::Error::msg)
 }

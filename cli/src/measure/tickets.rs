@@ -59,10 +59,7 @@ fn all(config: &Config) -> anyhow::Result<Vec<ListedTicket>> {
 }
 
 fn of_gate(ticket: GateTicket) -> Document {
-    let samples = ticket
-        .samples
-        .iter()
-        .map(|sample| (sample.ago_s, f64::from(sample.value)));
+    let samples = ticket.samples.iter().map(|sample| (sample.ago_s, f64::from(sample.value)));
     ticket::of_gate(GateEvidence {
         number: ticket.number,
         name: ticket.name,
@@ -88,9 +85,7 @@ fn list(tickets: Vec<ListedTicket>, json: bool) {
     if json {
         tables::print_json(&tickets);
     } else {
-        let rows = tickets
-            .into_iter()
-            .map(|ticket| vec![ticket.name, ticket.opened, ticket.summary]);
+        let rows = tickets.into_iter().map(|ticket| vec![ticket.name, ticket.opened, ticket.summary]);
         tables::table(&["TICKET", "OPENED", "SUMMARY"], rows.collect());
     }
 }

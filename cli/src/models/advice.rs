@@ -36,32 +36,22 @@ pub(crate) struct Recommendation {
 pub(crate) fn agent_model(hardware: Hardware) -> Option<Recommendation> {
     let on_machine = |model: &'static BuiltIn| {
         let found = fit(&model.shape()?, hardware)?;
-        Some(Choice {
-            model,
-            context: found.context?,
-            first_wait: found.first_wait,
-        })
+        Some(Choice { model, context: found.context?, first_wait: found.first_wait })
     };
     let advised = BUILT_IN.iter().filter(|model| model.is_advised());
     let choices = Vec::from_iter(advised.filter_map(on_machine));
     let by_memory = best(&choices, Duration::MAX)?;
     let choice = best(&choices, MAX_FIRST_WAIT).unwrap_or(by_memory);
-    Some(Recommendation {
-        choice,
-        too_slow: (choice != by_memory).then_some(by_memory),
-    })
+    Some(Recommendation { choice, too_slow: (choice != by_memory).then_some(by_memory) })
 }
 
 /// The best model with the preferred context, else the best that holds a short conversation.
 fn best(choices: &[Choice], max_wait: Duration) -> Option<Choice> {
-    [PREFERRED_TOKENS, MIN_AGENT_TOKENS]
-        .into_iter()
-        .find_map(|needed| {
-            let mut choices = choices.iter().copied();
-            choices.find(|choice| {
-                choice.context >= needed && choice.first_wait.is_none_or(|wait| wait <= max_wait)
-            })
-        })
+    [PREFERRED_TOKENS, MIN_AGENT_TOKENS].into_iter().find_map(|needed| {
+        let mut choices = choices.iter().copied();
+        choices
+            .find(|choice| choice.context >= needed && choice.first_wait.is_none_or(|wait| wait <= max_wait))
+    })
 }
 
 /// Rounds up to 10 seconds, and from 2 minutes on to half a minute: the estimates are no finer.

@@ -37,8 +37,6 @@ fn show(ModelAliases { aliases, .. }: &ModelAliases) {
         tables::say("No aliases: `pomona model alias 'claude-*' MODEL` creates one");
         return;
     }
-    let rows = aliases
-        .iter()
-        .map(|(alias, model)| vec![alias.to_string(), model.to_string()]);
+    let rows = aliases.iter().map(|(alias, model)| vec![alias.to_string(), model.to_string()]);
     tables::table(&["ALIAS", "MODEL"], rows.collect());
 }

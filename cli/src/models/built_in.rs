@@ -45,10 +45,7 @@ impl BuiltIn {
                 Shape {
                     // 4.5 bits for each parameter, with the scales.
                     weight_bytes: parameters * 1_000_000 * 9 / 16,
-                    decoding: Some(Decoding {
-                        active_parameters: active * 1_000_000,
-                        ..shape.decoding?
-                    }),
+                    decoding: Some(Decoding { active_parameters: active * 1_000_000, ..shape.decoding? }),
                     ..shape
                 }
             }

@@ -35,14 +35,9 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
     let has_none = status.models.is_empty() && (is_unfinished || !store_node::has_models(config));
     if is_alone && has_none {
         // The start's closing message waits for this, and the next start resumes it.
-        let hub = Hub {
-            retries: Retries::BRIEF,
-            ..store::hub()
-        };
+        let hub = Hub { retries: Retries::BRIEF, ..store::hub() };
         let snapshot = hub.snapshot(&model.clone().into())?;
-        let size = snapshot
-            .bytes()
-            .map_or_else(|| "size unknown".into(), |bytes| format::gib(bytes as f64));
+        let size = snapshot.bytes().map_or_else(|| "size unknown".into(), |bytes| format::gib(bytes as f64));
         tables::say(&format!(
             "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
         ));

@@ -54,11 +54,7 @@ impl MacSpeed {
         if needs_os_update {
             figures.reference_tokens_per_s /= ACCELERATOR_GAIN;
         }
-        Some(Self {
-            figures,
-            substitute: (figures.chip != chip).then_some(figures.chip),
-            needs_os_update,
-        })
+        Some(Self { figures, substitute: (figures.chip != chip).then_some(figures.chip), needs_os_update })
     }
 
     fn first_wait(self, active_parameters: u64) -> Duration {
@@ -118,34 +114,19 @@ pub(crate) fn fit(shape: &Shape, hardware: Hardware) -> Option<Fit> {
 fn context(decoding: Decoding, weights: u64, trained: u32, hardware: Hardware) -> u32 {
     let tokens = |cost: RowCost, weights: u64| {
         let automatic = MemoryBudget::for_machine(hardware.memory, hardware.gpu, weights);
-        let cost = if hardware.gpu.is_some() {
-            cost
-        } else {
-            in_f32(cost)
-        };
+        let cost = if hardware.gpu.is_some() { cost } else { in_f32(cost) };
         usable_context(cost, hardware.kv_budget.unwrap_or(automatic.kv)).min(trained)
     };
     let without_head = tokens(decoding.cost, weights);
     // The head is about one more layer. The engine drops it if it costs more than a fifth of the context.
     let head_bytes = weights / u64::from(decoding.layers.max(1));
-    let with_head = decoding
-        .cost_with_head
-        .map(|cost| tokens(cost, weights.saturating_add(head_bytes)));
-    with_head
-        .filter(|with_head| *with_head >= without_head - without_head / 5)
-        .unwrap_or(without_head)
+    let with_head = decoding.cost_with_head.map(|cost| tokens(cost, weights.saturating_add(head_bytes)));
+    with_head.filter(|with_head| *with_head >= without_head - without_head / 5).unwrap_or(without_head)
 }
 
 fn in_f32(cost: RowCost) -> RowCost {
-    let doubled = |window: WindowCost| WindowCost {
-        token: 2 * window.token,
-        ..window
-    };
-    RowCost {
-        token: 2 * cost.token,
-        window: cost.window.map(doubled),
-        ..cost
-    }
+    let doubled = |window: WindowCost| WindowCost { token: 2 * window.token, ..window };
+    RowCost { token: 2 * cost.token, window: cost.window.map(doubled), ..cost }
 }
 
 #[cfg(test)]
@@ -183,10 +164,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_cpu_needs_memory_for_weights_in_f32() {
-        let cpu = |gib| Hardware {
-            gpu: None,
-            ..mac("", gib, 9)
-        };
+        let cpu = |gib| Hardware { gpu: None, ..mac("", gib, 9) };
         assert_eq!(fit(&shape("Qwen3.5-9B"), cpu(32)), None);
         assert!(fit(&shape("Qwen3.5-9B"), cpu(64)).is_some());
     }
@@ -210,11 +188,7 @@ pub(crate) mod tests {
             ("Gemma 4 31B", "gemma-4-31b", 30.7),
         ] {
             let weight_bytes = (billions * 1e9 * 4.5 / 8.0) as u64;
-            let shape = Shape {
-                download_bytes: weight_bytes,
-                weight_bytes,
-                ..shape(part)
-            };
+            let shape = Shape { download_bytes: weight_bytes, weight_bytes, ..shape(part) };
             let macs = [(16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9)];
             let start = format!("| {title} | ");
             let row = MANUAL.lines().find_map(|line| line.strip_prefix(&start)).unwrap();

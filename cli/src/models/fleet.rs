@@ -55,19 +55,12 @@ impl Group {
             Some(GpuLimit::Dedicated(bytes)) => bytes,
             _ => hardware.memory,
         };
-        Self {
-            label: format!("{device}, {} GB", memory.div_ceil(1 << 30)),
-            hardware,
-            members: vec![member],
-        }
+        Self { label: format!("{device}, {} GB", memory.div_ceil(1 << 30)), hardware, members: vec![member] }
     }
 
     /// Returns `None` for a node that is away, or has no engine of its own.
     fn of_node(node: &NodeStatus, own_id: Option<&str>) -> Option<Self> {
-        let report = node
-            .report
-            .as_deref()
-            .filter(|report| report.kv_budget_bytes > 0)?;
+        let report = node.report.as_deref().filter(|report| report.kv_budget_bytes > 0)?;
         let backend = report.engine.as_ref().map(|engine| engine.build.backend.as_str());
         if !node.approved || backend == Some(ADOPTED_BACKEND) {
             return None;
@@ -108,12 +101,7 @@ impl Group {
 
 /// The cluster's nodes that can load a model, with the most memory first.
 pub(crate) fn of_cluster(status: &Status, own_id: Option<&str>) -> Vec<Group> {
-    merged(
-        status
-            .nodes
-            .iter()
-            .filter_map(|node| Group::of_node(node, own_id)),
-    )
+    merged(status.nodes.iter().filter_map(|node| Group::of_node(node, own_id)))
 }
 
 fn merged(machines: impl Iterator<Item = Group>) -> Vec<Group> {
@@ -134,9 +122,7 @@ fn merged(machines: impl Iterator<Item = Group>) -> Vec<Group> {
 /// then a rack before a laptop before a rented Mac, then speed.
 pub(crate) fn destination<'a>(shape: &Shape, groups: &'a [Group]) -> Option<&'a Member> {
     let needed = shape.trained_tokens.unwrap_or(0).min(MIN_AGENT_TOKENS);
-    let fitting = groups
-        .iter()
-        .filter_map(|group| Some((group, fit(shape, group.hardware)?)));
+    let fitting = groups.iter().filter_map(|group| Some((group, fit(shape, group.hardware)?)));
     let members = fitting.flat_map(|(group, fit)| group.members.iter().map(move |member| (member, fit)));
     let has_disk = |member: &Member| member.disk_free.is_none_or(|free| free > shape.download_bytes);
     let open = members.filter(|(member, _)| !member.is_closed && has_disk(member));
@@ -161,11 +147,7 @@ pub(crate) mod tests {
     use crate::models::fit::tests::mac;
 
     pub(crate) fn machine(name: &str, chip: &str, memory_gib: u64, role: MachineRole) -> Group {
-        let member = Member {
-            name: name.to_owned(),
-            role,
-            ..Member::default()
-        };
+        let member = Member { name: name.to_owned(), role, ..Member::default() };
         Group::new(chip, mac(chip, memory_gib, 9), member)
     }
 
@@ -174,11 +156,7 @@ pub(crate) mod tests {
         let kinds = [("Apple M4", 16), ("Apple M4 Pro", 48)].into_iter().cycle();
         let machines = kinds.map(|(chip, gib)| machine("mini", chip, gib, MachineRole::Rack));
         let groups = merged(machines.take(200));
-        let found = Vec::from_iter(
-            groups
-                .iter()
-                .map(|group| (group.label.as_str(), group.members.len())),
-        );
+        let found = Vec::from_iter(groups.iter().map(|group| (group.label.as_str(), group.members.len())));
         assert_eq!(found, [("M4 Pro, 48 GB", 100), ("M4, 16 GB", 100)]);
     }
 

@@ -39,11 +39,7 @@ pub(crate) struct Judgement {
 
 impl Judgement {
     fn with_note(runs: Option<bool>, note: &str) -> Self {
-        Self {
-            runs,
-            note: Some(format::printable(note)),
-            ..Self::default()
-        }
+        Self { runs, note: Some(format::printable(note)), ..Self::default() }
     }
 }
 
@@ -54,18 +50,13 @@ pub(crate) fn search(
     purpose: Option<Purpose>,
 ) -> Result<Vec<(Hit, Judgement)>, String> {
     // A person waits, so nothing is retried.
-    let retries = Retries {
-        attempts: 1,
-        ..Retries::BRIEF
-    };
+    let retries = Retries { attempts: 1, ..Retries::BRIEF };
     let hub = Arc::new(Hub { retries, ..hub });
     let hits = hits(hub.clone(), words.to_owned(), purpose)?;
-    let judged = each_within(PREVIEW_TIMEOUT, hits.clone(), move |hit| {
-        match hub.preview(&hit.name) {
-            Ok(preview) => judge(hit, &preview),
-            Err(PullError::Damaged { problem, .. }) => Judgement::with_note(Some(false), &problem),
-            Err(error) => Judgement::with_note(None, &problem(error)),
-        }
+    let judged = each_within(PREVIEW_TIMEOUT, hits.clone(), move |hit| match hub.preview(&hit.name) {
+        Ok(preview) => judge(hit, &preview),
+        Err(PullError::Damaged { problem, .. }) => Judgement::with_note(Some(false), &problem),
+        Err(error) => Judgement::with_note(None, &problem(error)),
     });
     let late = || Judgement::with_note(None, "the hub did not describe it in time");
     let judged = judged.into_iter().map(|judgement| judgement.unwrap_or_else(late));
@@ -151,10 +142,7 @@ pub(crate) fn judge(hit: &Hit, preview: &Preview) -> Judgement {
         PreviewConfig::Gguf => unchecked("a pull checks the header of its GGUF file before the download"),
         PreviewConfig::Gated => unchecked("it is gated: accept its terms on the hub, and set HF_TOKEN"),
     };
-    Judgement {
-        bytes: preview.bytes,
-        ..judgement
-    }
+    Judgement { bytes: preview.bytes, ..judgement }
 }
 
 fn judge_config(hit: &Hit, json: &[u8], bytes: Option<u64>) -> Judgement {
@@ -165,11 +153,7 @@ fn judge_config(hit: &Hit, json: &[u8], bytes: Option<u64>) -> Judgement {
     let Some(config) = checked.config else {
         return Judgement::with_note(None, "its configuration is incomplete");
     };
-    if let Some(method) = config
-        .quant_method
-        .as_ref()
-        .filter(|_| config.quantization.is_none())
-    {
+    if let Some(method) = config.quant_method.as_ref().filter(|_| config.quantization.is_none()) {
         let note = format!("a pull refuses it if its weights are packed by {method}: prefer MLX's format");
         return Judgement::with_note(None, &note);
     }
@@ -185,9 +169,7 @@ fn judge_config(hit: &Hit, json: &[u8], bytes: Option<u64>) -> Judgement {
         (Purpose::Images, matches!(vision::parse(json), Ok(Some(_)))),
         (Purpose::Embeddings, is_encoder),
     ];
-    let purposes = suited
-        .into_iter()
-        .filter_map(|(purpose, suits)| suits.then_some(purpose));
+    let purposes = suited.into_iter().filter_map(|(purpose, suits)| suits.then_some(purpose));
     Judgement {
         runs: Some(true),
         note: None,
@@ -214,11 +196,7 @@ mod tests {
         for (key, value) in own.as_object().unwrap() {
             config[key] = value.clone();
         }
-        let hit = Hit {
-            name: name.parse().unwrap(),
-            downloads: None,
-            pipeline: Some(pipeline.to_owned()),
-        };
+        let hit = Hit { name: name.parse().unwrap(), downloads: None, pipeline: Some(pipeline.to_owned()) };
         let preview = Preview {
             bytes: Some(4_300_000_000),
             config: PreviewConfig::Json(config.to_string().into_bytes()),
@@ -229,10 +207,7 @@ mod tests {
     #[test]
     fn purposes_follow_the_configuration_the_name_and_the_task() {
         let coder = judged("team/Coder-7B", "text-generation", &json!({}));
-        assert_eq!(
-            coder.purposes,
-            [Purpose::Chat, Purpose::Agents, Purpose::Completion]
-        );
+        assert_eq!(coder.purposes, [Purpose::Chat, Purpose::Agents, Purpose::Completion]);
         let short = judged("team/short", "", &json!({ "max_position_embeddings": 4096 }));
         assert_eq!(short.purposes, [Purpose::Chat]);
         let embedder = judged("team/vectors", "sentence-similarity", &json!({}));
@@ -246,10 +221,7 @@ mod tests {
         assert_eq!((refused.runs, refused.shape), (Some(false), None));
         assert_eq!(refused.bytes, Some(4_300_000_000));
         let note = refused.note.unwrap();
-        assert!(
-            note.contains("[2J") && !note.contains(['\u{1b}', '\u{202e}']),
-            "{note}"
-        );
+        assert!(note.contains("[2J") && !note.contains(['\u{1b}', '\u{202e}']), "{note}");
     }
 
     #[test]

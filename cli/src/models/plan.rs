@@ -52,16 +52,7 @@ fn model_rows(model: &PlannedModel) -> Vec<Vec<String>> {
     let missing = missing(model).map(|why| ["-".into(), "no place".into(), why]);
     let mut heading = Some([model.name.to_string(), summary(&model.policy)]);
     let cells = model.holders.iter().map(holder_cells).chain(missing);
-    cells
-        .map(|cells| {
-            heading
-                .take()
-                .unwrap_or_default()
-                .into_iter()
-                .chain(cells)
-                .collect()
-        })
-        .collect()
+    cells.map(|cells| heading.take().unwrap_or_default().into_iter().chain(cells).collect()).collect()
 }
 
 /// Describes the replicas that have no node, if any.
@@ -158,21 +149,9 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
     let pools = pools.map(|pool| pool.parse().map_err(|why| anyhow!("{why}")));
     let pins = place.pins.iter().filter(|pin| *pin != "none");
     let change = PolicyChange {
-        replicas: place
-            .replicas
-            .as_deref()
-            .map(str::parse)
-            .transpose()
-            .map_err(invalid)?,
-        keep: place
-            .keep
-            .as_deref()
-            .map(str::parse)
-            .transpose()
-            .map_err(invalid)?,
-        pools: (!place.pools.is_empty())
-            .then(|| pools.collect::<anyhow::Result<_>>())
-            .transpose()?,
+        replicas: place.replicas.as_deref().map(str::parse).transpose().map_err(invalid)?,
+        keep: place.keep.as_deref().map(str::parse).transpose().map_err(invalid)?,
+        pools: (!place.pools.is_empty()).then(|| pools.collect::<anyhow::Result<_>>()).transpose()?,
         pins: (!place.pins.is_empty()).then(|| pins.cloned().collect()),
         spread: place.spread,
     };
@@ -231,10 +210,7 @@ fn rented_copies<'a>(
 /// Runs `pomona gates forgive`.
 pub(crate) fn forgive_kills(config: &Config, node: &str, model: &str) -> anyhow::Result<()> {
     let reply = admin::call(config, &api::FORGIVE_KILLS, [&node, &model], &())?;
-    ensure!(
-        reply.changed,
-        "no kill of the engine of {node} with {model} is on record: see `pomona gates`"
-    );
+    ensure!(reply.changed, "no kill of the engine of {node} with {model} is on record: see `pomona gates`");
     tables::say(&format!("{model} may be placed on {node} again."));
     Ok(())
 }
@@ -258,19 +234,13 @@ mod tests {
         let rows = |replicas| {
             model_rows(&PlannedModel {
                 name: "m".parse().unwrap(),
-                policy: Policy {
-                    replicas: ReplicasSetting(replicas),
-                    ..Policy::default()
-                },
+                policy: Policy { replicas: ReplicasSetting(replicas), ..Policy::default() },
                 used_s: 0,
                 holders: vec![holder.clone()],
                 unplaced: None,
             })
         };
-        assert_eq!(
-            rows(Replicas::Count(1)),
-            [["m", "1 replica", "mini", "copying", "why"]]
-        );
+        assert_eq!(rows(Replicas::Count(1)), [["m", "1 replica", "mini", "copying", "why"]]);
         assert_eq!(rows(Replicas::Everywhere).len(), 1);
         let warning = rows(Replicas::Count(3))[1].concat();
         assert!(warning.starts_with("-no place2 of 3 replicas"), "{warning}");
@@ -278,17 +248,11 @@ mod tests {
 
     #[test]
     fn marking_a_model_private_names_its_copies_on_rented_machines() {
-        let nodes = [
-            ("rack", MachineRole::Rack),
-            ("mini-8", MachineRole::Rented),
-            ("mini-9", MachineRole::Rented),
-        ];
+        let nodes =
+            [("rack", MachineRole::Rack), ("mini-8", MachineRole::Rented), ("mini-9", MachineRole::Rented)];
         let notes = rented_copies("coder", &["rack".into(), "mini-9".into()], nodes);
         assert_eq!(notes.len(), 1, "{notes:?}");
-        assert!(
-            notes[0].starts_with("mini-9 is rented and now deletes"),
-            "{notes:?}"
-        );
+        assert!(notes[0].starts_with("mini-9 is rented and now deletes"), "{notes:?}");
         let notes = rented_copies("coder", &["mini-8".into(), "mini-9".into()], nodes);
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].starts_with("mini-8 is rented and keeps"), "{notes:?}");

@@ -21,17 +21,11 @@ pub(crate) fn run(
     };
     let model: ModelName = model.parse()?;
     if settings.is_empty() && !reset {
-        agreed::print(
-            &admin::reply(config, &api::OF_MODEL, [&model], &())?,
-            json,
-            show_model,
-        );
+        agreed::print(&admin::reply(config, &api::OF_MODEL, [&model], &())?, json, show_model);
         return Ok(());
     }
-    let fields: FieldChanges = settings
-        .iter()
-        .map(|setting| parse(setting))
-        .collect::<anyhow::Result<_>>()?;
+    let fields: FieldChanges =
+        settings.iter().map(|setting| parse(setting)).collect::<anyhow::Result<_>>()?;
     let set = [(model.to_string(), (!reset).then_some(fields))];
     let done = format!("The defaults of {model} are changed: see `pomona model sampling {model}`");
     agreed::change(config, &api::CHANGE, (set.into(), None), &done)
@@ -77,13 +71,8 @@ fn show_model(ModelSampling { own, in_force, .. }: &ModelSampling) {
 fn show_overrides(shown: &Overrides) {
     let mut rows = Vec::new();
     for (model, values) in &shown.overrides {
-        let row = |field: &str| {
-            Some(vec![
-                model.to_string(),
-                field.to_owned(),
-                values.get(field)?.to_string(),
-            ])
-        };
+        let row =
+            |field: &str| Some(vec![model.to_string(), field.to_owned(), values.get(field)?.to_string()]);
         rows.extend(SamplingDefaults::FIELDS.into_iter().filter_map(row));
     }
     if rows.is_empty() {

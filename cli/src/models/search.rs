@@ -44,11 +44,7 @@ pub(crate) fn run(
         true => Ok(Vec::new()),
         false => hub_search::search(store::hub(), &query, purpose),
     };
-    let scope = Scope {
-        status: &status,
-        groups: &groups,
-        is_cluster,
-    };
+    let scope = Scope { status: &status, groups: &groups, is_cluster };
     let results = Results::new(&scope, &query, purpose, hits);
     match json {
         true => tables::print_json(&results),
@@ -70,10 +66,6 @@ fn this_machine(config: &Config) -> Option<Group> {
         kv_budget: (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes),
         speed: MacSpeed::of(&chip, &os, memory),
     };
-    let member = Member {
-        name: "this machine".to_owned(),
-        is_own: true,
-        ..Member::default()
-    };
+    let member = Member { name: "this machine".to_owned(), is_own: true, ..Member::default() };
     Some(Group::new(&chip, hardware, member))
 }

@@ -50,10 +50,7 @@ impl Shape {
     }
 
     pub(crate) fn of_encoder(config: &DecoderConfig, bytes: u64) -> Self {
-        Self {
-            decoding: None,
-            ..Self::of_decoder(config, bytes)
-        }
+        Self { decoding: None, ..Self::of_decoder(config, bytes) }
     }
 
     pub(crate) fn of_decoder(config: &DecoderConfig, bytes: u64) -> Self {
@@ -65,20 +62,14 @@ impl Shape {
             active += mixer + active_mlp;
         }
         let embedding = f64::from(config.vocab_size) * f64::from(config.hidden_size);
-        let tables = if config.tie_word_embeddings == Some(false) {
-            2.0
-        } else {
-            1.0
-        };
+        let tables = if config.tie_word_embeddings == Some(false) { 2.0 } else { 1.0 };
         stored += tables * embedding;
         Self {
             dequantized_bytes: bytes.max((stored * 4.0) as u64),
             trained_tokens: Some(config.context),
             decoding: Some(Decoding {
                 cost: row_cost(config),
-                cost_with_head: config
-                    .supports_mtp_head
-                    .then(|| row_cost(&config.with_mtp_head(true))),
+                cost_with_head: config.supports_mtp_head.then(|| row_cost(&config.with_mtp_head(true))),
                 layers: config.num_hidden_layers,
                 active_parameters: active as u64,
                 step_bytes: (bytes as f64 * (active + embedding) / stored) as u64,
@@ -102,11 +93,7 @@ fn row_cost(config: &DecoderConfig) -> RowCost {
             LayerKind::FullAttention => cost.token += 2 * array,
             LayerKind::Latent(_) => cost.token += array,
             LayerKind::WindowAttention(window) => {
-                let empty = WindowCost {
-                    token: 0,
-                    room: window.room,
-                    tokens: window.tokens,
-                };
+                let empty = WindowCost { token: 0, room: window.room, tokens: window.tokens };
                 cost.window.get_or_insert(empty).token += 2 * array;
             }
             LayerKind::Delta(delta) => {
@@ -130,10 +117,7 @@ fn row_cost(config: &DecoderConfig) -> RowCost {
 
 /// Parameters of a layer's attention or recurrence, without norms, biases and small gates.
 fn mixer_parameters(config: &DecoderConfig, layer: u32) -> f64 {
-    let (hidden, heads) = (
-        f64::from(config.hidden_size),
-        f64::from(config.num_attention_heads),
-    );
+    let (hidden, heads) = (f64::from(config.hidden_size), f64::from(config.num_attention_heads));
     let widths = match config.layer_kind(layer) {
         LayerKind::FullAttention | LayerKind::WindowAttention(_) => {
             let kept = config.keys_and_values(layer);
@@ -166,11 +150,7 @@ fn mlp_parameters(config: &DecoderConfig, layer: u32) -> (f64, f64) {
     if config.has_single_blocks && config.layer_kind(layer) != LayerKind::MlpOnly {
         return (0.0, 0.0);
     }
-    let matrices = if config.activation == Activation::Relu2 {
-        2.0
-    } else {
-        3.0
-    };
+    let matrices = if config.activation == Activation::Relu2 { 2.0 } else { 3.0 };
     let mlp = |input: u32, width: u32| matrices * f64::from(input) * f64::from(width);
     let dense = mlp(config.hidden_size, config.mlp_width(layer));
     let Some(experts) = config.experts_of(layer) else {
@@ -182,8 +162,5 @@ fn mlp_parameters(config: &DecoderConfig, layer: u32) -> (f64, f64) {
         None => mlp(config.hidden_size, experts.shared_width.unwrap_or(0)),
     };
     let expert = mlp(experts.latent_width.unwrap_or(config.hidden_size), experts.width);
-    (
-        shared + expert * f64::from(experts.count),
-        shared + expert * f64::from(experts.active),
-    )
+    (shared + expert * f64::from(experts.count), shared + expert * f64::from(experts.active))
 }

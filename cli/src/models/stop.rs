@@ -34,10 +34,7 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
     let mut status = admin::status(config)?;
     let model = model_named(&status, &options.model)?;
     let chosen = chosen_nodes(config, options, &status)?;
-    let holders = status
-        .nodes
-        .iter()
-        .filter(|node| chosen.contains(&node.id) && holds(node, &model));
+    let holders = status.nodes.iter().filter(|node| chosen.contains(&node.id) && holds(node, &model));
     let holders = Vec::from_iter(holders.map(|node| node.id));
     if !holders.is_empty() {
         // Named nodes without the model are stopped too, or a replica could move from one to the other.
@@ -80,11 +77,7 @@ fn chosen_nodes(config: &Config, options: &Stop, status: &Status) -> anyhow::Res
         let own = admin::own_node(config).unwrap_or_default();
         return Ok(ids.filter(|id| id.to_string() == own).collect());
     }
-    options
-        .nodes
-        .iter()
-        .map(|text| node_named(status, text))
-        .collect()
+    options.nodes.iter().map(|text| node_named(status, text)).collect()
 }
 
 fn node_named(status: &Status, text: &str) -> anyhow::Result<NodeId> {
@@ -92,32 +85,24 @@ fn node_named(status: &Status, text: &str) -> anyhow::Result<NodeId> {
         |node: &&NodeStatus| node.name == text || (text.len() >= 4 && node.id.to_string().starts_with(text));
     match Vec::from_iter(status.nodes.iter().filter(is_meant)).as_slice() {
         [node] => Ok(node.id),
-        [] => bail!(unknown_name(
-            "node",
-            text,
-            status.nodes.iter().map(|node| &node.name)
-        )),
+        [] => bail!(unknown_name("node", text, status.nodes.iter().map(|node| &node.name))),
         _ => bail!("`{text}` matches several nodes: give the id that `pomona nodes` shows"),
     }
 }
 
 /// Whether a node has the model in memory, or is to load it.
 fn holds(node: &NodeStatus, model: &ModelName) -> bool {
-    node.engine()
-        .is_some_and(|engine| engine.models.contains_key(model))
-        || node
-            .target
-            .as_ref()
-            .is_some_and(|target| target.models.contains_key(model))
+    node.engine().is_some_and(|engine| engine.models.contains_key(model))
+        || node.target.as_ref().is_some_and(|target| target.models.contains_key(model))
 }
 
 /// Stops a model on these nodes, or with `None` on all.
 fn record_stop(config: &Config, model: &ModelName, nodes: Option<&[NodeId]>) -> anyhow::Result<()> {
     let recorded = match nodes {
         None => admin::call(config, &STOP_EVERYWHERE, [model], &()).map(drop),
-        Some(nodes) => nodes
-            .iter()
-            .try_for_each(|node| admin::call(config, &STOP_ON_NODE, [node, model], &()).map(drop)),
+        Some(nodes) => {
+            nodes.iter().try_for_each(|node| admin::call(config, &STOP_ON_NODE, [node, model], &()).map(drop))
+        }
     };
     match recorded {
         Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => bail!(
@@ -155,9 +140,7 @@ fn describe(outcome: &Outcome) -> String {
         sentences.push(format!("{model} is unloaded from {unloaded}."));
     }
     if !pending.is_empty() {
-        sentences.push(format!(
-            "{model} will be unloaded from {pending} when its answers there have ended."
-        ));
+        sentences.push(format!("{model} will be unloaded from {pending} when its answers there have ended."));
     }
     sentences.push(match elsewhere.is_empty() {
         true => "The next request loads it again.".to_owned(),
@@ -175,19 +158,11 @@ mod tests {
         let said = |lists: [&str; 3]| {
             let [unloaded, pending, elsewhere] =
                 lists.map(|names| Vec::from_iter(names.split_whitespace().map(str::to_owned)));
-            describe(&Outcome {
-                model: "m".parse().unwrap(),
-                unloaded,
-                pending,
-                elsewhere,
-            })
+            describe(&Outcome { model: "m".parse().unwrap(), unloaded, pending, elsewhere })
         };
         assert_eq!(said(["", "", ""]), "m is not loaded.");
         assert!(said(["", "", "a b"]).starts_with("m is loaded only on a, b: --node"));
-        assert_eq!(
-            said(["a", "", "b"]),
-            "m is unloaded from a. It still answers on b."
-        );
+        assert_eq!(said(["a", "", "b"]), "m is unloaded from a. It still answers on b.");
         assert_eq!(
             said(["", "a", ""]),
             "m will be unloaded from a when its answers there have ended. The next request loads it again."

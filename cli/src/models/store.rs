@@ -66,9 +66,7 @@ impl Source {
                  searches"
             );
         } else {
-            HubSource::parse(text, &hub().endpoint)
-                .map(Self::Hub)
-                .map_err(anyhow::Error::msg)
+            HubSource::parse(text, &hub().endpoint).map(Self::Hub).map_err(anyhow::Error::msg)
         }
     }
 
@@ -290,11 +288,7 @@ pub(crate) fn puller(config: &Config) -> anyhow::Result<Puller> {
         .with_context(|| format!("cannot create {}", models.display()))?;
     let engine = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx);
     let served = update::served(config);
-    Ok(Puller {
-        models,
-        engine,
-        served,
-    })
+    Ok(Puller { models, engine, served })
 }
 
 /// Name in Ollama or LM Studio, if it is valid here.
@@ -315,12 +309,7 @@ fn is_path(source: &str) -> bool {
 fn homes() -> Homes {
     let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
     let ollama = std::env::var_os("OLLAMA_MODELS").filter(|folder| !folder.is_empty());
-    let usual = || {
-        vec![
-            home.join(".ollama/models"),
-            "/usr/share/ollama/.ollama/models".into(),
-        ]
-    };
+    let usual = || vec![home.join(".ollama/models"), "/usr/share/ollama/.ollama/models".into()];
     Homes {
         ollama: ollama.map_or_else(usual, |folder| vec![folder.into()]),
         lm_studio: home.join(".lmstudio/models"),
@@ -347,15 +336,9 @@ fn short_digest(record: &ModelRecord) -> String {
 pub(crate) fn list(config: &Config, only_partial: bool, json: bool) -> anyhow::Result<()> {
     let models = folder(config);
     let partials = pull::partial_downloads(&models);
-    let records = if only_partial {
-        Vec::new()
-    } else {
-        pomona_node::store::scan(&models)
-    };
+    let records = if only_partial { Vec::new() } else { pomona_node::store::scan(&models) };
     if json && only_partial {
-        let partials = partials
-            .iter()
-            .map(|(name, bytes)| json!({ "name": name, "bytes": bytes }));
+        let partials = partials.iter().map(|(name, bytes)| json!({ "name": name, "bytes": bytes }));
         tables::print_json(&partials.collect::<serde_json::Value>());
         return Ok(());
     }
@@ -387,19 +370,14 @@ pub(crate) fn list(config: &Config, only_partial: bool, json: bool) -> anyhow::R
                 "-".to_owned(),
             ]
         });
-        tables::table(
-            &["MODEL", "SIZE", "CONTEXT", "DIGEST", "TASK"],
-            stored.chain(partial).collect(),
-        );
+        tables::table(&["MODEL", "SIZE", "CONTEXT", "DIGEST", "TASK"], stored.chain(partial).collect());
     }
     for name in partials.keys() {
         let state = match pomona_node::store::next_folder(&models, name).exists() {
             true => "has a new version that does not serve yet:",
             false => "is partly downloaded: the same pull resumes it,",
         };
-        tables::inform(&format!(
-            "{name} {state} `pomona model remove --partial {name}` deletes it"
-        ));
+        tables::inform(&format!("{name} {state} `pomona model remove --partial {name}` deletes it"));
     }
     Ok(())
 }
@@ -413,9 +391,6 @@ mod tests {
         let name = "o/m".parse().unwrap();
         assert_eq!(fit_warning(&name, 6_000_000_000, 16 << 30), None);
         let warning = fit_warning(&name, 16_100_000_000, 16 << 30).unwrap();
-        assert!(
-            warning.contains("15.93 GiB") && warning.contains("12.00 GiB"),
-            "{warning}"
-        );
+        assert!(warning.contains("15.93 GiB") && warning.contains("12.00 GiB"), "{warning}");
     }
 }

@@ -14,13 +14,7 @@ pub(crate) fn changes(config: &Config, last: usize, noted: Option<&str>, json: b
 }
 
 pub(crate) fn spills(config: &Config, last: usize, noted: Option<&str>, json: bool) -> anyhow::Result<()> {
-    run(
-        config,
-        (&SPILLS, "No request has gone to a cloud yet."),
-        last,
-        noted,
-        json,
-    )
+    run(config, (&SPILLS, "No request has gone to a cloud yet."), last, noted, json)
 }
 
 /// Shows a log, or the message `empty`. Fails when its hash chain is broken or lacks the `noted` hash.
@@ -115,10 +109,7 @@ fn show(entries: &[AuditEntry], empty: &str) {
             record.detail.clone(),
         ]
     });
-    tables::table(
-        &["#", "WHEN", "WHO", "ACTION", "SUBJECT", "DETAIL"],
-        rows.collect(),
-    );
+    tables::table(&["#", "WHEN", "WHO", "ACTION", "SUBJECT", "DETAIL"], rows.collect());
 }
 
 #[cfg(test)]
@@ -127,18 +118,12 @@ mod tests {
 
     #[test]
     fn an_altered_or_replaced_log_fails_verification() -> anyhow::Result<()> {
-        let entry = |hash: AuditHash| AuditEntry {
-            number: 7,
-            record: pomona_decide::AuditRecord::default(),
-            hash,
-        };
+        let entry =
+            |hash: AuditHash| AuditEntry { number: 7, record: pomona_decide::AuditRecord::default(), hash };
         let (one, other) = (AuditHash([1; 32]), AuditHash([2; 32]));
         assert!(check(&[entry(one)], None).is_ok());
         assert!(check(&[entry(one), entry(one)], None).is_err());
-        let later = AuditEntry {
-            number: 9,
-            ..entry(other)
-        };
+        let later = AuditEntry { number: 9, ..entry(other) };
         let missing = [entry(one), later];
         assert!(check(&missing, None).is_ok());
         assert_eq!(gaps(&missing).collect::<Vec<_>>(), [(7, 9)]);

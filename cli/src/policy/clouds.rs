@@ -14,12 +14,7 @@ use crate::terminal::tables;
 pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow::Result<()> {
     match command {
         CloudCommand::List => agreed::print(&admin::reply(config, &api::LIST, [], &())?, json, show),
-        CloudCommand::Approve {
-            name,
-            days,
-            money,
-            tokens,
-        } => {
+        CloudCommand::Approve { name, days, money, tokens } => {
             if !(days.is_finite() && *days > 0.0 && *days <= 366.0) {
                 bail!("--days must be more than 0 and at most 366, not {days}");
             }
@@ -34,13 +29,8 @@ pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow
                  names it. `pomona cloud spills` lists them."
             ));
             // The approval stands even if this fails.
-            let clouds = admin::get(config, &api::LIST)
-                .map(|listed| listed.clouds)
-                .unwrap_or_default();
-            clouds
-                .iter()
-                .filter(|cloud| cloud.name.as_str() == name)
-                .for_each(say_unpriced);
+            let clouds = admin::get(config, &api::LIST).map(|listed| listed.clouds).unwrap_or_default();
+            clouds.iter().filter(|cloud| cloud.name.as_str() == name).for_each(say_unpriced);
         }
         CloudCommand::Revoke { name } => {
             admin::call(config, &api::REVOKE, [name], &())?;
@@ -93,11 +83,7 @@ fn show(listed: &Clouds) {
 }
 
 fn say_unpriced(cloud: &Cloud) {
-    let unpriced = cloud
-        .models
-        .iter()
-        .flatten()
-        .filter(|model| model.input.is_none());
+    let unpriced = cloud.models.iter().flatten().filter(|model| model.input.is_none());
     let unpriced = Vec::from_iter(unpriced.map(|model| model.model.as_str()));
     if !unpriced.is_empty() {
         tables::say(&format!(
@@ -110,10 +96,7 @@ fn say_unpriced(cloud: &Cloud) {
 
 fn row(cloud: &Cloud) -> Vec<String> {
     let (approval, month) = (cloud.approval.as_ref(), &cloud.month);
-    let address = cloud
-        .address
-        .as_ref()
-        .or(approval.map(|approval| &approval.address));
+    let address = cloud.address.as_ref().or(approval.map(|approval| &approval.address));
     let approved = match approval {
         Some(approval) if approval.is_valid => {
             format!("by {}, ends {}", approval.by, until(approval.until_s))
@@ -135,13 +118,7 @@ fn row(cloud: &Cloud) -> Vec<String> {
         (None, Some(seconds)) => format!("failing; retry in {seconds} s"),
         (None, None) => format!("{} running", counted(cloud.in_flight.unwrap_or(0), "request")),
     };
-    vec![
-        cloud.name.to_string(),
-        address.cloned().unwrap_or_default(),
-        approved,
-        used,
-        state,
-    ]
+    vec![cloud.name.to_string(), address.cloned().unwrap_or_default(), approved, used, state]
 }
 
 #[cfg(test)]

@@ -17,10 +17,9 @@ pub(crate) fn run(config: &Config, command: &FallbackCommand, json: bool) -> any
             agreed::print(&admin::reply(config, &api::SHOW, [], &())?, json, show);
             return Ok(());
         }
-        FallbackCommand::Set { lists } => (
-            agreed::assignments(lists, FORM, |_, targets| Ok(targets.to_owned()))?,
-            None,
-        ),
+        FallbackCommand::Set { lists } => {
+            (agreed::assignments(lists, FORM, |_, targets| Ok(targets.to_owned()))?, None)
+        }
         FallbackCommand::Rollback { version } => (BTreeMap::new(), Some(*version)),
     };
     let done = "New requests follow these lists: see `pomona fallback show`.";
@@ -32,15 +31,10 @@ fn show(shown: &FallbackLists) {
         0 => tables::say("The built-in defaults:"),
         version => tables::say(&format!("Version {version}")),
     }
-    let rows = shown
-        .lists
-        .iter()
-        .map(|(class, targets)| vec![class.to_string(), targets.join(", ")]);
+    let rows = shown.lists.iter().map(|(class, targets)| vec![class.to_string(), targets.join(", ")]);
     tables::table(&["CLASS", "IN THIS ORDER"], rows.collect());
     for ListsVersion { version, lists } in &shown.history {
-        let lists = lists
-            .iter()
-            .map(|(class, targets)| format!("{class}={}", targets.join(",")));
+        let lists = lists.iter().map(|(class, targets)| format!("{class}={}", targets.join(",")));
         let lists = Vec::from_iter(lists).join(" ");
         tables::say(&format!("version {} by {}: {lists}", version.version, version.by));
     }

@@ -123,14 +123,8 @@ fn rules(rules: &[GateRule]) {
         };
         vec![
             rule.gate.to_string(),
-            format!(
-                "> {} {} for {} s",
-                rule.trips_above, rule.unit, rule.trips_after_s
-            ),
-            format!(
-                "<= {} {} for {} s",
-                rule.clears_at, rule.unit, rule.clears_after_s
-            ),
+            format!("> {} {} for {} s", rule.trips_above, rule.unit, rule.trips_after_s),
+            format!("<= {} {} for {} s", rule.clears_at, rule.unit, rule.clears_after_s),
             remedy,
         ]
     });
@@ -143,11 +137,7 @@ fn rules(rules: &[GateRule]) {
 /// Prints transitions as they come, until Ctrl-C or until the output is closed.
 fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
     let closed = admin::events(config, &EVENTS, [], &(), |event| {
-        let line = if json {
-            event.json.to_string()
-        } else {
-            event_line(&event.value)
-        };
+        let line = if json { event.json.to_string() } else { event_line(&event.value) };
         match tables::put(&format!("{line}\n")) {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),

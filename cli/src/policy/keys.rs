@@ -33,15 +33,13 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             };
             create(config, &new, json)?;
         }
-        KeyCommand::List => agreed::print(&admin::reply(config, &api::LIST, [], &())?, json, |keys| {
-            show(keys)
-        }),
+        KeyCommand::List => {
+            agreed::print(&admin::reply(config, &api::LIST, [], &())?, json, |keys| show(keys))
+        }
         KeyCommand::Rotate { key, grace_hours } => {
             let grace_s = seconds("--grace-hours", *grace_hours, HOUR_S)?;
             let reply = admin::reply(config, &api::ROTATE, [&named(key)?], &Rotation { grace_s })?;
-            agreed::print(&reply, json, |key| {
-                show_secret(&key.name, &key.secret, &grace(grace_s))
-            });
+            agreed::print(&reply, json, |key| show_secret(&key.name, &key.secret, &grace(grace_s)));
         }
         KeyCommand::Change { key, terms } => {
             let change = change(terms)?;
@@ -73,9 +71,7 @@ fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
         start_command(config)
     );
     let reply = admin::reply(config, &api::CREATE, [], new)?;
-    agreed::print(&reply, json, |key| {
-        show_secret(&new.name, &key.secret, "Keep it secret.")
-    });
+    agreed::print(&reply, json, |key| show_secret(&new.name, &key.secret, "Keep it secret."));
     warn_of_missing(&reply.value.missing_models);
     Ok(())
 }
@@ -123,11 +119,7 @@ fn change(options: &KeyOptions) -> anyhow::Result<TermsChange> {
             MachineRole::from_str(text).map_err(|_| anyhow!(unknown_name("pool", text, &pools)))
         })?,
         private: options.private,
-        limits: options
-            .limits
-            .iter()
-            .map(|text| limit(text))
-            .collect::<anyhow::Result<_>>()?,
+        limits: options.limits.iter().map(|text| limit(text)).collect::<anyhow::Result<_>>()?,
         allow_missing_models: options.allow_missing_model,
     })
 }
@@ -192,10 +184,7 @@ fn scope_text(terms: &KeyTerms) -> String {
 }
 
 fn limits_text(terms: &KeyTerms) -> String {
-    let of_models = terms
-        .of_models
-        .iter()
-        .map(|(model, limits)| (format!("{model}:"), *limits));
+    let of_models = terms.of_models.iter().map(|(model, limits)| (format!("{model}:"), *limits));
     let all = std::iter::once((String::new(), terms.limits)).chain(of_models);
     let texts = all.flat_map(|(prefix, limits): (String, KeyLimits)| {
         let named = [
@@ -220,11 +209,7 @@ mod tests {
 
     fn options(limits: &[&str], pools: &[&str]) -> KeyOptions {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        KeyOptions {
-            limits: owned(limits),
-            pools: owned(pools),
-            ..KeyOptions::default()
-        }
+        KeyOptions { limits: owned(limits), pools: owned(pools), ..KeyOptions::default() }
     }
 
     #[test]

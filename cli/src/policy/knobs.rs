@@ -7,19 +7,10 @@ use crate::arguments::KnobsCommand;
 use crate::client::{admin, agreed};
 use crate::terminal::tables;
 
-const OF_CLASS: [&str; 5] = [
-    "window_ms",
-    "max_slots",
-    "reserved_slots",
-    "prefill_chunk",
-    "step_share",
-];
+const OF_CLASS: [&str; 5] = ["window_ms", "max_slots", "reserved_slots", "prefill_chunk", "step_share"];
 
 pub(crate) fn run(config: &Config, command: &KnobsCommand, json: bool) -> anyhow::Result<()> {
-    let mut change = KnobChange {
-        by: admin::user(config),
-        ..KnobChange::default()
-    };
+    let mut change = KnobChange { by: admin::user(config), ..KnobChange::default() };
     match command {
         KnobsCommand::Show => {
             agreed::print(&admin::reply(config, &api::SHOW, [], &())?, json, show);
@@ -44,15 +35,8 @@ fn show(shown: &Knobs) {
     } else {
         tables::say("Nodes use their own configurations. The built-in defaults are:");
     }
-    let columns = [&knobs.interactive, &knobs.background, &knobs.batch].map(|of| {
-        [
-            of.window_ms,
-            of.max_slots,
-            of.reserved_slots,
-            of.prefill_chunk,
-            of.step_share,
-        ]
-    });
+    let columns = [&knobs.interactive, &knobs.background, &knobs.batch]
+        .map(|of| [of.window_ms, of.max_slots, of.reserved_slots, of.prefill_chunk, of.step_share]);
     agreed::by_class("KNOB", OF_CLASS, &columns);
     agreed::versions(&shown.history);
 }

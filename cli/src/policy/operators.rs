@@ -25,15 +25,9 @@ pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> any
             );
             (reply.json, message)
         }
-        OperatorCommand::Revoke {
-            name,
-            node: Some(node),
-        } => {
+        OperatorCommand::Revoke { name, node: Some(node) } => {
             let reply = admin::reply(config, &REVOKE_ON_NODE, [name, node], &())?;
-            (
-                reply.json,
-                format!("{name} can no longer operate the cluster from {node}."),
-            )
+            (reply.json, format!("{name} can no longer operate the cluster from {node}."))
         }
         OperatorCommand::List => {
             let reply = admin::reply(config, &LIST, [], &())?;

@@ -30,13 +30,7 @@ fn show(ServiceLevels { slos, history }: &ServiceLevels) {
     }
     let columns = Class::ALL.map(|class| {
         let slo = slos.class(class);
-        [
-            slo.queue,
-            slo.wait_s,
-            slo.ttft_ms,
-            slo.ttft_us_per_token,
-            slo.tok_s,
-        ]
+        [slo.queue, slo.wait_s, slo.ttft_ms, slo.ttft_us_per_token, slo.tok_s]
     });
     agreed::by_class("SERVICE LEVEL", SLO_NAMES, &columns);
     agreed::versions(history);

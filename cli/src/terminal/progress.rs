@@ -49,10 +49,7 @@ impl Progress {
 
     /// Bars for models that a node loads.
     pub(crate) fn loads(&self) -> LoadBars {
-        LoadBars {
-            progress: self.clone(),
-            bars: BTreeMap::new(),
-        }
+        LoadBars { progress: self.clone(), bars: BTreeMap::new() }
     }
 
     /// A writer for log lines: bars step aside while one is written.

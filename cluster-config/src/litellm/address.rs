@@ -83,9 +83,7 @@ impl Import<'_> {
         let Some(name) = params.remove(CREDENTIAL_FIELD).filter(|name| !name.is_null()) else {
             return Ok(entry);
         };
-        let name = self
-            .expanded(&name)
-            .map_err(|why| format!("its credential {why}"))?;
+        let name = self.expanded(&name).map_err(|why| format!("its credential {why}"))?;
         for (field, value) in self.credential(&name)? {
             if params.get(field).is_none_or(Value::is_null) {
                 params.insert(field.clone(), value.clone());
@@ -121,16 +119,12 @@ impl Import<'_> {
         }
         let own = address_in(&entry["litellm_params"]);
         if let (None, Some(name)) = (own, stray_address(entry)) {
-            return Err(format!(
-                "has `{name}`, but no address: write it as litellm_params.api_base"
-            ));
+            return Err(format!("has `{name}`, but no address: write it as litellm_params.api_base"));
         }
         let defaults = &self.file["router_settings"]["default_litellm_params"];
         if own.is_none() && !defaults[CREDENTIAL_FIELD].is_null() {
-            return Err(
-                "its address may be in the credential of default_litellm_params: write its api_base"
-                    .to_owned(),
-            );
+            return Err("its address may be in the credential of default_litellm_params: write its api_base"
+                .to_owned());
         }
         let configured = own.or(address_in(defaults));
         let general = address_in(&self.file["litellm_settings"]);
@@ -151,22 +145,17 @@ impl Import<'_> {
                     let usual = usual.or(is_ollama.then_some(OLLAMA_ADDRESS));
                     // `openai/` is also the prefix for any compatible server.
                     let usual = usual.filter(|_| provider != "openai" || is_openai_model(model));
-                    let url = usual.ok_or(format!(
-                        "the file does not say where `{model}` is: write its api_base"
-                    ))?;
+                    let url = usual
+                        .ok_or(format!("the file does not say where `{model}` is: write its api_base"))?;
                     (url.to_owned(), "its provider's default".to_owned(), false)
                 }
             },
         };
         let url = checked(&url, is_ollama)?;
         if own.is_none() {
-            self.changed
-                .push(format!("{at}: has no api_base, and goes to {url} by {source}"));
+            self.changed.push(format!("{at}: has no api_base, and goes to {url} by {source}"));
         }
-        Ok(Address {
-            url,
-            is_from_variable,
-        })
+        Ok(Address { url, is_from_variable })
     }
 
     /// The provider's address variable that is set, and its value.
@@ -176,9 +165,7 @@ impl Import<'_> {
             match self.environment(&name) {
                 Some(url) => return Ok(Some((name, url))),
                 None if is_declared => {
-                    return Err(format!(
-                        "its address is in the variable {name}, which has no value here"
-                    ));
+                    return Err(format!("its address is in the variable {name}, which has no value here"));
                 }
                 None => {}
             }
@@ -191,7 +178,7 @@ impl Import<'_> {
 fn checked(url: &str, is_ollama: bool) -> Result<String, String> {
     if url.contains(['$', '{', '<']) || server_address(url, true).is_err() {
         return Err(
-            "its address is not http(s)://HOST[:PORT]/PATH, without placeholder, user or query".to_owned(),
+            "its address is not http(s)://HOST[:PORT]/PATH, without placeholder, user or query".to_owned()
         );
     }
     let url = url.trim_end_matches('/');

@@ -28,9 +28,8 @@ impl Import<'_> {
         let number = self.parsed::<u64>(configured).filter(|number| *number > 0);
         if number.is_none() {
             let shown = shown(configured);
-            self.left.push(format!(
-                "{at}.litellm_params.{name}: {shown} is not a valid limit: set it manually"
-            ));
+            self.left
+                .push(format!("{at}.litellm_params.{name}: {shown} is not a valid limit: set it manually"));
         }
         number
     }

@@ -35,9 +35,7 @@ pub(super) fn with_included(
         return Ok(file);
     };
     for path in include.as_array().into_iter().flatten().take(MAX_INCLUDES) {
-        let path = path
-            .as_str()
-            .ok_or_else(|| format!("include: {} is not a file", shown(path)))?;
+        let path = path.as_str().ok_or_else(|| format!("include: {} is not a file", shown(path)))?;
         let text = (outside.file)(path).map_err(|why| format!("include: {path}: {why}"))?;
         let included = sections(&text).map_err(|why| format!("include: {path}: {why}"))?;
         for (section, value) in included {

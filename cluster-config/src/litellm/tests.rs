@@ -5,10 +5,8 @@ use pomona_common::Prices;
 use super::*;
 use crate::{CloudConfig, CloudKey, Config};
 
-const NO_ENVIRONMENT: Outside<'static> = Outside {
-    variable: &|_| None,
-    file: &|_| Err("there is no such file".to_owned()),
-};
+const NO_ENVIRONMENT: Outside<'static> =
+    Outside { variable: &|_| None, file: &|_| Err("there is no such file".to_owned()) };
 
 /// In the shape of the examples of LiteLLM's documentation.
 const FILE: &str = r#"
@@ -61,21 +59,10 @@ fn names(pairs: &[(&str, &str)]) -> Result<BTreeMap<String, ModelName>, Box<dyn 
 
 #[test]
 fn import_converts_supported_entries_and_reports_the_rest() -> Result<(), Box<dyn Error>> {
-    let imported = import(
-        FILE,
-        &names(&[("qwen", "mlx-community/Qwen3-8B")])?,
-        &NO_ENVIRONMENT,
-    )?;
+    let imported = import(FILE, &names(&[("qwen", "mlx-community/Qwen3-8B")])?, &NO_ENVIRONMENT)?;
     let clouds: Vec<&str> = imported.clouds.iter().map(CloudName::as_str).collect();
     // Clouds with the requested model come before those with a substitute.
-    let order = [
-        "llm",
-        "10",
-        "openai",
-        "groq",
-        "llm-for-others",
-        "openai-for-others",
-    ];
+    let order = ["llm", "10", "openai", "groq", "llm-for-others", "openai-for-others"];
     assert_eq!(clouds, order);
     assert_eq!(imported.monthly, Some("100".parse()?));
     let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
@@ -86,20 +73,12 @@ fn import_converts_supported_entries_and_reports_the_rest() -> Result<(), Box<dy
     assert_eq!(openai.address.to_string(), "https://api.openai.com/v1");
     assert_eq!(openai.key, CloudKey::Variable("OPENAI_API_KEY".into()));
     assert_eq!(
-        (
-            openai.parallel,
-            openai.requests_per_minute,
-            openai.tokens_per_minute
-        ),
+        (openai.parallel, openai.requests_per_minute, openai.tokens_per_minute),
         (8, Some(500), Some(30_000))
     );
     let gpt = &openai.models[&"gpt-4o".parse::<ModelName>()?];
     assert_eq!(
-        (
-            gpt.name.as_str(),
-            gpt.prices.unwrap().input,
-            gpt.prices.unwrap().output
-        ),
+        (gpt.name.as_str(), gpt.prices.unwrap().input, gpt.prices.unwrap().output),
         ("gpt-4o", "2.5".parse()?, "10".parse()?)
     );
     // The file says that it answers for the other one.
@@ -110,22 +89,13 @@ fn import_converts_supported_entries_and_reports_the_rest() -> Result<(), Box<dy
     assert_eq!((others.models.len(), others.requests_per_minute), (1, Some(500)));
     assert_eq!((&others.address, &others.key), (&openai.address, &openai.key));
     let own = &config.clouds[&"10".parse::<CloudName>()?];
-    assert_eq!(
-        (own.models[&qwen].name.as_str(), own.key.clone()),
-        ("Qwen/Qwen3-8B", CloudKey::None)
-    );
+    assert_eq!((own.models[&qwen].name.as_str(), own.key.clone()), ("Qwen/Qwen3-8B", CloudKey::None));
     let eu = &config.clouds[&"llm".parse::<CloudName>()?];
-    assert_eq!(
-        eu.models[&"gpt-4o".parse::<ModelName>()?].prices.unwrap().input,
-        "3".parse()?
-    );
+    assert_eq!(eu.models[&"gpt-4o".parse::<ModelName>()?].prices.unwrap().input, "3".parse()?);
 
     assert_changes_and_omissions_are_named(&imported);
     let all = format!("{imported:?}");
-    assert!(
-        !all.contains("sk-in-the-file") && !all.contains("sk-1234"),
-        "{all}"
-    );
+    assert!(!all.contains("sk-in-the-file") && !all.contains("sk-1234"), "{all}");
     Ok(())
 }
 
@@ -181,10 +151,7 @@ litellm_settings:
     let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
     let big = "big".parse::<ModelName>()?;
     for (cloud, upstream_name) in [("openai", "gpt-4o"), ("openai-for-others", "gpt-4o-mini")] {
-        assert_eq!(
-            config.clouds[&cloud.parse::<CloudName>()?].models[&big].name,
-            upstream_name
-        );
+        assert_eq!(config.clouds[&cloud.parse::<CloudName>()?].models[&big].name, upstream_name);
     }
     let openai = &config.clouds[&"openai".parse::<CloudName>()?];
     assert_eq!((openai.requests_per_minute, openai.parallel), (Some(5500), 256));
@@ -221,10 +188,7 @@ fn invalid_litellm_config_is_rejected() {
             "not YAML",
         ),
     ] {
-        assert!(
-            import(text, &none, &NO_ENVIRONMENT).is_err_and(|error| error.contains(why)),
-            "{why}"
-        );
+        assert!(import(text, &none, &NO_ENVIRONMENT).is_err_and(|error| error.contains(why)), "{why}");
     }
     // Entries that make no sense are named one by one.
     let odd = "model_list: [1, {model_name: a}, {model_name: a, litellm_params: {model: 5}}, {litellm_params: {}}]\nx: 3\nlitellm_settings: {fallbacks: 7, max_budget: -1}\n";
@@ -293,16 +257,8 @@ fn typical_litellm_configs_work_unchanged() -> Result<(), Box<dyn Error>> {
         let imported = import(&text, &BTreeMap::new(), &OFFICE)?;
         let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
         let cloud = &config.clouds[&imported.clouds[0]];
-        assert_eq!(
-            (cloud.address.to_string().as_str(), &cloud.key),
-            (address, &key),
-            "{text}"
-        );
-        assert_eq!(
-            cloud.models[&"small".parse::<ModelName>()?].name,
-            upstream_name,
-            "{text}"
-        );
+        assert_eq!((cloud.address.to_string().as_str(), &cloud.key), (address, &key), "{text}");
+        assert_eq!(cloud.models[&"small".parse::<ModelName>()?].name, upstream_name, "{text}");
     }
     let included = import("include: [models.yaml]\n", &BTreeMap::new(), &OFFICE)?;
     assert!(included.toml.contains("models.\"b\""), "{}", included.toml);
@@ -325,18 +281,11 @@ model_list:
 "#;
     let imported = import(text, &BTreeMap::new(), &NO_ENVIRONMENT)?;
     for key in ["LLM_API_KEY", "GPU_API_KEY", "GPU_API_KEY_2"] {
-        assert!(
-            imported.toml.contains(&format!("\"{key}\"")),
-            "{key}: {}",
-            imported.toml
-        );
+        assert!(imported.toml.contains(&format!("\"{key}\"")), "{key}: {}", imported.toml);
     }
     assert!(!imported.toml.contains("OPENAI") && !imported.toml.contains("ANTHROPIC"));
     let left = imported.left.join("\n");
-    assert!(
-        left.contains("has no provider prefix") && left.contains("NOWHERE"),
-        "{left}"
-    );
+    assert!(left.contains("has no provider prefix") && left.contains("NOWHERE"), "{left}");
     let config = Config::load(&imported.toml, &BTreeMap::<String, String>::new())?;
     assert_eq!(config.clouds.len(), 3);
     Ok(())
@@ -359,30 +308,15 @@ const CREDENTIALS: &str = "credential_list:
 fn addresses_come_from_credentials_defaults_and_variables() {
     let (office, lab) = ("https://llm.office.example/v1", "https://lab.example/v1");
     for (params, rest, address, key) in [
-        (
-            "litellm_credential_name: office",
-            CREDENTIALS,
-            office,
-            Some("LLM_API_KEY"),
-        ),
+        ("litellm_credential_name: office", CREDENTIALS, office, Some("LLM_API_KEY")),
         (
             "litellm_credential_name: office, api_base: 'https://lab.example/v1', api_key: os.environ/K",
             CREDENTIALS,
             lab,
             Some("K"),
         ),
-        (
-            "",
-            "litellm_settings: {api_base: 'https://lab.example/v1'}",
-            lab,
-            None,
-        ),
-        (
-            "",
-            "router_settings: {default_litellm_params: {api_base: os.environ/SMALL_URL}}",
-            office,
-            None,
-        ),
+        ("", "litellm_settings: {api_base: 'https://lab.example/v1'}", lab, None),
+        ("", "router_settings: {default_litellm_params: {api_base: os.environ/SMALL_URL}}", office, None),
         (
             "",
             "environment_variables: {OPENAI_API_BASE: 'https://lab.example/v1', OPENAI_API_KEY: sk-secret}",
@@ -399,11 +333,7 @@ fn addresses_come_from_credentials_defaults_and_variables() {
         let (imported, cloud) = one_entry(&format!("model: openai/gpt-4o, {params}"), rest);
         let cloud = cloud.unwrap_or_else(|| panic!("{imported:?}"));
         let key = key.map_or(CloudKey::None, |name| CloudKey::Variable(name.into()));
-        assert_eq!(
-            (cloud.address.to_string().as_str(), cloud.key),
-            (address, key),
-            "{params} {rest}"
-        );
+        assert_eq!((cloud.address.to_string().as_str(), cloud.key), (address, key), "{params} {rest}");
     }
 }
 
@@ -411,11 +341,7 @@ fn addresses_come_from_credentials_defaults_and_variables() {
 fn entry_with_ambiguous_address_is_skipped() {
     let unset = "environment_variables: {OPENAI_BASE_URL: os.environ/NOWHERE}";
     for (params, rest, why) in [
-        (
-            "gpt-4o, litellm_credential_name: in-database",
-            CREDENTIALS,
-            "`in-database`",
-        ),
+        ("gpt-4o, litellm_credential_name: in-database", CREDENTIALS, "`in-database`"),
         ("gpt-4o, litellm_credential_name: unset", CREDENTIALS, "NOWHERE"),
         ("gpt-4o", unset, "OPENAI_BASE_URL"),
         (
@@ -428,11 +354,7 @@ fn entry_with_ambiguous_address_is_skipped() {
         ("gpt-4o, api_base: ['https://lab.example']", "", "neither text"),
         ("gpt-4o, api_base: ''", "", "is not http"),
         ("gpt-4o, api_base: 'https://${HOST}/v1'", "", "is not http"),
-        (
-            "gpt-4o, api_base: 'https://lab.example/v1?key=sk-secret'",
-            "",
-            "is not http",
-        ),
+        ("gpt-4o, api_base: 'https://lab.example/v1?key=sk-secret'", "", "is not http"),
         ("Qwen3-8B", "", "does not say where"),
         ("gpt-oss-20b", "", "does not say where"),
     ] {
@@ -447,19 +369,12 @@ fn default_address_gets_no_other_providers_key() {
     let general = "litellm_settings: {api_base: 'https://lab.example/v1'}";
     let (imported, cloud) = one_entry("model: deepseek/deepseek-chat, api_key: os.environ/K", general);
     assert_eq!(cloud, None);
-    assert!(
-        imported.left[0].contains("litellm_settings"),
-        "{:?}",
-        imported.left
-    );
+    assert!(imported.left[0].contains("litellm_settings"), "{:?}", imported.left);
 }
 
 #[test]
 fn quoted_prices_parse_and_invalid_ones_are_not_zero() {
-    let known = Some(Prices {
-        input: Money(250_000),
-        output: Money(2_000_000),
-    });
+    let known = Some(Prices { input: Money(250_000), output: Money(2_000_000) });
     for (input, prices) in [
         ("'0.00000025'", known),
         ("' 2.5e-7'", known),
@@ -476,11 +391,7 @@ fn quoted_prices_parse_and_invalid_ones_are_not_zero() {
         );
         let rest = "environment_variables: {PRICE: 0.00000025}\nlitellm_settings: {max_budget: '50'}";
         let (imported, cloud) = one_entry(&params, rest);
-        assert_eq!(
-            cloud.unwrap().models.values().next().unwrap().prices,
-            prices,
-            "{input}"
-        );
+        assert_eq!(cloud.unwrap().models.values().next().unwrap().prices, prices, "{input}");
         assert_eq!(imported.left.is_empty(), prices.is_some(), "{:?}", imported.left);
         assert_eq!(imported.monthly, Some(Money(50_000_000)));
     }

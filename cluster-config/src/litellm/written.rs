@@ -25,10 +25,7 @@ impl Import<'_> {
             let _ = writeln!(toml, "key_env = {}", quoted(key));
         }
         if address.starts_with("http://") && !is_loopback(address) {
-            let _ = writeln!(
-                toml,
-                "# prompts and the API key are sent unencrypted\nallow_http = true"
-            );
+            let _ = writeln!(toml, "# prompts and the API key are sent unencrypted\nallow_http = true");
         }
         self.write_limits(toml, name, &cloud);
         let has_models = self.write_models(toml, address, &cloud.deployments, names);
@@ -52,10 +49,7 @@ impl Import<'_> {
             }
             let _ = writeln!(toml, "parallel = {}", parallel.clamp(1, most));
         }
-        for (setting, value) in [
-            ("requests_per_minute", cloud.rpm),
-            ("tokens_per_minute", cloud.tpm),
-        ] {
+        for (setting, value) in [("requests_per_minute", cloud.rpm), ("tokens_per_minute", cloud.tpm)] {
             if let Some(value) = value {
                 let _ = writeln!(toml, "{setting} = {}", value.max(1));
             }
@@ -141,34 +135,23 @@ fn is_private_network(address: &str) -> bool {
 
 /// Name for a cloud: its provider, or the first significant part of its host.
 pub(super) fn hint(provider: &str, address: &str) -> String {
-    let usual = PROVIDERS
-        .iter()
-        .any(|(name, usual, _)| *name == provider && *usual == address);
+    let usual = PROVIDERS.iter().any(|(name, usual, _)| *name == provider && *usual == address);
     if usual {
         return provider.to_owned();
     }
-    let mut parts = host(address)
-        .split('.')
-        .filter(|part| !["api", "www", ""].contains(part));
+    let mut parts = host(address).split('.').filter(|part| !["api", "www", ""].contains(part));
     parts.next().unwrap_or(provider).to_owned()
 }
 
 /// Derives an unused name from the hint; the suffix is never truncated.
 pub(super) fn name(hint: &str, suffix: &str, taken: &mut BTreeSet<CloudName>) -> Option<CloudName> {
     let plain: String = hint.to_lowercase();
-    let plain: String = plain
-        .chars()
-        .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
-        .take(20)
-        .collect();
+    let plain: String =
+        plain.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(20).collect();
     let plain = plain.trim_matches('-');
     let plain = if plain.is_empty() { "cloud" } else { plain };
     for nth in 1..1000 {
-        let text = if nth == 1 {
-            format!("{plain}{suffix}")
-        } else {
-            format!("{plain}{suffix}-{nth}")
-        };
+        let text = if nth == 1 { format!("{plain}{suffix}") } else { format!("{plain}{suffix}-{nth}") };
         let name: CloudName = text.parse().ok()?;
         if taken.insert(name.clone()) {
             return Some(name);

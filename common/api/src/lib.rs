@@ -65,11 +65,7 @@ pub fn check_body(path: &str, body: &[u8]) -> Result<(), pomona_common::Failure>
 /// This program, to start it again. On Linux its path leads nowhere once an update has replaced it.
 pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     let path = std::env::current_exe()?;
-    Ok(if cfg!(target_os = "linux") && !path.exists() {
-        "/proc/self/exe".into()
-    } else {
-        path
-    })
+    Ok(if cfg!(target_os = "linux") && !path.exists() { "/proc/self/exe".into() } else { path })
 }
 
 pub use access::operators::invite_operator;

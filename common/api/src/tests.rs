@@ -69,11 +69,7 @@ impl Fake for Scripted {
 }
 
 fn scripted(script: Result<Script, Failure>) -> Arc<Scripted> {
-    Arc::new(Scripted {
-        script,
-        boundaries: Mutex::default(),
-        base: Base::new(),
-    })
+    Arc::new(Scripted { script, boundaries: Mutex::default(), base: Base::new() })
 }
 
 /// A request whose prompt has so many tokens. Chats have a system prompt of 200.
@@ -100,42 +96,25 @@ fn body(protocol: Protocol, tokens: usize, stream: bool) -> Value {
 async fn ask(backend: &Arc<Scripted>, protocol: Protocol, class: Class, body: &Value) -> (u16, String) {
     let class = Some(class);
     let (caller, headers) = (Caller::default(), HeaderMap::new());
-    let response = complete(
-        backend,
-        Endpoint { protocol, class },
-        &caller,
-        &headers,
-        body.to_string().into(),
-    );
+    let response =
+        complete(backend, Endpoint { protocol, class }, &caller, &headers, body.to_string().into());
     let response = Box::pin(response).await;
     let status = response.status().as_u16();
-    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX)
-        .await
-        .unwrap();
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
     (status, String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn finished() -> GenerationEvent {
-    GenerationEvent::Finished {
-        reason: FinishReason::Stop,
-        accounting: Accounting::default(),
-    }
+    GenerationEvent::Finished { reason: FinishReason::Stop, accounting: Accounting::default() }
 }
 
 #[tokio::test]
 async fn every_protocol_gets_its_context_error_in_tokens() {
     let (tokens, context) = (600, 512);
     let exceeded = Failure::ContextExceeded { tokens, context };
-    let in_bytes = Failure::TooLarge {
-        needed: 1024,
-        budget: 1000,
-    };
-    let after_grant = |failure| {
-        Ok(vec![
-            (0, GenerationEvent::Granted),
-            (0, GenerationEvent::Failed(failure)),
-        ])
-    };
+    let in_bytes = Failure::TooLarge { needed: 1024, budget: 1000 };
+    let after_grant =
+        |failure| Ok(vec![(0, GenerationEvent::Granted), (0, GenerationEvent::Failed(failure))]);
     for (script, tokens) in [
         (Err(exceeded.clone()), 600),
         (Err(in_bytes.clone()), 600),
@@ -147,11 +126,10 @@ async fn every_protocol_gets_its_context_error_in_tokens() {
         let backend = scripted(script);
         for protocol in CHATS.into_iter().chain([Protocol::Text]) {
             let parts = match protocol {
-                Protocol::Messages => [
-                    "invalid_request_error",
-                    &format!("prompt is too long: {tokens} tokens > 512 maximum"),
-                ]
-                .map(String::from),
+                Protocol::Messages => {
+                    ["invalid_request_error", &format!("prompt is too long: {tokens} tokens > 512 maximum")]
+                        .map(String::from)
+                }
                 _ => [
                     "context_length_exceeded",
                     &format!("is 512 tokens. However, your messages resulted in {tokens} tokens"),
@@ -163,10 +141,7 @@ async fn every_protocol_gets_its_context_error_in_tokens() {
                 let (status, text) = ask(&backend, protocol, Class::Interactive, &body).await;
                 let has_begun = stream && backend.script.is_ok();
                 assert_eq!(status, if has_begun { 200 } else { 400 }, "{text}");
-                assert!(
-                    parts.iter().all(|part| text.contains(part)),
-                    "{protocol:?}: {text}"
-                );
+                assert!(parts.iter().all(|part| text.contains(part)), "{protocol:?}: {text}");
             }
         }
     }
@@ -176,13 +151,7 @@ async fn every_protocol_gets_its_context_error_in_tokens() {
 async fn all_chat_protocols_carry_prefix_boundaries() {
     for protocol in CHATS {
         let backend = scripted(Ok(vec![(0, finished())]));
-        let (status, text) = ask(
-            &backend,
-            protocol,
-            Class::Interactive,
-            &body(protocol, 400, false),
-        )
-        .await;
+        let (status, text) = ask(&backend, protocol, Class::Interactive, &body(protocol, 400, false)).await;
         assert_eq!(status, 200, "{text}");
         assert_eq!(*backend.boundaries.lock().unwrap(), [200, 396], "{protocol:?}");
     }
@@ -208,11 +177,7 @@ async fn requests_time_out_only_without_progress() {
     for (protocol, event, count) in [
         (Protocol::Messages, "event: ping\n", 40),
         (Protocol::Responses, "event: response.in_progress\n", 41),
-        (
-            Protocol::Chat,
-            r#""delta":{},"logprobs":null,"finish_reason":null"#,
-            40,
-        ),
+        (Protocol::Chat, r#""delta":{},"logprobs":null,"finish_reason":null"#, 40),
     ] {
         let backend = scripted(Ok(vec![granted.clone(), (202, finished())]));
         let (_, text) = ask(&backend, protocol, Class::Batch, &body(protocol, 400, true)).await;

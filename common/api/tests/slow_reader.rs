@@ -40,19 +40,13 @@ async fn slow_reader_is_disconnected_after_the_timeout() {
     let address = listener.local_addr().unwrap();
     let mut server = HttpServer::start(listener, Router::new().route("/", get(endless)), None);
     let mut client = TcpStream::connect(address).await.unwrap();
-    client
-        .write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n")
-        .await
-        .unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n").await.unwrap();
     let mut some = [0; 1024];
     client.read_exact(&mut some).await.unwrap();
     let stopped_reading = Instant::now();
     let dropped = body_dropped.recv().await.unwrap();
     let waited = dropped - stopped_reading;
     assert!(waited >= limits::IDLE_WRITE_TIMEOUT, "cut after {waited:?}");
-    assert!(
-        waited < limits::IDLE_WRITE_TIMEOUT + Duration::from_secs(5),
-        "cut after {waited:?}"
-    );
+    assert!(waited < limits::IDLE_WRITE_TIMEOUT + Duration::from_secs(5), "cut after {waited:?}");
     server.stop().await;
 }

@@ -58,11 +58,7 @@ impl Stop {
 }
 
 fn require(condition: bool, cause: &str) -> Result<(), Stop> {
-    if condition {
-        Ok(())
-    } else {
-        Err(Stop::malformed(cause))
-    }
+    if condition { Ok(()) } else { Err(Stop::malformed(cause)) }
 }
 
 fn convert_body(
@@ -74,10 +70,7 @@ fn convert_body(
     for byte in BYTE_ORDER_MARK {
         body.skip(*byte)?;
     }
-    require(
-        !matches!(body.peek()?, Some(0 | 0xfe | 0xff)),
-        "the body is UTF-16, not UTF-8",
-    )?;
+    require(!matches!(body.peek()?, Some(0 | 0xfe | 0xff)), "the body is UTF-16, not UTF-8")?;
     require(body.skip(b'{')?, "the body is not a JSON object")?;
     let mut has_requests = false;
     let mut is_closed = body.skip(b'}')?;
@@ -93,9 +86,7 @@ fn convert_body(
             require(is_closed || body.skip(b',')?, INVALID)?;
         } else {
             let delimiter = body.read_value()?;
-            let is_valid = body
-                .value()
-                .is_some_and(|value| json::check_syntax(value).is_ok());
+            let is_valid = body.value().is_some_and(|value| json::check_syntax(value).is_ok());
             is_closed = delimiter == b'}';
             require(is_valid && (is_closed || delimiter == b','), INVALID)?;
         }
@@ -175,10 +166,7 @@ impl Body<'_> {
         loop {
             self.fill()?;
             let piece = self.input.buffer();
-            require(
-                !piece.is_empty(),
-                "the body is cut off, or lacks a closing quote or bracket",
-            )?;
+            require(!piece.is_empty(), "the body is cut off, or lacks a closing quote or bracket")?;
             let length = nesting.find_delimiter(piece).unwrap_or(piece.len());
             if self.text.len() + length > limits::JOB_LINE_BYTES {
                 return Err(Stop::Fault(Fault::request_too_large()));

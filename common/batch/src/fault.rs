@@ -25,12 +25,7 @@ impl std::error::Error for Fault {}
 
 impl Fault {
     pub fn new(code: &str, param: Option<&str>, message: impl Into<String>) -> Self {
-        Self {
-            line: None,
-            code: code.to_owned(),
-            param: param.map(str::to_owned),
-            message: message.into(),
-        }
+        Self { line: None, code: code.to_owned(), param: param.map(str::to_owned), message: message.into() }
     }
 
     pub(crate) fn at(mut self, line: u32) -> Self {
@@ -39,10 +34,7 @@ impl Fault {
     }
 
     pub(crate) fn input_too_large(limit: u64) -> Self {
-        let message = format!(
-            "the input exceeds {} MiB; split it into several batches",
-            limit >> 20
-        );
+        let message = format!("the input exceeds {} MiB; split it into several batches", limit >> 20);
         Self::new("file_too_large", None, message)
     }
 

@@ -51,11 +51,7 @@ impl Index {
         }
         let mut order: Vec<u32> = (0..entries.len() as u32).collect();
         order.sort_by_key(|index| &keys[*index as usize]);
-        Ok(Self {
-            entries,
-            order,
-            models,
-        })
+        Ok(Self { entries, order, models })
     }
 }
 

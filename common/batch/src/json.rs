@@ -75,13 +75,9 @@ pub(crate) fn count_elements(array: &str) -> u64 {
 /// Rewrites valid JSON so that no reader finds a line break in it; Python's `splitlines` also breaks at Unicode's.
 pub(crate) fn single_line(text: &str) -> Cow<'_, str> {
     let mut text = Cow::Borrowed(text);
-    for (line_break, replacement) in [
-        ('\n', " "),
-        ('\r', " "),
-        ('\u{85}', r"\u0085"),
-        ('\u{2028}', r"\u2028"),
-        ('\u{2029}', r"\u2029"),
-    ] {
+    for (line_break, replacement) in
+        [('\n', " "), ('\r', " "), ('\u{85}', r"\u0085"), ('\u{2028}', r"\u2028"), ('\u{2029}', r"\u2029")]
+    {
         if text.contains(line_break) {
             text = Cow::Owned(text.replace(line_break, replacement));
         }

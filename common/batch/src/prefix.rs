@@ -15,10 +15,7 @@ const ALIGNED_PARTS: usize = 4;
 /// Hashes a body's prompt, independent of the order of keys, of white space and of escapes.
 pub(crate) fn block_hashes(body: &str) -> Box<[u32]> {
     // A body of so many values could take gigabytes to parse. It only loses its place in the order.
-    let values = body
-        .bytes()
-        .filter(|byte| matches!(byte, b',' | b'[' | b'{'))
-        .count();
+    let values = body.bytes().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
     if values > limits::JSON_VALUES {
         return Box::default();
     }

@@ -27,18 +27,10 @@ impl<'a> Request<'a> {
         let [custom_id, method, url, body] = json::members(object(line.bytes)?, names);
         if custom_id.is_none() && body.is_none() {
             let message = r#"the line has neither `custom_id` nor `body`; write {"custom_id": "1", "method": "POST", "url": "/v1/chat/completions", "body": {…}}"#;
-            return Err(Fault::new(
-                "missing_required_parameter",
-                Some("custom_id"),
-                message,
-            ));
+            return Err(Fault::new("missing_required_parameter", Some("custom_id"), message));
         }
         if !string(method, "method")?.eq_ignore_ascii_case("POST") {
-            return Err(Fault::new(
-                "invalid_method",
-                Some("method"),
-                "`method` must be POST",
-            ));
+            return Err(Fault::new("invalid_method", Some("method"), "`method` must be POST"));
         }
         let endpoint = endpoint(&string(url, "url")?, expected)?;
         Self::new(custom_id, endpoint, body, "body")
@@ -72,12 +64,7 @@ impl<'a> Request<'a> {
             let message = format!("a batch cannot stream; remove `{param}`");
             return Err(Fault::new("streaming_unsupported", Some(&param), message));
         }
-        Ok(Self {
-            custom_id,
-            endpoint,
-            model,
-            body,
-        })
+        Ok(Self { custom_id, endpoint, model, body })
     }
 }
 
@@ -86,9 +73,7 @@ fn object(bytes: &[u8]) -> Result<&str, Fault> {
     let invalid = |message: String| Fault::new("invalid_json_line", None, message);
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let byte = error.valid_up_to() + 1;
-        invalid(format!(
-            "byte {byte} of the request is not UTF-8; save the file as UTF-8"
-        ))
+        invalid(format!("byte {byte} of the request is not UTF-8; save the file as UTF-8"))
     })?;
     if !text.starts_with('{') {
         return Err(invalid("the request is not a JSON object".to_owned()));
@@ -110,13 +95,8 @@ fn object(bytes: &[u8]) -> Result<&str, Fault> {
 }
 
 fn required<'a>(value: Option<&'a str>, param: &str) -> Result<&'a str, Fault> {
-    value.ok_or_else(|| {
-        Fault::new(
-            "missing_required_parameter",
-            Some(param),
-            format!("`{param}` is missing"),
-        )
-    })
+    value
+        .ok_or_else(|| Fault::new("missing_required_parameter", Some(param), format!("`{param}` is missing")))
 }
 
 fn string(value: Option<&str>, param: &str) -> Result<String, Fault> {
@@ -136,10 +116,9 @@ fn name(value: Option<&str>, param: &str, limit: usize) -> Result<String, Fault>
 fn endpoint(url: &str, expected: Option<BatchEndpoint>) -> Result<BatchEndpoint, Fault> {
     let (code, message) = match (BatchEndpoint::from_path(url), expected) {
         (Some(endpoint), _) if expected.is_none_or(|expected| expected == endpoint) => return Ok(endpoint),
-        (_, Some(expected)) => (
-            "mismatched_endpoint",
-            format!("`url` must be {}, the endpoint of the batch", expected.path()),
-        ),
+        (_, Some(expected)) => {
+            ("mismatched_endpoint", format!("`url` must be {}, the endpoint of the batch", expected.path()))
+        }
         (_, None) => {
             let paths = BatchEndpoint::ALL.map(BatchEndpoint::path).join(", ");
             ("invalid_url", format!("`url` must be one of {paths}"))
@@ -156,10 +135,7 @@ pub fn write_request(
     body: &str,
 ) -> io::Result<()> {
     let (custom_id, url) = (serde_json::to_string(custom_id)?, endpoint.path());
-    write!(
-        output,
-        r#"{{"custom_id":{custom_id},"method":"POST","url":"{url}","body":"#
-    )?;
+    write!(output, r#"{{"custom_id":{custom_id},"method":"POST","url":"{url}","body":"#)?;
     for piece in body.split(['\n', '\r']) {
         output.write_all(piece.as_bytes())?;
     }
@@ -173,9 +149,7 @@ pub struct RequestReader<'a> {
 
 impl<'a> RequestReader<'a> {
     pub fn new(input: &'a mut dyn Read) -> Self {
-        Self {
-            lines: Lines::new(input),
-        }
+        Self { lines: Lines::new(input) }
     }
 
     pub fn next_request(&mut self) -> io::Result<Option<Request<'_>>> {

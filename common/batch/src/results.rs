@@ -21,10 +21,7 @@ pub enum Ending {
 
 /// Writers, which should be buffered.
 pub enum ResultFiles<'a> {
-    OpenAi {
-        output: &'a mut dyn Write,
-        errors: &'a mut dyn Write,
-    },
+    OpenAi { output: &'a mut dyn Write, errors: &'a mut dyn Write },
     Anthropic(&'a mut dyn Write),
 }
 
@@ -55,10 +52,7 @@ pub fn write_results<R: Read + Seek>(
     let (mut counts, mut index) = (ResultCounts::default(), 0u32);
     while let Some(request) = requests.next_request()? {
         let custom_id = serde_json::to_string(&request.custom_id)?;
-        let ids = Ids {
-            custom: &single_line(&custom_id),
-            own: &format!("{job}{index:05x}"),
-        };
+        let ids = Ids { custom: &single_line(&custom_id), own: &format!("{job}{index:05x}") };
         match finished.get(&index) {
             Some((position, line)) => {
                 counts.succeeded += u32::from(line.succeeded());
@@ -95,27 +89,15 @@ impl ResultFiles<'_> {
             Self::OpenAi { output, errors } => {
                 let file = if line.succeeded() { output } else { errors };
                 let status = line.status;
-                write!(
-                    file,
-                    r#"{{"id":"batch_req_{own}","custom_id":{custom},"response":"#
-                )?;
-                write!(
-                    file,
-                    r#"{{"status_code":{status},"request_id":"req_{own}","body":"#
-                )?;
+                write!(file, r#"{{"id":"batch_req_{own}","custom_id":{custom},"response":"#)?;
+                write!(file, r#"{{"status_code":{status},"request_id":"req_{own}","body":"#)?;
                 line.copy_body(segment, &mut **file)?;
                 file.write_all(b"},\"error\":null}\n")
             }
             Self::Anthropic(file) => {
-                let (kind, member) = if line.succeeded() {
-                    ("succeeded", "message")
-                } else {
-                    ("errored", "error")
-                };
-                write!(
-                    file,
-                    r#"{{"custom_id":{custom},"result":{{"type":"{kind}","{member}":"#
-                )?;
+                let (kind, member) =
+                    if line.succeeded() { ("succeeded", "message") } else { ("errored", "error") };
+                write!(file, r#"{{"custom_id":{custom},"result":{{"type":"{kind}","{member}":"#)?;
                 line.copy_body(segment, &mut **file)?;
                 file.write_all(b"}}\n")
             }
@@ -128,10 +110,9 @@ impl ResultFiles<'_> {
             Self::OpenAi { errors, .. } => {
                 let (code, message) = match ending {
                     Ending::Completed => ("result_lost", LOST),
-                    Ending::Cancelled => (
-                        "batch_cancelled",
-                        "the batch was cancelled before this request finished",
-                    ),
+                    Ending::Cancelled => {
+                        ("batch_cancelled", "the batch was cancelled before this request finished")
+                    }
                     Ending::Expired => ("batch_expired", "the batch expired before this request finished"),
                 };
                 let error = json!({ "code": code, "message": message });

@@ -44,10 +44,7 @@ fn is_success(status: u16) -> bool {
 }
 
 fn damaged(cause: &str) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("a segment of results {cause}"),
-    )
+    io::Error::new(io::ErrorKind::InvalidData, format!("a segment of results {cause}"))
 }
 
 impl FinishedLine {
@@ -62,11 +59,7 @@ impl FinishedLine {
             text = serde_json::to_string(&*text)?.into();
         }
         let body = json::single_line(&text);
-        let length = |bytes: usize| {
-            u32::try_from(bytes)
-                .map(u32::to_le_bytes)
-                .map_err(io::Error::other)
-        };
+        let length = |bytes: usize| u32::try_from(bytes).map(u32::to_le_bytes).map_err(io::Error::other);
         let (usage_bytes, body_bytes) = (length(self.usage.len())?, length(body.len())?);
         segment.write_all(&[FORMAT])?;
         segment.write_all(&self.index.to_le_bytes())?;
@@ -145,12 +138,7 @@ mod tests {
     use super::*;
 
     fn record(index: u32, status: u16, body: &str, usage: &str) -> Vec<u8> {
-        let line = FinishedLine {
-            index,
-            status,
-            body: body.into(),
-            usage: usage.into(),
-        };
+        let line = FinishedLine { index, status, body: body.into(), usage: usage.into() };
         let mut segment = Vec::new();
         line.write(&mut segment).unwrap();
         segment
@@ -158,37 +146,20 @@ mod tests {
 
     #[test]
     fn records_keep_their_stored_format() {
-        assert_eq!(
-            record(258, 200, "{}", "u"),
-            b"\x01\x02\x01\0\0\xc8\0\x01\0\0\0\x02\0\0\0u{}"
-        );
+        assert_eq!(record(258, 200, "{}", "u"), b"\x01\x02\x01\0\0\xc8\0\x01\0\0\0\x02\0\0\0u{}");
     }
 
     #[test]
     fn concatenated_segments_list_all_their_lines() {
         let long = format!("\"{}\"", "a".repeat(20_000));
-        let records = [
-            record(7, 200, &long, "x\n"),
-            record(0, 429, "{}", ""),
-            record(3, 200, "1", "yz"),
-        ];
+        let records = [record(7, 200, &long, "x\n"), record(0, 429, "{}", ""), record(3, 200, "1", "yz")];
         let mut segment = Cursor::new(records.concat());
         segment.set_position(5);
         let lines = scan(&mut segment).unwrap();
-        let read = |line: &StoredLine| {
-            (
-                line.index,
-                line.succeeded(),
-                line.read_usage(&mut segment).unwrap(),
-            )
-        };
+        let read = |line: &StoredLine| (line.index, line.succeeded(), line.read_usage(&mut segment).unwrap());
         assert_eq!(
             lines.iter().map(read).collect::<Vec<_>>(),
-            [
-                (7, true, b"x\n".to_vec()),
-                (0, false, Vec::new()),
-                (3, true, b"yz".to_vec())
-            ]
+            [(7, true, b"x\n".to_vec()), (0, false, Vec::new()), (3, true, b"yz".to_vec())]
         );
     }
 

@@ -50,9 +50,7 @@ pub fn validate(
         }
     }
     if lines.position() > limits::JOB_INPUT_BYTES {
-        return Ok(Err(
-            validator.abort(Fault::input_too_large(limits::JOB_INPUT_BYTES))
-        ));
+        return Ok(Err(validator.abort(Fault::input_too_large(limits::JOB_INPUT_BYTES))));
     }
     Ok(validator.finish())
 }
@@ -175,11 +173,9 @@ impl<'a> Validator<'a> {
             return Err(self.faults);
         }
         match self.endpoint {
-            Some(endpoint) if self.requests > 0 => Ok(Summary {
-                lines: self.requests,
-                endpoint,
-                models: self.models,
-            }),
+            Some(endpoint) if self.requests > 0 => {
+                Ok(Summary { lines: self.requests, endpoint, models: self.models })
+            }
             _ => Err(vec![Fault::new("empty_file", None, "the batch has no requests")]),
         }
     }

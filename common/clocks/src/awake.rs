@@ -39,11 +39,7 @@ struct Assertion {
 
 impl Assertion {
     fn new(command: fn() -> Command) -> Self {
-        Self {
-            command,
-            holder: None,
-            worked: None,
-        }
+        Self { command, holder: None, worked: None }
     }
 
     fn follow(&mut self, works: bool, now: Instant) {
@@ -51,10 +47,7 @@ impl Assertion {
             self.worked = Some(now);
         }
         let is_wanted = self.worked.is_some_and(|worked| now - worked < AWAKE_LINGER);
-        let runs = self
-            .holder
-            .as_mut()
-            .is_some_and(|holder| matches!(holder.try_wait(), Ok(None)));
+        let runs = self.holder.as_mut().is_some_and(|holder| matches!(holder.try_wait(), Ok(None)));
         if !is_wanted {
             // Dropping it ends the process.
             self.holder = None;

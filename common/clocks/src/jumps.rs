@@ -45,21 +45,14 @@ pub(crate) struct JumpWatch {
 
 impl JumpWatch {
     pub(crate) const fn new() -> Self {
-        Self {
-            last: None,
-            former: Vec::new(),
-            recorded_s: None,
-        }
+        Self { last: None, former: Vec::new(), recorded_s: None }
     }
 
     pub(crate) fn look(&mut self, wall_s: u64, boot_s: u64) {
         let before = self.booted_s();
         self.last = Some((wall_s, boot_s));
         let booted_s = wall_s as i64 - boot_s as i64;
-        if self
-            .recorded_s
-            .is_none_or(|recorded_s| recorded_s.abs_diff(booted_s) > MAX_JITTER_S)
-        {
+        if self.recorded_s.is_none_or(|recorded_s| recorded_s.abs_diff(booted_s) > MAX_JITTER_S) {
             self.recorded_s = Some(booted_s);
         }
         self.former.retain(|former| boot_s < former.until_s);
@@ -78,11 +71,7 @@ impl JumpWatch {
             // The clock is back, so what lay between was wrong.
             self.former.truncate(index);
         } else if !is_current(booted_s) && self.former.len() < MAX_FORMER {
-            self.former.push(Former {
-                booted_s,
-                until_s: boot_s + JUMP_HOLD.as_secs(),
-                is_seen,
-            });
+            self.former.push(Former { booted_s, until_s: boot_s + JUMP_HOLD.as_secs(), is_seen });
         }
     }
 

@@ -62,19 +62,13 @@ pub fn read() -> Reading {
         }
         reading = both();
     }
-    Reading {
-        awake: reading.0,
-        boot: reading.1,
-    }
+    Reading { awake: reading.0, boot: reading.1 }
 }
 
 /// The wall clock, which may be set.
 pub fn wall() -> SystemTime {
     let (slept, ahead_s) = script();
-    let (now, step) = (
-        SystemTime::now() + slept,
-        Duration::from_secs(ahead_s.unsigned_abs()),
-    );
+    let (now, step) = (SystemTime::now() + slept, Duration::from_secs(ahead_s.unsigned_abs()));
     if ahead_s < 0 { now - step } else { now + step }
 }
 
@@ -150,10 +144,7 @@ fn since_boot() -> Duration {
     #[cfg(not(target_os = "linux"))]
     let clock = rustix::time::ClockId::Monotonic;
     let now = rustix::time::clock_gettime(clock);
-    Duration::new(
-        now.tv_sec.try_into().unwrap_or(0),
-        now.tv_nsec.try_into().unwrap_or(0),
-    )
+    Duration::new(now.tv_sec.try_into().unwrap_or(0), now.tv_nsec.try_into().unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -174,11 +165,7 @@ mod tests {
         assert!(jump().is_none() && settled_s() >= settled_before + 7200);
         let mut watch = SleepWatch::default();
         assert_eq!(watch.look(before), None);
-        assert!(
-            watch
-                .look(after)
-                .is_some_and(|slept| slept.as_secs().abs_diff(7200) <= 1)
-        );
+        assert!(watch.look(after).is_some_and(|slept| slept.as_secs().abs_diff(7200) <= 1));
         Ok(())
     }
 }

@@ -39,10 +39,7 @@ mod tests {
     use super::*;
 
     fn at(awake_ms: u64, boot_ms: u64) -> Reading {
-        Reading {
-            awake: Duration::from_millis(awake_ms),
-            boot: Duration::from_millis(boot_ms),
-        }
+        Reading { awake: Duration::from_millis(awake_ms), boot: Duration::from_millis(boot_ms) }
     }
 
     #[test]

@@ -76,27 +76,22 @@ impl Discovery {
     ) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
-        let thread = std::thread::Builder::new()
-            .name("discovery".into())
-            .spawn(move || {
-                let _lasting = EndOnPanic;
-                let mut last = String::new();
-                while !stopped.load(Ordering::Relaxed) {
-                    let why = match watch(cluster, own, &stopped, &is_lost, &mut found) {
-                        Ok(()) => continue,
-                        Err(error) => error.to_string(),
-                    };
-                    if why != last {
-                        tracing::info!(why, "restarting discovery");
-                        last = why;
-                    }
-                    std::thread::sleep(RESTART_DELAY);
+        let thread = std::thread::Builder::new().name("discovery".into()).spawn(move || {
+            let _lasting = EndOnPanic;
+            let mut last = String::new();
+            while !stopped.load(Ordering::Relaxed) {
+                let why = match watch(cluster, own, &stopped, &is_lost, &mut found) {
+                    Ok(()) => continue,
+                    Err(error) => error.to_string(),
+                };
+                if why != last {
+                    tracing::info!(why, "restarting discovery");
+                    last = why;
                 }
-            })?;
-        Ok(Self {
-            stop,
-            thread: Some(thread),
-        })
+                std::thread::sleep(RESTART_DELAY);
+            }
+        })?;
+        Ok(Self { stop, thread: Some(thread) })
     }
 }
 
@@ -191,14 +186,7 @@ fn announce_and_browse(
 /// Records in the daemon's cache.
 fn records(metrics: &Receiver<mdns_sd::Metrics>) -> i64 {
     let metrics = metrics.recv_timeout(STOP_POLL_INTERVAL).unwrap_or_default();
-    let kinds = [
-        "cached-ptr",
-        "cached-srv",
-        "cached-addr",
-        "cached-txt",
-        "cached-nsec",
-        "cached-subtype",
-    ];
+    let kinds = ["cached-ptr", "cached-srv", "cached-addr", "cached-txt", "cached-nsec", "cached-subtype"];
     kinds.iter().filter_map(|kind| metrics.get(*kind)).sum()
 }
 

@@ -38,13 +38,7 @@ impl Sighting {
 pub(crate) fn of(service: &ResolvedService) -> Vec<Sighting> {
     let property = |name: &str| service.get_property_val_str(name);
     let addresses = service.addresses.iter().map(mdns_sd::ScopedIp::to_ip_addr);
-    read(
-        property("v"),
-        property("cluster"),
-        (property("n"), property("node")),
-        service.port,
-        addresses,
-    )
+    read(property("v"), property("cluster"), (property("n"), property("node")), service.port, addresses)
 }
 
 fn read(
@@ -63,16 +57,8 @@ fn read(
     let (true, Some(cluster), Some(peer)) = (sound, cluster, peer) else {
         return Vec::new();
     };
-    let sighting = |ip| Sighting {
-        cluster,
-        peer,
-        address: SocketAddr::new(ip, port),
-    };
-    addresses
-        .filter(may_be_dialled)
-        .take(MAX_ADDRESSES)
-        .map(sighting)
-        .collect()
+    let sighting = |ip| Sighting { cluster, peer, address: SocketAddr::new(ip, port) };
+    addresses.filter(may_be_dialled).take(MAX_ADDRESSES).map(sighting).collect()
 }
 
 /// Rejects loopback, multicast and unspecified addresses, and link-local ones of IPv6, which depend on the interface.
@@ -97,13 +83,8 @@ mod tests {
 
     #[test]
     fn coordinator_is_discovered_at_each_address() {
-        let seen = read(
-            Some("1"),
-            Some(CLUSTER),
-            (Some("3"), None),
-            7712,
-            addresses(&["10.0.0.1", "fd00::1"]),
-        );
+        let seen =
+            read(Some("1"), Some(CLUSTER), (Some("3"), None), 7712, addresses(&["10.0.0.1", "fd00::1"]));
         assert_eq!(seen.len(), 2);
         assert!(seen.iter().all(
             |sighting| sighting.coordinator() == Some(3) && sighting.cluster == ClusterId::from_bits(42)
@@ -118,13 +99,7 @@ mod tests {
             (Some("2"), Some(CLUSTER), Some("3"), 7712, &lan[..]),
             (Some("1"), Some("cluster"), Some("3"), 7712, &lan[..]),
             (Some("1"), Some(CLUSTER), Some("-1"), 7712, &lan[..]),
-            (
-                Some("1"),
-                Some(CLUSTER),
-                Some("99999999999999999999"),
-                7712,
-                &lan[..],
-            ),
+            (Some("1"), Some(CLUSTER), Some("99999999999999999999"), 7712, &lan[..]),
             (Some("1"), Some(CLUSTER), Some("3"), 0, &lan[..]),
             (
                 Some("1"),
@@ -143,23 +118,13 @@ mod tests {
     #[test]
     fn addresses_per_service_are_capped() {
         let many = (0..255u8).map(|n| IpAddr::from([10, 0, 0, n]));
-        assert_eq!(
-            read(Some("1"), Some(CLUSTER), (Some("3"), None), 7712, many).len(),
-            MAX_ADDRESSES
-        );
+        assert_eq!(read(Some("1"), Some(CLUSTER), (Some("3"), None), 7712, many).len(), MAX_ADDRESSES);
     }
 
     #[test]
     fn announcement_is_either_node_or_coordinator() {
-        let read = |number, node| {
-            read(
-                Some("1"),
-                Some(CLUSTER),
-                (number, node),
-                7713,
-                addresses(&["10.0.0.1"]),
-            )
-        };
+        let read =
+            |number, node| read(Some("1"), Some(CLUSTER), (number, node), 7713, addresses(&["10.0.0.1"]));
         let seen = read(None, Some(CLUSTER));
         assert_eq!(seen[0].peer, PeerId::Node(NodeId::from_bits(42)));
         assert_eq!(seen[0].coordinator(), None);

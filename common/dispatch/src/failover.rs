@@ -68,11 +68,7 @@ pub(crate) async fn start<T: Targets>(
     };
     #[expect(clippy::disallowed_methods, reason = "ends with either end of the stream")]
     tokio::spawn(forwarder.run(targets.clone(), stop_signal).in_current_span());
-    Ok(GenerationStream {
-        source: AnswerSource::Node(node),
-        events,
-        stop_handle,
-    })
+    Ok(GenerationStream { source: AnswerSource::Node(node), events, stop_handle })
 }
 
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
@@ -227,11 +223,7 @@ impl<T: Targets> Forwarder<T> {
             targets.answered(self.failover.rest(), self.stream.node);
         }
         // The last event gets the last free slot.
-        if let Some(cycle_tokens) = self
-            .failover
-            .cycle_tokens()
-            .filter(|_| self.client.capacity() > 1)
-        {
+        if let Some(cycle_tokens) = self.failover.cycle_tokens().filter(|_| self.client.capacity() > 1) {
             let _ = self.client.try_send(GenerationEvent::Looped { cycle_tokens });
         }
         if let GenerationEvent::Finished { accounting, .. } = &last
@@ -305,10 +297,7 @@ mod tests {
 
     use super::*;
 
-    const EXCEEDED: Failure = Failure::ContextExceeded {
-        tokens: 900,
-        context: 800,
-    };
+    const EXCEEDED: Failure = Failure::ContextExceeded { tokens: 900, context: 800 };
 
     /// Targets that all refuse the prompt as too long.
     #[derive(Clone)]
@@ -342,10 +331,7 @@ mod tests {
     async fn search_for(request: Request, failures: &[Failure]) -> (Option<Failure>, Duration) {
         let mut failover = FailoverStream::new(request, 0, NodeId::from_bits(0));
         for failure in failures {
-            assert_eq!(
-                failover.on_event(GenerationEvent::Failed(failure.clone())),
-                Next::Move
-            );
+            assert_eq!(failover.on_event(GenerationEvent::Failed(failure.clone())), Next::Move);
         }
         let (targets, began) = (SmallTargets(crate::migration_permits()), Instant::now());
         let found = find_replacement(&targets, &failover).await;
@@ -362,24 +348,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_prompt_that_fitted_a_lost_node_gets_no_context_error() {
         for failures in [&[Failure::NodeLost][..], &[EXCEEDED, Failure::NodeLost]] {
-            assert_eq!(
-                search_after(failures).await,
-                (Some(Failure::NodeLost), FAILOVER_TIMEOUT)
-            );
+            assert_eq!(search_after(failures).await, (Some(Failure::NodeLost), FAILOVER_TIMEOUT));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_line_that_fits_no_remaining_node_soon_returns_to_its_job() {
-        for (class_reason, timeout) in [
-            (ClassReason::Endpoint, FAILOVER_TIMEOUT),
-            (ClassReason::Header, BATCH_FAILOVER_TIMEOUT),
-        ] {
-            let request = Request {
-                class: Class::Batch,
-                class_reason,
-                ..Request::new("m".parse().unwrap())
-            };
+        for (class_reason, timeout) in
+            [(ClassReason::Endpoint, FAILOVER_TIMEOUT), (ClassReason::Header, BATCH_FAILOVER_TIMEOUT)]
+        {
+            let request = Request { class: Class::Batch, class_reason, ..Request::new("m".parse().unwrap()) };
             let found = search_for(request, &[Failure::NodeLost]).await;
             assert_eq!(found, (Some(Failure::NodeLost), timeout));
         }

@@ -26,14 +26,8 @@ pub struct GrantedStream {
 }
 
 enum Events {
-    Local {
-        events: mpsc::Receiver<GenerationEvent>,
-        stop_handle: StopHandle,
-    },
-    Remote {
-        send: Option<FrameSender>,
-        receive: FrameReceiver,
-    },
+    Local { events: mpsc::Receiver<GenerationEvent>, stop_handle: StopHandle },
+    Remote { send: Option<FrameSender>, receive: FrameReceiver },
 }
 
 impl Events {
@@ -49,12 +43,7 @@ impl Events {
 impl GrantedStream {
     /// An answer of this process.
     pub fn here(node: NodeId, events: mpsc::Receiver<GenerationEvent>, stop_handle: StopHandle) -> Self {
-        Self {
-            node,
-            events: Events::Local { events, stop_handle },
-            stages: None,
-            _held: None,
-        }
+        Self { node, events: Events::Local { events, stop_handle }, stages: None, _held: None }
     }
 
     /// Keeps a value as long as the answer runs, such as a count.
@@ -214,10 +203,7 @@ async fn request_grant(
     };
     Ok(GrantedStream {
         node,
-        events: Events::Remote {
-            send: Some(send),
-            receive,
-        },
+        events: Events::Remote { send: Some(send), receive },
         stages: None,
         _held: None,
     })
@@ -292,36 +278,21 @@ mod tests {
 
     /// A search for a better target, with one image.
     fn search(image_bytes: usize) -> Request {
-        let image = PromptImage {
-            start: 0,
-            end: 8,
-            width: 64,
-            height: 128,
-            file: vec![0; image_bytes].into(),
-        };
-        Request {
-            images: vec![image],
-            seek: Seek::Better,
-            ..Request::new("m".parse().unwrap())
-        }
+        let image =
+            PromptImage { start: 0, end: 8, width: 64, height: 128, file: vec![0; image_bytes].into() };
+        Request { images: vec![image], seek: Seek::Better, ..Request::new("m".parse().unwrap()) }
     }
 
     #[test]
     fn a_move_gets_time_for_its_images() {
-        assert_eq!(
-            forwarding_time(&Request::new("m".parse().unwrap())),
-            Duration::ZERO
-        );
+        assert_eq!(forwarding_time(&Request::new("m".parse().unwrap())), Duration::ZERO);
         assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(24));
     }
 
     #[test]
     fn silence_about_vision_is_final_only_if_every_connected_peer_is_old() {
         let model: ModelName = "m".parse().unwrap();
-        let peers = [
-            ("mini".to_owned(), VISION_SINCE - 1),
-            ("studio".to_owned(), VISION_SINCE),
-        ];
+        let peers = [("mini".to_owned(), VISION_SINCE - 1), ("studio".to_owned(), VISION_SINCE)];
         let unknown = Failure::vision_unknown(&model);
         let too_old = Failure::too_old_for_images(&model, &["mini".to_owned()]);
         for (count, expected) in [(0, &unknown), (1, &too_old), (2, &unknown)] {
@@ -352,9 +323,6 @@ mod tests {
             answer.err()
         });
         let both = tokio::time::timeout(HANG, async { tokio::join!(coordinator, node) });
-        assert_eq!(
-            both.await.expect("the upload has no deadline").1,
-            Some(Failure::NodeLost)
-        );
+        assert_eq!(both.await.expect("the upload has no deadline").1, Some(Failure::NodeLost));
     }
 }

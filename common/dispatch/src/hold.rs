@@ -74,10 +74,7 @@ impl Waiting {
                         }
                         detail
                     }
-                    Err(Failure::Overloaded {
-                        detail,
-                        retry_after_s,
-                    }) => {
+                    Err(Failure::Overloaded { detail, retry_after_s }) => {
                         return Err(Refused::Final(failure.and_full_clouds(&detail, retry_after_s)));
                     }
                     answered => return answered.map_err(Refused::Final),
@@ -163,10 +160,7 @@ mod tests {
     use super::*;
 
     fn full(retry_after_s: u32) -> Failure {
-        Failure::Overloaded {
-            detail: "full".into(),
-            retry_after_s,
-        }
+        Failure::Overloaded { detail: "full".into(), retry_after_s }
     }
 
     #[tokio::test(start_paused = true)]
@@ -187,11 +181,8 @@ mod tests {
         // Another failure, and no time, are answered at once.
         let began = Instant::now();
         for (hold, failure) in [(hold, Failure::NodeLost), (Duration::ZERO, full(1))] {
-            let outcome = waiting
-                .hold(Class::Batch, hold, || async {
-                    Err(Refused::Final(failure.clone()))
-                })
-                .await;
+            let outcome =
+                waiting.hold(Class::Batch, hold, || async { Err(Refused::Final(failure.clone())) }).await;
             assert_eq!(outcome.err(), Some(failure));
         }
         assert_eq!(began.elapsed(), Duration::ZERO);
@@ -199,11 +190,7 @@ mod tests {
         let asked = Cell::new(0);
         let ask = || async {
             asked.set(asked.get() + 1);
-            Err(Refused::Final(if asked.get() == 1 {
-                full(7)
-            } else {
-                Failure::NodeLost
-            }))
+            Err(Refused::Final(if asked.get() == 1 { full(7) } else { Failure::NodeLost }))
         };
         let outcome = waiting.hold(Class::Batch, hold, ask).await;
         assert_eq!((outcome.err(), began.elapsed()), (Some(full(7)), hold));
@@ -213,10 +200,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn tried_cloud_is_not_retried_during_a_hold() -> Result<(), String> {
         let waiting = Waiting::default();
-        let no_cloud = |asked| Failure::NoCloud {
-            detail: "HTTP 401".into(),
-            asked,
-        };
+        let no_cloud = |asked| Failure::NoCloud { detail: "HTTP 401".into(), asked };
         for (list, asked, times) in [
             ("rack, cloud:a, pause:3", true, 1..2),
             ("rack, cloud:a, pause:3", false, 3..20),
@@ -229,18 +213,9 @@ mod tests {
                 Err(no_cloud(asked))
             };
             let machines = || async { Err(Refused::Final(full(7))) };
-            let outcome = waiting
-                .hold_or_spill((Class::Batch, &list), machines, Ok(cloud))
-                .await;
-            let said = outcome
-                .err()
-                .map(|failure| failure.to_string())
-                .unwrap_or_default();
-            assert_eq!(
-                said.contains("cloud fallback also failed: HTTP 401"),
-                times.end > 1,
-                "{said}"
-            );
+            let outcome = waiting.hold_or_spill((Class::Batch, &list), machines, Ok(cloud)).await;
+            let said = outcome.err().map(|failure| failure.to_string()).unwrap_or_default();
+            assert_eq!(said.contains("cloud fallback also failed: HTTP 401"), times.end > 1, "{said}");
             assert!(times.contains(&count.get()), "{list}: {}", count.get());
         }
         Ok(())
@@ -256,9 +231,7 @@ mod tests {
             Err(full(1))
         };
         let machines = || async { Err(Refused::Final(too_old.clone())) };
-        let outcome = waiting
-            .hold_or_spill((Class::Interactive, &list), machines, Ok(cloud))
-            .await;
+        let outcome = waiting.hold_or_spill((Class::Interactive, &list), machines, Ok(cloud)).await;
         assert_eq!((outcome.err().as_ref(), asked.get()), (Some(&too_old), 0));
     }
 
@@ -268,31 +241,16 @@ mod tests {
         let list: Fallback = "rack, cloud:a, pause:3".parse()?;
         let (waiting, began) = (Waiting::default(), Instant::now());
         let cloud = || async {
-            Err(Failure::Overloaded {
-                detail: "cloud:a: rate limit reached".into(),
-                retry_after_s: 12,
-            })
+            Err(Failure::Overloaded { detail: "cloud:a: rate limit reached".into(), retry_after_s: 12 })
         };
         for (machines, soonest) in [
-            (
-                Failure::ModelNotLoaded {
-                    model: "m".into(),
-                    detail: "no room".into(),
-                },
-                12,
-            ),
+            (Failure::ModelNotLoaded { model: "m".into(), detail: "no room".into() }, 12),
             (full(30), 12),
             (full(7), 7),
         ] {
             let machines = || async { Err(Refused::Final(machines.clone())) };
-            let outcome = waiting
-                .hold_or_spill((Class::Batch, &list), machines, Ok(cloud))
-                .await;
-            let Err(Failure::Overloaded {
-                detail,
-                retry_after_s,
-            }) = outcome
-            else {
+            let outcome = waiting.hold_or_spill((Class::Batch, &list), machines, Ok(cloud)).await;
+            let Err(Failure::Overloaded { detail, retry_after_s }) = outcome else {
                 return Err("it is at capacity".into());
             };
             assert_eq!(retry_after_s, soonest);
@@ -309,9 +267,7 @@ mod tests {
         assert!(all.is_ok());
         let (began, hold) = (Instant::now(), Duration::from_secs(3));
         for (class, held) in [(Class::Batch, Duration::ZERO), (Class::Interactive, hold)] {
-            let outcome = waiting
-                .hold(class, hold, || async { Err(Refused::Final(full(1))) })
-                .await;
+            let outcome = waiting.hold(class, hold, || async { Err(Refused::Final(full(1))) }).await;
             assert!(outcome.is_err());
             assert_eq!(began.elapsed(), held, "{class}");
         }
@@ -323,19 +279,13 @@ mod tests {
         assert_eq!(soonest_retry(full(5), full(60)), full(5));
         assert_eq!(soonest_retry(full(5), Failure::NodeLost), full(5));
         assert_eq!(soonest_retry(Failure::NodeLost, full(5)), full(5));
-        assert_eq!(
-            soonest_retry(Failure::NodeLost, Failure::EngineLost),
-            Failure::EngineLost
-        );
+        assert_eq!(soonest_retry(Failure::NodeLost, Failure::EngineLost), Failure::EngineLost);
     }
 
     #[test]
     fn the_largest_context_is_reported_unless_a_retry_may_help() {
         let exceeded = |context| Failure::ContextExceeded { tokens: 900, context };
-        let absent = Failure::ModelNotLoaded {
-            model: "m".into(),
-            detail: String::new(),
-        };
+        let absent = Failure::ModelNotLoaded { model: "m".into(), detail: String::new() };
         for (preferred, other) in [
             (exceeded(800), exceeded(100)),
             (exceeded(100), absent),
@@ -351,10 +301,7 @@ mod tests {
     #[test]
     fn a_refusal_of_images_yields_to_every_other_one() {
         let too_old = Failure::too_old_for_images(&"m".parse().unwrap(), &[]);
-        let loading = Failure::ModelNotLoaded {
-            model: "m".into(),
-            detail: "a node is loading it".into(),
-        };
+        let loading = Failure::ModelNotLoaded { model: "m".into(), detail: "a node is loading it".into() };
         for other in [full(1), loading, Failure::NodeLost] {
             assert_eq!(soonest_retry(too_old.clone(), other.clone()), other);
             assert_eq!(soonest_retry(other.clone(), too_old.clone()), other);

@@ -138,10 +138,7 @@ async fn warm_up(mut stream: GrantedStream, tokens: usize) -> Option<WarmUp> {
         match stream.next().await? {
             GenerationEvent::Reuse(reported) => reuse = reported,
             GenerationEvent::Failed(_)
-            | GenerationEvent::Finished {
-                reason: FinishReason::Cancelled,
-                ..
-            } => return None,
+            | GenerationEvent::Finished { reason: FinishReason::Cancelled, .. } => return None,
             GenerationEvent::Finished { .. } => break,
             _ => {}
         }

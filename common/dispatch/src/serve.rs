@@ -64,10 +64,7 @@ pub async fn serve(
     loop {
         let mut last = false;
         while let Some(event) = next.take() {
-            last = matches!(
-                event,
-                GenerationEvent::Finished { .. } | GenerationEvent::Failed(_)
-            );
+            last = matches!(event, GenerationEvent::Finished { .. } | GenerationEvent::Failed(_));
             let event = known(event);
             if send.knows(&event) {
                 frames.extend(pomona_wire::encode(&event)?);

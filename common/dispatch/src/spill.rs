@@ -32,9 +32,7 @@ pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result
         asked: false,
     })?;
     send.send_owned(frame).await.map_err(lost)?;
-    let first = receive
-        .expect::<GenerationEvent>(SPILL_TIMEOUT + NETWORK_ALLOWANCE)
-        .await;
+    let first = receive.expect::<GenerationEvent>(SPILL_TIMEOUT + NETWORK_ALLOWANCE).await;
     let cloud = match first.map_err(lost)? {
         GenerationEvent::GrantedByCloud(cloud) => cloud,
         GenerationEvent::Failed(failure) => return Err(failure),
@@ -51,15 +49,9 @@ pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result
             };
             let event = event.unwrap_or_else(|| {
                 let detail = "the coordinator disconnected".to_owned();
-                GenerationEvent::Failed(Failure::CloudLost {
-                    cloud: cloud.clone(),
-                    detail,
-                })
+                GenerationEvent::Failed(Failure::CloudLost { cloud: cloud.clone(), detail })
             });
-            let is_last = matches!(
-                event,
-                GenerationEvent::Finished { .. } | GenerationEvent::Failed(_)
-            );
+            let is_last = matches!(event, GenerationEvent::Finished { .. } | GenerationEvent::Failed(_));
             // A slow reader slows the cloud down, until it counts as gone.
             let sent = tokio::time::timeout(limits::IDLE_WRITE_TIMEOUT, sender.send(event)).await;
             if is_last {
@@ -72,9 +64,5 @@ pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result
     });
     // Clouds apply stop strings themselves.
     let (stop_handle, _) = stop_pair();
-    Ok(GenerationStream {
-        source,
-        events,
-        stop_handle,
-    })
+    Ok(GenerationStream { source, events, stop_handle })
 }

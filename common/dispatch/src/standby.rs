@@ -42,7 +42,5 @@ async fn read_to_end(mut stream: GrantedStream) -> Result<(FinishReason, Account
 }
 
 fn timed_out(limit: Duration) -> Failure {
-    Failure::TimedOut {
-        limit_s: limit.as_secs(),
-    }
+    Failure::TimedOut { limit_s: limit.as_secs() }
 }

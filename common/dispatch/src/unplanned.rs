@@ -7,10 +7,7 @@ const NO_MAJORITY: &str = "the coordinators have no majority to place it";
 
 /// The refusal of a request whose model needs a plan that cannot be committed.
 pub fn unplanned(model: &ModelName) -> Failure {
-    Failure::ModelNotLoaded {
-        model: model.to_string(),
-        detail: NO_MAJORITY.to_owned(),
-    }
+    Failure::ModelNotLoaded { model: model.to_string(), detail: NO_MAJORITY.to_owned() }
 }
 
 pub fn is_unplanned(failure: &Failure) -> bool {

@@ -20,10 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "items": { "type": "integer" }, "minItems": 2 } }, "required": ["path", "lines"], "additionalProperties": false });
     let schema = json!({ "type": "object", "properties": { "summary": text, "files": { "type": "array", "items": file,
         "minItems": 3 }, "kind": { "enum": ["bug", "feature"] } }, "required": ["summary", "kind", "files"] });
-    let source = json(Schema {
-        schema: &schema,
-        is_lenient: false,
-    });
+    let source = json(Schema { schema: &schema, is_lenient: false });
     let (mut masks, mut starts) = (Vec::new(), Vec::new());
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     for _ in 0..ANSWERS {

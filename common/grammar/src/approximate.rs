@@ -5,18 +5,8 @@ use serde_json::{Map, Value, json};
 use crate::subschemas::{Fields, each, target};
 
 /// Formats that restrict a text; others tell a reader what it is for, such as `password`.
-const FORMATS: [&str; 10] = [
-    "date",
-    "date-time",
-    "duration",
-    "email",
-    "hostname",
-    "ipv4",
-    "ipv6",
-    "time",
-    "uri",
-    "uuid",
-];
+const FORMATS: [&str; 10] =
+    ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"];
 
 /// Keywords that a grammar ignores, or keeps to only in some schemas.
 const INEXACT: [&str; 13] = [
@@ -81,9 +71,7 @@ fn loosen(fields: &mut Fields, root: &Value) -> bool {
         };
     }
     if let Some(names) = fields.shift_remove("propertyNames") {
-        let referred = names["$ref"]
-            .as_str()
-            .and_then(|reference| target(root, reference));
+        let referred = names["$ref"].as_str().and_then(|reference| target(root, reference));
         restrict_names(fields, referred.unwrap_or(&names));
         is_changed = true;
     }

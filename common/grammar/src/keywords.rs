@@ -10,10 +10,7 @@ use crate::subschemas::{is_required, standalone};
 pub fn keyword_call(tools: &[(String, &Value)], end: &str) -> String {
     let rules = tools.iter().enumerate().map(|(i, (before, schema))| {
         let properties: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
-        let required: Vec<bool> = properties
-            .iter()
-            .map(|(name, _)| is_required(schema, name))
-            .collect();
+        let required: Vec<bool> = properties.iter().map(|(name, _)| is_required(schema, name)).collect();
         // The rule `from_{i}_{j}` is one or more of the arguments from the j-th on.
         let from = |j: usize, separator: &str| match &required[j..] {
             [] => String::new(),
@@ -26,10 +23,7 @@ pub fn keyword_call(tools: &[(String, &Value)], end: &str) -> String {
                 true => String::new(),
                 false => format!(" | from_{i}_{}", j + 1),
             };
-            let value = Schema {
-                schema: &standalone(property, schema),
-                is_lenient: true,
-            };
+            let value = Schema { schema: &standalone(property, schema), is_lenient: true };
             rules.push_str(&format!(
                 "from_{i}_{j}: {} value_{i}_{j} {}{skipped}\nvalue_{i}_{j}: {}\n",
                 quoted(&format!("{name}=")),

@@ -68,11 +68,7 @@ impl Constraint {
         let matcher = Matcher::new(vocabulary.factory.create_parser(grammar));
         match matcher.get_error() {
             Some(error) => Err(GrammarError::grammar(&error)),
-            None => Ok(Self {
-                matcher,
-                end: vocabulary.end,
-                stop_tokens: stop_tokens.to_vec(),
-            }),
+            None => Ok(Self { matcher, end: vocabulary.end, stop_tokens: stop_tokens.to_vec() }),
         }
     }
 
@@ -111,9 +107,7 @@ impl Constraint {
 
     fn logits_of_stops(&self, logits: &[f32]) -> Vec<(u32, f32)> {
         let stops = self.stop_tokens.iter();
-        stops
-            .filter_map(|token| Some((*token, *logits.get(*token as usize)?)))
-            .collect()
+        stops.filter_map(|token| Some((*token, *logits.get(*token as usize)?))).collect()
     }
 }
 

@@ -46,11 +46,7 @@ pub fn calls_in_text(
 
 /// A call in the form of `source`, or a text.
 pub fn call_or_text(source: &str, tools: &[&str]) -> String {
-    format!(
-        "start: call | TEXT\n{}\n{}",
-        text_without_call(tools),
-        named(source, "call"),
-    )
+    format!("start: call | TEXT\n{}\n{}", text_without_call(tools), named(source, "call"),)
 }
 
 /// Text that does not begin as a call does.

@@ -85,11 +85,7 @@ pub(crate) fn one_of(tools: impl Iterator<Item = (String, String)>, end: &str) -
 /// Answers that either grammar allows.
 pub fn either(sources: [&str; 2]) -> String {
     let [one, other] = sources;
-    format!(
-        "start: one | other\n{}\n{}",
-        named(one, "one"),
-        named(other, "other")
-    )
+    format!("start: one | other\n{}\n{}", named(one, "one"), named(other, "other"))
 }
 
 /// A grammar as the rule `name` of a larger one.

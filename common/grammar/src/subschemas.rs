@@ -7,14 +7,8 @@ pub(crate) type Fields = Map<String, Value>;
 /// Keywords whose values are instances.
 const DATA: [&str; 5] = ["const", "default", "dependentRequired", "enum", "examples"];
 /// Keywords whose values map names to schemas.
-const MAPS: [&str; 6] = [
-    "$defs",
-    "definitions",
-    "dependencies",
-    "dependentSchemas",
-    "patternProperties",
-    "properties",
-];
+const MAPS: [&str; 6] =
+    ["$defs", "definitions", "dependencies", "dependentSchemas", "patternProperties", "properties"];
 
 /// Visits each subschema before those within it. Unknown keywords are entered too: references may lead there.
 pub(crate) fn each(schema: &mut Value, visit: &mut impl FnMut(&mut Fields)) {

@@ -26,10 +26,7 @@ impl ArgumentTags {
             Self::Parameter => quoted(&format!("<parameter={key}>\n")),
             Self::KeyValue => {
                 let key = quoted(&format!("<arg_key>{key}</arg_key>"));
-                format!(
-                    "{OPTIONAL_BREAK} {key} {OPTIONAL_BREAK} {}",
-                    quoted("<arg_value>")
-                )
+                format!("{OPTIONAL_BREAK} {key} {OPTIONAL_BREAK} {}", quoted("<arg_value>"))
             }
             Self::Atem => quoted(&format!("<atem:parameter name=\"{key}\">")),
         }
@@ -50,10 +47,7 @@ pub fn tagged_call(tools: &[(String, &Value)], tags: ArgumentTags, end: &str) ->
         let (mut body, mut rules) = (quoted(before), String::new());
         let properties = schema["properties"].as_object().into_iter().flatten();
         for (j, (name, property)) in properties.enumerate() {
-            body.push_str(&format!(
-                " argument_{i}_{j}{}",
-                if is_required(schema, name) { "" } else { "?" }
-            ));
+            body.push_str(&format!(" argument_{i}_{j}{}", if is_required(schema, name) { "" } else { "?" }));
             let tag = tags.before_value(name);
             rules.push_str(&format!("argument_{i}_{j}: {tag} value_{i}_{j}\n"));
             rules.push_str(&value(&format!("value_{i}_{j}"), property, schema, tags));
@@ -70,11 +64,7 @@ pub fn tagged_call(tools: &[(String, &Value)], tags: ArgumentTags, end: &str) ->
 fn value(rule: &str, schema: &Value, root: &Value, tags: ArgumentTags) -> String {
     let end = quoted(tags.after_value());
     let is_text = may_be_text(schema, root);
-    let texts = schema["enum"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .chain(schema.get("const"));
+    let texts = schema["enum"].as_array().into_iter().flatten().chain(schema.get("const"));
     let texts: Vec<String> = texts.filter_map(Value::as_str).map(quoted).collect();
     if is_text && texts.is_empty() {
         return format!("{rule}[lazy]: /(?s:.*)/ {end}\n");
@@ -82,9 +72,6 @@ fn value(rule: &str, schema: &Value, root: &Value, tags: ArgumentTags) -> String
     if is_text {
         return format!("{rule}: ({}) {end}\n", texts.join(" | "));
     }
-    let json = Schema {
-        schema: &standalone(schema, root),
-        is_lenient: true,
-    };
+    let json = Schema { schema: &standalone(schema, root), is_lenient: true };
     format!("{rule}: json_{rule} {end}\njson_{rule}: {}\n", json.rule())
 }

@@ -13,18 +13,8 @@ use crate::approximate::approximate;
 use crate::subschemas::{Fields, below, each, target};
 
 /// Keywords whose subschemas apply to the same value.
-const IN_PLACE: [&str; 10] = [
-    "$ref",
-    "allOf",
-    "anyOf",
-    "dependencies",
-    "dependentSchemas",
-    "else",
-    "if",
-    "not",
-    "oneOf",
-    "then",
-];
+const IN_PLACE: [&str; 10] =
+    ["$ref", "allOf", "anyOf", "dependencies", "dependentSchemas", "else", "if", "not", "oneOf", "then"];
 /// Longest chain of subschemas for one value. The validator recurses along it, for each level of the answer.
 const MAX_IN_PLACE: usize = 12;
 /// Longest chain of subschemas, through references; compilers recurse along it.
@@ -48,10 +38,7 @@ pub fn check_validation(schema: &Value) -> Result<(), GrammarError> {
     let fuel = Fuel::full();
     compile(schema, &fuel)?;
     match fuel.0.load(Ordering::Relaxed) < MAX_STEPS / 2 {
-        true => Err(refused(&format!(
-            "it has more than {} subschemas",
-            MAX_STEPS / 2 / COMPILE_STEPS
-        ))),
+        true => Err(refused(&format!("it has more than {} subschemas", MAX_STEPS / 2 / COMPILE_STEPS))),
         false => Ok(()),
     }
 }
@@ -167,11 +154,7 @@ struct Chains<'a> {
 
 impl<'a> Chains<'a> {
     fn check(root: &'a Value) -> Result<(), GrammarError> {
-        let mut chains = Self {
-            root,
-            in_place: BTreeMap::new(),
-            entered: BTreeSet::new(),
-        };
+        let mut chains = Self { root, in_place: BTreeMap::new(), entered: BTreeSet::new() };
         chains.enter(root, 0)
     }
 

@@ -29,12 +29,8 @@ impl Random {
 /// Bytes as a byte-level tokenizer writes them, and pieces that cross the borders of JSON.
 fn tokens() -> Vec<Vec<u8>> {
     let bytes = (0..=255u8).map(|byte| vec![byte]);
-    let pieces = [
-        "true", "\": ", "\", \"", "{\"", "\"}", "name", " a", "12", "e", "]}",
-    ];
-    bytes
-        .chain(pieces.map(|piece| piece.as_bytes().to_vec()))
-        .collect()
+    let pieces = ["true", "\": ", "\", \"", "{\"", "\"}", "name", " a", "12", "e", "]}"];
+    bytes.chain(pieces.map(|piece| piece.as_bytes().to_vec())).collect()
 }
 
 fn vocabulary() -> Vocabulary {
@@ -46,11 +42,8 @@ fn vocabulary() -> Vocabulary {
         0xad => char::from_u32(256 + 67).unwrap(),
     };
     let name = |token: &Vec<u8>| token.iter().map(|byte| letter(*byte)).collect::<String>();
-    let vocab: Map<String, Value> = tokens()
-        .iter()
-        .enumerate()
-        .map(|(id, token)| (name(token), json!(id + 1)))
-        .collect();
+    let vocab: Map<String, Value> =
+        tokens().iter().enumerate().map(|(id, token)| (name(token), json!(id + 1))).collect();
     let tokenizer = json!({
         "added_tokens": [{ "id": END, "content": "<end>", "special": true }],
         "decoder": { "type": "ByteLevel" },
@@ -94,14 +87,8 @@ fn answer(vocabulary: &Vocabulary, source: &str, random: &mut Random) -> String 
     while !constraint.is_complete() && chosen.len() < 4000 {
         let mut logits: Vec<f32> = (0..=tokens.len()).map(|_| random.below(1000) as f32).collect();
         constraint.mask(&mut logits).unwrap();
-        let best = (0..logits.len())
-            .max_by(|a, b| logits[*a].total_cmp(&logits[*b]))
-            .unwrap();
-        assert!(
-            logits[best] >= 0.0,
-            "nothing is allowed after {:?}",
-            String::from_utf8_lossy(&bytes)
-        );
+        let best = (0..logits.len()).max_by(|a, b| logits[*a].total_cmp(&logits[*b])).unwrap();
+        assert!(logits[best] >= 0.0, "nothing is allowed after {:?}", String::from_utf8_lossy(&bytes));
         if best as u32 == END {
             break;
         }
@@ -123,10 +110,7 @@ fn outputs_match_typical_schemas() {
     for seed in 1..=SCHEMAS {
         let random = &mut Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let schema = object(random, 2);
-        let source = json(Schema {
-            schema: &schema,
-            is_lenient: false,
-        });
+        let source = json(Schema { schema: &schema, is_lenient: false });
         check(&source).unwrap_or_else(|error| panic!("{schema}: {error}"));
         let answer = answer(&vocabulary, &source, random);
         let value =
@@ -142,28 +126,14 @@ fn non_schema_grammars_are_enforced() {
     let path = json!({ "type": "object", "properties": { "path": { "$ref": "#/$defs/path" } }, "required": ["path"],
         "$defs": { "path": { "enum": ["a.rs", "b.rs"] } } });
     let tool = |before: &str| {
-        let schema = Schema {
-            schema: &path,
-            is_lenient: true,
-        };
+        let schema = Schema { schema: &path, is_lenient: true };
         (before.to_owned(), schema)
     };
-    let calls = call(
-        &[tool("read\", \"arguments\": "), tool("write\", \"arguments\": ")],
-        "}",
-    );
+    let calls = call(&[tool("read\", \"arguments\": "), tool("write\", \"arguments\": ")], "}");
     let text = format!("{{\"name\": \"{}", answer(&vocabulary, &calls, random));
     let value: Value = serde_json::from_str(&text).unwrap();
-    assert!(
-        value["arguments"]["path"]
-            .as_str()
-            .is_some_and(|path| path.ends_with(".rs")),
-        "{text}"
-    );
-    let begun = format!(
-        "{{\"a\": {}",
-        answer(&vocabulary, &call(&[tool("")], "}"), random)
-    );
+    assert!(value["arguments"]["path"].as_str().is_some_and(|path| path.ends_with(".rs")), "{text}");
+    let begun = format!("{{\"a\": {}", answer(&vocabulary, &call(&[tool("")], "}"), random));
     assert!(serde_json::from_str::<Value>(&begun).is_ok(), "{begun}");
     let texts = ["yes".to_owned(), "no \"never\"".to_owned()];
     assert!(texts.contains(&answer(&vocabulary, &choice(&texts), random)));
@@ -180,9 +150,7 @@ fn taken(vocabulary: &Vocabulary, source: &str, text: &str) -> (usize, bool) {
     let mut constraint = Constraint::new(vocabulary, source, &[END]).unwrap();
     let tokens = tokens();
     let id = |byte| tokens.iter().rposition(|token| *token == [byte]).unwrap() as u32 + 1;
-    let len = text
-        .bytes()
-        .take_while(|byte| constraint.accept(&[id(*byte)]).is_ok());
+    let len = text.bytes().take_while(|byte| constraint.accept(&[id(*byte)]).is_ok());
     let len = len.count();
     let mut logits = vec![1.0; tokens.len() + 1];
     // What refused a token is complete as well.
@@ -231,36 +199,14 @@ fn keyword_arguments_have_commas_only_between_them() {
     let vocabulary = vocabulary();
     let number = json!({ "type": "integer" });
     let properties = json!({ "a": number, "b": number, "c": number });
-    let (some, none) = (
-        json!({ "properties": properties, "required": ["b"] }),
-        json!({ "properties": properties }),
-    );
-    let calls = [
-        ("f(".to_owned(), &some),
-        ("g(".to_owned(), &none),
-        ("h(".to_owned(), &Value::Null),
-    ];
+    let (some, none) =
+        (json!({ "properties": properties, "required": ["b"] }), json!({ "properties": properties }));
+    let calls = [("f(".to_owned(), &some), ("g(".to_owned(), &none), ("h(".to_owned(), &Value::Null)];
     let source = keyword_call(&calls, ")");
-    let valid = [
-        "f(b=1)",
-        "f(a=1, b=2)",
-        "f(b=1, c=2)",
-        "f(a=1, b=2, c=3)",
-        "g()",
-        "g(c=1)",
-        "g(a=1, c=2)",
-        "h()",
-    ];
-    let invalid = [
-        "f()",
-        "f(a=1)",
-        "f(a=1, c=2)",
-        "f(b=1, )",
-        "f(b=\"1\")",
-        "g(, b=1)",
-        "g(a=1b=2)",
-        "h(a=1)",
-    ];
+    let valid =
+        ["f(b=1)", "f(a=1, b=2)", "f(b=1, c=2)", "f(a=1, b=2, c=3)", "g()", "g(c=1)", "g(a=1, c=2)", "h()"];
+    let invalid =
+        ["f()", "f(a=1)", "f(a=1, c=2)", "f(b=1, )", "f(b=\"1\")", "g(, b=1)", "g(a=1b=2)", "h(a=1)"];
     for text in valid.into_iter().chain(invalid) {
         let is_whole = taken(&vocabulary, &source, text) == (text.len(), true);
         assert_eq!(is_whole, valid.contains(&text), "{text}\n{source}");
@@ -278,11 +224,7 @@ fn arguments_with_tags_match_their_schemas() {
         "required": ["path", "unit"],
         "$defs": { "lines": { "type": "array", "items": { "type": "integer" } } },
     });
-    let source = tagged_call(
-        &[("read>\n".to_owned(), &schema)],
-        ArgumentTags::Parameter,
-        "</function>",
-    );
+    let source = tagged_call(&[("read>\n".to_owned(), &schema)], ArgumentTags::Parameter, "</function>");
     check(&source).unwrap();
     let argument = |name: &str, value: &str| format!("<parameter={name}>\n{value}\n</parameter>\n");
     let path = format!("{}{}", argument("path", "a <b>\nc"), argument("unit", "ft"));
@@ -296,11 +238,7 @@ fn arguments_with_tags_match_their_schemas() {
     ] {
         let text = format!("read>\n{arguments}</function>");
         let (len, can_end) = taken(&vocabulary, &source, &text);
-        assert_eq!(
-            (len == text.len(), can_end),
-            (is_whole, is_whole),
-            "{text}\n{source}"
-        );
+        assert_eq!((len == text.len(), can_end), (is_whole, is_whole), "{text}\n{source}");
     }
 }
 
@@ -318,10 +256,7 @@ fn unenforceable_schemas_are_rejected() {
 }
 
 fn lenient(schema: &Value) -> String {
-    json(Schema {
-        schema,
-        is_lenient: true,
-    })
+    json(Schema { schema, is_lenient: true })
 }
 
 /// Types as zod 4 and Pydantic write them: the schema, a valid answer, and an invalid one.
@@ -357,29 +292,13 @@ fn generated_types() -> Vec<(Value, &'static str, &'static str)> {
         (text("twice", r"^(a|b)\1$"), r#""aa""#, r#""ab""#),
         (record(json!({ "type": "string" })), pear, r#"{"pear": 1}"#),
         (record(json!({ "$ref": "#/$defs/Fruit" })), pear, fig),
-        (
-            record(json!({ "type": "string", "pattern": "^p[a-z]{3}$" })),
-            pear,
-            fig,
-        ),
+        (record(json!({ "type": "string", "pattern": "^p[a-z]{3}$" })), pear, fig),
         (record(json!({ "minLength": 4 })), pear, fig),
         (pets, r#"{"kind": "dog"}"#, r#"{"kind": "cow"}"#),
         (json!({ "oneOf": [digit(3), digit(9)] }), "7", "2"),
-        (
-            json!({ "type": "array", "items": digit(9), "uniqueItems": true }),
-            "[1, 2]",
-            "[1, 1]",
-        ),
-        (
-            json!({ "type": "array", "items": [digit(3)], "not": { "const": [2] } }),
-            "[1]",
-            "[2]",
-        ),
-        (
-            pair("dependencies", json!({ "a": ["b"] })),
-            r#"{"a": 1, "b": 0}"#,
-            r#"{"a": 1}"#,
-        ),
+        (json!({ "type": "array", "items": digit(9), "uniqueItems": true }), "[1, 2]", "[1, 1]"),
+        (json!({ "type": "array", "items": [digit(3)], "not": { "const": [2] } }), "[1]", "[2]"),
+        (pair("dependencies", json!({ "a": ["b"] })), r#"{"a": 1, "b": 0}"#, r#"{"a": 1}"#),
         (
             json!({ "type": "integer", "minimum": 1, "exclusiveMinimum": true, "not": { "enum": [3] } }),
             "2",
@@ -425,10 +344,7 @@ fn validation_is_bounded_in_stack_and_time() {
             json!({ "items": { "$ref": format!("#/$defs/d{}", (at + 1) % 5000) } });
     }
     for (schema, why) in [
-        (
-            json!({ "oneOf": [{ "$ref": "#" }, { "type": "null" }] }),
-            "circular",
-        ),
+        (json!({ "oneOf": [{ "$ref": "#" }, { "type": "null" }] }), "circular"),
         (json!({ "not": { "$ref": "other.json" } }), "does not resolve"),
         (chain, "nests more than 128"),
     ] {
@@ -450,30 +366,16 @@ fn tagged_arguments_may_refer_to_any_part_of_their_tool() {
         json!({ "type": "object", "properties": { "row": { "type": "integer" } }, "required": ["row"] });
     for (end, value) in [
         (json!({ "$ref": "#/properties/the%20start" }), r#"{"row": 1}"#),
-        (
-            json!({ "type": "array", "items": { "$ref": "#/properties/the%20start/properties/row" } }),
-            "[1]",
-        ),
-        (
-            json!({ "type": "array", "items": { "$ref": "#" } }),
-            r#"[{"end": []}]"#,
-        ),
+        (json!({ "type": "array", "items": { "$ref": "#/properties/the%20start/properties/row" } }), "[1]"),
+        (json!({ "type": "array", "items": { "$ref": "#" } }), r#"[{"end": []}]"#),
     ] {
         let schema =
             json!({ "type": "object", "properties": { "the start": cell, "end": end }, "required": ["end"] });
-        let source = tagged_call(
-            &[(String::new(), &schema)],
-            ArgumentTags::Parameter,
-            "</function>",
-        );
+        let source = tagged_call(&[(String::new(), &schema)], ArgumentTags::Parameter, "</function>");
         check(&source).unwrap_or_else(|error| panic!("{schema}: {error}"));
         for (value, is_whole) in [(value, true), ("[true]", false)] {
             let text = format!("<parameter=end>\n{value}\n</parameter>\n</function>");
-            assert_eq!(
-                taken(&vocabulary, &source, &text).1,
-                is_whole,
-                "{schema}: {value}"
-            );
+            assert_eq!(taken(&vocabulary, &source, &text).1, is_whole, "{schema}: {value}");
         }
     }
 }

@@ -46,12 +46,7 @@ pub(crate) struct Decoded {
 }
 
 pub(crate) fn decode(file: &[u8]) -> Result<Decoded, ImageError> {
-    let Header {
-        format,
-        size,
-        orientation,
-        decoder,
-    } = Header::read(file)?;
+    let Header { format, size, orientation, decoder } = Header::read(file)?;
     let is_whole = match format {
         Format::Jpeg => framing::jpeg_is_whole(file),
         Format::WebP => framing::webp_is_whole(file, size),
@@ -63,12 +58,7 @@ pub(crate) fn decode(file: &[u8]) -> Result<Decoded, ImageError> {
     let colour = decoder.color_type();
     let mut samples = vec![0; decoder.total_bytes() as usize];
     guarded(format, || decoder.read_image_boxed(&mut samples))?;
-    Ok(Decoded {
-        size,
-        orientation,
-        colour,
-        samples,
-    })
+    Ok(Decoded { size, orientation, colour, samples })
 }
 
 /// Swaps the sides for a quarter turn, so it is its own inverse.
@@ -77,10 +67,7 @@ pub(crate) fn turned(size: ImageSize, orientation: Orientation) -> ImageSize {
         Orientation::Rotate90
         | Orientation::Rotate270
         | Orientation::Rotate90FlipH
-        | Orientation::Rotate270FlipH => ImageSize {
-            width: size.height,
-            height: size.width,
-        },
+        | Orientation::Rotate270FlipH => ImageSize { width: size.height, height: size.width },
         Orientation::NoTransforms
         | Orientation::Rotate180
         | Orientation::FlipHorizontal
@@ -115,12 +102,7 @@ impl<'a> Header<'a> {
         // Some writers of WebP and PNG keep the prefix that EXIF has in a JPEG.
         let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(&exif);
         let orientation = Orientation::from_exif_chunk(exif).unwrap_or(Orientation::NoTransforms);
-        Ok(Self {
-            format,
-            size,
-            orientation,
-            decoder,
-        })
+        Ok(Self { format, size, orientation, decoder })
     }
 }
 

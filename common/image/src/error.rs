@@ -9,10 +9,7 @@ pub enum ImageError {
     #[error("the file is not a PNG, JPEG, WebP or GIF image; convert it to one of these")]
     UnknownFormat,
     #[error("{format} files are not supported as images; {remedy}")]
-    Unsupported {
-        format: &'static str,
-        remedy: &'static str,
-    },
+    Unsupported { format: &'static str, remedy: &'static str },
     #[error("the {format} file is damaged or incomplete; save it again and send all of it")]
     Damaged { format: &'static str },
     #[error(

@@ -46,20 +46,13 @@ mod tests {
         let ids = ids(b"file", 320, 224);
         assert_eq!(ids.len(), 70);
         assert!(ids.iter().copied().all(is_image_id));
-        assert_eq!(
-            [ids[0], ids[7], ids[8], ids[69]],
-            [0xe4a7_5707, 0x8fbd_a6fe, 0xdfa3_45fb, 0x8cec_146d]
-        );
+        assert_eq!([ids[0], ids[7], ids[8], ids[69]], [0xe4a7_5707, 0x8fbd_a6fe, 0xdfa3_45fb, 0x8cec_146d]);
     }
 
     #[test]
     fn another_file_or_size_shares_no_id() {
         let own = ids(b"file", 320, 224);
-        for other in [
-            ids(b"File", 320, 224),
-            ids(b"file", 224, 320),
-            ids(b"file", 320, 256),
-        ] {
+        for other in [ids(b"File", 320, 224), ids(b"file", 224, 320), ids(b"file", 320, 256)] {
             assert!(other.iter().all(|id| !own.contains(id)));
         }
     }

@@ -25,10 +25,7 @@ pub struct Pixels {
 /// # Errors
 /// As [`validate`](crate::validate), or the spec does not accept the size.
 pub fn prepare(file: &[u8], spec: &VisionSpec, resized: ImageSize) -> Result<Vec<Pixels>, ImageError> {
-    let wrong_size = ImageError::WrongSize {
-        width: resized.width,
-        height: resized.height,
-    };
+    let wrong_size = ImageError::WrongSize { width: resized.width, height: resized.height };
     if !spec.accepts(resized) {
         return Err(wrong_size);
     }
@@ -43,21 +40,13 @@ fn for_tower(decoded: Decoded, family: VisionFamily, resized: ImageSize) -> Opti
         VisionFamily::Gemma3 { .. } => FilterType::Bilinear,
         VisionFamily::SmolVlm { .. } => FilterType::Lanczos3,
     };
-    let stored = Pixels {
-        size: decoded.size,
-        rgb: into_rgb(decoded.samples, decoded.colour),
-    };
+    let stored = Pixels { size: decoded.size, rgb: into_rgb(decoded.samples, decoded.colour) };
     // Rotating after the resize moves far fewer pixels of a photo.
-    let whole = stored
-        .resize(turned(resized, decoded.orientation), filter)?
-        .rotate(decoded.orientation)?;
+    let whole = stored.resize(turned(resized, decoded.orientation), filter)?.rotate(decoded.orientation)?;
     let VisionFamily::SmolVlm { tile_side, .. } = family else {
         return Some(vec![whole]);
     };
-    let tile = ImageSize {
-        width: tile_side,
-        height: tile_side,
-    };
+    let tile = ImageSize { width: tile_side, height: tile_side };
     let mut tiles = match whole.size == tile {
         true => Vec::new(),
         false => whole.tiles(tile_side.max(1)),
@@ -69,10 +58,7 @@ fn for_tower(decoded: Decoded, family: VisionFamily, resized: ImageSize) -> Opti
 impl Pixels {
     /// Resizes the rows first, as Pillow and torchvision do. The library's own order clips other values at sharp edges.
     fn resize(self, size: ImageSize, filter: FilterType) -> Option<Self> {
-        let between = ImageSize {
-            height: self.size.height,
-            ..size
-        };
+        let between = ImageSize { height: self.size.height, ..size };
         self.convolve(between, filter)?.convolve(size, filter)
     }
 
@@ -92,18 +78,12 @@ impl Pixels {
         let mut image =
             DynamicImage::ImageRgb8(RgbImage::from_raw(self.size.width, self.size.height, self.rgb)?);
         image.apply_orientation(orientation);
-        Some(Self {
-            size: turned(self.size, orientation),
-            rgb: image.into_bytes(),
-        })
+        Some(Self { size: turned(self.size, orientation), rgb: image.into_bytes() })
     }
 
     /// Cuts an image whose sides are multiples of `side`.
     fn tiles(&self, side: u32) -> Vec<Self> {
-        let size = ImageSize {
-            width: side,
-            height: side,
-        };
+        let size = ImageSize { width: side, height: side };
         let line_bytes = self.size.width as usize * CHANNELS;
         let tile_line_bytes = side as usize * CHANNELS;
         let mut tiles = Vec::new();
@@ -111,10 +91,7 @@ impl Pixels {
             for left in (0..line_bytes).step_by(tile_line_bytes) {
                 let lines = band.chunks_exact(line_bytes);
                 let parts: Vec<&[u8]> = lines.map(|line| &line[left..left + tile_line_bytes]).collect();
-                tiles.push(Self {
-                    size,
-                    rgb: parts.concat(),
-                });
+                tiles.push(Self { size, rgb: parts.concat() });
             }
         }
         tiles

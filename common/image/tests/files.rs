@@ -7,16 +7,10 @@ use pomona_common::vision::{Detail, ImageSize, VisionFamily, VisionSpec};
 use pomona_image::{ImageError, Pixels, inspect, prepare, validate};
 
 /// Of the images with a colour in each quarter.
-const SIZE: ImageSize = ImageSize {
-    width: 48,
-    height: 32,
-};
+const SIZE: ImageSize = ImageSize { width: 48, height: 32 };
 const COLOURS: [[u8; 3]; 4] = [[255, 0, 0], [0, 255, 0], [0, 0, 255], [0, 0, 0]];
 /// Keeps small images at their size.
-const UNSCALED: VisionFamily = VisionFamily::Pixtral {
-    cell: 1,
-    longest_side: 1000,
-};
+const UNSCALED: VisionFamily = VisionFamily::Pixtral { cell: 1, longest_side: 1000 };
 /// Largest error of a lossy file's sample.
 const LOSS: u8 = 8;
 
@@ -33,10 +27,7 @@ fn oracle(name: &str) -> Vec<u8> {
 }
 
 fn spec(family: VisionFamily) -> VisionSpec {
-    VisionSpec {
-        family,
-        image_token: 7,
-    }
+    VisionSpec { family, image_token: 7 }
 }
 
 fn prepared(file: &[u8], family: VisionFamily) -> Vec<Pixels> {
@@ -58,9 +49,7 @@ fn assert_quarters(name: &str, expected: [[u8; 3]; 4]) {
     assert_eq!((inspect(&file), validate(&file)), (Ok(SIZE), Ok(SIZE)), "{name}");
     let image = prepared(&file, UNSCALED).remove(0);
     assert_eq!(image.size, SIZE, "{name}");
-    let found = [(8, 8), (40, 8), (8, 24), (40, 24)]
-        .map(|(x, y)| pixel(&image, x, y))
-        .concat();
+    let found = [(8, 8), (40, 8), (8, 24), (40, 24)].map(|(x, y)| pixel(&image, x, y)).concat();
     let is_exact = name.ends_with(".png") || name.ends_with(".gif");
     let worst = distances(&found, expected.as_flattened()).max().unwrap();
     assert!(worst <= if is_exact { 0 } else { LOSS }, "{name}: {found:?}");
@@ -73,10 +62,7 @@ fn assert_resized_alike(own: &Pixels, name: &str) {
     let worst = distances(&own.rgb, &expected.rgb).max().unwrap();
     let sum: f64 = distances(&own.rgb, &expected.rgb).map(f64::from).sum();
     let mean = sum / own.rgb.len() as f64;
-    assert!(
-        worst <= 3 && mean < 0.05,
-        "{name}: at most {worst}, {mean} on average"
-    );
+    assert!(worst <= 3 && mean < 0.05, "{name}: at most {worst}, {mean} on average");
 }
 
 #[test]
@@ -133,40 +119,16 @@ fn a_turned_photo_is_resized_to_its_upright_size() {
     let [turned, upright] =
         ["exif6.png", "rgb.png"].map(|name| prepared(&file(name), VisionFamily::Qwen { cell: 32 }).remove(0));
     assert_eq!(turned.size, upright.size);
-    assert!(
-        distances(&turned.rgb, &upright.rgb)
-            .map(usize::from)
-            .sum::<usize>()
-            < upright.rgb.len()
-    );
+    assert!(distances(&turned.rgb, &upright.rgb).map(usize::from).sum::<usize>() < upright.rgb.len());
 }
 
 #[test]
 fn resizing_matches_transformers() {
     let families = [
         ("qwen3_5", VisionFamily::Qwen { cell: 32 }),
-        (
-            "gemma4",
-            VisionFamily::Gemma4 {
-                cell: 48,
-                tokens: 70,
-                max_tokens: 85,
-            },
-        ),
-        (
-            "gemma3",
-            VisionFamily::Gemma3 {
-                side: 168,
-                tokens: 16,
-            },
-        ),
-        (
-            "mistral3",
-            VisionFamily::Pixtral {
-                cell: 28,
-                longest_side: 280,
-            },
-        ),
+        ("gemma4", VisionFamily::Gemma4 { cell: 48, tokens: 70, max_tokens: 85 }),
+        ("gemma3", VisionFamily::Gemma3 { side: 168, tokens: 16 }),
+        ("mistral3", VisionFamily::Pixtral { cell: 28, longest_side: 280 }),
     ];
     for (model, family) in families {
         for name in ["a", "b"] {
@@ -179,10 +141,7 @@ fn resizing_matches_transformers() {
 
 #[test]
 fn tiles_come_row_by_row_before_the_global_one() {
-    let family = VisionFamily::SmolVlm {
-        tile_side: 96,
-        tile_tokens: 9,
-    };
+    let family = VisionFamily::SmolVlm { tile_side: 96, tile_tokens: 9 };
     let file = oracle("smolvlm/a.resized");
     let whole = prepared(&file, UNSCALED).remove(0);
     let tiles = prepared(&file, family);
@@ -197,23 +156,14 @@ fn tiles_come_row_by_row_before_the_global_one() {
 #[test]
 fn an_image_of_one_tile_is_only_the_global_one() {
     let file = oracle("circle");
-    let family = VisionFamily::SmolVlm {
-        tile_side: 512,
-        tile_tokens: 64,
-    };
+    let family = VisionFamily::SmolVlm { tile_side: 512, tile_tokens: 64 };
     assert!(prepared(&file, family) == prepared(&file, UNSCALED));
 }
 
 #[test]
 fn a_size_that_the_model_cannot_take_is_refused() {
     let result = prepare(&file("rgb.png"), &spec(VisionFamily::Qwen { cell: 32 }), SIZE);
-    assert_eq!(
-        result,
-        Err(ImageError::WrongSize {
-            width: 48,
-            height: 32
-        })
-    );
+    assert_eq!(result, Err(ImageError::WrongSize { width: 48, height: 32 }));
 }
 
 #[test]
@@ -231,11 +181,7 @@ fn a_file_that_is_cut_in_its_pixels_is_damaged() {
     for (name, format, trailer) in cases {
         let file = file(name);
         for length in 12..file.len() - trailer {
-            assert_eq!(
-                validate(&file[..length]),
-                Err(ImageError::Damaged { format }),
-                "{name}: {length}"
-            );
+            assert_eq!(validate(&file[..length]), Err(ImageError::Damaged { format }), "{name}: {length}");
         }
     }
 }
@@ -261,27 +207,17 @@ fn other_formats_are_named_with_a_remedy() {
     ];
     for (format, file) in cases {
         let message = inspect(&file).unwrap_err().to_string();
-        assert!(
-            message.starts_with(format) && message.contains("PNG"),
-            "{message}"
-        );
+        assert!(message.starts_with(format) && message.contains("PNG"), "{message}");
     }
     assert_eq!(inspect(b"BMW is a car maker"), Err(ImageError::UnknownFormat));
-    assert_eq!(
-        inspect(b"\0\0\0\x10ftypmp42\0\0\0\0heic"),
-        Err(ImageError::UnknownFormat)
-    );
+    assert_eq!(inspect(b"\0\0\0\x10ftypmp42\0\0\0\0heic"), Err(ImageError::UnknownFormat));
     assert_eq!(inspect(b""), Err(ImageError::Empty));
 }
 
 /// Replaces bytes at a distance from the first occurrence of a mark.
 fn patched(name: &str, mark: &[u8], distance: usize, bytes: &[u8]) -> Vec<u8> {
     let mut file = file(name);
-    let at = file
-        .windows(mark.len())
-        .position(|window| window == mark)
-        .unwrap()
-        + distance;
+    let at = file.windows(mark.len()).position(|window| window == mark).unwrap() + distance;
     file[at..at + bytes.len()].copy_from_slice(bytes);
     file
 }
@@ -295,31 +231,19 @@ fn too_many_pixels_are_refused_by_the_header() {
         patched("animated.gif", b"GIF", 6, &[0x41, 0x1f, 0x40, 0x1f]),
         patched("exif6.webp", b"VP8X", 12, &[0x40, 0x1f, 0, 0x3f, 0x1f, 0]),
     ];
-    let error = ImageError::TooLarge {
-        width: 8001,
-        height: 8000,
-    };
+    let error = ImageError::TooLarge { width: 8001, height: 8000 };
     for file in files {
         assert_eq!(validate(&file), Err(error.clone()));
     }
-    assert_eq!(
-        error.to_string(),
-        "the image has 8001 × 8000 pixels, more than 64 megapixels; scale it down"
-    );
+    assert_eq!(error.to_string(), "the image has 8001 × 8000 pixels, more than 64 megapixels; scale it down");
     assert_eq!(inspect(&file("largest_header.png")).unwrap().pixels(), 64_000_000);
 }
 
 #[test]
 fn a_frame_larger_than_its_header_says_is_damaged() {
     let cases = [
-        (
-            "WebP",
-            patched("exif6.webp", b"VP8 ", 14, &[0xff, 0x3f, 0xff, 0x3f]),
-        ),
-        (
-            "WebP",
-            patched("animated.webp", b"VP8 ", 14, &[0xff, 0x3f, 0xff, 0x3f]),
-        ),
+        ("WebP", patched("exif6.webp", b"VP8 ", 14, &[0xff, 0x3f, 0xff, 0x3f])),
+        ("WebP", patched("animated.webp", b"VP8 ", 14, &[0xff, 0x3f, 0xff, 0x3f])),
         ("GIF", patched("animated.gif", b",\0\0\0\0", 5, &[0xff; 4])),
     ];
     for (format, file) in cases {
@@ -330,19 +254,7 @@ fn a_frame_larger_than_its_header_says_is_damaged() {
 
 #[test]
 fn sides_may_differ_by_a_factor_of_200() {
-    assert_eq!(
-        inspect(&file("thin.png")),
-        Err(ImageError::TooThin {
-            width: 201,
-            height: 1
-        })
-    );
+    assert_eq!(inspect(&file("thin.png")), Err(ImageError::TooThin { width: 201, height: 1 }));
     let thinnest = prepared(&file("thinnest.png"), VisionFamily::Qwen { cell: 32 });
-    assert_eq!(
-        thinnest[0].size,
-        ImageSize {
-            width: 32,
-            height: 114 * 32
-        }
-    );
+    assert_eq!(thinnest[0].size, ImageSize { width: 32, height: 114 * 32 });
 }

@@ -44,14 +44,7 @@ impl Journal {
         fs::create_dir_all(folder)?;
         let number = numbers(folder)?.last().copied().unwrap_or(1);
         let (file, bytes) = begin(folder, number)?;
-        let mut journal = Self {
-            folder: folder.to_owned(),
-            bounds,
-            file,
-            number,
-            bytes,
-            is_torn: false,
-        };
+        let mut journal = Self { folder: folder.to_owned(), bounds, file, number, bytes, is_torn: false };
         journal.make_room()?;
         Ok(journal)
     }
@@ -118,9 +111,8 @@ fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in entries {
         let name = entry?.file_name();
-        let number: Option<u64> = name
-            .to_str()
-            .and_then(|name| name.strip_suffix(FILE_EXTENSION)?.strip_suffix('.')?.parse().ok());
+        let number: Option<u64> =
+            name.to_str().and_then(|name| name.strip_suffix(FILE_EXTENSION)?.strip_suffix('.')?.parse().ok());
         numbers.extend(number);
     }
     numbers.sort_unstable();
@@ -131,12 +123,7 @@ fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
 fn begin(folder: &Path, number: u64) -> io::Result<(File, u64)> {
     let path = path(folder, number);
     let mut options = OpenOptions::new();
-    let mut file = options
-        .create(true)
-        .read(true)
-        .append(true)
-        .mode(0o600)
-        .open(&path)?;
+    let mut file = options.create(true).read(true).append(true).mode(0o600).open(&path)?;
     let mut bytes = file.metadata()?.len();
     let mut last = *b"\n";
     if bytes > 0 {

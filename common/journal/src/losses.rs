@@ -44,10 +44,7 @@ impl Losses {
             by_day: text.lines().filter_map(parse).take(MAX_LOSS_DAYS).collect(),
             is_saved: text.len() == FILE_BYTES,
         };
-        Self {
-            path,
-            counts: Arc::new(Mutex::new(counts)),
-        }
+        Self { path, counts: Arc::new(Mutex::new(counts)) }
     }
 
     /// Counts a line of this time, in memory only.
@@ -76,12 +73,7 @@ impl Losses {
         let lines = self.by_day().into_iter();
         let lines = Vec::from_iter(lines.map(|(day_s, count)| format!("{day_s} {count}\n"))).concat();
         let mut options = OpenOptions::new();
-        let file = options
-            .create(true)
-            .write(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&self.path);
+        let file = options.create(true).write(true).truncate(false).mode(0o600).open(&self.path);
         file.and_then(|file| file.write_all_at(format!("{lines:FILE_BYTES$}").as_bytes(), 0))
             .inspect_err(|_| self.counts().is_saved = false)
     }
@@ -106,10 +98,7 @@ mod tests {
         assert!(losses.save().is_err(), "the folder is missing");
         fs::create_dir(&folder).unwrap();
         losses.save().unwrap();
-        assert_eq!(
-            Losses::open(&folder).by_day(),
-            [(DAY_S, 2), (2 * DAY_S, 1)].into()
-        );
+        assert_eq!(Losses::open(&folder).by_day(), [(DAY_S, 2), (2 * DAY_S, 1)].into());
     }
 
     #[test]

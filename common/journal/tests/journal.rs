@@ -8,10 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use pomona_journal::{Bounds, Journal, lines};
 use proptest::prelude::*;
 
-const BOUNDS: Bounds = Bounds {
-    file_bytes: 40,
-    files: 3,
-};
+const BOUNDS: Bounds = Bounds { file_bytes: 40, files: 3 };
 
 proptest! {
     /// Whatever is added, and however often it is opened anew or cut off, the latest lines are there in order.
@@ -48,10 +45,7 @@ proptest! {
 
 /// A crash in the middle of a line.
 fn cut_off(folder: &std::path::Path) {
-    let mut files: Vec<_> = fs::read_dir(folder)
-        .unwrap()
-        .map(|file| file.unwrap().path())
-        .collect();
+    let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
     files.sort();
     let last = files.last().unwrap();
     let mut file = fs::OpenOptions::new().append(true).open(last).unwrap();

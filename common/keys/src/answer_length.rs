@@ -82,10 +82,7 @@ mod tests {
         assert_eq!(short(&[("tpm", 1000)], 40, 4), Some(120));
         assert_eq!(short(&[("tpm", 1000)], 13_000, 1), Some(1));
         assert_eq!(short(&[("tpm", 200_000)], 100_000, 1), Some(1024));
-        assert_eq!(
-            short(&[("tpm", 9000), ("m:tokens_per_day", 210)], 10, 1),
-            Some(100)
-        );
+        assert_eq!(short(&[("tpm", 9000), ("m:tokens_per_day", 210)], 10, 1), Some(100));
         assert_eq!(short(&[("rpm", 5), ("other:tpm", 100)], 10, 1), None);
     }
 }

@@ -131,28 +131,18 @@ impl Meter {
                 let limit = u64::from(limit);
                 let fits = |at_s| self.known(ring, &account, Windows::minute, at_s).requests < limit;
                 if !fits(now_s) {
-                    full.note(
-                        until(now_s, MINUTES_S, fits),
-                        bound(limit, "requests a minute", &account),
-                    );
+                    full.note(until(now_s, MINUTES_S, fits), bound(limit, "requests a minute", &account));
                 }
             }
         }
         full.refuse()?;
-        let one = Amount {
-            requests: 1,
-            tokens: 0,
-        };
+        let one = Amount { requests: 1, tokens: 0 };
         let accounts: Vec<Account> = accounts(key, record, model).map(|(account, _)| account).collect();
         for account in &accounts {
             self.running.entry(account.clone()).or_default().requests += 1;
             self.spend(account, one, deferred.as_mut(), now_s);
         }
-        Ok(Reserved {
-            accounts,
-            tokens: 0,
-            deferred,
-        })
+        Ok(Reserved { accounts, tokens: 0, deferred })
     }
 
     /// Reserves tokens for a request, prompt and answers together, in place of those before.
@@ -175,18 +165,8 @@ impl Meter {
             let held = self.running.get(account).map_or(0, |running| running.reserved);
             let held = held.saturating_sub(reserved.tokens);
             let checks: [(Option<u64>, &str, Window, u64); 2] = [
-                (
-                    limits.tokens_per_minute,
-                    TOKENS_A_MINUTE,
-                    Windows::minute,
-                    MINUTES_S,
-                ),
-                (
-                    limits.tokens_per_day,
-                    TOKENS_A_DAY,
-                    Windows::day,
-                    until_midnight_s(now_s),
-                ),
+                (limits.tokens_per_minute, TOKENS_A_MINUTE, Windows::minute, MINUTES_S),
+                (limits.tokens_per_day, TOKENS_A_DAY, Windows::day, until_midnight_s(now_s)),
             ];
             for (limit, of, window, at_most) in checks {
                 let Some(limit) = limit else {
@@ -195,11 +175,7 @@ impl Meter {
                 let bound = bound(limit, of, account);
                 // A line of a job may exceed a minute's limit, and must not need a minute without other requests.
                 let may_exceed = reserved.deferred.is_some() && of == TOKENS_A_MINUTE;
-                let tokens = if may_exceed {
-                    tokens.min(limit.div_ceil(2))
-                } else {
-                    tokens
-                };
+                let tokens = if may_exceed { tokens.min(limit.div_ceil(2)) } else { tokens };
                 if tokens > limit {
                     let needed = tokens;
                     return Err(Denied::TooMuch { needed, bound });
@@ -260,12 +236,7 @@ impl Meter {
                 running.reserved = running.reserved.saturating_sub(of_reserved);
             }
             let requests = 0;
-            self.spend(
-                account,
-                Amount { requests, tokens },
-                reserved.deferred.as_mut(),
-                now_s,
-            );
+            self.spend(account, Amount { requests, tokens }, reserved.deferred.as_mut(), now_s);
         }
     }
 
@@ -298,19 +269,11 @@ impl Meter {
                 if let Some(amount) = self.fresh.remove(&at) {
                     let (account, minute) = at;
                     let at_s = minute * MINUTE_S;
-                    spent.push(Spent {
-                        account,
-                        at_s,
-                        amount,
-                    });
+                    spent.push(Spent { account, at_s, amount });
                 }
             }
             self.number += 1;
-            self.sent = Some(Batch {
-                instance: self.instance,
-                number: self.number,
-                spent,
-            });
+            self.sent = Some(Batch { instance: self.instance, number: self.number, spent });
         }
         self.sent.clone()
     }
@@ -338,10 +301,7 @@ impl Meter {
         if amount == Amount::default() {
             return;
         }
-        self.own
-            .entry(account.clone())
-            .or_default()
-            .add(now_s, now_s, amount);
+        self.own.entry(account.clone()).or_default().add(now_s, now_s, amount);
         if let Some(deferred) = deferred {
             return deferred.add(account.clone(), now_s, amount);
         }
@@ -403,18 +363,12 @@ fn limits_of<'a>(account: &Account, record: &'a KeyRecord) -> Option<&'a KeyLimi
 }
 
 fn bound(limit: u64, of: &'static str, account: &Account) -> Bound {
-    Bound {
-        limit,
-        of,
-        model: account.model.clone(),
-    }
+    Bound { limit, of, model: account.model.clone() }
 }
 
 /// Seconds until something fits, if nothing else comes; `at_most` where sliding minutes do not help.
 fn until(now_s: u64, at_most: u64, fits: impl Fn(u64) -> bool) -> u64 {
-    (1..MINUTES_S)
-        .find(|wait_s| fits(now_s + wait_s))
-        .unwrap_or(at_most)
+    (1..MINUTES_S).find(|wait_s| fits(now_s + wait_s)).unwrap_or(at_most)
 }
 
 #[cfg(test)]

@@ -27,14 +27,9 @@ impl KeyRing {
         let record = self.valid(key.id(), now_s)?;
         let shown = key.hash();
         let is_present = is_same(&shown, &record.secret);
-        let is_before = record
-            .before
-            .is_some_and(|(hash, until_s)| is_same(&shown, &hash) && now_s < until_s);
-        if is_present || is_before {
-            Ok(record)
-        } else {
-            Err(Denied::Invalid)
-        }
+        let is_before =
+            record.before.is_some_and(|(hash, until_s)| is_same(&shown, &hash) && now_s < until_s);
+        if is_present || is_before { Ok(record) } else { Err(Denied::Invalid) }
     }
 
     /// The record of a key that has not expired. Checks no secret.

@@ -76,10 +76,7 @@ impl FromStr for KeySecret {
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| NotAKey)?;
         let bytes: [u8; 2 * HALF] = bytes.try_into().map_err(|_| NotAKey)?;
         let half = |at: usize| <[u8; HALF]>::try_from(&bytes[at..at + HALF]).map_err(|_| NotAKey);
-        Ok(Self {
-            id: KeyId::from_bits(u128::from_be_bytes(half(0)?)),
-            secret: half(HALF)?,
-        })
+        Ok(Self { id: KeyId::from_bits(u128::from_be_bytes(half(0)?)), secret: half(HALF)? })
     }
 }
 

@@ -178,10 +178,8 @@ impl Authority {
         params.not_after = at(pomona_clocks::latest_s()) + LEAF_VALIDITY;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let text = |text: String| text.try_into().map_err(certificate_error);
         params.subject_alt_names = vec![
             SanType::DnsName(text(role.server_name(self.cluster))?),

@@ -23,11 +23,9 @@ impl CloseCode {
     }
 
     pub(crate) fn decode(code: u64, reason: &[u8]) -> Option<Self> {
-        [Self::Revoked, Self::DuplicateCoordinator, Self::Stopped]
-            .into_iter()
-            .find(|known| {
-                code == *known as u64 || (code == 0 && reason.starts_with(known.phrase().as_bytes()))
-            })
+        [Self::Revoked, Self::DuplicateCoordinator, Self::Stopped].into_iter().find(|known| {
+            code == *known as u64 || (code == 0 && reason.starts_with(known.phrase().as_bytes()))
+        })
     }
 }
 
@@ -41,21 +39,13 @@ mod tests {
             (2, "any text", Some(CloseCode::Revoked)),
             (3, "", Some(CloseCode::DuplicateCoordinator)),
             (0, "this node was revoked", Some(CloseCode::Revoked)),
-            (
-                0,
-                "duplicate coordinator: coordinator 2 runs",
-                Some(CloseCode::DuplicateCoordinator),
-            ),
+            (0, "duplicate coordinator: coordinator 2 runs", Some(CloseCode::DuplicateCoordinator)),
             (0, "the name `this node was revoked` is taken", None),
             (1, "this node was revoked", None),
             (4, "", Some(CloseCode::Stopped)),
             (5, "", None),
         ] {
-            assert_eq!(
-                CloseCode::decode(code, reason.as_bytes()),
-                decoded,
-                "{code} {reason}"
-            );
+            assert_eq!(CloseCode::decode(code, reason.as_bytes()), decoded, "{code} {reason}");
         }
     }
 }

@@ -75,10 +75,7 @@ impl Contacts {
             }
             return;
         }
-        let hints = self
-            .contacts
-            .values()
-            .filter(|contact| contact.source == Source::Hint);
+        let hints = self.contacts.values().filter(|contact| contact.source == Source::Hint);
         if source == Source::Hint && hints.count() >= limits::CONTACTS / 2 {
             // The one that failed most makes room; one that never failed keeps its place.
             let worst = self
@@ -95,14 +92,7 @@ impl Contacts {
         if self.contacts.len() >= limits::CONTACTS {
             return;
         }
-        let contact = Contact {
-            source,
-            peer,
-            failures: 0,
-            next: now,
-            dialling: false,
-            answered: None,
-        };
+        let contact = Contact { source, peer, failures: 0, next: now, dialling: false, answered: None };
         self.contacts.insert(address, contact);
     }
 
@@ -136,9 +126,7 @@ impl Contacts {
 
     /// Whether the coordinator at an address is known: one answered there, or is said to be there.
     pub fn has_peer(&self, address: SocketAddr) -> bool {
-        self.contacts
-            .get(&address)
-            .is_some_and(|contact| contact.peer.is_some())
+        self.contacts.get(&address).is_some_and(|contact| contact.peer.is_some())
     }
 
     /// The next address to dial, if one is due; it counts as being dialled until
@@ -246,10 +234,8 @@ impl Contacts {
 
     /// When [`Contacts::next_dial`] is due next, if ever.
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let waiting = self
-            .contacts
-            .values()
-            .filter(|contact| !contact.dialling && !is_live(&self.live, contact));
+        let waiting =
+            self.contacts.values().filter(|contact| !contact.dialling && !is_live(&self.live, contact));
         let due = |contact: &Contact| match (contact.source, self.hint_dialled) {
             (Source::Hint, Some(at)) => contact.next.max(at + HINT_DIAL_INTERVAL),
             _ => contact.next,

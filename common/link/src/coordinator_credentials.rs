@@ -68,9 +68,7 @@ pub fn read_number(folder: &Path) -> Result<Option<u64>, LinkError> {
     }
     let text = fs::read_to_string(&path).map_err(file_error(&path))?;
     let number = text.trim().parse();
-    number
-        .map(Some)
-        .map_err(|_| LinkError::Certificate(format!("{} is damaged", path.display())))
+    number.map(Some).map_err(|_| LinkError::Certificate(format!("{} is damaged", path.display())))
 }
 
 /// Keeps the number of a coordinator.

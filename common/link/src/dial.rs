@@ -27,11 +27,7 @@ pub(crate) async fn open(
     let config = tls::client_config(identity, purpose.protocols(newest))?;
     let of_a_node = matches!(purpose, Purpose::Weights | Purpose::DialBack);
     // Server names tell the kind of process, not which one.
-    let kind = if of_a_node {
-        Role::Node(NodeId::from_bits(0))
-    } else {
-        Role::Coordinator(0)
-    };
+    let kind = if of_a_node { Role::Node(NodeId::from_bits(0)) } else { Role::Coordinator(0) };
     let name = kind.server_name(identity.cluster());
     let connection = connect(socket, config, address, &name).await?;
     let peer = tls::peer(&connection, identity.cluster())?;
@@ -57,13 +53,12 @@ pub(crate) async fn connect(
 ) -> Result<quinn::Connection, LinkError> {
     let failed = |reason: String| LinkError::Connect { address, reason };
     let routed = dial_back::socket_toward(address);
-    let connecting = routed
-        .as_ref()
-        .unwrap_or(endpoint)
-        .connect_with(config, address, server_name)
-        .map_err(|error| match error {
-            quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
-            error => failed(error.to_string()),
+    let connecting =
+        routed.as_ref().unwrap_or(endpoint).connect_with(config, address, server_name).map_err(|error| {
+            match error {
+                quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
+                error => failed(error.to_string()),
+            }
         })?;
     tokio::time::timeout(limits::QUIC_HANDSHAKE_TIMEOUT, connecting)
         .await
@@ -105,10 +100,7 @@ mod tests {
 
         // No system sends to port 0.
         let error = explain_timeout(([127, 0, 0, 1], 0).into());
-        assert!(
-            matches!(&error, LinkError::Send(refused) if refused.errno().is_some()),
-            "{error}"
-        );
+        assert!(matches!(&error, LinkError::Send(refused) if refused.errno().is_some()), "{error}");
         assert!(error.to_string().contains("os error"), "{error}");
         Ok(())
     }

@@ -106,9 +106,7 @@ impl DialBackPort {
 impl Drop for DialBackPort {
     fn drop(&mut self) {
         let own = self.socket.local_addr().ok();
-        ROUTES
-            .lock()
-            .retain(|(_, socket)| socket.local_addr().ok() != own);
+        ROUTES.lock().retain(|(_, socket)| socket.local_addr().ok() != own);
     }
 }
 
@@ -152,8 +150,7 @@ async fn authenticate(incoming: quinn::Incoming, identity: &Identity) -> Result<
     let peer = tls::peer(&connection, identity.cluster());
     farewell::close(&connection, 0, b"done");
     let role = peer?.role;
-    role.coordinator()
-        .ok_or_else(|| failed(format!("{role} may not do this")))
+    role.coordinator().ok_or_else(|| failed(format!("{role} may not do this")))
 }
 
 fn server_config(identity: Option<&Identity>) -> Result<quinn::ServerConfig, LinkError> {

@@ -142,9 +142,7 @@ impl Endpoint {
     /// # Errors
     /// The socket is gone.
     pub fn local_address(&self) -> Result<SocketAddr, LinkError> {
-        self.inner
-            .local_addr()
-            .map_err(|error| LinkError::Closed(error.to_string()))
+        self.inner.local_addr().map_err(|error| LinkError::Closed(error.to_string()))
     }
 
     /// Opens a session with the coordinator at `address`, or for weights and dial-backs with the node there.
@@ -172,11 +170,7 @@ impl Endpoint {
                 continue;
             };
             let identity = self.lock().clone();
-            return Some(Incoming {
-                incoming,
-                identity,
-                _permit: permit,
-            });
+            return Some(Incoming { incoming, identity, _permit: permit });
         }
     }
 
@@ -215,10 +209,7 @@ impl Incoming {
     pub async fn finish(self) -> Result<Accepted, LinkError> {
         let address = self.incoming.remote_address();
         let failed = |reason: String| LinkError::Connect { address, reason };
-        let connecting = self
-            .incoming
-            .accept()
-            .map_err(|error| failed(error.to_string()))?;
+        let connecting = self.incoming.accept().map_err(|error| failed(error.to_string()))?;
         let connection = tokio::time::timeout(limits::QUIC_HANDSHAKE_TIMEOUT, connecting)
             .await
             .map_err(|_| failed("the handshake timed out".to_owned()))?
@@ -232,10 +223,9 @@ impl Incoming {
         if let Some(Purpose::Join | Purpose::Renew) = purpose {
             // Members have no need to join, and a certificate would mean nothing here.
             return match connection.peer_identity() {
-                Some(_) => Err(refused(
-                    &connection,
-                    "the peer is already a member, so it cannot join".to_owned(),
-                )),
+                Some(_) => {
+                    Err(refused(&connection, "the peer is already a member, so it cannot join".to_owned()))
+                }
                 None if purpose == Some(Purpose::Join) => Ok(Accepted::Joining(Joining::new(connection))),
                 None => Ok(Accepted::Renewing(Renewing::new(connection, self.identity))),
             };
@@ -251,9 +241,7 @@ impl Incoming {
             farewell::close(&connection, 1, why.as_bytes());
             return Err(failed(why));
         }
-        Ok(Accepted::Session(Session::new(
-            connection, peer, purpose, version,
-        )))
+        Ok(Accepted::Session(Session::new(connection, peer, purpose, version)))
     }
 }
 

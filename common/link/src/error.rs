@@ -32,10 +32,7 @@ pub enum LinkError {
     NoAnswer(std::net::SocketAddr),
     /// The session was refused.
     #[error("no session with {address}: {reason}")]
-    Connect {
-        address: std::net::SocketAddr,
-        reason: String,
-    },
+    Connect { address: std::net::SocketAddr, reason: String },
     /// No session in time, because the system refuses the datagrams.
     #[error(transparent)]
     Send(#[from] crate::SendError),

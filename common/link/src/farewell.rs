@@ -30,10 +30,7 @@ pub(crate) struct Windows(Arc<CubicConfig>);
 
 impl ControllerFactory for Windows {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        Box::new(Window {
-            inner: self.0.clone().build(now, current_mtu),
-            opened: Arc::default(),
-        })
+        Box::new(Window { inner: self.0.clone().build(now, current_mtu), opened: Arc::default() })
     }
 }
 
@@ -58,8 +55,7 @@ impl Controller for Window {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.inner
-            .on_congestion_event(now, sent, is_persistent, lost_bytes);
+        self.inner.on_congestion_event(now, sent, is_persistent, lost_bytes);
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
@@ -79,10 +75,7 @@ impl Controller for Window {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self {
-            inner: self.inner.clone_box(),
-            opened: self.opened.clone(),
-        })
+        Box::new(Self { inner: self.inner.clone_box(), opened: self.opened.clone() })
     }
 
     fn initial_window(&self) -> u64 {

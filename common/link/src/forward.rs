@@ -36,9 +36,7 @@ impl Forwarding<'_> {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let read = timeout(self.stall_timeout, from.read(&mut buffer)).await;
-            let len = read
-                .map_err(|_| LinkError::Deadline(self.stall_timeout))?
-                .map_err(closed)?;
+            let len = read.map_err(|_| LinkError::Deadline(self.stall_timeout))?.map_err(closed)?;
             if len == 0 {
                 return Ok(());
             }
@@ -50,9 +48,7 @@ impl Forwarding<'_> {
                 throttle.admit(len).await;
             }
             let written = timeout(SEND_TIMEOUT, to.write_all(&buffer[..len])).await;
-            written
-                .map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?
-                .map_err(closed)?;
+            written.map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?.map_err(closed)?;
         }
     }
 }
@@ -86,11 +82,7 @@ async fn copy_and_close(
     stall_timeout: Duration,
     bytes: &mut u64,
 ) -> Result<(), LinkError> {
-    let forwarding = Forwarding {
-        throttle: None,
-        max_bytes: u64::MAX,
-        stall_timeout,
-    };
+    let forwarding = Forwarding { throttle: None, max_bytes: u64::MAX, stall_timeout };
     forwarding.copy(&mut from, &mut to, bytes).await?;
     // Fails only when the reader has left already.
     let _ = to.shutdown().await;

@@ -28,9 +28,7 @@ impl GivenAddresses {
     pub const MAX: usize = 16;
 
     pub fn in_state(state: &Path) -> Self {
-        Self {
-            state: state.to_owned(),
-        }
+        Self { state: state.to_owned() }
     }
 
     /// The addresses; none without the file.

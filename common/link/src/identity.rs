@@ -127,10 +127,7 @@ impl Identity {
 
     /// The same process with another certificate, PEM, for its key.
     pub fn with_certificate(self, certificate_pem: String) -> Self {
-        Self {
-            certificate_pem,
-            ..self
-        }
+        Self { certificate_pem, ..self }
     }
 }
 

@@ -81,10 +81,8 @@ pub async fn join(
     token: &JoinToken,
     applicant: &Applicant,
 ) -> Result<Joined, LinkError> {
-    let config = tls::join_config(
-        Arc::new(PinnedAuthority(token.authority())),
-        Purpose::Join.protocols(u16::MAX),
-    )?;
+    let config =
+        tls::join_config(Arc::new(PinnedAuthority(token.authority())), Purpose::Join.protocols(u16::MAX))?;
     let outgoing = UnauthenticatedExchange::dial(address, config, token.cluster()).await?;
     let joined = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange(&outgoing, address, token, applicant))
         .await
@@ -115,11 +113,7 @@ async fn exchange(
     request.signature = key.sign(&transcript).map_err(certificate_error)?;
     match outgoing.send_request::<_, JoinAnswer>(&request).await? {
         JoinAnswer::Refused(why) => Err(LinkError::refusal(why)),
-        JoinAnswer::Admitted {
-            certificate,
-            mut coordinators,
-            approved,
-        } => {
+        JoinAnswer::Admitted { certificate, mut coordinators, approved } => {
             // The address that was reached comes first: it is known to work from here.
             coordinators.retain(|other| *other != address);
             coordinators.insert(0, address);
@@ -131,17 +125,9 @@ async fn exchange(
                 key_pem: key.serialize_pem(),
                 coordinators,
             };
-            Ok(Joined::Node {
-                membership,
-                key: fingerprint_of(key.der_bytes()),
-                approved,
-            })
+            Ok(Joined::Node { membership, key: fingerprint_of(key.der_bytes()), approved })
         }
-        JoinAnswer::Coordinator {
-            number,
-            sealed_key,
-            mut coordinators,
-        } => {
+        JoinAnswer::Coordinator { number, sealed_key, mut coordinators } => {
             if !coordinators.iter().any(|(_, other)| *other == address) {
                 // No coordinator has number 0: the address counts.
                 coordinators.push((0, address));
@@ -276,9 +262,7 @@ impl ServerCertVerifier for PinnedAuthority {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        tls::provider()
-            .signature_verification_algorithms
-            .supported_schemes()
+        tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -316,10 +300,7 @@ mod tests {
             signature: Vec::new(),
         };
         let text = transcript(&request, exporter);
-        request.proof = hmac::sign(&proof_key(verifier), &text)
-            .as_ref()
-            .try_into()
-            .unwrap_or_default();
+        request.proof = hmac::sign(&proof_key(verifier), &text).as_ref().try_into().unwrap_or_default();
         request.signature = key.sign(&text)?;
         Ok(request)
     }
@@ -329,49 +310,21 @@ mod tests {
         let (key, verifier, session) = (KeyPair::generate()?, TokenVerifier([5; 32]), [6; 32]);
         let good = request(&key, verifier, &session)?;
         let hold = |request: &JoinRequest, session: &[u8; 32], verifier| {
-            Proofs {
-                transcript: transcript(request, session),
-                exporter: *session,
-            }
-            .hold(request, verifier)
+            Proofs { transcript: transcript(request, session), exporter: *session }.hold(request, verifier)
         };
         assert!(hold(&good, &session, verifier));
         assert!(!hold(&good, &[7; 32], verifier), "relayed into another session");
         assert!(!hold(&good, &session, TokenVerifier([4; 32])), "another secret");
         let other_key = KeyPair::generate()?.der_bytes().to_vec();
         for changed in [
-            JoinRequest {
-                node: NodeId::from_bits(3),
-                ..good.clone()
-            },
-            JoinRequest {
-                token: TokenId::from_bits(3),
-                ..good.clone()
-            },
-            JoinRequest {
-                name: "studi0".into(),
-                ..good.clone()
-            },
-            JoinRequest {
-                public_key: other_key,
-                ..good.clone()
-            },
-            JoinRequest {
-                public_key: vec![4; 65],
-                ..good.clone()
-            },
-            JoinRequest {
-                public_key: Vec::new(),
-                ..good.clone()
-            },
-            JoinRequest {
-                signature: Vec::new(),
-                ..good.clone()
-            },
-            JoinRequest {
-                proof: [0; 32],
-                ..good
-            },
+            JoinRequest { node: NodeId::from_bits(3), ..good.clone() },
+            JoinRequest { token: TokenId::from_bits(3), ..good.clone() },
+            JoinRequest { name: "studi0".into(), ..good.clone() },
+            JoinRequest { public_key: other_key, ..good.clone() },
+            JoinRequest { public_key: vec![4; 65], ..good.clone() },
+            JoinRequest { public_key: Vec::new(), ..good.clone() },
+            JoinRequest { signature: Vec::new(), ..good.clone() },
+            JoinRequest { proof: [0; 32], ..good },
         ] {
             assert!(!hold(&changed, &session, verifier), "{changed:?}");
         }

@@ -31,13 +31,8 @@ enum Outcome {
     Nothing,
 }
 
-const CLIENTS: [Client; 5] = [
-    Client::Anonymous,
-    Client::Node,
-    Client::Coordinator,
-    Client::NodeOfOthers,
-    Client::CoordinatorOfOthers,
-];
+const CLIENTS: [Client; 5] =
+    [Client::Anonymous, Client::Node, Client::Coordinator, Client::NodeOfOthers, Client::CoordinatorOfOthers];
 
 /// What design and `security.md` allow; the rest is refused.
 fn allowed(client: Client, purpose: Purpose, at_a_node: bool) -> Outcome {

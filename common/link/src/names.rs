@@ -34,10 +34,9 @@ impl Names {
     pub(crate) fn set(&mut self, given: &[HostPort]) {
         self.0.retain(|name, _| given.contains(name));
         for name in given.iter().take(MAX_ADDRESSES) {
-            self.0.entry(name.clone()).or_insert_with(|| Name {
-                addresses: Vec::from_iter(name.socket_addr()),
-                ..Name::default()
-            });
+            self.0
+                .entry(name.clone())
+                .or_insert_with(|| Name { addresses: Vec::from_iter(name.socket_addr()), ..Name::default() });
         }
     }
 

@@ -55,19 +55,12 @@ async fn both_ends_detect_a_one_way_partition() -> Result<(), Box<dyn std::error
     let server = Endpoint::server(loopback(), authority.issue(Role::Coordinator(1))?)?;
     let client = Endpoint::client(loopback(), authority.issue(Role::Node(NodeId::from_bits(7)))?)?;
     // Also when more waits to be sent than the line has room for.
-    for (direction, busy) in [
-        (Direction::Up, false),
-        (Direction::Down, false),
-        (Direction::Down, true),
-    ] {
+    for (direction, busy) in [(Direction::Up, false), (Direction::Down, false), (Direction::Down, true)] {
         let cut = Mutex::new(None);
         let near = UdpSocket::bind(loopback()).await?;
         let address = near.local_addr()?;
         let accepted = async {
-            let incoming = server
-                .accept()
-                .await
-                .ok_or_else(|| LinkError::Closed("closed".into()))?;
+            let incoming = server.accept().await.ok_or_else(|| LinkError::Closed("closed".into()))?;
             match incoming.finish().await? {
                 Accepted::Session(session) => Ok(session),
                 _ => Err(LinkError::Closed("no session".into())),
@@ -85,10 +78,7 @@ async fn both_ends_detect_a_one_way_partition() -> Result<(), Box<dyn std::error
             }
             tokio::join!(here.ended(), there.ended());
             let took = began.elapsed();
-            assert!(
-                took < Duration::from_millis(3200),
-                "{direction:?}, busy {busy}: {took:?}"
-            );
+            assert!(took < Duration::from_millis(3200), "{direction:?}, busy {busy}: {took:?}");
             Ok::<(), LinkError>(())
         };
         tokio::select! {

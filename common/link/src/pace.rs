@@ -24,10 +24,7 @@ struct Inner {
 impl TransferThrottle {
     /// Asks `is_busy` before every chunk.
     pub fn new(is_busy: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Inner {
-            is_busy: Box::new(is_busy),
-            paid: Mutex::new(Instant::now()),
-        }))
+        Self(Arc::new(Inner { is_busy: Box::new(is_busy), paid: Mutex::new(Instant::now()) }))
     }
 
     /// Waits until this many bytes may go.

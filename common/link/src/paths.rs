@@ -123,16 +123,9 @@ impl Paths {
 impl Peer {
     fn faster(&self) -> Option<FasterPath> {
         let in_use = *self.round_trips.get(&self.in_use?)?;
-        let (address, round_trip) = self
-            .round_trips
-            .iter()
-            .min_by_key(|(_, round_trip)| **round_trip)?;
+        let (address, round_trip) = self.round_trips.iter().min_by_key(|(_, round_trip)| **round_trip)?;
         let is_faster = *round_trip < in_use / 2 && *round_trip + MIN_RTT_IMPROVEMENT < in_use;
-        is_faster.then_some(FasterPath {
-            address: *address,
-            round_trip: *round_trip,
-            in_use,
-        })
+        is_faster.then_some(FasterPath { address: *address, round_trip: *round_trip, in_use })
     }
 }
 
@@ -149,13 +142,11 @@ mod tests {
 
     /// Measures both lines whenever they are due until `until`; when a change was asked for.
     fn follow(paths: &mut Paths, slow: u32, fast: u32, until: Duration) -> Option<(Duration, FasterPath)> {
-        (0..until.as_millis() as u64)
-            .map(Duration::from_millis)
-            .find_map(|now| {
-                let peer = paths.due(now)?;
-                let measured = [(at(1), MS * slow), (at(2), MS * fast)].into();
-                Some((now, paths.measured(peer, measured)?))
-            })
+        (0..until.as_millis() as u64).map(Duration::from_millis).find_map(|now| {
+            let peer = paths.due(now)?;
+            let measured = [(at(1), MS * slow), (at(2), MS * fast)].into();
+            Some((now, paths.measured(peer, measured)?))
+        })
     }
 
     #[test]
@@ -179,11 +170,7 @@ mod tests {
         assert_eq!((when, faster.address), (SECOND * 6, at(2)));
         // Back on the slow line, with the fast one known: that is said at once.
         paths.ended(1);
-        assert_eq!(
-            paths.due(SECOND * 100),
-            None,
-            "nothing is measured without a session"
-        );
+        assert_eq!(paths.due(SECOND * 100), None, "nothing is measured without a session");
         assert!(paths.began(1, at(1), MS * 8, SECOND * 100).is_some());
         for fast in [5, 8, 20] {
             let mut paths = Paths::default();
@@ -202,10 +189,7 @@ mod tests {
             let Some(peer) = paths.due(now) else {
                 continue;
             };
-            if paths
-                .measured(peer, [(at(1), MS * 8), (at(2), MS)].into())
-                .is_some()
-            {
+            if paths.measured(peer, [(at(1), MS * 8), (at(2), MS)].into()).is_some() {
                 changes += 1;
                 paths.changes(1, now);
                 paths.began(1, at(2), MS, now);

@@ -108,9 +108,7 @@ impl Purpose {
     /// Unsupported versions are listed too: a failed handshake could not tell the peer why it is refused.
     pub(crate) fn protocols(self, newest: u16) -> Vec<Vec<u8>> {
         let versions = (1..=self.newest().min(newest)).rev();
-        versions
-            .map(|version| format!("{}/{version}", self.name()).into_bytes())
-            .collect()
+        versions.map(|version| format!("{}/{version}", self.name()).into_bytes()).collect()
     }
 
     pub(crate) fn of_protocol(protocol: &[u8]) -> Option<(Self, u16)> {
@@ -123,10 +121,8 @@ impl Purpose {
     pub(crate) fn admits(self, role: Role) -> bool {
         matches!(
             (self, role),
-            (
-                Purpose::Control | Purpose::Weights | Purpose::RelayedWeights | Purpose::Give,
-                Role::Node(_)
-            ) | (Purpose::Raft, Role::Coordinator(_))
+            (Purpose::Control | Purpose::Weights | Purpose::RelayedWeights | Purpose::Give, Role::Node(_))
+                | (Purpose::Raft, Role::Coordinator(_))
         )
     }
 }

@@ -40,9 +40,7 @@ async fn send_request(outgoing: &UnauthenticatedExchange, identity: &Identity) -
     let request = RenewRequest {
         certificate: identity.certificate_pem.clone(),
         public_key: key.der_bytes().to_vec(),
-        signature: key
-            .sign(&exporter(&outgoing.connection, EXPORTER_LABEL)?)
-            .map_err(certificate_error)?,
+        signature: key.sign(&exporter(&outgoing.connection, EXPORTER_LABEL)?).map_err(certificate_error)?,
     };
     match outgoing.send_request(&request).await? {
         RenewAnswer::Renewed { certificate } => Ok(certificate),
@@ -67,10 +65,7 @@ pub struct Renewing {
 
 impl Renewing {
     pub(crate) fn new(connection: quinn::Connection, own: Identity) -> Self {
-        Self {
-            incoming: IncomingExchange::new(connection),
-            own,
-        }
+        Self { incoming: IncomingExchange::new(connection), own }
     }
 
     /// Reads the request, checks its proofs, lets `decide` answer it, sends the answer.
@@ -88,9 +83,7 @@ impl Renewing {
                 Err(error) => RenewAnswer::Refused(error.to_string()),
             }
         };
-        self.incoming
-            .serve((EXPORTER_LABEL, b"renewal ended"), checked)
-            .await
+        self.incoming.serve((EXPORTER_LABEL, b"renewal ended"), checked).await
     }
 }
 
@@ -106,9 +99,5 @@ fn check(request: RenewRequest, own: &Identity, exporter: &[u8; 32]) -> Result<R
     let key = signature::UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_ASN1, &request.public_key);
     key.verify(exporter, &request.signature)
         .map_err(|_| wrong("invalid signature: the requester does not hold the private key"))?;
-    Ok(Renewal {
-        node,
-        key: peer.key,
-        public_key: request.public_key,
-    })
+    Ok(Renewal { node, key: peer.key, public_key: request.public_key })
 }

@@ -63,11 +63,7 @@ pub fn probe_send(address: SocketAddr) -> Result<(), SendError> {
         socket.set_nonblocking(true)?;
         socket.send_to(&PROBE_DATAGRAM, address)
     };
-    send().map(drop).map_err(|error| SendError {
-        address,
-        error,
-        is_macos: cfg!(target_os = "macos"),
-    })
+    send().map(drop).map_err(|error| SendError { address, error, is_macos: cfg!(target_os = "macos") })
 }
 
 #[cfg(test)]
@@ -77,11 +73,7 @@ mod tests {
     use super::*;
 
     fn refused(ip: [u8; 4], kind: io::ErrorKind, is_macos: bool) -> SendError {
-        SendError {
-            address: (ip, 7712).into(),
-            error: kind.into(),
-            is_macos,
-        }
+        SendError { address: (ip, 7712).into(), error: kind.into(), is_macos }
     }
 
     #[test]
@@ -98,27 +90,11 @@ mod tests {
         use io::ErrorKind::{HostUnreachable, NetworkUnreachable, PermissionDenied};
         let (peer, group, loopback) = ([192, 0, 2, 1], [224, 0, 0, 251], [127, 0, 0, 1]);
         for (error, is_denial, remedy) in [
-            (
-                refused(peer, HostUnreachable, true),
-                true,
-                "if that machine is on, allow",
-            ),
-            (
-                refused(group, HostUnreachable, true),
-                true,
-                "if this Mac is on a network, allow",
-            ),
-            (
-                refused(loopback, HostUnreachable, true),
-                false,
-                "check the address",
-            ),
+            (refused(peer, HostUnreachable, true), true, "if that machine is on, allow"),
+            (refused(group, HostUnreachable, true), true, "if this Mac is on a network, allow"),
+            (refused(loopback, HostUnreachable, true), false, "check the address"),
             (refused(peer, HostUnreachable, false), false, "check the address"),
-            (
-                refused(peer, NetworkUnreachable, true),
-                false,
-                "check the address",
-            ),
+            (refused(peer, NetworkUnreachable, true), false, "check the address"),
             (refused(peer, PermissionDenied, false), false, "firewall"),
         ] {
             let text = error.to_string();

@@ -63,13 +63,7 @@ impl SilenceWatchdog {
 impl Session {
     pub(crate) fn new(connection: quinn::Connection, peer: Peer, purpose: Purpose, version: u16) -> Self {
         let watch = Arc::new(SilenceWatchdog::start(connection.clone()));
-        Self {
-            connection,
-            peer,
-            purpose,
-            version,
-            _watch: watch,
-        }
+        Self { connection, peer, purpose, version, _watch: watch }
     }
 
     pub fn peer(&self) -> Peer {
@@ -190,11 +184,7 @@ pub struct FrameSender {
 
 impl FrameSender {
     pub(crate) fn new(inner: quinn::SendStream, version: u16) -> Self {
-        Self {
-            inner,
-            version,
-            finished: false,
-        }
+        Self { inner, version, finished: false }
     }
 
     /// Sends one frame, or nothing if the message is newer than the peer's protocol version. Such messages are notices
@@ -321,10 +311,7 @@ pub struct FrameReceiver {
 
 impl FrameReceiver {
     pub(crate) fn new(inner: quinn::RecvStream) -> Self {
-        Self {
-            inner,
-            partial: Vec::new(),
-        }
+        Self { inner, partial: Vec::new() }
     }
 
     /// The next frame; `None` at the end of the stream. Cancel-safe: what was read of a frame is

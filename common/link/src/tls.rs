@@ -142,8 +142,7 @@ fn is_valid_at(der: &CertificateDer<'_>, authority_pem: &str, at: Duration) -> b
         let leaf = webpki::EndEntityCert::try_from(der).ok()?;
         let (at, usage) = (UnixTime::since_unix_epoch(at), webpki::KeyUsage::client_auth());
         let algorithms = provider().signature_verification_algorithms.all;
-        leaf.verify_for_usage(algorithms, &anchors, &[], at, usage, None, None)
-            .ok()?;
+        leaf.verify_for_usage(algorithms, &anchors, &[], at, usage, None, None).ok()?;
         Some(())
     };
     verify().is_some()
@@ -201,18 +200,12 @@ pub(crate) fn authority_of(connection: &quinn::Connection, pin: KeyPrint) -> Res
         .chunks(64)
         .map(|line| String::from_utf8_lossy(line).into_owned())
         .collect();
-    Ok(format!(
-        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
-        lines.join("\n")
-    ))
+    Ok(format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n")))
 }
 
 fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
     let identity = connection.peer_identity()?;
-    identity
-        .downcast::<Vec<CertificateDer<'static>>>()
-        .ok()
-        .map(|chain| *chain)
+    identity.downcast::<Vec<CertificateDer<'static>>>().ok().map(|chain| *chain)
 }
 
 /// The purpose and protocol version that the handshake agreed on.
@@ -226,12 +219,7 @@ pub(crate) fn negotiated(connection: &quinn::Connection) -> Option<(Purpose, u16
 pub(crate) fn peer(connection: &quinn::Connection, cluster: ClusterId) -> Result<Peer, LinkError> {
     let wrong = |what: &str| LinkError::Certificate(what.to_owned());
     let chain = peer_chain(connection).ok_or_else(|| wrong("peer presented no certificate"))?;
-    named(
-        chain
-            .first()
-            .ok_or_else(|| wrong("peer presented no certificate"))?,
-        cluster,
-    )
+    named(chain.first().ok_or_else(|| wrong("peer presented no certificate"))?, cluster)
 }
 
 /// The peer that a verified certificate names.
@@ -265,11 +253,7 @@ impl TimeProvider for WallClock {
     }
 }
 
-type Material = (
-    Arc<RootCertStore>,
-    Vec<CertificateDer<'static>>,
-    PrivateKeyDer<'static>,
-);
+type Material = (Arc<RootCertStore>, Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn material(identity: &Identity) -> Result<Material, LinkError> {
     let mut roots = RootCertStore::empty();

@@ -59,12 +59,7 @@ impl JoinToken {
 
     /// What the cluster keeps of the secret.
     pub fn verifier(&self) -> TokenVerifier {
-        let text = [
-            b"pomona join token 1".as_slice(),
-            &self.id.bits().to_be_bytes(),
-            &self.secret,
-        ]
-        .concat();
+        let text = [b"pomona join token 1".as_slice(), &self.id.bits().to_be_bytes(), &self.secret].concat();
         TokenVerifier(sha256(&text))
     }
 }

@@ -11,11 +11,9 @@ fn read(certificate: &str, key: &str) -> Result<Certificates, TlsError> {
 
 #[test]
 fn der_and_a_chain_that_begins_with_its_root_are_read() {
-    for (certificate, key) in [
-        ("p256.crt", "p256.key"),
-        ("root-first.crt", "p256.key"),
-        ("p256.crt.der", "p256.key.der"),
-    ] {
+    for (certificate, key) in
+        [("p256.crt", "p256.key"), ("root-first.crt", "p256.key"), ("p256.crt.der", "p256.key.der")]
+    {
         assert_eq!(read(certificate, key).unwrap().hosts(), ["ai.test"]);
     }
 }
@@ -41,9 +39,6 @@ fn unusable_files_get_their_cause_and_the_way_out() {
         ("p256.crt", "p256.crt", "no complete private key", "swapped"),
     ] {
         let error = read(certificate, key).unwrap_err().to_string();
-        assert!(
-            error.contains(cause) && error.contains(advice),
-            "{certificate} {key}: {error}"
-        );
+        assert!(error.contains(cause) && error.contains(advice), "{certificate} {key}: {error}");
     }
 }

@@ -32,13 +32,7 @@ impl Coordinator {
         let identity = authority.issue(Role::Coordinator(1)).unwrap();
         let endpoint = Endpoint::server("127.0.0.1:0".parse().unwrap(), identity).unwrap();
         let address = endpoint.local_address().unwrap();
-        Self {
-            _folder: folder,
-            authority,
-            endpoint,
-            address,
-            asked: AtomicUsize::new(0),
-        }
+        Self { _folder: folder, authority, endpoint, address, asked: AtomicUsize::new(0) }
     }
 
     fn token(&self) -> JoinToken {
@@ -58,17 +52,9 @@ impl Coordinator {
                 }
                 let certificate = self
                     .authority
-                    .certify_node(
-                        request.node,
-                        pomona_link::Standing::Unapproved,
-                        &request.public_key,
-                    )
+                    .certify_node(request.node, pomona_link::Standing::Unapproved, &request.public_key)
                     .unwrap();
-                JoinAnswer::Admitted {
-                    certificate,
-                    coordinators: Vec::new(),
-                    approved: true,
-                }
+                JoinAnswer::Admitted { certificate, coordinators: Vec::new(), approved: true }
             })
             .await
     }
@@ -101,10 +87,7 @@ async fn a_machine_with_a_token_becomes_a_member_and_opens_sessions() {
         panic!("no session");
     };
     assert_eq!(session.peer().role, Role::Node(NODE));
-    assert_eq!(
-        session.peer().key,
-        join::fingerprint_of(&membership.public_key().unwrap())
-    );
+    assert_eq!(session.peer().key, join::fingerprint_of(&membership.public_key().unwrap()));
 }
 
 #[tokio::test]
@@ -126,10 +109,8 @@ async fn nothing_is_sent_to_a_coordinator_with_another_ca() {
     let (ours, impostor) = (Coordinator::start(1), Coordinator::start(1));
     let token = ours.token();
     let applicant = applicant();
-    let (served, joined) = tokio::join!(
-        impostor.admit_one(token.verifier()),
-        join::join(impostor.address, &token, &applicant)
-    );
+    let (served, joined) =
+        tokio::join!(impostor.admit_one(token.verifier()), join::join(impostor.address, &token, &applicant));
     assert!(served.is_err());
     assert!(joined.is_err());
     assert_eq!(impostor.asked.load(Ordering::Relaxed), 0);
@@ -141,16 +122,7 @@ async fn a_member_is_refused_on_the_join_protocol() {
     let coordinator = Coordinator::start(1);
     let identity = coordinator.authority.issue(Role::Node(NODE)).unwrap();
     let client = Endpoint::client("127.0.0.1:0".parse().unwrap(), identity).unwrap();
-    let accept = async {
-        coordinator
-            .endpoint
-            .accept()
-            .await
-            .unwrap()
-            .finish()
-            .await
-            .is_err()
-    };
+    let accept = async { coordinator.endpoint.accept().await.unwrap().finish().await.is_err() };
     let (refused, _) = tokio::join!(accept, client.dial(coordinator.address, Purpose::Join));
     assert!(refused);
 }

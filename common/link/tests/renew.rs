@@ -35,11 +35,7 @@ async fn ask(authority: &Authority, identity: &Identity) -> Result<String, LinkE
         };
         let decide = |renewal: renew::Renewal| async move {
             let certificate = authority
-                .certify_node(
-                    renewal.node,
-                    pomona_link::Standing::Unapproved,
-                    &renewal.public_key,
-                )
+                .certify_node(renewal.node, pomona_link::Standing::Unapproved, &renewal.public_key)
                 .unwrap();
             RenewAnswer::Renewed { certificate }
         };
@@ -117,13 +113,8 @@ async fn expired_certificate_renews_within_the_grace_period() {
         let renewed = identity.clone().with_certificate(renewed.unwrap());
         assert!(renewed.is_current() && gets_in(&authority, renewed).await);
     }
-    let swapped = identity
-        .clone()
-        .with_certificate(ask(&authority, &identity).await.unwrap());
-    let other_key = authority
-        .issue(node)
-        .unwrap()
-        .with_certificate(swapped.certificate_pem().to_owned());
+    let swapped = identity.clone().with_certificate(ask(&authority, &identity).await.unwrap());
+    let other_key = authority.issue(node).unwrap().with_certificate(swapped.certificate_pem().to_owned());
     for (whose, what) in [
         (&of_stranger, "of another authority"),
         (&of_coordinator, "of a coordinator"),
@@ -147,9 +138,7 @@ async fn ask_whoever(authority: &Authority, identity: &Identity) -> Result<Strin
     let serve = async {
         if let Ok(Accepted::Renewing(renewing)) = server.accept().await.unwrap().finish().await {
             let certificate = String::new();
-            let _ = renewing
-                .serve(|_| async { RenewAnswer::Renewed { certificate } })
-                .await;
+            let _ = renewing.serve(|_| async { RenewAnswer::Renewed { certificate } }).await;
         }
     };
     tokio::join!(renew::renew(address, identity), serve).0

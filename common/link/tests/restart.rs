@@ -20,10 +20,7 @@ fn short_lived(
 ) -> (SocketAddr, JoinHandle<()>) {
     let (bound, address) = mpsc::sync_channel(1);
     let thread = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let open = runtime.block_on(async {
             let endpoint = coordinator(&authority, ([127, 0, 0, 1], 0).into());
             bound.send(endpoint.local_address().unwrap()).unwrap();
@@ -51,9 +48,7 @@ async fn restarted_coordinator_resets_its_former_sessions() {
     tokio::time::sleep(pomona_common::limits::QUIC_KEEP_ALIVE).await;
 
     kill.send(()).unwrap();
-    tokio::task::spawn_blocking(move || first.join().unwrap())
-        .await
-        .unwrap();
+    tokio::task::spawn_blocking(move || first.join().unwrap()).await.unwrap();
     let _second = coordinator(&authority, address);
 
     assert_eq!(session.ended().await, "reset by peer");

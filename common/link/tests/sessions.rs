@@ -20,11 +20,8 @@ fn authority(cluster: u128) -> (tempfile::TempDir, Authority) {
 async fn node_and_coordinator_exchange_messages() {
     let (folder, authority) = authority(1);
     let authority_again = Authority::open(folder.path()).unwrap();
-    let server = Endpoint::server(
-        LOOPBACK.parse().unwrap(),
-        authority.issue(Role::Coordinator(1)).unwrap(),
-    )
-    .unwrap();
+    let server =
+        Endpoint::server(LOOPBACK.parse().unwrap(), authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
     let role = Role::Node(NodeId::from_bits(7));
     let client = Endpoint::client(LOOPBACK.parse().unwrap(), authority_again.issue(role).unwrap()).unwrap();
     let address = server.local_address().unwrap();
@@ -37,9 +34,7 @@ async fn node_and_coordinator_exchange_messages() {
         let (mut send, mut receive) = session.accept().await.unwrap();
         let hello: NodeMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
         assert!(matches!(hello, NodeMessage::Store { .. }));
-        send.send(&CoordinatorMessage::Welcome { version: "1".into() })
-            .await
-            .unwrap();
+        send.send(&CoordinatorMessage::Welcome { version: "1".into() }).await.unwrap();
         session.ended().await;
     };
     let ask = async {
@@ -108,11 +103,9 @@ async fn a_session_with_the_wrong_role_or_cluster_is_refused() {
         (&authority_other, Role::Coordinator(2), Purpose::Raft),
     ];
     for (authority, role, purpose) in cases {
-        let server = Endpoint::server(
-            LOOPBACK.parse().unwrap(),
-            authority_own.issue(Role::Coordinator(1)).unwrap(),
-        )
-        .unwrap();
+        let server =
+            Endpoint::server(LOOPBACK.parse().unwrap(), authority_own.issue(Role::Coordinator(1)).unwrap())
+                .unwrap();
         let client = Endpoint::client(LOOPBACK.parse().unwrap(), authority.issue(role).unwrap()).unwrap();
         let address = server.local_address().unwrap();
         let accepted = async { server.accept().await.unwrap().finish().await.is_ok() };
@@ -127,11 +120,9 @@ async fn a_session_with_the_wrong_role_or_cluster_is_refused() {
 async fn peers_negotiate_the_older_protocol_version() {
     let (_folder, authority) = authority(1);
     let role = Role::Node(NodeId::from_bits(7));
-    for (newest_server, newest_client, both) in [
-        (13, u16::MAX, 13),
-        (u16::MAX, 13, 13),
-        (u16::MAX, u16::MAX, control::PROTOCOL),
-    ] {
+    for (newest_server, newest_client, both) in
+        [(13, u16::MAX, 13), (u16::MAX, 13, 13), (u16::MAX, u16::MAX, control::PROTOCOL)]
+    {
         let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
         let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();
         let server = server.speak_at_most(newest_server).unwrap();
@@ -144,9 +135,7 @@ async fn peers_negotiate_the_older_protocol_version() {
             };
             let (mut send, mut receive) = session.accept().await.unwrap();
             let _: NodeMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
-            send.send(&CoordinatorMessage::Aliases(Box::default()))
-                .await
-                .unwrap();
+            send.send(&CoordinatorMessage::Aliases(Box::default())).await.unwrap();
             send.send(&CoordinatorMessage::Members(vec![])).await.unwrap();
             send.finish();
             session.ended().await;
@@ -178,10 +167,8 @@ async fn peers_negotiate_the_older_protocol_version() {
 async fn prerelease_server_is_refused() {
     let (_folder, authority) = authority(1);
     let node = Role::Node(NodeId::from_bits(7));
-    for (role, purpose, version) in [
-        (node, Purpose::Control, 12),
-        (Role::Coordinator(2), Purpose::Raft, 11),
-    ] {
+    for (role, purpose, version) in [(node, Purpose::Control, 12), (Role::Coordinator(2), Purpose::Raft, 11)]
+    {
         let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
         let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();
         let server = server.speak_at_most(version).unwrap();
@@ -191,9 +178,6 @@ async fn prerelease_server_is_refused() {
         let (accepted, dialled) = tokio::join!(accepted, client.dial(address, purpose));
         assert!(!accepted);
         let reason = dialled.unwrap_err().to_string();
-        assert!(
-            reason.contains(&format!("version {version} is too old")),
-            "{reason}"
-        );
+        assert!(reason.contains(&format!("version {version} is too old")), "{reason}");
     }
 }

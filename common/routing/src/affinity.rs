@@ -190,10 +190,7 @@ impl Affinity {
 
     /// The node whose standby copy has the longest prefix that is worth a transfer.
     fn standby(&self, hashes: &PrefixHashes) -> Option<NodeId> {
-        let long = hashes
-            .hashes
-            .iter()
-            .skip(limits::KV_TRANSFER_TOKENS / BLOCK_TOKENS - 1);
+        let long = hashes.hashes.iter().skip(limits::KV_TRANSFER_TOKENS / BLOCK_TOKENS - 1);
         long.rev().find_map(|mark| self.seen.get(mark)?.standby)
     }
 

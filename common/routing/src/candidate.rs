@@ -81,12 +81,7 @@ impl Candidate {
             // `in_flight` includes batch, which takes none of their slots.
             Class::Interactive | Class::Background => self.full,
         };
-        Self {
-            queued: 0,
-            rivals: self.rivals.min(self.in_flight),
-            full,
-            ..self
-        }
+        Self { queued: 0, rivals: self.rivals.min(self.in_flight), full, ..self }
     }
 
     pub(crate) fn load(&self) -> u32 {
@@ -95,12 +90,7 @@ impl Candidate {
 
     /// Reasons to ask it last.
     pub(crate) fn unfit(&self) -> [bool; 4] {
-        [
-            self.draining,
-            self.is_shedding,
-            self.report_age.is_late(),
-            self.context.is_poor(),
-        ]
+        [self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
     }
 
     /// Part of the sort key that precedes load.
@@ -114,11 +104,7 @@ impl Candidate {
         if self.warm.tokens == 0 {
             return 0;
         }
-        let slack = if self.is_worth_waiting(class) {
-            self.slots.max(WARM_SLACK)
-        } else {
-            WARM_SLACK
-        };
+        let slack = if self.is_worth_waiting(class) { self.slots.max(WARM_SLACK) } else { WARM_SLACK };
         let is_alike = |other: &&Self| {
             other.unfit() == self.unfit() && other.rank == self.rank && other.context.refusal().is_none()
         };

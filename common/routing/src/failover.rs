@@ -75,11 +75,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
     /// `request.resume` already.
     pub fn new(request: Request, target: P, node: NodeId) -> Self {
         // A warm-up is of no use at an arbitrary node, so its sender decides what follows a failure.
-        let moves = if request.task.is_warm_up() {
-            MAX_FAILOVERS
-        } else {
-            0
-        };
+        let moves = if request.task.is_warm_up() { MAX_FAILOVERS } else { 0 };
         Self {
             is_whole: request.resume.is_empty(),
             request: Request {
@@ -227,10 +223,11 @@ impl<P: Copy + Eq> FailoverStream<P> {
                 self.cycle_tokens = Some(cycle_tokens);
                 Next::Wait
             }
-            GenerationEvent::Finished {
-                reason: FinishReason::Stop | FinishReason::Length,
-                ..
-            } if is_encoding && !self.has_vectors => self.leave(Failure::NodeLost),
+            GenerationEvent::Finished { reason: FinishReason::Stop | FinishReason::Length, .. }
+                if is_encoding && !self.has_vectors =>
+            {
+                self.leave(Failure::NodeLost)
+            }
             GenerationEvent::Finished { .. } => Next::Last(event),
             // The node has retried by itself. A request that kills engines before its first token must not do so
             // everywhere.

@@ -47,9 +47,7 @@ impl Handover {
         // stays in any case, because nodes judge the service level of requests without any.
         request.resume.truncate((answered - 1).max(1));
         request.max_tokens = rest.max_tokens.min(request.resume.len() as u32 + 1);
-        request.task = Task::WarmUp {
-            max_tokens: rest.max_tokens,
-        };
+        request.task = Task::WarmUp { max_tokens: rest.max_tokens };
         request
     }
 
@@ -104,12 +102,7 @@ mod tests {
     }
 
     fn warm_up_at(node: Option<NodeId>) -> (Task, Seek) {
-        (
-            Task::WarmUp {
-                max_tokens: MAX_TOKENS,
-            },
-            node.map_or(Seek::Better, Seek::At),
-        )
+        (Task::WarmUp { max_tokens: MAX_TOKENS }, node.map_or(Seek::Better, Seek::At))
     }
 
     fn purpose(request: &Request) -> (Task, Seek) {
@@ -117,19 +110,13 @@ mod tests {
     }
 
     fn warmed(node: NodeId, tokens: usize, peer_tokens: u32) -> WarmUp {
-        let reuse = Reuse {
-            peer_tokens,
-            ..Reuse::default()
-        };
+        let reuse = Reuse { peer_tokens, ..Reuse::default() };
         WarmUp { node, tokens, reuse }
     }
 
     #[test]
     fn only_a_begun_answer_with_a_long_context_gets_a_warm_up() {
-        let scored = Request {
-            task: Task::Score,
-            ..rest(8000, 9)
-        };
+        let scored = Request { task: Task::Score, ..rest(8000, 9) };
         for rest in [rest(1000, 23), rest(8000, 0), scored] {
             let request = Handover::default().next_request(&rest);
             let seek = Seek::Better;
@@ -138,10 +125,7 @@ mod tests {
         for (answered, resumed) in [(24, 23), (2, 1), (1, 1)] {
             let request = Handover::default().next_request(&rest(1024 - answered, answered));
             assert_eq!(purpose(&request), warm_up_at(None));
-            assert_eq!(
-                (request.resume.len(), request.max_tokens),
-                (resumed, resumed as u32 + 1)
-            );
+            assert_eq!((request.resume.len(), request.max_tokens), (resumed, resumed as u32 + 1));
         }
     }
 
@@ -157,16 +141,9 @@ mod tests {
     fn warm_ups_repeat_at_one_node_while_it_lags_and_up_to_their_limit() {
         let mut handover = Handover::default();
         handover.on_warmed(warmed(RACK, 100, 8000));
-        assert_eq!(
-            purpose(&handover.next_request(&rest(8000, 164))),
-            (Task::Generate, Seek::At(RACK))
-        );
+        assert_eq!(purpose(&handover.next_request(&rest(8000, 164))), (Task::Generate, Seek::At(RACK)));
         for round in 1..limits::WARM_UPS {
-            assert_eq!(
-                purpose(&handover.next_request(&rest(8000, 3000))),
-                warm_up_at(Some(RACK)),
-                "{round}"
-            );
+            assert_eq!(purpose(&handover.next_request(&rest(8000, 3000))), warm_up_at(Some(RACK)), "{round}");
             handover.on_warmed(warmed(RACK, 200, 10));
         }
         let switch = handover.next_request(&rest(8000, 3000));
@@ -183,15 +160,9 @@ mod tests {
             handover.on_refused();
         }
         for _ in 1..limits::WARM_UPS {
-            assert_eq!(
-                purpose(&handover.next_request(&rest(8000, 101))),
-                warm_up_at(None)
-            );
+            assert_eq!(purpose(&handover.next_request(&rest(8000, 101))), warm_up_at(None));
             handover.on_failed();
         }
-        assert_eq!(
-            purpose(&handover.next_request(&rest(8000, 101))),
-            (Task::Generate, Seek::Better)
-        );
+        assert_eq!(purpose(&handover.next_request(&rest(8000, 101))), (Task::Generate, Seek::Better));
     }
 }

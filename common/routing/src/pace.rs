@@ -64,9 +64,7 @@ pub(crate) fn by_finishing_time<'a>(
             rendezvous.key(candidate.node),
         )
     });
-    let is_any_behind = order
-        .iter()
-        .any(|&(candidate, warm, time)| is_behind(candidate, warm, time));
+    let is_any_behind = order.iter().any(|&(candidate, warm, time)| is_behind(candidate, warm, time));
     let with_reason = |(candidate, warm, _): (&'a Candidate, u32, Duration)| {
         let reason = match warm {
             1.. => "it has the prefix cached",
@@ -95,10 +93,7 @@ impl Field {
         let is_mixed = any(|c| c.speed.is_some()) && any(|c| c.speed.is_none());
         // The first token belongs to the prefill, so it measures no decoding.
         let is_cheap = (work.prompt as usize) < limits::KV_TRANSFER_TOKENS && work.answer > 1;
-        Self {
-            is_mixed,
-            is_trial: is_cheap && !any(|c| c.warm.own > 0) && (is_mixed || any(is_learning)),
-        }
+        Self { is_mixed, is_trial: is_cheap && !any(|c| c.warm.own > 0) && (is_mixed || any(is_learning)) }
     }
 
     fn ignores_prefix(self, candidate: &Candidate) -> bool {
@@ -113,7 +108,5 @@ impl Field {
 
 /// Whether it would report a speed after one answer.
 fn is_learning(candidate: &Candidate) -> bool {
-    candidate
-        .speed
-        .is_some_and(|speed| speed.decode_ns_per_token.is_none())
+    candidate.speed.is_some_and(|speed| speed.decode_ns_per_token.is_none())
 }

@@ -14,11 +14,7 @@ pub struct PromptMemory {
 
 impl PromptMemory {
     pub fn of(request: &Request, bytes_per_token: u64) -> Self {
-        Self {
-            tokens: (request.prompt.len() + request.resume.len()) as u64,
-            bytes_per_token,
-            ahead: 0,
-        }
+        Self { tokens: (request.prompt.len() + request.resume.len()) as u64, bytes_per_token, ahead: 0 }
     }
 
     /// The same behind requests that have no memory yet. They are taken to be as long as this one.
@@ -35,14 +31,8 @@ impl PromptMemory {
     /// count once. Never at a node that reports no usable `context`: released ones count idle slabs as used.
     pub fn would_wait(self, engine: &EngineReport, context: Option<u32>, cached: u32) -> bool {
         // Batch is preempted for other classes, so memory that it holds does not count.
-        let holds_batch = engine
-            .classes
-            .get(&Class::Batch)
-            .is_some_and(|batch| batch.running > 0);
-        let added = self
-            .tokens
-            .saturating_sub(cached.into())
-            .saturating_mul(self.bytes_per_token);
+        let holds_batch = engine.classes.get(&Class::Batch).is_some_and(|batch| batch.running > 0);
+        let added = self.tokens.saturating_sub(cached.into()).saturating_mul(self.bytes_per_token);
         let promised = self.bytes().saturating_mul(self.ahead.into());
         let used = engine.kv_used.saturating_add(promised);
         let exceeds_budget = used.saturating_add(added) > engine.knobs.kv_budget_bytes;
@@ -63,16 +53,10 @@ mod tests {
 
     /// An engine with a budget of 60,000 tokens, of which a sequence of `class` holds `running`.
     fn engine(class: Class, running: u64) -> EngineReport {
-        let report = ClassReport {
-            running: 1,
-            ..ClassReport::default()
-        };
+        let report = ClassReport { running: 1, ..ClassReport::default() };
         EngineReport {
             build: EngineBuild::default(),
-            knobs: EngineKnobs {
-                kv_budget_bytes: 60_000 * 8,
-                ..EngineKnobs::default()
-            },
+            knobs: EngineKnobs { kv_budget_bytes: 60_000 * 8, ..EngineKnobs::default() },
             models: BTreeMap::new(),
             classes: BTreeMap::from([(class, report)]),
             kv_used: running * 8,
@@ -82,11 +66,7 @@ mod tests {
     }
 
     fn prompt(tokens: u64) -> PromptMemory {
-        PromptMemory {
-            tokens,
-            bytes_per_token: 8,
-            ahead: 0,
-        }
+        PromptMemory { tokens, bytes_per_token: 8, ahead: 0 }
     }
 
     #[test]
@@ -96,10 +76,7 @@ mod tests {
         };
         assert!(!waits(46_000, 14_000, 0) && waits(46_001, 14_000, 0));
         assert!(waits(60_000, 14_000, 13_000));
-        assert!(
-            !waits(55_000, 56_000, 55_000),
-            "the report is of its own last turn"
-        );
+        assert!(!waits(55_000, 56_000, 55_000), "the report is of its own last turn");
         assert!(!waits(0, 61_000, 0), "no row runs");
     }
 

@@ -29,9 +29,6 @@ impl RecentSamples {
         let mut fresh: Vec<f64> = fresh.map(|(_, value)| *value).collect();
         fresh.sort_by(f64::total_cmp);
         let is_enough = fresh.len() >= least.max(1);
-        fresh
-            .get(fresh.len().saturating_sub(1) / 2)
-            .copied()
-            .filter(|_| is_enough)
+        fresh.get(fresh.len().saturating_sub(1) / 2).copied().filter(|_| is_enough)
     }
 }

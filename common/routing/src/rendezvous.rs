@@ -64,11 +64,7 @@ mod tests {
     use super::*;
 
     fn turn(cache_salt: u64, tokens: u32) -> Request {
-        Request {
-            cache_salt,
-            prompt: (0..tokens).collect(),
-            ..Request::new("org/a".parse().unwrap())
-        }
+        Request { cache_salt, prompt: (0..tokens).collect(), ..Request::new("org/a".parse().unwrap()) }
     }
 
     #[test]
@@ -82,9 +78,7 @@ mod tests {
         let mut later = turn(7, 100_000);
         later.hints.boundaries = vec![13_000, 99_000];
         later.resume = vec![1, 2];
-        later.task = Task::Copy {
-            source: NodeId::from_bits(1),
-        };
+        later.task = Task::Copy { source: NodeId::from_bits(1) };
         assert_eq!(Rendezvous::of(&turn(7, 1024)), Rendezvous::of(&later));
         assert_ne!(Rendezvous::of(&turn(8, 1024)), Rendezvous::of(&later));
     }
@@ -93,9 +87,7 @@ mod tests {
     fn forwarded_chats_keep_their_order_from_the_first_turn_on() {
         let chat = |texts: &[&str]| {
             let roles = ["user", "assistant"].into_iter().cycle();
-            let messages = roles
-                .zip(texts)
-                .map(|(role, text)| (role.to_owned(), (*text).to_owned()));
+            let messages = roles.zip(texts).map(|(role, text)| (role.to_owned(), (*text).to_owned()));
             let mut request = turn(0, 1);
             let text = TextRequest::new(request.model.clone(), TextPrompt::Chat(messages.collect()), 9);
             request.task = Task::Forward(text.into());
@@ -113,9 +105,6 @@ mod tests {
             let first = (0..4).min_by_key(|bits| rendezvous.key(NodeId::from_bits(*bits)));
             firsts[first.unwrap() as usize] += 1;
         }
-        assert!(
-            firsts.iter().all(|count| (425..575).contains(count)),
-            "{firsts:?}"
-        );
+        assert!(firsts.iter().all(|count| (425..575).contains(count)), "{firsts:?}");
     }
 }

@@ -12,10 +12,7 @@ pub struct ReportAge {
 
 impl ReportAge {
     /// A report that has just arrived.
-    pub const NOW: ReportAge = ReportAge {
-        age_ms: 0,
-        line: Line::Lan,
-    };
+    pub const NOW: ReportAge = ReportAge { age_ms: 0, line: Line::Lan };
 
     /// Whether the node is suspected. It gets no new work while other nodes are available.
     pub fn is_late(self) -> bool {

@@ -39,12 +39,7 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
     // A tight context is no drawback where every node has one.
     let is_healthy = |c: &&Candidate| c.unfit()[..3] == [false; 3] && c.context.refusal().is_none();
     let all_tight = candidates.iter().filter(is_healthy).all(|c| c.context.is_poor());
-    let fit = || {
-        candidates
-            .iter()
-            .filter(is_healthy)
-            .filter(|c| all_tight || !c.context.is_poor())
-    };
+    let fit = || candidates.iter().filter(is_healthy).filter(|c| all_tight || !c.context.is_poor());
     let of_free = fit().filter(|c| !c.full).map(warm).max();
     // Without free nodes, those that would be asked first.
     let first = fit().map(|c| c.rank).min();

@@ -97,20 +97,13 @@ mod tests {
         }
     }
 
-    const WORK: Work = Work {
-        prompt: 2000,
-        answer: 100,
-    };
+    const WORK: Work = Work { prompt: 2000, answer: 100 };
 
     #[test]
     fn expected_answer_is_the_rest_up_to_a_usual_length() {
         let answer = |task, max_tokens| {
-            let request = Request {
-                task,
-                max_tokens,
-                resume: vec![7; 30],
-                ..Request::new("m".parse().unwrap())
-            };
+            let request =
+                Request { task, max_tokens, resume: vec![7; 30], ..Request::new("m".parse().unwrap()) };
             let work = Work::of(&request);
             assert_eq!(work.prompt, 31);
             work.answer
@@ -134,11 +127,7 @@ mod tests {
 
     #[test]
     fn unknown_speeds_count_as_the_fastest() {
-        let fastest = WORK.fastest([
-            speed(Some(4), Some(10)),
-            speed(Some(1), None),
-            speed(None, Some(30)),
-        ]);
+        let fastest = WORK.fastest([speed(Some(4), Some(10)), speed(Some(1), None), speed(None, Some(30))]);
         assert_eq!(fastest, speed(Some(1), Some(10)));
         let seconds = |own| WORK.least_time(own, &fastest, 0, 0).as_secs();
         let own = [None, Some(speed(None, Some(30))), Some(speed(Some(4), None))];

@@ -50,18 +50,12 @@ impl MemoryBudget {
     fn automatic(limit: u64, weights: u64) -> Self {
         let free = limit.saturating_sub(weights);
         let scratch = (free / 4).clamp(MIN_SCRATCH_BYTES, MAX_SCRATCH_BYTES);
-        Self {
-            kv: free.saturating_sub(scratch),
-            scratch,
-        }
+        Self { kv: free.saturating_sub(scratch), scratch }
     }
 
     /// A configured KV budget, with scratch in the same proportion.
     pub fn fixed(kv: u64) -> Self {
-        Self {
-            kv,
-            scratch: (kv / 3).clamp(MIN_SCRATCH_BYTES, MAX_SCRATCH_BYTES),
-        }
+        Self { kv, scratch: (kv / 3).clamp(MIN_SCRATCH_BYTES, MAX_SCRATCH_BYTES) }
     }
 
     /// Raises an automatic budget to the [floor](kv_floor) as far as `room` bytes allow. A model that takes most of a
@@ -69,10 +63,7 @@ impl MemoryBudget {
     fn at_least(self, floor: u64, room: u64) -> Self {
         let kv = floor.min(room.saturating_sub(MIN_SCRATCH_BYTES));
         match kv > self.kv {
-            true => Self {
-                kv,
-                scratch: Self::fixed(kv).scratch.min(room - kv),
-            },
+            true => Self { kv, scratch: Self::fixed(kv).scratch.min(room - kv) },
             false => self,
         }
     }
@@ -142,10 +133,7 @@ mod tests {
 
     #[test]
     fn a_gpu_counts_before_its_engine_runs() {
-        let probed = NodeCapacity {
-            gpu_limit: Some(139 * GIB),
-            ..NodeCapacity::default()
-        };
+        let probed = NodeCapacity { gpu_limit: Some(139 * GIB), ..NodeCapacity::default() };
         assert!(probed.has_gpu(None) && !probed.has_gpu(Some("cpu")));
         let unprobed = NodeCapacity::default();
         assert!(!unprobed.has_gpu(None) && unprobed.has_gpu(Some("cuda")));

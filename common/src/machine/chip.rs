@@ -44,10 +44,7 @@ pub struct Chip {
 impl Chip {
     /// Rejects names with further words: "Apple M1 (Virtual)" has an unknown share of its host's speed.
     pub fn parse(chip_name: &str) -> Option<Self> {
-        let chip = Self {
-            generation: generation(chip_name)?,
-            tier: Tier::of(chip_name)?,
-        };
+        let chip = Self { generation: generation(chip_name)?, tier: Tier::of(chip_name)? };
         (chip.to_string() == chip_name.trim()).then_some(chip)
     }
 }

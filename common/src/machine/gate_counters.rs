@@ -55,8 +55,7 @@ impl GateCounters {
         }
         let surplus = self.first_tokens.len().saturating_sub(limits::FIRST_TOKENS);
         self.first_tokens.drain(..surplus);
-        self.first_tokens
-            .retain(|one| one.ttft_ms.is_finite() && one.ttft_ms >= 0.0);
+        self.first_tokens.retain(|one| one.ttft_ms.is_finite() && one.ttft_ms >= 0.0);
     }
 }
 
@@ -73,13 +72,9 @@ mod tests {
             took_ms: 0,
             given_up: false,
         };
-        let mut gate_counters = GateCounters {
-            first_tokens: vec![one(1.0); 1000],
-            ..GateCounters::default()
-        };
-        gate_counters
-            .first_tokens
-            .extend([one(f32::NAN), one(-1.0), one(f32::INFINITY), one(8.0)]);
+        let mut gate_counters =
+            GateCounters { first_tokens: vec![one(1.0); 1000], ..GateCounters::default() };
+        gate_counters.first_tokens.extend([one(f32::NAN), one(-1.0), one(f32::INFINITY), one(8.0)]);
         gate_counters.keep_plausible();
         assert!(gate_counters.first_tokens.len() <= limits::FIRST_TOKENS);
         assert_eq!(gate_counters.first_tokens.last(), Some(&one(8.0)));

@@ -19,11 +19,7 @@ pub enum Line {
 
 impl Line {
     pub fn of(round_trip: Duration) -> Self {
-        if round_trip < WAN_ROUND_TRIP {
-            Line::Lan
-        } else {
-            Line::Wan
-        }
+        if round_trip < WAN_ROUND_TRIP { Line::Lan } else { Line::Wan }
     }
 
     /// A peer that is silent for longer is gone. Keep-alives come every half second: on a LAN four in

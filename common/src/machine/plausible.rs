@@ -71,11 +71,7 @@ pub fn keep_plausible_readings(machine: &mut MachineReport) -> usize {
     if let Some(total) = machine.memory_total.value() {
         bytes(&mut machine.memory_available, total.get(), &mut dropped);
     }
-    for reading in [
-        &mut machine.pressure,
-        &mut machine.conditions.battery,
-        &mut machine.conditions.gpu,
-    ] {
+    for reading in [&mut machine.pressure, &mut machine.conditions.battery, &mut machine.conditions.gpu] {
         percent(reading, &mut dropped);
     }
     let rails = &mut machine.conditions.rails;
@@ -100,11 +96,7 @@ pub fn keep_plausible_capacity(capacity: &mut NodeCapacity) {
         return;
     };
     engine.gpu_limit = engine.gpu_limit.filter(is_memory);
-    for bytes in [
-        &mut engine.budget.kv,
-        &mut engine.budget.scratch,
-        &mut engine.peak,
-    ] {
+    for bytes in [&mut engine.budget.kv, &mut engine.budget.scratch, &mut engine.peak] {
         *bytes = (*bytes).min(MAX_MEMORY_BYTES);
     }
     engine.cached = engine.cached.min(engine.budget.kv);
@@ -200,21 +192,12 @@ mod tests {
             memory_available: Reading::Measured(Bytes(17 << 30)),
             swap_used: Reading::Measured(Bytes(u64::MAX)),
             pressure: Reading::Measured(Percent(-1.0)),
-            agent: ProcessReport {
-                rss: Reading::Measured(Bytes(20 << 20)),
-                ..ProcessReport::default()
-            },
+            agent: ProcessReport { rss: Reading::Measured(Bytes(20 << 20)), ..ProcessReport::default() },
             chip: "x".repeat(10_000),
             ..MachineReport::default()
         };
-        let mut absurd = NodeReport {
-            machine,
-            ..NodeReport::default()
-        };
-        let rail = |power| Rail {
-            name: "cpu".into(),
-            power: Watts(power),
-        };
+        let mut absurd = NodeReport { machine, ..NodeReport::default() };
+        let rail = |power| Rail { name: "cpu".into(), power: Watts(power) };
         absurd.machine.conditions.rails = vec![rail(f32::INFINITY), rail(12.0)];
         assert_eq!(keep_plausible(&mut absurd), 6);
         let machine = &absurd.machine;

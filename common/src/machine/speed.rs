@@ -41,10 +41,7 @@ impl ModelSpeed {
     pub fn prefill_time(&self, positions: Range<u32>) -> Option<Duration> {
         let context = f64::from(positions.start.midpoint(positions.end));
         let relative = 1.0 + context / f64::from(self.context_unit.max(1));
-        Some(times(
-            self.prefill_ns_per_token?,
-            relative * positions.len() as f64,
-        ))
+        Some(times(self.prefill_ns_per_token?, relative * positions.len() as f64))
     }
 
     /// Time to generate so many tokens.
@@ -64,11 +61,8 @@ mod tests {
 
     #[test]
     fn prefill_time_grows_with_the_context() {
-        let speed = ModelSpeed {
-            prefill_ns_per_token: Some(1_000_000),
-            context_unit: 1000,
-            ..ModelSpeed::default()
-        };
+        let speed =
+            ModelSpeed { prefill_ns_per_token: Some(1_000_000), context_unit: 1000, ..ModelSpeed::default() };
         let seconds = |positions| speed.prefill_time(positions).map(|time| time.as_secs());
         assert_eq!([0..6000, 6000..12_000].map(seconds), [Some(24), Some(60)]);
         assert_eq!(speed.decode_time(10), None);
@@ -76,13 +70,7 @@ mod tests {
 
     #[test]
     fn absurd_speed_saturates() {
-        let speed = ModelSpeed {
-            prefill_ns_per_token: Some(u64::MAX),
-            ..ModelSpeed::default()
-        };
-        assert_eq!(
-            speed.prefill_time(0..u32::MAX),
-            Some(Duration::from_nanos(u64::MAX))
-        );
+        let speed = ModelSpeed { prefill_ns_per_token: Some(u64::MAX), ..ModelSpeed::default() };
+        assert_eq!(speed.prefill_time(0..u32::MAX), Some(Duration::from_nanos(u64::MAX)));
     }
 }

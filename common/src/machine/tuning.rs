@@ -141,10 +141,7 @@ pub enum Verdict {
 impl Verdict {
     /// Whether it shows a fault, and not just a slower variant.
     pub fn is_fault(&self) -> bool {
-        matches!(
-            self,
-            Self::Wrong { .. } | Self::Crashed | Self::Spoiled | Self::Stalled { .. }
-        )
+        matches!(self, Self::Wrong { .. } | Self::Crashed | Self::Spoiled | Self::Stalled { .. })
     }
 
     pub fn is_win(&self) -> bool {

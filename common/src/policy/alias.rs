@@ -50,10 +50,7 @@ impl AliasPattern {
 
     /// Sort key: the more specific pattern wins.
     fn specificity(&self) -> (bool, usize) {
-        (
-            self.is_name(),
-            self.0.bytes().filter(|byte| *byte != b'*').count(),
-        )
+        (self.is_name(), self.0.bytes().filter(|byte| *byte != b'*').count())
     }
 }
 
@@ -105,9 +102,7 @@ impl Aliases {
     /// The model that a name stands for, by the most specific alias.
     pub fn find(&self, name: &str) -> Option<&ModelName> {
         let matching = self.models.iter().filter(|(pattern, _)| pattern.matches(name));
-        matching
-            .max_by_key(|(pattern, _)| pattern.specificity())
-            .map(|(_, model)| model)
+        matching.max_by_key(|(pattern, _)| pattern.specificity()).map(|(_, model)| model)
     }
 
     /// Aliases that are names, as lists of models show them.
@@ -132,12 +127,9 @@ mod tests {
     #[test]
     fn most_specific_alias_wins() -> Result<(), Box<dyn std::error::Error>> {
         let mut aliases = Aliases::default();
-        for (pattern, model) in [
-            ("claude-*", "large"),
-            ("claude-*haiku*", "small"),
-            ("gpt-4o", "large"),
-            ("*-mini", "small"),
-        ] {
+        for (pattern, model) in
+            [("claude-*", "large"), ("claude-*haiku*", "small"), ("gpt-4o", "large"), ("*-mini", "small")]
+        {
             aliases.models.insert(pattern.parse()?, model.parse()?);
         }
         for (name, model) in [
@@ -166,11 +158,7 @@ mod tests {
             ("a*b*c", "a-c-b", false),
             ("**b", "ab", true),
         ] {
-            assert_eq!(
-                pattern.parse::<AliasPattern>()?.matches(name),
-                is_meant,
-                "{pattern} {name}"
-            );
+            assert_eq!(pattern.parse::<AliasPattern>()?.matches(name), is_meant, "{pattern} {name}");
         }
         for bad in ["", "a b", "a\nb", "ä", "a=b"] {
             assert!(bad.parse::<AliasPattern>().is_err(), "{bad}");

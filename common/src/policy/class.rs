@@ -205,9 +205,7 @@ pub fn classify(hints: Hints<'_>) -> Result<(Class, ClassReason), UnknownClass> 
         (client, ClassReason::Client),
         (hints.alias, ClassReason::Alias),
     ];
-    let first = candidates
-        .into_iter()
-        .find_map(|(class, reason)| Some((class?, reason)));
+    let first = candidates.into_iter().find_map(|(class, reason)| Some((class?, reason)));
     Ok(first.unwrap_or((Class::Interactive, ClassReason::Default)))
 }
 
@@ -268,48 +266,28 @@ mod tests {
             "Continue/1.2.0",
             "Cursor/1.6.45",
         ] {
-            let hints = Hints {
-                user_agent: Some(agent),
-                alias: Some(Class::Batch),
-                ..Hints::default()
-            };
-            assert_eq!(
-                classify(hints),
-                Ok((Class::Interactive, ClassReason::Client)),
-                "{agent}"
-            );
+            let hints = Hints { user_agent: Some(agent), alias: Some(Class::Batch), ..Hints::default() };
+            assert_eq!(classify(hints), Ok((Class::Interactive, ClassReason::Client)), "{agent}");
         }
     }
 
     #[test]
     fn only_the_pomona_header_is_parsed_strictly() {
         let class = |hints| classify(hints).map(|(class, _)| class);
-        let tier = |tier| Hints {
-            service_tier: Some(tier),
-            ..Hints::default()
-        };
+        let tier = |tier| Hints { service_tier: Some(tier), ..Hints::default() };
         assert_eq!(class(tier("priority")), Ok(Class::Interactive));
         assert_eq!(class(tier("no-such-tier")), Ok(Class::Interactive));
-        let priority = |priority| Hints {
-            priority: Some(priority),
-            ..Hints::default()
-        };
+        let priority = |priority| Hints { priority: Some(priority), ..Hints::default() };
         assert_eq!(class(priority("bulk")), Ok(Class::Batch));
         assert_eq!(class(priority("urgent")), Ok(Class::Interactive));
-        let header = Hints {
-            class: Some("urgent"),
-            ..Hints::default()
-        };
+        let header = Hints { class: Some("urgent"), ..Hints::default() };
         assert!(class(header).is_err());
     }
 
     #[test]
     fn class_suffix_is_distinguished_from_a_model_tag() {
         assert_eq!(split_alias("org/m:batch"), Some(("org/m", Class::Batch)));
-        assert_eq!(
-            split_alias("llama3:8b:background"),
-            Some(("llama3:8b", Class::Background))
-        );
+        assert_eq!(split_alias("llama3:8b:background"), Some(("llama3:8b", Class::Background)));
         for plain in ["llama3:8b", "m", ":batch", "m:Batch", ""] {
             assert_eq!(split_alias(plain), None, "{plain}");
         }

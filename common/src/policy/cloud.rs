@@ -45,9 +45,7 @@ impl FromStr for CloudName {
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let is_sound = (1..=NAME_CHARS).contains(&text.len())
             && text.bytes().next().is_some_and(is_plain)
-            && text
-                .bytes()
-                .all(|byte| is_plain(byte) || matches!(byte, b'-' | b'_'));
+            && text.bytes().all(|byte| is_plain(byte) || matches!(byte, b'-' | b'_'));
         if is_sound {
             Ok(Self(text.to_owned()))
         } else {
@@ -138,17 +136,9 @@ pub struct ServerAddress {
 impl ServerAddress {
     /// Host and port, as `Host` has it.
     pub fn authority(&self) -> String {
-        let host = if self.host.contains(':') {
-            format!("[{}]", self.host)
-        } else {
-            self.host.clone()
-        };
+        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let usual = if self.tls { 443 } else { 80 };
-        if self.port == usual {
-            host
-        } else {
-            format!("{host}:{}", self.port)
-        }
+        if self.port == usual { host } else { format!("{host}:{}", self.port) }
     }
 }
 
@@ -205,17 +195,7 @@ mod tests {
             assert_eq!((money, money.to_string()), (Money(millionths), shown.into()));
             assert_eq!(shown.parse(), Ok(money));
         }
-        for bad in [
-            "",
-            "-1",
-            "1.",
-            ".5",
-            "1.0000001",
-            "1e3",
-            "NaN",
-            "99999999999999",
-            "$1",
-        ] {
+        for bad in ["", "-1", "1.", ".5", "1.0000001", "1e3", "NaN", "99999999999999", "$1"] {
             assert!(bad.parse::<Money>().is_err(), "{bad}");
         }
         Ok(())
@@ -223,17 +203,11 @@ mod tests {
 
     #[test]
     fn costs_follow_list_prices_and_round_up() {
-        let prices = Prices {
-            input: Money(150_000),
-            output: Money(600_000),
-        };
+        let prices = Prices { input: Money(150_000), output: Money(600_000) };
         assert_eq!(prices.cost(1_000_000, 1_000_000), Money(750_000));
         assert_eq!(prices.cost(1, 0), Money(1));
         assert_eq!(prices.cost(0, 0), Money(0));
-        let most = Prices {
-            input: Money(u64::MAX),
-            output: Money(u64::MAX),
-        };
+        let most = Prices { input: Money(u64::MAX), output: Money(u64::MAX) };
         assert_eq!(most.cost(u64::MAX, u64::MAX), Money(u64::MAX));
     }
 }

@@ -83,23 +83,11 @@ impl Fallback {
         use Target::{Local, Pause, Pool};
         Self(match class {
             Class::Interactive | Class::Background => {
-                vec![
-                    Local,
-                    Pool(Rack),
-                    Pool(Rented),
-                    Pool(Laptop),
-                    Pause { seconds: 5 },
-                ]
+                vec![Local, Pool(Rack), Pool(Rented), Pool(Laptop), Pause { seconds: 5 }]
             }
-            Class::Batch => vec![
-                Pool(Rack),
-                Pool(Rented),
-                Pool(Laptop),
-                Local,
-                Pause {
-                    seconds: DEFAULT_PAUSE_S,
-                },
-            ],
+            Class::Batch => {
+                vec![Pool(Rack), Pool(Rented), Pool(Laptop), Local, Pause { seconds: DEFAULT_PAUSE_S }]
+            }
         })
     }
 
@@ -151,13 +139,8 @@ impl Fallback {
         check(targets.len() <= MAX_TARGETS, "a list has at most 8 entries");
         let is_pause = |target: &&Target| matches!(target, Target::Pause { .. });
         let is_machine = |target: &Target| matches!(target, Target::Local | Target::Pool(_));
-        check(
-            targets.iter().any(is_machine),
-            "the list has no machine: add local, laptop, rack or rented",
-        );
-        let clouds_from = targets
-            .iter()
-            .position(|target| matches!(target, Target::Cloud(_)));
+        check(targets.iter().any(is_machine), "the list has no machine: add local, laptop, rack or rented");
+        let clouds_from = targets.iter().position(|target| matches!(target, Target::Cloud(_)));
         check(
             clouds_from.is_none_or(|from| !targets[from..].iter().any(is_machine)),
             "clouds must come after all machines",
@@ -170,10 +153,7 @@ impl Fallback {
             "pause must be last in the list",
         );
         let longest = limits::QUEUE.wait;
-        check(
-            self.hold() <= longest,
-            &format!("a request is held for at most {} s", longest.as_secs()),
-        );
+        check(self.hold() <= longest, &format!("a request is held for at most {} s", longest.as_secs()));
         let is_last = |place: usize| !targets[place + 1..].iter().any(is_machine);
         let local = targets.iter().position(|target| *target == Target::Local);
         check(
@@ -264,26 +244,14 @@ mod tests {
         }
         let list: Fallback = "local, rack ,pause".parse()?;
         assert_eq!(list.hold(), Duration::from_secs(10));
-        assert_eq!(
-            (list.rank(MachineRole::Rack), list.rank(MachineRole::Rented)),
-            (Some(1), None)
-        );
+        assert_eq!((list.rank(MachineRole::Rack), list.rank(MachineRole::Rented)), (Some(1), None));
         let list: Fallback = "local, rack, cloud:openai, cloud:own-2, pause:3".parse()?;
         let clouds: Vec<&str> = list.clouds().map(CloudName::as_str).collect();
         assert_eq!(clouds, ["openai", "own-2"]);
         assert_eq!(list.to_string().parse::<Fallback>()?, list);
-        for bad in [
-            "rak",
-            "",
-            "rack,",
-            "pause:soon",
-            "pause:-1",
-            "rack:3",
-            "local:1",
-            "cloud",
-            "cloud:",
-            "cloud:A",
-        ] {
+        for bad in
+            ["rak", "", "rack,", "pause:soon", "pause:-1", "rack:3", "local:1", "cloud", "cloud:", "cloud:A"]
+        {
             assert!(bad.parse::<Fallback>().is_err(), "{bad}");
         }
         Ok(())

@@ -31,11 +31,7 @@ impl FamilySampling {
     const GPT_OSS: Self = Self(&[("temperature", 1.0), ("top_p", 1.0)]);
     const GLM: Self = Self(&[("temperature", 0.6), ("top_p", 0.95)]);
     const MINIMAX: Self = Self(&[("temperature", 1.0), ("top_p", 0.95), ("top_k", 40.0)]);
-    const LFM: Self = Self(&[
-        ("temperature", 0.3),
-        ("min_p", 0.15),
-        ("repetition_penalty", 1.05),
-    ]);
+    const LFM: Self = Self(&[("temperature", 0.3), ("min_p", 0.15), ("repetition_penalty", 1.05)]);
     const LLAMA_3: Self = Self(&[("temperature", 0.6), ("top_p", 0.9)]);
     const MISTRAL_REASONING: Self = Self(&[("temperature", 0.7), ("top_p", 0.95)]);
     const MISTRAL_SMALL: Self = Self(&[("temperature", 0.15)]);
@@ -98,9 +94,7 @@ impl FamilySampling {
 
     /// Inverse of [`Self::complete`].
     pub fn recognize(defaults: &SamplingDefaults) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|family| family.complete() == *defaults)
+        Self::ALL.into_iter().find(|family| family.complete() == *defaults)
     }
 }
 
@@ -122,20 +116,9 @@ mod tests {
             ("mistral", 32_768, 14_336, "", None),
             ("ministral3", 131_072, 32_768, "", Some(F::MISTRAL_SMALL)),
             ("ministral3", 131_072, 14_336, "", Some(F::MINISTRAL)),
-            (
-                "ministral3",
-                131_072,
-                14_336,
-                "[THINK]",
-                Some(F::MISTRAL_REASONING),
-            ),
+            ("ministral3", 131_072, 14_336, "[THINK]", Some(F::MISTRAL_REASONING)),
         ] {
-            let traits = FamilyTraits {
-                model_type,
-                vocab_size,
-                intermediate_size,
-                chat_template,
-            };
+            let traits = FamilyTraits { model_type, vocab_size, intermediate_size, chat_template };
             assert_eq!(F::of(traits), expected, "{traits:?}");
         }
     }

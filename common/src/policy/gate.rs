@@ -21,13 +21,7 @@ pub enum Gate {
 }
 
 impl Gate {
-    pub const ALL: [Gate; 5] = [
-        Gate::Swap,
-        Gate::Tail,
-        Gate::Residency,
-        Gate::Kills,
-        Gate::Comfort,
-    ];
+    pub const ALL: [Gate; 5] = [Gate::Swap, Gate::Tail, Gate::Residency, Gate::Kills, Gate::Comfort];
 
     /// Name in tables, metrics and JSON.
     pub const fn as_str(self) -> &'static str {

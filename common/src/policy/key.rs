@@ -130,9 +130,7 @@ impl KeyTerms {
             return Some(format!("a key names at most {} models", limits::KEY_MODELS));
         }
         if let Some(model) = self.of_models.keys().find(|model| !self.allow_model(model)) {
-            return Some(format!(
-                "`{model}` has a limit, and is not among the models that the key allows"
-            ));
+            return Some(format!("`{model}` has a limit, and is not among the models that the key allows"));
         }
         let all = std::iter::once(&self.limits).chain(self.of_models.values());
         all.into_iter().find_map(KeyLimits::problem)
@@ -199,10 +197,7 @@ mod tests {
             ..KeyTerms::default()
         };
         let nothing = KeyTerms {
-            limits: KeyLimits {
-                tokens_per_day: Some(0),
-                ..KeyLimits::default()
-            },
+            limits: KeyLimits { tokens_per_day: Some(0), ..KeyLimits::default() },
             ..KeyTerms::default()
         };
         for (terms, word) in [(class, "batch"), (model, "org/b"), (nothing, "tokens_per_day")] {

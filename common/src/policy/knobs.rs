@@ -61,27 +61,15 @@ impl ClassKnobs {
     /// work does not wait.
     pub const fn of(class: Class) -> Self {
         match class {
-            Class::Interactive => Self {
-                window_ms: 0,
-                max_slots: 16,
-                reserved_slots: 4,
-                prefill_chunk: 256,
-                step_share: 100,
-            },
-            Class::Background => Self {
-                window_ms: 0,
-                max_slots: 8,
-                reserved_slots: 0,
-                prefill_chunk: 128,
-                step_share: 100,
-            },
-            Class::Batch => Self {
-                window_ms: 50,
-                max_slots: 10,
-                reserved_slots: 0,
-                prefill_chunk: 128,
-                step_share: 100,
-            },
+            Class::Interactive => {
+                Self { window_ms: 0, max_slots: 16, reserved_slots: 4, prefill_chunk: 256, step_share: 100 }
+            }
+            Class::Background => {
+                Self { window_ms: 0, max_slots: 8, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
+            }
+            Class::Batch => {
+                Self { window_ms: 50, max_slots: 10, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
+            }
         }
     }
 }
@@ -141,10 +129,7 @@ impl KnobSet {
 
     /// Every contradiction, in the user's terms.
     pub fn problems(&self) -> Vec<String> {
-        let roomy = EngineKnobs {
-            total_slots: 1024,
-            ..EngineKnobs::default()
-        };
+        let roomy = EngineKnobs { total_slots: 1024, ..EngineKnobs::default() };
         roomy.with(self).problems()
     }
 }
@@ -277,18 +262,9 @@ impl EngineKnobs {
                 }
             };
             check(knobs.max_slots >= 1, "max_slots must be at least 1");
-            check(
-                knobs.reserved_slots <= knobs.max_slots,
-                "reserved_slots exceeds max_slots",
-            );
-            check(
-                (1..=65_536).contains(&knobs.prefill_chunk),
-                "prefill_chunk must be 1 to 65536",
-            );
-            check(
-                (1..=100).contains(&knobs.step_share),
-                "step_share must be 1 to 100 percent",
-            );
+            check(knobs.reserved_slots <= knobs.max_slots, "reserved_slots exceeds max_slots");
+            check((1..=65_536).contains(&knobs.prefill_chunk), "prefill_chunk must be 1 to 65536");
+            check((1..=100).contains(&knobs.step_share), "step_share must be 1 to 100 percent");
             check(knobs.window_ms <= 10_000, "window_ms must be at most 10000");
         }
         if self.interactive.window_ms != 0 {
@@ -322,11 +298,7 @@ mod tests {
 
     #[test]
     fn knob_set_overrides_class_limits_within_machine_slots() -> Result<(), String> {
-        let small = EngineKnobs {
-            total_slots: 6,
-            kv_budget_bytes: 7,
-            ..EngineKnobs::default()
-        };
+        let small = EngineKnobs { total_slots: 6, kv_budget_bytes: 7, ..EngineKnobs::default() };
         let mut set = KnobSet::of(&EngineKnobs::default());
         set.version = 3;
         for (name, value) in [
@@ -339,20 +311,11 @@ mod tests {
         }
         assert_eq!(set.problems(), Vec::<String>::new());
         let knobs = small.with(&set);
-        assert_eq!(
-            (knobs.version, knobs.slice_ms, knobs.batch.window_ms),
-            (3, 20, 200)
-        );
+        assert_eq!((knobs.version, knobs.slice_ms, knobs.batch.window_ms), (3, 20, 200));
         assert_eq!((knobs.total_slots, knobs.kv_budget_bytes), (6, 7));
-        assert_eq!(
-            (knobs.interactive.reserved_slots, knobs.batch.reserved_slots),
-            (5, 0)
-        );
+        assert_eq!((knobs.interactive.reserved_slots, knobs.batch.reserved_slots), (5, 0));
         assert!(knobs.problems().is_empty());
-        assert!(
-            set.set("batch.windows", 1)
-                .is_err_and(|why| why.contains("window_ms"))
-        );
+        assert!(set.set("batch.windows", 1).is_err_and(|why| why.contains("window_ms")));
         set.set("interactive.window_ms", 80)?;
         assert_eq!(set.problems().len(), 1);
         Ok(())
@@ -363,27 +326,16 @@ mod tests {
         let knobs = EngineKnobs::default();
         for frees_memory in [false, true] {
             for shed_level in ShedLevel::ALL {
-                let shed = knobs.shed(Shedding {
-                    shed_level,
-                    frees_memory,
-                });
+                let shed = knobs.shed(Shedding { shed_level, frees_memory });
                 assert_eq!(shed.interactive, knobs.interactive);
                 assert_eq!(shed.background, knobs.background);
-                assert_eq!(
-                    shed.batch == knobs.batch,
-                    shed_level < ShedLevel::Tighten,
-                    "{shed_level}"
-                );
+                assert_eq!(shed.batch == knobs.batch, shed_level < ShedLevel::Tighten, "{shed_level}");
                 let keeps_slots = shed.batch.max_slots == knobs.batch.max_slots;
                 assert_eq!(
                     keeps_slots,
                     shed_level != ShedLevel::Tighten && !(frees_memory && shed_level > ShedLevel::Tighten)
                 );
-                assert_eq!(
-                    shed.batch.is_paused(),
-                    shed_level >= ShedLevel::Pause,
-                    "{shed_level}"
-                );
+                assert_eq!(shed.batch.is_paused(), shed_level >= ShedLevel::Pause, "{shed_level}");
                 let gives_back = frees_memory && shed_level >= ShedLevel::Pause;
                 assert_eq!(shed.batch.max_slots == 0, gives_back, "{shed_level}");
             }

@@ -61,10 +61,7 @@ pub struct SamplingError {
 
 impl Sampling {
     pub fn greedy() -> Self {
-        Self {
-            temperature: 0.0,
-            ..Self::default()
-        }
+        Self { temperature: 0.0, ..Self::default() }
     }
 
     /// Whether penalties or biases change the logits.
@@ -81,22 +78,10 @@ impl Sampling {
     /// The first parameter that is out of range or not finite.
     pub fn validate(&self) -> Result<(), SamplingError> {
         let check = |sound: bool, parameter, expected| {
-            if sound {
-                Ok(())
-            } else {
-                Err(SamplingError { parameter, expected })
-            }
+            if sound { Ok(()) } else { Err(SamplingError { parameter, expected }) }
         };
-        check(
-            (0.0..=2.0).contains(&self.temperature),
-            "temperature",
-            "between 0 and 2",
-        )?;
-        check(
-            self.top_p > 0.0 && self.top_p <= 1.0,
-            "top_p",
-            "above 0 and at most 1",
-        )?;
+        check((0.0..=2.0).contains(&self.temperature), "temperature", "between 0 and 2")?;
+        check(self.top_p > 0.0 && self.top_p <= 1.0, "top_p", "above 0 and at most 1")?;
         check(self.top_k <= 1_000_000, "top_k", "between 0 and 1000000")?;
         check((0.0..=1.0).contains(&self.min_p), "min_p", "between 0 and 1")?;
         check(
@@ -105,33 +90,19 @@ impl Sampling {
             "above 0 and at most 10",
         )?;
         let symmetric = -2.0..=2.0;
-        check(
-            symmetric.contains(&self.presence_penalty),
-            "presence_penalty",
-            "between -2 and 2",
-        )?;
-        check(
-            symmetric.contains(&self.frequency_penalty),
-            "frequency_penalty",
-            "between -2 and 2",
-        )?;
+        check(symmetric.contains(&self.presence_penalty), "presence_penalty", "between -2 and 2")?;
+        check(symmetric.contains(&self.frequency_penalty), "frequency_penalty", "between -2 and 2")?;
         check(
             self.logit_bias.len() <= limits::LOGIT_BIAS_ENTRIES,
             "logit_bias",
             "an object of at most 1024 entries",
         )?;
         check(
-            self.logit_bias
-                .iter()
-                .all(|(_, bias)| (-100.0..=100.0).contains(bias)),
+            self.logit_bias.iter().all(|(_, bias)| (-100.0..=100.0).contains(bias)),
             "logit_bias",
             "values between -100 and 100",
         )?;
-        check(
-            self.top_logprobs.unwrap_or(0) <= limits::TOP_LOGPROBS,
-            "top_logprobs",
-            "between 0 and 20",
-        )?;
+        check(self.top_logprobs.unwrap_or(0) <= limits::TOP_LOGPROBS, "top_logprobs", "between 0 and 20")?;
         Ok(())
     }
 }
@@ -143,22 +114,10 @@ mod tests {
     #[test]
     fn nan_is_out_of_range() {
         for sampling in [
-            Sampling {
-                temperature: f32::NAN,
-                ..Sampling::default()
-            },
-            Sampling {
-                top_p: f32::NAN,
-                ..Sampling::default()
-            },
-            Sampling {
-                repetition_penalty: f32::INFINITY,
-                ..Sampling::default()
-            },
-            Sampling {
-                logit_bias: vec![(1, f32::NAN)],
-                ..Sampling::default()
-            },
+            Sampling { temperature: f32::NAN, ..Sampling::default() },
+            Sampling { top_p: f32::NAN, ..Sampling::default() },
+            Sampling { repetition_penalty: f32::INFINITY, ..Sampling::default() },
+            Sampling { logit_bias: vec![(1, f32::NAN)], ..Sampling::default() },
         ] {
             assert!(sampling.validate().is_err(), "{sampling:?}");
         }

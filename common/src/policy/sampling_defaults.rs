@@ -140,10 +140,7 @@ impl SamplingOverrides {
     /// Every contradiction, in the user's terms.
     pub fn problems(&self) -> Vec<String> {
         let problem = || format!("a cluster overrides the sampling of at most {MAX_MODELS} models");
-        (self.models.len() > MAX_MODELS)
-            .then(problem)
-            .into_iter()
-            .collect()
+        (self.models.len() > MAX_MODELS).then(problem).into_iter().collect()
     }
 }
 
@@ -160,14 +157,8 @@ mod tests {
     fn request_beats_override_beats_model_default() -> Result<(), String> {
         let own = defaults(&[("temperature", 0.5), ("top_k", 20.0), ("top_p", 0.75)])?;
         let overrides = defaults(&[("temperature", 0.25), ("top_k", 40.0)])?;
-        let filled = overrides
-            .or(own)
-            .fill(Sampling::default(), |field| field == "top_k");
-        let expected = Sampling {
-            temperature: 0.25,
-            top_p: 0.75,
-            ..Sampling::default()
-        };
+        let filled = overrides.or(own).fill(Sampling::default(), |field| field == "top_k");
+        let expected = Sampling { temperature: 0.25, top_p: 0.75, ..Sampling::default() };
         assert_eq!(filled, expected);
         Ok(())
     }
@@ -184,10 +175,7 @@ mod tests {
             frequency_penalty: 0.5,
             ..Sampling::default()
         };
-        assert_eq!(
-            SamplingDefaults::built_in().fill(unusual, |_| false),
-            Sampling::default()
-        );
+        assert_eq!(SamplingDefaults::built_in().fill(unusual, |_| false), Sampling::default());
     }
 
     #[test]

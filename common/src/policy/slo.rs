@@ -37,20 +37,8 @@ impl Slo {
         let queue = limits::QUEUE.capacity as u32;
         let wait_s = limits::QUEUE.wait.as_secs() as u32;
         match class {
-            Class::Interactive => Self {
-                queue,
-                wait_s,
-                ttft_ms: 800,
-                ttft_us_per_token: 150,
-                tok_s: 0,
-            },
-            Class::Background => Self {
-                queue,
-                wait_s,
-                ttft_ms: 5000,
-                ttft_us_per_token: 1000,
-                tok_s: 0,
-            },
+            Class::Interactive => Self { queue, wait_s, ttft_ms: 800, ttft_us_per_token: 150, tok_s: 0 },
+            Class::Background => Self { queue, wait_s, ttft_ms: 5000, ttft_us_per_token: 1000, tok_s: 0 },
             // No person waits: it may queue for as long as any wait may take.
             Class::Batch => Self {
                 queue,
@@ -63,10 +51,7 @@ impl Slo {
     }
 
     pub fn queue_bound(&self) -> QueueBound {
-        QueueBound {
-            capacity: self.queue as usize,
-            wait: Duration::from_secs(self.wait_s.into()),
-        }
+        QueueBound { capacity: self.queue as usize, wait: Duration::from_secs(self.wait_s.into()) }
     }
 
     /// Milliseconds until the first token, when `uncached` prompt tokens have to be computed; `None` without a promise.
@@ -100,18 +85,12 @@ impl Slo {
         let most = limits::QUEUE.capacity;
         let within = |value: u32, least: u64, most: u64| (least..=most).contains(&value.into());
         let checks = [
-            (
-                within(self.queue, 1, most as u64),
-                format!("queue must be 1 to {most}"),
-            ),
+            (within(self.queue, 1, most as u64), format!("queue must be 1 to {most}")),
             (
                 within(self.wait_s, 1, longest),
                 format!("wait_s must be 1 to {longest}: no request waits longer"),
             ),
-            (
-                within(self.ttft_ms, 0, longest * 1000),
-                format!("ttft_ms must be at most {}", longest * 1000),
-            ),
+            (within(self.ttft_ms, 0, longest * 1000), format!("ttft_ms must be at most {}", longest * 1000)),
             (
                 within(self.ttft_us_per_token, 0, 1_000_000),
                 "ttft_us_per_token must be at most 1000000, which is a second a token".into(),
@@ -120,10 +99,7 @@ impl Slo {
                 self.ttft_ms > 0 || self.ttft_us_per_token == 0,
                 "ttft_us_per_token requires a ttft_ms above 0".into(),
             ),
-            (
-                within(self.tok_s, 0, 10_000),
-                "tok_s must be at most 10000".into(),
-            ),
+            (within(self.tok_s, 0, 10_000), "tok_s must be at most 10000".into()),
         ];
         let broken = checks.into_iter().filter(|(sound, _)| !sound);
         broken.map(|(_, text)| format!("{class}: {text}")).collect()
@@ -212,10 +188,7 @@ mod tests {
         assert_eq!(slos.interactive.ttft_budget_ms(2000), Some(1100.0));
         assert_eq!(slos.batch.ttft_budget_ms(2000), None);
         assert_eq!(slos.interactive.is_slow(100, 1e6), None);
-        let promised = Slo {
-            tok_s: 10,
-            ..slos.interactive
-        };
+        let promised = Slo { tok_s: 10, ..slos.interactive };
         let judged = [(101, 10_100.0), (101, 9900.0), (8, 1e6), (101, 0.0)]
             .map(|(tokens, ms)| promised.is_slow(tokens, ms));
         assert_eq!(judged, [Some(true), Some(false), None, None]);

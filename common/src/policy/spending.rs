@@ -39,10 +39,7 @@ impl Amount {
     /// Scales it by `left / whole`, rounded down: a limit of one request a minute allows one in each minute.
     fn part(self, left: u64, whole: u64) -> Self {
         let of = |n: u64| (u128::from(n) * u128::from(left) / u128::from(whole)) as u64;
-        Self {
-            requests: of(self.requests),
-            tokens: of(self.tokens),
-        }
+        Self { requests: of(self.requests), tokens: of(self.tokens) }
     }
 }
 
@@ -209,10 +206,7 @@ mod tests {
         assert_eq!(windows.minute(DAY_S - 60).tokens, 600);
         assert_eq!(windows.minute(DAY_S + 30).tokens, 300);
         assert_eq!(windows.minute(DAY_S + 60).tokens, 0);
-        assert_eq!(
-            (windows.day(DAY_S - 1).tokens, windows.day(DAY_S).tokens),
-            (600, 0)
-        );
+        assert_eq!((windows.day(DAY_S - 1).tokens, windows.day(DAY_S).tokens), (600, 0));
         assert!(!windows.is_over(DAY_S + 59) && windows.is_over(DAY_S + 60));
     }
 
@@ -223,17 +217,9 @@ mod tests {
             let key = KeyId::from_bits(7);
             let account = Account { key, model: None };
             let amount = tokens(5);
-            vec![Spent {
-                account,
-                at_s,
-                amount,
-            }]
+            vec![Spent { account, at_s, amount }]
         };
-        let batch = |at_s| Batch {
-            instance: 1,
-            number: 1,
-            spent: spent(at_s),
-        };
+        let batch = |at_s| Batch { instance: 1, number: 1, spent: spent(at_s) };
         for theirs_s in [now_s - DAY_S, now_s - 3_600, now_s + DAY_S] {
             // Ten minutes before the node said so.
             let reported = batch(theirs_s - 600).dated(theirs_s * 1000, Duration::ZERO, now_s);
@@ -243,10 +229,7 @@ mod tests {
         }
         for theirs_s in [now_s - 600, now_s, now_s + 5] {
             let reported = batch(theirs_s - 90);
-            assert_eq!(
-                reported.clone().dated(theirs_s * 1000, Duration::ZERO, now_s),
-                reported
-            );
+            assert_eq!(reported.clone().dated(theirs_s * 1000, Duration::ZERO, now_s), reported);
         }
         assert_eq!(batch(0).dated(now_s * 1000, Duration::ZERO, 0), batch(0));
     }
@@ -255,21 +238,12 @@ mod tests {
     fn late_usage_counts_in_its_original_window() {
         let mut windows = Windows::default();
         windows.add(DAY_S - 70, DAY_S + 5, tokens(7));
-        assert_eq!(
-            (windows.minute(DAY_S + 5), windows.day(DAY_S + 5)),
-            Default::default()
-        );
+        assert_eq!((windows.minute(DAY_S + 5), windows.day(DAY_S + 5)), Default::default());
         windows.add(DAY_S - 1, DAY_S + 30, tokens(60));
         assert_eq!(windows.minute(DAY_S + 30).tokens, 30);
         assert_eq!(windows.day(DAY_S + 30).tokens, 0);
         windows.add(DAY_S + 10, DAY_S + 200, tokens(5));
-        assert_eq!(
-            (
-                windows.minute(DAY_S + 200).tokens,
-                windows.day(DAY_S + 200).tokens
-            ),
-            (0, 5)
-        );
+        assert_eq!((windows.minute(DAY_S + 200).tokens, windows.day(DAY_S + 200).tokens), (0, 5));
     }
 
     #[test]

@@ -30,12 +30,7 @@ pub struct AdminCall {
 
 impl AdminCall {
     pub fn get(path: String) -> Self {
-        Self {
-            method: "GET".to_owned(),
-            path,
-            body: Vec::new(),
-            last_event_id: None,
-        }
+        Self { method: "GET".to_owned(), path, body: Vec::new(), last_event_id: None }
     }
 }
 

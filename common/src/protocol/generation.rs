@@ -121,7 +121,9 @@ pub enum GenerationEvent {
     /// Work that the disk cache, other nodes and speculation saved, if any. Sent once, before `Finished`.
     Reuse(Reuse),
     /// The loop guard ends the answer, which repeats a cycle of this length. Sent once, before `Finished`.
-    Looped { cycle_tokens: u32 },
+    Looped {
+        cycle_tokens: u32,
+    },
     /// The caches lack the prompt, so the engine waits for its [stages](crate::request::Hints::stages). The coordinator
     /// starts them, and does not pass this on.
     AwaitsStages,

@@ -19,12 +19,7 @@ pub struct StallDetector {
 
 impl StallDetector {
     pub const fn new(timeouts: ProgressTimeouts, class: Class, prompt_tokens: u32) -> Self {
-        Self {
-            timeouts,
-            class,
-            tokens: prompt_tokens,
-            is_silent: true,
-        }
+        Self { timeouts, class, tokens: prompt_tokens, is_silent: true }
     }
 
     /// Returns whether the event restarts the timeout.
@@ -68,15 +63,8 @@ mod tests {
     fn only_silent_prefills_get_extra_time() {
         let mut detector = StallDetector::new(ProgressTimeouts::default(), Class::Interactive, 100_000);
         assert_eq!(detector.limit().as_secs(), 600 + 4000);
-        let chunk = Chunk {
-            position: 0,
-            tokens: vec![7; 250],
-            logprobs: Vec::new(),
-        };
-        let energy = Energy {
-            joules: 1.0,
-            source: String::new(),
-        };
+        let chunk = Chunk { position: 0, tokens: vec![7; 250], logprobs: Vec::new() };
+        let energy = Energy { joules: 1.0, source: String::new() };
         for (event, restarts, limit_s) in [
             (GenerationEvent::Granted, true, 4600),
             (GenerationEvent::Progress, true, 600),

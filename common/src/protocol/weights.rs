@@ -71,10 +71,7 @@ impl Manifest {
             }
         }
         if total > limits::MODEL_BYTES {
-            return Err(format!(
-                "{total} bytes exceed the limit of {}",
-                limits::MODEL_BYTES
-            ));
+            return Err(format!("{total} bytes exceed the limit of {}", limits::MODEL_BYTES));
         }
         Ok(())
     }
@@ -113,20 +110,13 @@ mod tests {
     use super::*;
 
     fn file(name: &str, bytes: u64, chunks: usize) -> ManifestFile {
-        ManifestFile {
-            name: name.into(),
-            bytes,
-            chunks: vec![[0; 32]; chunks],
-        }
+        ManifestFile { name: name.into(), bytes, chunks: vec![[0; 32]; chunks] }
     }
 
     #[test]
     fn hostile_manifests_are_refused() {
         let refused = |files: Vec<ManifestFile>| Manifest { files }.check().is_err();
-        assert!(!refused(vec![
-            file("model.safetensors", CHUNK_BYTES + 1, 2),
-            file("config.json", 3, 1)
-        ]));
+        assert!(!refused(vec![file("model.safetensors", CHUNK_BYTES + 1, 2), file("config.json", 3, 1)]));
         assert!(refused(vec![]));
         for name in ["../x", "a/b", ".hidden", "", "pomona.json", "a\0b", "ä", "a b"] {
             assert!(refused(vec![file(name, 3, 1)]), "{name:?}");

@@ -70,10 +70,7 @@ mod tests {
         };
         assert_eq!(ContextFit::of(&request, Some(512)), ContextFit::Whole);
         let (tokens, context) = (512, 511);
-        assert_eq!(
-            ContextFit::of(&request, Some(context)),
-            ContextFit::Exceeded { tokens, context }
-        );
+        assert_eq!(ContextFit::of(&request, Some(context)), ContextFit::Exceeded { tokens, context });
         Ok(())
     }
 
@@ -85,10 +82,7 @@ mod tests {
             max_tokens: 8100,
             ..Request::new("m".parse()?)
         };
-        let exceeded = |context| ContextFit::Exceeded {
-            tokens: 1100,
-            context,
-        };
+        let exceeded = |context| ContextFit::Exceeded { tokens: 1100, context };
         for (context, fit) in [
             (0, exceeded(0)),
             (1100, exceeded(1100)),
@@ -101,10 +95,7 @@ mod tests {
             assert_eq!(ContextFit::of(&request, Some(context)), fit, "{context}");
         }
         assert_eq!(ContextFit::of(&request, None), ContextFit::Partial);
-        let short = Request {
-            max_tokens: 110,
-            ..request
-        };
+        let short = Request { max_tokens: 110, ..request };
         assert_eq!(ContextFit::of(&short, Some(1110)), ContextFit::Whole);
         Ok(())
     }

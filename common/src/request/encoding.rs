@@ -29,10 +29,7 @@ pub struct EncoderInput {
 impl EncoderInput {
     /// An input that is no pair.
     pub const fn single(tokens: u32) -> Self {
-        Self {
-            tokens,
-            first_segment: tokens,
-        }
+        Self { tokens, first_segment: tokens }
     }
 }
 
@@ -98,9 +95,7 @@ mod tests {
     use super::*;
 
     fn encoding(lengths: &[u32]) -> Encoding {
-        Encoding {
-            inputs: lengths.iter().copied().map(EncoderInput::single).collect(),
-        }
+        Encoding { inputs: lengths.iter().copied().map(EncoderInput::single).collect() }
     }
 
     #[test]
@@ -110,12 +105,7 @@ mod tests {
         let tokens: Vec<_> = two.split(&[7, 8, 9]).map(|(_, tokens)| tokens.to_vec()).collect();
         assert_eq!(tokens, [vec![7], vec![8, 9]]);
         assert_eq!(two.split(&[7, 8]).count(), 1);
-        let overlong_segment = Encoding {
-            inputs: vec![EncoderInput {
-                tokens: 2,
-                first_segment: 3,
-            }],
-        };
+        let overlong_segment = Encoding { inputs: vec![EncoderInput { tokens: 2, first_segment: 3 }] };
         let too_many = limits::ENCODING_INPUTS + 1;
         for (bad, prompt_tokens) in [
             (two.clone(), 2),

@@ -113,19 +113,12 @@ impl TextRequest {
     pub fn plausible(&self, usage: Usage, texts: u64) -> Option<Usage> {
         /// Tolerance for servers that count what they add.
         const USAGE_TOLERANCE_FACTOR: u64 = 2;
-        let Usage {
-            prompt,
-            answer,
-            cached,
-        } = usage;
+        let Usage { prompt, answer, cached } = usage;
         let most = self.most_prompt_tokens().saturating_add(self.max_tokens.into());
         let sum = usage.sum();
         let is_plausible =
             prompt > 0 && (answer > 0 || texts == 0) && sum <= most.saturating_mul(USAGE_TOLERANCE_FACTOR);
-        is_plausible.then_some(Usage {
-            cached: cached.min(prompt),
-            ..usage
-        })
+        is_plausible.then_some(Usage { cached: cached.min(prompt), ..usage })
     }
 }
 
@@ -136,10 +129,7 @@ fn most_body_tokens(body: &str) -> usize {
     /// Four times the 16,384 that Qwen's processor gives the largest image.
     const MAX_IMAGE_TOKENS: usize = 64 * 1024;
     let files = body.split(IMAGE_PART).skip(1).filter_map(|rest| rest.find('"'));
-    body.len()
-        - files
-            .map(|bytes| bytes.saturating_sub(MAX_IMAGE_TOKENS))
-            .sum::<usize>()
+    body.len() - files.map(|bytes| bytes.saturating_sub(MAX_IMAGE_TOKENS)).sum::<usize>()
 }
 
 /// Tokens that a server says a request took.

@@ -5,38 +5,22 @@ use super::{Detail, ImageSize, VisionFamily, VisionSpec};
 
 const QWEN: VisionFamily = VisionFamily::Qwen { cell: 32 };
 const GEMMA4: VisionFamily = gemma4(280, 1120);
-const GEMMA3: VisionFamily = VisionFamily::Gemma3 {
-    side: 896,
-    tokens: 256,
-};
+const GEMMA3: VisionFamily = VisionFamily::Gemma3 { side: 896, tokens: 256 };
 const PIXTRAL: VisionFamily = pixtral(1540);
-const SMOLVLM: VisionFamily = VisionFamily::SmolVlm {
-    tile_side: 512,
-    tile_tokens: 64,
-};
+const SMOLVLM: VisionFamily = VisionFamily::SmolVlm { tile_side: 512, tile_tokens: 64 };
 const PUBLISHED: [VisionFamily; 5] = [QWEN, GEMMA4, GEMMA3, PIXTRAL, SMOLVLM];
 const DETAILS: [Detail; 3] = [Detail::Low, Detail::Auto, Detail::High];
 
 const fn gemma4(tokens: u32, max_tokens: u32) -> VisionFamily {
-    VisionFamily::Gemma4 {
-        cell: 48,
-        tokens,
-        max_tokens,
-    }
+    VisionFamily::Gemma4 { cell: 48, tokens, max_tokens }
 }
 
 const fn pixtral(longest_side: u32) -> VisionFamily {
-    VisionFamily::Pixtral {
-        cell: 28,
-        longest_side,
-    }
+    VisionFamily::Pixtral { cell: 28, longest_side }
 }
 
 fn spec(family: VisionFamily) -> VisionSpec {
-    VisionSpec {
-        family,
-        image_token: 7,
-    }
+    VisionSpec { family, image_token: 7 }
 }
 
 fn size((width, height): (u32, u32)) -> ImageSize {
@@ -76,13 +60,7 @@ fn sizes_are_those_of_transformers_and_stay_when_sent_again() {
 
 #[test]
 fn detail_selects_the_budget_of_a_retina_screenshot() {
-    let expected = [
-        [228, 2016, 4029],
-        [260, 1066, 1066],
-        [256, 256, 256],
-        [228, 1980, 1980],
-        [64, 832, 832],
-    ];
+    let expected = [[228, 2016, 4029], [260, 1066, 1066], [256, 256, 256], [228, 1980, 1980], [64, 832, 832]];
     assert_eq!(PUBLISHED.map(|family| tokens(family, (3456, 2234))), expected);
 }
 
@@ -141,13 +119,7 @@ fn published_specs_are_valid_and_absurd_ones_are_not() {
     for family in absurd {
         assert!(!spec(family).is_valid(), "{family:?}");
     }
-    assert!(
-        !VisionSpec {
-            image_token: 1 << 31,
-            ..spec(QWEN)
-        }
-        .is_valid()
-    );
+    assert!(!VisionSpec { image_token: 1 << 31, ..spec(QWEN) }.is_valid());
 }
 
 /// Small numbers are as likely as large ones.
@@ -159,20 +131,10 @@ fn any_family() -> impl Strategy<Value = VisionFamily> {
     (0..5usize, number(), number(), number()).prop_map(|(index, cell, tokens, max_tokens)| {
         [
             VisionFamily::Qwen { cell },
-            VisionFamily::Gemma4 {
-                cell,
-                tokens,
-                max_tokens,
-            },
+            VisionFamily::Gemma4 { cell, tokens, max_tokens },
             VisionFamily::Gemma3 { side: cell, tokens },
-            VisionFamily::Pixtral {
-                cell,
-                longest_side: tokens,
-            },
-            VisionFamily::SmolVlm {
-                tile_side: cell,
-                tile_tokens: tokens,
-            },
+            VisionFamily::Pixtral { cell, longest_side: tokens },
+            VisionFamily::SmolVlm { tile_side: cell, tile_tokens: tokens },
         ][index]
     })
 }

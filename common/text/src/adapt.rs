@@ -103,12 +103,7 @@ impl Adapter {
 
     /// Renders a few short messages, with all their images as parts.
     fn probe(&self, messages: &[Message], tools: &[Value]) -> Option<String> {
-        let input = Input {
-            messages,
-            tools,
-            variables: &Map::new(),
-            add_generation_prompt: true,
-        };
+        let input = Input { messages, tools, variables: &Map::new(), add_generation_prompt: true };
         self.render_turns(input, |_| true, PROBE_FUEL).ok()
     }
 
@@ -148,18 +143,11 @@ impl Adapter {
             messages.iter_mut().for_each(turns::for_channels);
         }
         if !self.reads_calls {
-            messages
-                .iter_mut()
-                .for_each(|turn| as_text::inline_calls(turn, self.calls));
+            messages.iter_mut().for_each(|turn| as_text::inline_calls(turn, self.calls));
         }
         let messages = turns::adapt(self.images.move_to_user_turns(messages), &self.rules);
         let render = |messages: &[Message], tools: &[Value]| {
-            let input = Input {
-                messages,
-                tools,
-                variables: &variables,
-                ..input
-            };
+            let input = Input { messages, tools, variables: &variables, ..input };
             self.render_as_is(input, fuel(messages.len()))
         };
         let error = match render(&messages, tools) {
@@ -177,12 +165,8 @@ impl Adapter {
 
     /// Whether one question renders with these tools and variables.
     fn takes(&self, tools: &[Value], variables: &Map<String, Value>, fuel: u64) -> bool {
-        let input = Input {
-            messages: &[Message::new("user", "Hi")],
-            tools,
-            variables,
-            add_generation_prompt: true,
-        };
+        let input =
+            Input { messages: &[Message::new("user", "Hi")], tools, variables, add_generation_prompt: true };
         self.render_as_is(input, fuel).is_ok()
     }
 
@@ -199,9 +183,7 @@ impl Adapter {
         let mark = self.images.mark?;
         let takes_parts = |turn: &Message| self.images.takes_parts(turn);
         let turns = input.messages.iter().filter(|turn| takes_parts(turn));
-        let indexes: Vec<usize> = turns
-            .flat_map(|turn| image_tags::indexes(&turn.content))
-            .collect();
+        let indexes: Vec<usize> = turns.flat_map(|turn| image_tags::indexes(&turn.content)).collect();
         if indexes.is_empty() {
             return None;
         }
@@ -238,10 +220,7 @@ impl Adapter {
 
 fn fuel(messages: usize) -> u64 {
     let pairs = (messages as u64).saturating_pow(2);
-    pairs
-        .saturating_mul(FUEL_PER_MESSAGE_PAIR)
-        .min(MAX_FUEL - BASE_FUEL)
-        + BASE_FUEL
+    pairs.saturating_mul(FUEL_PER_MESSAGE_PAIR).min(MAX_FUEL - BASE_FUEL) + BASE_FUEL
 }
 
 #[cfg(test)]

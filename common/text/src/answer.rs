@@ -16,13 +16,7 @@ pub struct AnswerText {
 
 impl AnswerText {
     pub(crate) fn new(tokenizer: Arc<Tokenizer>, kept: Vec<(u32, &'static str)>) -> Self {
-        Self {
-            tokenizer,
-            ids: Vec::new(),
-            prefix: String::new(),
-            prefix_index: 0,
-            kept,
-        }
+        Self { tokenizer, ids: Vec::new(), prefix: String::new(), prefix_index: 0, kept }
     }
 
     /// The text that a token completes.
@@ -59,11 +53,7 @@ mod tests {
         use tokenizers::pre_tokenizers::byte_level::ByteLevel;
         let mut alphabet: Vec<char> = ByteLevel::alphabet().into_iter().collect();
         alphabet.sort_unstable();
-        let vocab: Vocab = alphabet
-            .iter()
-            .enumerate()
-            .map(|(id, c)| (c.to_string(), id as u32))
-            .collect();
+        let vocab: Vocab = alphabet.iter().enumerate().map(|(id, c)| (c.to_string(), id as u32)).collect();
         let bpe = BPE::builder().vocab_and_merges(vocab, Vec::new()).build()?;
         let mut tokenizer = Tokenizer::new(bpe);
         tokenizer.with_pre_tokenizer(Some(ByteLevel::new(false, true, true)));

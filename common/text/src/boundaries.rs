@@ -54,11 +54,7 @@ impl ModelText {
     ) -> Vec<u32> {
         match &self.template {
             Ok(template) if ends.len() >= MIN_PROMPT_TOKENS => {
-                let probes = Probes {
-                    template,
-                    conversation,
-                    text,
-                };
+                let probes = Probes { template, conversation, text };
                 token_counts(probes.offsets(&messages()), ends)
             }
             _ => Vec::new(),
@@ -115,9 +111,7 @@ impl Probes<'_> {
 
     /// Bytes at the start of the prompt that these messages render to as well.
     fn shared(&self, messages: &[Message], add_generation_prompt: bool) -> Option<usize> {
-        let probe = self
-            .template
-            .render_messages(self.conversation, messages, add_generation_prompt);
+        let probe = self.template.render_messages(self.conversation, messages, add_generation_prompt);
         let probe = probe.ok()?;
         let pairs = probe.bytes().zip(self.text.bytes());
         Some(pairs.take_while(|(probe, prompt)| probe == prompt).count())
@@ -176,10 +170,7 @@ mod tests {
     /// The text after each boundary.
     fn suffixes(template: &str, turns: &[(&str, &str)]) -> Vec<String> {
         let model = model(template);
-        let messages: Vec<Message> = turns
-            .iter()
-            .map(|(role, text)| Message::new(role, *text))
-            .collect();
+        let messages: Vec<Message> = turns.iter().map(|(role, text)| Message::new(role, *text)).collect();
         let conversation = Conversation {
             messages: &messages,
             tools: &[],
@@ -199,12 +190,7 @@ mod tests {
         // `tools` keeps tool results as they are.
         let template = format!("{{# tools #}}{TURNS}{GENERATION_PROMPT}");
         let rules = "é <s> ".repeat(60);
-        let turns = [
-            ("system", &*rules),
-            ("user", "a"),
-            ("assistant", "b"),
-            ("tool", "c"),
-        ];
+        let turns = [("system", &*rules), ("user", "a"), ("assistant", "b"), ("tool", "c")];
         let expected = [
             "a;<s>assistant:b;<s>tool:c;<s>assistant:",
             "<s>assistant:b;<s>tool:c;<s>assistant:",
@@ -217,10 +203,7 @@ mod tests {
     fn a_token_across_a_boundary_is_not_shared() {
         let (template, rules) = (format!("{TURNS}{GENERATION_PROMPT}"), "r".repeat(300));
         let turns = [("system", &*rules), ("user", "Q"), ("assistant", "begun")];
-        assert_eq!(
-            suffixes(&template, &turns),
-            [":Q;<s>assistant:begun", "<s>assistant:begun"]
-        );
+        assert_eq!(suffixes(&template, &turns), [":Q;<s>assistant:begun", "<s>assistant:begun"]);
     }
 
     #[test]

@@ -43,9 +43,7 @@ impl CallFormat {
         // A grammar holds no special token, so a model could not end a value with one. JSON needs none.
         let has_key_tags =
             template.contains(tags::KEY_VALUE[0]) && !any_is_special(&tags::KEY_VALUE, special);
-        let list = [GRANITE_LIST, NEMOTRON_LIST[0]]
-            .into_iter()
-            .find(|mark| template.contains(mark));
+        let list = [GRANITE_LIST, NEMOTRON_LIST[0]].into_iter().find(|mark| template.contains(mark));
         if template.contains(channels::FINAL) {
             CallFormat::Channels
         } else if template.contains(tags::ATEM_CALLS) && template.contains(channels::MESSAGE) {
@@ -87,9 +85,7 @@ impl CallFormat {
             _ => vec![CALLS, ARGUMENTS, CALL_ID, THINK.open, THINK.close],
         };
         // Most vocabularies have these as ordinary tokens.
-        let usual = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE]
-            .into_iter()
-            .chain(tags::KEY_VALUE);
+        let usual = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE].into_iter().chain(tags::KEY_VALUE);
         marks.extend(usual.filter(|tag| template.contains(*tag) && any_is_special(&[*tag], special)));
         marks
     }
@@ -107,9 +103,7 @@ impl CallFormat {
         match tool {
             RequiredTool::Any => self.calls("", tools),
             RequiredTool::Named(name) => {
-                let tool = tools
-                    .iter()
-                    .find(|tool| tool["function"]["name"] == name.as_str());
+                let tool = tools.iter().find(|tool| tool["function"]["name"] == name.as_str());
                 let arguments = tool.map_or(&Value::Null, |tool| &tool["function"]["parameters"]);
                 self.forms(&[(String::new(), arguments)])
             }
@@ -166,10 +160,7 @@ impl CallFormat {
         let tools = tools.iter().map(|tool| {
             let function = &tool["function"];
             let name = function["name"].as_str().unwrap_or_default();
-            (
-                start.to_owned() + &self.before_arguments(name),
-                &function["parameters"],
-            )
+            (start.to_owned() + &self.before_arguments(name), &function["parameters"])
         });
         tools.collect()
     }
@@ -183,9 +174,7 @@ impl CallFormat {
             CallFormat::Recipients => tagged_call(calls, ArgumentTags::Atem, end),
             CallFormat::Python => keyword_call(calls, end),
             _ => {
-                let calls = calls
-                    .iter()
-                    .map(|(before, schema)| (before.clone(), parameters(schema)));
+                let calls = calls.iter().map(|(before, schema)| (before.clone(), parameters(schema)));
                 call(&calls.collect::<Vec<_>>(), end)
             }
         }
@@ -217,11 +206,7 @@ impl CallFormat {
             CallFormat::Channels => format!("{name}{}", channels::BEFORE_ARGUMENTS),
             CallFormat::Braces | CallFormat::KeyValue => name.to_owned(),
             CallFormat::Recipients => {
-                format!(
-                    "{name}{}{}\n<atem:invoke name=\"{name}\">\n",
-                    channels::MESSAGE,
-                    tags::ATEM_CALLS
-                )
+                format!("{name}{}{}\n<atem:invoke name=\"{name}\">\n", channels::MESSAGE, tags::ATEM_CALLS)
             }
             CallFormat::Python => format!("{name}("),
         }
@@ -232,9 +217,7 @@ impl CallFormat {
 pub(crate) fn tags_are_text(reasoning: Option<reasoning::Tags>, special: &[String]) -> bool {
     let tags = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE, gemma::OPEN];
     let close = reasoning.map(|tags| tags.close);
-    ![&tags[..], &tags::KEY_VALUE[..], close.as_slice()]
-        .into_iter()
-        .any(|tags| any_is_special(tags, special))
+    ![&tags[..], &tags::KEY_VALUE[..], close.as_slice()].into_iter().any(|tags| any_is_special(tags, special))
 }
 
 fn any_is_special(tags: &[&str], special: &[String]) -> bool {
@@ -243,8 +226,5 @@ fn any_is_special(tags: &[&str], special: &[String]) -> bool {
 
 /// Clients write schemas for tools more freely than for answers.
 fn parameters(schema: &Value) -> Schema<'_> {
-    Schema {
-        schema,
-        is_lenient: true,
-    }
+    Schema { schema, is_lenient: true }
 }

@@ -35,15 +35,7 @@ pub(crate) struct Channels {
 
 /// gpt-oss's format.
 pub(crate) const HARMONY: Channels = Channels {
-    special_tokens: &[
-        START,
-        CHANNEL,
-        MESSAGE,
-        "<|constrain|>",
-        "<|end|>",
-        "<|call|>",
-        "<|return|>",
-    ],
+    special_tokens: &[START, CHANNEL, MESSAGE, "<|constrain|>", "<|end|>", "<|call|>", "<|return|>"],
     text: FINAL,
     starts: &[START, CHANNEL],
     ends: &["<|end|>", "<|call|>", "<|return|>"],
@@ -86,12 +78,7 @@ pub(crate) struct ChannelParser {
 impl ChannelParser {
     /// A parser for an answer whose prompt ends with `opening`.
     pub(crate) fn new(channels: &'static Channels, opening: &str, tools: Arc<[Value]>) -> Self {
-        let mut parser = Self {
-            channels,
-            tools,
-            state: State::Between,
-            unread: String::new(),
-        };
+        let mut parser = Self { channels, tools, state: State::Between, unread: String::new() };
         parser.push(opening, &mut Vec::new());
         parser
     }
@@ -103,11 +90,7 @@ impl ChannelParser {
 
     /// The text that would end the reasoning here.
     pub(crate) fn reasoning_end(&self) -> Option<&'static str> {
-        let end = if self.tools.is_empty() {
-            self.channels.text_message
-        } else {
-            self.channels.next_message
-        };
+        let end = if self.tools.is_empty() { self.channels.text_message } else { self.channels.next_message };
         (matches!(self.state, State::Reasoning) && self.unread.is_empty()).then_some(end)
     }
 
@@ -130,22 +113,14 @@ impl ChannelParser {
 
     fn read(&mut self, is_last: bool, parts: &mut Vec<Part>) {
         let unread = std::mem::take(&mut self.unread);
-        let mut text = Cursor {
-            rest: &unread,
-            is_last,
-        };
+        let mut text = Cursor { rest: &unread, is_last };
         while !text.rest.is_empty() && self.step(&mut text, parts).is_ok() {}
         self.unread = text.rest.to_owned();
     }
 
     fn step(&mut self, text: &mut Cursor<'_>, parts: &mut Vec<Part>) -> Result<(), Halt> {
         let mut buffer = [0; 4];
-        let Channels {
-            starts,
-            ends,
-            state_after,
-            ..
-        } = *self.channels;
+        let Channels { starts, ends, state_after, .. } = *self.channels;
         match &mut self.state {
             State::Between if begins_header(text.after_blank()?, starts)? => {
                 self.state = State::Header(String::new());
@@ -157,10 +132,7 @@ impl ChannelParser {
                 if let State::Call(reader) = state {
                     reader.finish(parts);
                 }
-                text.rest = ends
-                    .iter()
-                    .find_map(|end| text.rest.strip_prefix(end))
-                    .unwrap_or(text.rest);
+                text.rest = ends.iter().find_map(|end| text.rest.strip_prefix(end)).unwrap_or(text.rest);
                 self.state = State::Between;
             }
             State::Call(reader) => reader.push(text.take()?.encode_utf8(&mut buffer), parts),
@@ -222,12 +194,7 @@ mod tests {
     fn channel_parsing_is_independent_of_chunking() {
         let reasoning = |text: &str| Part::Reasoning(text.into());
         let text = |text: &str| Part::Text(text.into());
-        let read = |arguments: Value| {
-            Part::Call(Call {
-                name: "read".into(),
-                arguments,
-            })
-        };
+        let read = |arguments: Value| Part::Call(Call { name: "read".into(), arguments });
         for (opening, answer, expected) in [
             (
                 "",
@@ -239,33 +206,18 @@ mod tests {
                 "<|channel|>commentary<|message|>Let me look.<|end|><|start|>assistant<|channel|>commentary to=functions.read <|constrain|>json<|message|>{\"path\": \"<|x\"}<|call|>",
                 vec![text("Let me look."), read(json!({ "path": "<|x" }))],
             ),
-            (
-                "",
-                " to=functions.read<|channel|>commentary json<|message|>",
-                vec![read(json!({}))],
-            ),
-            (
-                "<|channel|>final<|message|>",
-                "{\"a\": 1}",
-                vec![text("{\"a\": 1}")],
-            ),
+            ("", " to=functions.read<|channel|>commentary json<|message|>", vec![read(json!({}))]),
+            ("<|channel|>final<|message|>", "{\"a\": 1}", vec![text("{\"a\": 1}")]),
             (
                 "<|channel|>commentary to=functions.read <|constrain|>json<|message|>",
                 "{}",
                 vec![read(json!({}))],
             ),
-            (
-                "",
-                "<|channel|>commentary to=functions.read<|message|>{\"pa",
-                vec![text("{\"pa")],
-            ),
+            ("", "<|channel|>commentary to=functions.read<|message|>{\"pa", vec![text("{\"pa")]),
             (
                 "",
                 "<|channel|>commentary to=functions.other<|message|>{}",
-                vec![Part::Call(Call {
-                    name: "other".into(),
-                    arguments: json!({}),
-                })],
+                vec![Part::Call(Call { name: "other".into(), arguments: json!({}) })],
             ),
             ("", "Plain <text>.", vec![text("Plain <text>.")]),
             ("", "<|channel|>final", vec![]),

@@ -43,11 +43,7 @@ pub struct ContextFile {
 
 impl Fill {
     pub fn new(prefix: String, suffix: String) -> Self {
-        Self {
-            prefix,
-            suffix,
-            context: None,
-        }
+        Self { prefix, suffix, context: None }
     }
 
     /// All its texts.
@@ -165,12 +161,7 @@ fn shortened(
     let is_read = read == editor.line.len() + fill.prefix.len() + fill.suffix.len();
     let is_truncated = start > 0 || suffix.len() > suffix_tokens || !is_read || !has_all_files;
     suffix.truncate(suffix_tokens);
-    Ok(Parts {
-        files,
-        prefix: prefix.split_off(start),
-        suffix,
-        is_truncated,
-    })
+    Ok(Parts { files, prefix: prefix.split_off(start), suffix, is_truncated })
 }
 
 /// Encodes the newest files that fit `room` tokens, and the names around them. Also returns whether all fit.
@@ -247,9 +238,7 @@ impl<'a> PlainEncoder<'a> {
     /// Encodes a text without the space that SentencePiece models put before it.
     fn continuation(&self, text: &str) -> Result<Vec<u32>, TextError> {
         if self.line_break.len() > 1
-            && let Some(ids) = self
-                .start(&format!("\n{text}"))?
-                .strip_prefix(&self.line_break[..])
+            && let Some(ids) = self.start(&format!("\n{text}"))?.strip_prefix(&self.line_break[..])
         {
             return Ok(ids.to_vec());
         }
@@ -266,9 +255,6 @@ impl<'a> PlainEncoder<'a> {
             pre_tokenizer.pre_tokenize(&mut pieces)?;
         }
         pieces.tokenize(|piece| tokenizer.get_model().tokenize(piece.get()))?;
-        Ok(pieces
-            .into_encoding(None, 0, OffsetType::None)?
-            .get_ids()
-            .to_vec())
+        Ok(pieces.into_encoding(None, 0, OffsetType::None)?.get_ids().to_vec())
     }
 }

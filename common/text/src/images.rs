@@ -95,10 +95,7 @@ impl ModelText {
         }
         // Gemma 4's template joins the texts of a result, which must not make a special token of two halves.
         let joined = pieces.concat() + &last;
-        let spells_token = self
-            .special
-            .as_ref()
-            .is_some_and(|special| special.is_match(&joined));
+        let spells_token = self.special.as_ref().is_some_and(|special| special.is_match(&joined));
         let mut text = String::with_capacity(joined.len());
         for (nth, piece) in pieces.iter().enumerate() {
             text.push_str(piece);
@@ -118,18 +115,10 @@ impl ModelText {
         let (mut encoded, mut ends) = (EncodedChat::default(), Vec::new());
         let (mut offset, mut before, mut placed) = (0, "", BTreeSet::new());
         for (piece, index) in image_tags::split(text) {
-            let after = if index.is_some() {
-                layout::padding(spec)
-            } else {
-                ""
-            };
+            let after = if index.is_some() { layout::padding(spec) } else { "" };
             let (ids, piece_ends) = self.encode_with_ends(&[before, piece, after].concat())?;
             encoded.ids.extend(ids);
-            ends.extend(
-                piece_ends
-                    .iter()
-                    .map(|end| offset + end.saturating_sub(before.len())),
-            );
+            ends.extend(piece_ends.iter().map(|end| offset + end.saturating_sub(before.len())));
             let Some(index) = index else { break };
             offset += piece.len() + image_tags::tag(index).len();
             before = after;

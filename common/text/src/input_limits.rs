@@ -17,10 +17,7 @@ impl ModelText {
         truncate: bool,
     ) -> Result<InputTokens, InputError> {
         let spec = self.encoder().ok_or(InputError::NoEncoder)?;
-        let spec = EncoderSpec {
-            max_tokens: spec.max_tokens.min(context),
-            ..spec.clone()
-        };
+        let spec = EncoderSpec { max_tokens: spec.max_tokens.min(context), ..spec.clone() };
         encoder::encode(&self.tokenizer, &spec, (text, None), truncate)
     }
 

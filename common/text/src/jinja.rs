@@ -40,26 +40,18 @@ impl Jinja {
     pub(crate) fn new(source: &str) -> Result<Self, TemplateError> {
         let broken = |error: Error| TemplateError::Broken(error.to_string());
         let mut environment = Environment::new();
-        let syntax = SyntaxConfig::builder()
-            .trim_blocks(true)
-            .lstrip_blocks(true)
-            .build()
-            .map_err(broken)?;
+        let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(broken)?;
         environment.set_syntax(syntax);
         environment.set_auto_escape_callback(|_| AutoEscape::None);
         environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
         environment.add_function("raise_exception", |message: String| -> Result<Value, Error> {
             Err(Error::new(ErrorKind::InvalidOperation, message))
         });
-        environment.add_function("strftime_now", |format: &str| {
-            strftime(Local::now().naive_local(), format)
-        });
+        environment.add_function("strftime_now", |format: &str| strftime(Local::now().naive_local(), format));
         environment.add_filter("tojson", tojson);
         // Jinja's lexer does the same, also within string literals.
         let source = source.replace("\r\n", "\n").replace('\r', "\n");
-        environment
-            .add_template_owned(NAME, without_generation_tags(&source))
-            .map_err(broken)?;
+        environment.add_template_owned(NAME, without_generation_tags(&source)).map_err(broken)?;
         Ok(Self { environment })
     }
 
@@ -139,11 +131,7 @@ fn directive(time: NaiveDateTime, flags: &str, letter: char) -> Option<String> {
             padded.or_else(|| formatted(format!("%{letter}")))?
         }
     };
-    Some(if flags.contains('^') {
-        text.to_uppercase()
-    } else {
-        text
-    })
+    Some(if flags.contains('^') { text.to_uppercase() } else { text })
 }
 
 /// transformers' `tojson`, which is `json.dumps` without HTML escapes.
@@ -157,10 +145,7 @@ fn tojson(value: &Value, ensure_ascii: Option<bool>, arguments: Kwargs) -> Resul
         spaces.or_else(|| Some(indent.as_str()?.chars().take(MAX_INDENT).collect()))
     });
     let separators = match arguments.get::<Option<Value>>("separators")? {
-        Some(pair) => Some((
-            pair.get_item_by_index(0)?.to_string(),
-            pair.get_item_by_index(1)?.to_string(),
-        )),
+        Some(pair) => Some((pair.get_item_by_index(0)?.to_string(), pair.get_item_by_index(1)?.to_string())),
         None => None,
     };
     let style = Style {
@@ -201,10 +186,7 @@ mod tests {
                 "sort_keys=true, separators=(',', ':'), ensure_ascii=True",
                 r#"{"a":"\u00e9\ud83c\udf50<","b":[1.0,1e-05,1e+16,[]]}"#,
             ),
-            (
-                "indent=1",
-                "{\n \"b\": [\n  1.0,\n  1e-05,\n  1e+16,\n  []\n ],\n \"a\": \"é🍐<\"\n}",
-            ),
+            ("indent=1", "{\n \"b\": [\n  1.0,\n  1e-05,\n  1e+16,\n  []\n ],\n \"a\": \"é🍐<\"\n}"),
         ] {
             assert_eq!(render(&format!("{{{{ x | tojson({arguments}) }}}}")), expected);
         }

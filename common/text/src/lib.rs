@@ -81,9 +81,7 @@ impl ModelText {
         let mut tokenizer = Tokenizer::from_bytes(&bundle.tokenizer_json)
             .map_err(|error| TextError::Tokenizer(error.to_string()))?;
         // Limits of the file would cut prompts silently.
-        tokenizer
-            .with_truncation(None)
-            .map_err(|error| TextError::Tokenizer(error.to_string()))?;
+        tokenizer.with_truncation(None).map_err(|error| TextError::Tokenizer(error.to_string()))?;
         tokenizer.with_padding(None);
         Ok(Self::build(Arc::new(tokenizer), bundle))
     }
@@ -103,10 +101,7 @@ impl ModelText {
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
-            bundle: TextBundle {
-                tokenizer_json: Vec::new(),
-                ..bundle
-            },
+            bundle: TextBundle { tokenizer_json: Vec::new(), ..bundle },
         }
     }
 
@@ -185,9 +180,7 @@ impl ModelText {
     /// # Errors
     /// The tokenizer refuses the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, TextError> {
-        let parts = text
-            .split(TOKEN_SEPARATOR)
-            .map(|part| self.encode_with(part, false));
+        let parts = text.split(TOKEN_SEPARATOR).map(|part| self.encode_with(part, false));
         Ok(parts.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
@@ -197,9 +190,7 @@ impl ModelText {
     /// # Errors
     /// As [`ModelText::encode`].
     pub fn encode_prompt(&self, text: &str) -> Result<Vec<u32>, TextError> {
-        let TextBundle {
-            bos_token, add_bos, ..
-        } = &self.bundle;
+        let TextBundle { bos_token, add_bos, .. } = &self.bundle;
         if !bos_token.is_empty() && text.starts_with(bos_token) {
             return self.encode(text);
         }
@@ -284,9 +275,7 @@ impl ModelText {
     /// Starts to decode an answer.
     pub fn answer(&self) -> AnswerText {
         let kept = self.template.as_ref().map_or(&[][..], Template::marks);
-        let kept = kept
-            .iter()
-            .filter_map(|mark| Some((self.tokenizer.token_to_id(mark)?, *mark)));
+        let kept = kept.iter().filter_map(|mark| Some((self.tokenizer.token_to_id(mark)?, *mark)));
         AnswerText::new(self.tokenizer.clone(), kept.collect())
     }
 
@@ -371,10 +360,7 @@ mod tests {
 
     #[test]
     fn invalid_template_disables_only_chat() -> Result<(), TextError> {
-        let broken = TextBundle {
-            chat_template: "{% for %}".into(),
-            ..bundle(true, false)
-        };
+        let broken = TextBundle { chat_template: "{% for %}".into(), ..bundle(true, false) };
         let text = ModelText::new(broken)?;
         let conversation = Conversation {
             messages: &[],
@@ -383,10 +369,7 @@ mod tests {
             variables: &serde_json::Map::new(),
             grammar: None,
         };
-        assert!(matches!(
-            text.render_chat(&conversation),
-            Err(TemplateError::Broken(_))
-        ));
+        assert!(matches!(text.render_chat(&conversation), Err(TemplateError::Broken(_))));
         assert_eq!(text.encode_prompt("hi")?, [0, 1, 2]);
         Ok(())
     }

@@ -45,10 +45,7 @@ impl ModelText {
         let mask = encoding.get_special_tokens_mask();
         let opening = mask.iter().take_while(|mark| **mark == 1).count();
         let closing = mask.iter().rev().take_while(|mark| **mark == 1).count();
-        SpecialTokens {
-            opening: ids[..opening].to_vec(),
-            closing: ids[ids.len() - closing..].to_vec(),
-        }
+        SpecialTokens { opening: ids[..opening].to_vec(), closing: ids[ids.len() - closing..].to_vec() }
     }
 
     /// Whether the inputs of a request come from OpenAI's tokenizer. One client made them all, so the majority of their
@@ -57,11 +54,7 @@ impl ModelText {
         let special = self.special_tokens();
         let mut all_tokens = 0;
         let mut openai_tokens = 0;
-        for ids in inputs
-            .iter()
-            .filter(|ids| !special.enclose(ids))
-            .take(SAMPLED_INPUTS)
-        {
+        for ids in inputs.iter().filter(|ids| !special.enclose(ids)).take(SAMPLED_INPUTS) {
             let sample = &ids[..ids.len().min(SAMPLED_TOKENS)];
             all_tokens += sample.len();
             if openai_text(sample).is_some_and(|ids| !self.reads_better(ids)) {
@@ -89,10 +82,7 @@ fn openai_text(ids: &[u32]) -> Option<&[u32]> {
     for start in 0..=edge {
         for dropped in 0..=edge {
             let inner = &ids[start..ids.len() - dropped];
-            if cl100k
-                .decode(inner)
-                .is_ok_and(|text| cl100k.encode_ordinary(&text) == inner)
-            {
+            if cl100k.decode(inner).is_ok_and(|text| cl100k.encode_ordinary(&text) == inner) {
                 return Some(inner);
             }
         }
@@ -173,10 +163,7 @@ mod tests {
     fn own_ids_pass_with_or_without_special_tokens() {
         let model = minilm();
         for ids in [CAT, RESET] {
-            assert!(
-                openai_text(&ids).is_some(),
-                "only the comparison tells them apart"
-            );
+            assert!(openai_text(&ids).is_some(), "only the comparison tells them apart");
             assert!(!model.are_openai_ids(&[ids.to_vec()]));
         }
         // One word cannot be told apart, but for its special tokens or the rest of its list.

@@ -52,10 +52,7 @@ impl AnswerParser {
 
     /// A parser for the text of a server that separates reasoning itself. A typed answer has the client's format.
     pub fn of_text(tools: Arc<[Value]>, is_typed: bool) -> Self {
-        let start = AnswerStart {
-            is_typed,
-            ..AnswerStart::default()
-        };
+        let start = AnswerStart { is_typed, ..AnswerStart::default() };
         Self::new(&start, None, tools)
     }
 
@@ -63,10 +60,7 @@ impl AnswerParser {
     pub fn is_reasoning(&self) -> bool {
         match &self.channels {
             Some(channels) => channels.is_reasoning(),
-            None => self
-                .reasoning
-                .as_ref()
-                .is_some_and(ReasoningSplitter::is_reasoning),
+            None => self.reasoning.as_ref().is_some_and(ReasoningSplitter::is_reasoning),
         }
     }
 

@@ -103,10 +103,7 @@ fn number_text(number: &Number) -> String {
         return number.to_string();
     };
     let text = format!("{float:?}");
-    match text
-        .split_once('e')
-        .map(|(digits, power)| (digits, power.parse::<i32>()))
-    {
+    match text.split_once('e').map(|(digits, power)| (digits, power.parse::<i32>())) {
         Some((digits, Ok(power))) => format!("{digits}e{power:+03}"),
         _ => text,
     }

@@ -14,27 +14,17 @@ pub(crate) struct Tags {
 }
 
 /// Mistral's marks. They are special tokens.
-pub(crate) const MISTRAL: Tags = Tags {
-    open: "[THINK]",
-    close: "[/THINK]",
-};
+pub(crate) const MISTRAL: Tags = Tags { open: "[THINK]", close: "[/THINK]" };
 
 impl Tags {
     /// Those among a model's special tokens: not every template of Mistral's names them.
     pub(crate) fn of_special(special: &[String]) -> Option<Self> {
-        special
-            .iter()
-            .any(|token| token == MISTRAL.close)
-            .then_some(MISTRAL)
+        special.iter().any(|token| token == MISTRAL.close).then_some(MISTRAL)
     }
 
     /// Those of a chat template.
     pub(crate) fn of(template: &str) -> Option<Self> {
-        let known = [
-            (OPEN, CLOSE),
-            ("<|channel>thought", "<channel|>"),
-            (MISTRAL.open, MISTRAL.close),
-        ];
+        let known = [(OPEN, CLOSE), ("<|channel>thought", "<channel|>"), (MISTRAL.open, MISTRAL.close)];
         let its = known.into_iter().find(|(_, close)| template.contains(close));
         its.map(|(open, close)| Self { open, close })
     }
@@ -72,12 +62,7 @@ pub(crate) struct ReasoningSplitter {
 impl ReasoningSplitter {
     /// `is_open`: the prompt ends with the opening tag.
     pub(crate) fn new(tags: Tags, is_open: bool) -> Self {
-        Self {
-            tags,
-            state: State::Start { is_open },
-            held: String::new(),
-            trimmer: Trimmer::default(),
-        }
+        Self { tags, state: State::Start { is_open }, held: String::new(), trimmer: Trimmer::default() }
     }
 
     pub(crate) fn push(&mut self, text: &str) -> Split {
@@ -167,12 +152,7 @@ mod tests {
     #[test]
     fn reasoning_parsing_is_independent_of_chunking() {
         for (is_open, text, reasoning, answer) in [
-            (
-                false,
-                "<think>\nHm.\n\nSo: 4 < 5\n</think>\n\nFour. ",
-                "Hm.\n\nSo: 4 < 5",
-                "Four. ",
-            ),
+            (false, "<think>\nHm.\n\nSo: 4 < 5\n</think>\n\nFour. ", "Hm.\n\nSo: 4 < 5", "Four. "),
             (true, "\nHm </thin.\n</think>Four.", "Hm </thin.", "Four."),
             (true, "<think>\nHm.</think>\nFour.", "Hm.", "Four."),
             (false, "<think>\n\n</think>\n\nFour.", "", "Four."),
@@ -180,12 +160,7 @@ mod tests {
             (false, "<think>cut off é\n", "cut off é", ""),
             (false, "<thi", "", "<thi"),
             (false, "<|channel>thought\nHm.\n<channel|>Four.", "Hm.", "Four."),
-            (
-                false,
-                "[THINK]Six and six.[/THINK]Twelve.",
-                "Six and six.",
-                "Twelve.",
-            ),
+            (false, "[THINK]Six and six.[/THINK]Twelve.", "Six and six.", "Twelve."),
             (false, " ", "", " "),
         ] {
             let expected = (reasoning.to_owned(), answer.to_owned());

@@ -12,10 +12,7 @@ impl StopStrings {
     /// Empty strings stop nothing.
     pub fn new(mut stops: Vec<String>) -> Self {
         stops.retain(|stop| !stop.is_empty());
-        Self {
-            stops,
-            ..Self::default()
-        }
+        Self { stops, ..Self::default() }
     }
 
     /// Adds text, and returns the text that is final. Nothing follows a stop string.

@@ -12,10 +12,7 @@ use pomona_text::{
 use serde_json::{Map, Value, json};
 
 /// Smaller than one tile of the tiny SmolVLM.
-const PICTURE: ImageSize = ImageSize {
-    width: 90,
-    height: 60,
-};
+const PICTURE: ImageSize = ImageSize { width: 90, height: 60 };
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -49,44 +46,20 @@ fn bundle(name: &str) -> TextBundle {
 }
 
 fn spec(name: &str) -> VisionSpec {
-    let gemma4 = VisionFamily::Gemma4 {
-        cell: 48,
-        tokens: 70,
-        max_tokens: 70,
-    };
-    let pixtral = VisionFamily::Pixtral {
-        cell: 28,
-        longest_side: 280,
-    };
-    let smolvlm = VisionFamily::SmolVlm {
-        tile_side: 96,
-        tile_tokens: 16,
-    };
+    let gemma4 = VisionFamily::Gemma4 { cell: 48, tokens: 70, max_tokens: 70 };
+    let pixtral = VisionFamily::Pixtral { cell: 28, longest_side: 280 };
+    let smolvlm = VisionFamily::SmolVlm { tile_side: 96, tile_tokens: 16 };
     let families = [
         ("qwen", VisionFamily::Qwen { cell: 32 }),
         ("gemma4", gemma4),
-        (
-            "gemma3",
-            VisionFamily::Gemma3 {
-                side: 168,
-                tokens: 16,
-            },
-        ),
+        ("gemma3", VisionFamily::Gemma3 { side: 168, tokens: 16 }),
         ("mistral", pixtral),
         ("smolvlm", smolvlm),
     ];
-    let (_, family) = families
-        .into_iter()
-        .find(|(prefix, _)| name.starts_with(prefix))
-        .unwrap();
+    let (_, family) = families.into_iter().find(|(prefix, _)| name.starts_with(prefix)).unwrap();
     let config = read_json(&fixtures().join(name).join("config.json"));
-    let image_token = config["image_token_id"]
-        .as_u64()
-        .or(config["image_token_index"].as_u64());
-    VisionSpec {
-        family,
-        image_token: image_token.unwrap() as u32,
-    }
+    let image_token = config["image_token_id"].as_u64().or(config["image_token_index"].as_u64());
+    VisionSpec { family, image_token: image_token.unwrap() as u32 }
 }
 
 fn conversation<'a>(
@@ -94,13 +67,7 @@ fn conversation<'a>(
     tools: &'a [Value],
     variables: &'a Map<String, Value>,
 ) -> Conversation<'a> {
-    Conversation {
-        messages,
-        tools,
-        required: None,
-        variables,
-        grammar: None,
-    }
+    Conversation { messages, tools, required: None, variables, grammar: None }
 }
 
 struct Model {
@@ -112,10 +79,7 @@ impl Model {
     fn new(name: &str, edit: impl FnOnce(&mut TextBundle)) -> Self {
         let mut bundle = bundle(name);
         edit(&mut bundle);
-        Self {
-            text: ModelText::new(bundle).unwrap(),
-            spec: spec(name),
-        }
+        Self { text: ModelText::new(bundle).unwrap(), spec: spec(name) }
     }
 
     fn tiny(name: &str) -> Self {
@@ -130,18 +94,13 @@ impl Model {
     fn encode_sized(&self, messages: &[Message], tools: &[Value], sizes: &[ImageSize]) -> EncodedChat {
         let tokens = |(size, index): (&ImageSize, u32)| ImageTokens {
             size: *size,
-            ids: (0..self.spec.tokens(*size))
-                .map(|nth| IMAGE_ID_BIT | (index << 16) | nth)
-                .collect(),
+            ids: (0..self.spec.tokens(*size)).map(|nth| IMAGE_ID_BIT | (index << 16) | nth).collect(),
         };
         let images: Vec<ImageTokens> = sizes.iter().zip(0u32..).map(tokens).collect();
         let variables = Map::new();
         let conversation = conversation(messages, tools, &variables);
         let text = self.text.render_chat_with_images(&conversation).unwrap().text;
-        let encoded = self
-            .text
-            .encode_chat_with_images(&conversation, &text, &self.spec, &images)
-            .unwrap();
+        let encoded = self.text.encode_chat_with_images(&conversation, &text, &self.spec, &images).unwrap();
         for placed in &encoded.images {
             let range = &encoded.ids[placed.start as usize..placed.end as usize];
             let ids: Vec<u32> = range.iter().copied().filter(|id| is_image_id(*id)).collect();
@@ -153,11 +112,7 @@ impl Model {
 
     fn encode(&self, messages: &[Message], tools: &[Value]) -> EncodedChat {
         let count: usize = messages.iter().map(|message| message.images.len()).sum();
-        self.encode_sized(
-            messages,
-            tools,
-            &vec![self.spec.resized(PICTURE, Detail::Auto); count],
-        )
+        self.encode_sized(messages, tools, &vec![self.spec.resized(PICTURE, Detail::Auto); count])
     }
 
     /// The prompt as text, with `{INDEX}` for each image.
@@ -193,10 +148,7 @@ fn calls(ids: &[&str]) -> Message {
     let call = |id: &&str| ToolCall {
         id: (*id).to_owned(),
         kind: "function",
-        function: Call {
-            name: "shoot".into(),
-            arguments: json!({ "window": "main" }),
-        },
+        function: Call { name: "shoot".into(), arguments: json!({ "window": "main" }) },
     };
     Message {
         reasoning_content: "A screenshot may tell.".into(),
@@ -206,11 +158,7 @@ fn calls(ids: &[&str]) -> Message {
 }
 
 fn result(id: &str, text: &str) -> Message {
-    Message {
-        tool_call_id: Some(id.into()),
-        name: Some("shoot".into()),
-        ..message("tool", text)
-    }
+    Message { tool_call_id: Some(id.into()), name: Some("shoot".into()), ..message("tool", text) }
 }
 
 fn tool(description: &str) -> Value {
@@ -222,10 +170,7 @@ fn tool(description: &str) -> Value {
 fn png_size(path: &Path) -> ImageSize {
     let file = fs::read(path).unwrap();
     let number = |at: usize| u32::from_be_bytes(file[at..at + 4].try_into().unwrap());
-    ImageSize {
-        width: number(16),
-        height: number(20),
-    }
+    ImageSize { width: number(16), height: number(20) }
 }
 
 /// The messages of a golden case, and the resized sizes of their images.
@@ -257,22 +202,11 @@ fn prompts_match_the_processors_of_transformers() {
             let (messages, sizes) = golden_messages(&folder, golden);
             let encoded = model.encode_sized(&messages, &[], &sizes);
             let placeholder = |id: &u32| {
-                if is_image_id(*id) {
-                    model.spec.image_token
-                } else {
-                    *id
-                }
+                if is_image_id(*id) { model.spec.image_token } else { *id }
             };
             let ids: Vec<u32> = encoded.ids.iter().map(placeholder).collect();
             assert_eq!(json!(ids), golden["prompt"], "{name}, {case}");
-            assert!(
-                encoded
-                    .images
-                    .iter()
-                    .map(|placed| placed.index)
-                    .eq(0..sizes.len()),
-                "{name}, {case}"
-            );
+            assert!(encoded.images.iter().map(|placed| placed.index).eq(0..sizes.len()), "{name}, {case}");
         }
         models += 1;
     }
@@ -298,15 +232,8 @@ fn a_template_that_reads_only_lists_of_parts_gets_them_for_text_too() {
     let template = "{% for m in messages %}|{{ m.content[0].type }}:{% for p in m.content %}\
         {{ p.text if p.type == 'text' }}{{ '<image>' if p.type == 'image' }}{% endfor %}{% endfor %}";
     let model = Model::with_template("smolvlm", template);
-    let mut messages = vec![
-        message("user", "Hi"),
-        message("assistant", ""),
-        message("user", "So?"),
-    ];
-    let rendered = model
-        .text
-        .render_chat(&conversation(&messages, &[], &Map::new()))
-        .unwrap();
+    let mut messages = vec![message("user", "Hi"), message("assistant", ""), message("user", "So?")];
+    let rendered = model.text.render_chat(&conversation(&messages, &[], &Map::new())).unwrap();
     assert_eq!(rendered.text, "|text:Hi|text:|text:So?");
     messages[2] = message("user", "@So?");
     assert_eq!(
@@ -323,21 +250,14 @@ fn a_typed_mark_stays_text() {
     let encoded = model.encode(&[message("user", &typed)], &[]);
     assert!(!encoded.ids.contains(&model.spec.image_token));
     let expected = format!("{mark}\u{fdd2}0\u{fdd2} is not <|vision_start|>{{0}}<|vision_end|><|im_end|>");
-    assert!(
-        model.shown(&encoded).contains(&expected),
-        "{}",
-        model.shown(&encoded)
-    );
+    assert!(model.shown(&encoded).contains(&expected), "{}", model.shown(&encoded));
 }
 
 #[test]
 fn a_mark_in_a_tools_definition_takes_no_image() {
     let model = Model::tiny("gemma4");
     let text = model.shown(&model.encode(&[message("user", "See@now")], &[tool("Writes <|image|>.")]));
-    assert!(
-        text.contains("Writes <|image|>.") && text.contains("See<|image>{0}<image|>now"),
-        "{text}"
-    );
+    assert!(text.contains("Writes <|image|>.") && text.contains("See<|image>{0}<image|>now"), "{text}");
 }
 
 #[test]
@@ -355,15 +275,8 @@ fn texts_around_an_image_do_not_join_into_a_special_token() {
 fn a_dropped_image_is_missing_and_the_others_keep_their_ids() {
     let template = "{% set m = messages[-1] %}{% if m.content is string %}{{ m.content }}{% else %}\
         {% for p in m.content %}{{ '<|image|>' if p.type == 'image' else p.text }}{% endfor %}{% endif %}";
-    let messages = [
-        message("user", "@"),
-        message("assistant", "A pear."),
-        message("user", "And@"),
-    ];
-    assert_eq!(
-        Model::with_template("gemma4", template).prompt(&messages),
-        "And<|image>{1}<image|>"
-    );
+    let messages = [message("user", "@"), message("assistant", "A pear."), message("user", "And@")];
+    assert_eq!(Model::with_template("gemma4", template).prompt(&messages), "And<|image>{1}<image|>");
 }
 
 #[test]
@@ -377,15 +290,10 @@ fn images_survive_in_a_template_without_parts_and_tools() {
         message("user", "And@"),
         message("assistant", "As@"),
     ];
-    let text = model
-        .prompt(&messages)
-        .replace("\n\n<start_of_image>", "(")
-        .replace("<end_of_image>\n\n", ")");
+    let text =
+        model.prompt(&messages).replace("\n\n<start_of_image>", "(").replace("<end_of_image>\n\n", ")");
     let end = "Shot:({1})\n</tool_response>\n\nAnd({2})<end_of_turn>\n<start_of_turn>model\nAs({3})";
-    assert!(
-        text.contains("é({0})<end_of_turn>") && text.ends_with(end),
-        "{text}"
-    );
+    assert!(text.contains("é({0})<end_of_turn>") && text.ends_with(end), "{text}");
 }
 
 #[test]
@@ -397,18 +305,11 @@ fn boundaries_count_the_tokens_of_images() {
         message("assistant", "A pear."),
         message("user", "And @"),
     ];
-    let EncodedChat {
-        ids,
-        boundaries,
-        images,
-    } = model.encode(&messages, &[]);
+    let EncodedChat { ids, boundaries, images } = model.encode(&messages, &[]);
     assert_eq!(boundaries.len(), 2, "{boundaries:?}");
     let first_question = &ids[boundaries[0] as usize..images[0].start as usize];
     assert_eq!(model.text.text_of(first_question), "\nSee <|vision_start|>");
-    assert_eq!(
-        model.text.text_of(&ids[boundaries[1] as usize..]),
-        "<|im_start|>assistant\n"
-    );
+    assert_eq!(model.text.text_of(&ids[boundaries[1] as usize..]), "<|im_start|>assistant\n");
 }
 
 #[test]
@@ -417,10 +318,7 @@ fn ids_that_do_not_fit_the_images_are_refused() {
     let (messages, variables) = ([message("user", "@")], Map::new());
     let conversation = conversation(&messages, &[], &variables);
     let rendered = text.render_chat_with_images(&conversation).unwrap().text;
-    let too_few = ImageTokens {
-        size: spec.resized(PICTURE, Detail::Auto),
-        ids: vec![IMAGE_ID_BIT; 15],
-    };
+    let too_few = ImageTokens { size: spec.resized(PICTURE, Detail::Auto), ids: vec![IMAGE_ID_BIT; 15] };
     for images in [Vec::new(), vec![too_few]] {
         let encoded = text.encode_chat_with_images(&conversation, &rendered, &spec, &images);
         assert!(matches!(encoded, Err(TextError::ImageTokens)));
@@ -475,16 +373,9 @@ fn published_templates_show_the_images_of_every_role() {
         let model = published(name, tiny);
         let encoded = model.encode(&session(), &[tool("Takes a screenshot.")]);
         let text = model.shown(&encoded);
-        assert!(
-            encoded.images.iter().map(|placed| placed.index).eq(0..7),
-            "{name}: {text}"
-        );
+        assert!(encoded.images.iter().map(|placed| placed.index).eq(0..7), "{name}: {text}");
         assert!(!encoded.ids.contains(&model.spec.image_token), "{name}");
-        for expected in [
-            "Logo:[Image 1 follows]",
-            "like <|image_pad|>, <|image|> or [IMG]?",
-            results,
-        ] {
+        for expected in ["Logo:[Image 1 follows]", "like <|image_pad|>, <|image|> or [IMG]?", results] {
             assert!(text.contains(expected), "{name}: {text}");
         }
     }
@@ -500,10 +391,7 @@ fn a_screenshot_keeps_the_tool_loop_before_it_cached() {
         for pair in requests.windows(2) {
             let boundary = *pair[0].boundaries.last().unwrap();
             assert!(boundary > pair[0].images.last().unwrap().end, "{name}");
-            assert!(
-                pair[1].ids.starts_with(&pair[0].ids[..boundary as usize]),
-                "{name}"
-            );
+            assert!(pair[1].ids.starts_with(&pair[0].ids[..boundary as usize]), "{name}");
         }
     }
 }

@@ -11,14 +11,8 @@ const RERANK: &str = "/rerank";
 /// llama-server's own route, beside its `/v1`.
 pub(crate) const INFILL: &str = "/infill";
 /// The fields of its last event that are read. By default that also repeats the whole prompt.
-const INFILL_FIELDS: [&str; 6] = [
-    "content",
-    "stop",
-    "stop_type",
-    "tokens_evaluated",
-    "tokens_predicted",
-    "timings",
-];
+const INFILL_FIELDS: [&str; 6] =
+    ["content", "stop", "stop_type", "tokens_evaluated", "tokens_predicted", "timings"];
 /// Name in clients' requests; some servers have another.
 const MAX_TOKENS: &str = "max_tokens";
 
@@ -29,10 +23,7 @@ pub(crate) fn is_document(path: &str) -> bool {
 
 /// The path below the server's base, and the body.
 pub(crate) fn body(ask: &TextRequest, model: &str, max_tokens_field: &str) -> (&'static str, Value) {
-    let client_body = ask
-        .body
-        .as_deref()
-        .map(serde_json::from_str::<Map<String, Value>>);
+    let client_body = ask.body.as_deref().map(serde_json::from_str::<Map<String, Value>>);
     let mut client_body = client_body.and_then(Result::ok);
     for (field, path) in [("input", EMBEDDINGS), ("documents", RERANK)] {
         if let Some(mut client_body) = client_body.take_if(|body| body.contains_key(field)) {
@@ -56,11 +47,7 @@ pub(crate) fn body(ask: &TextRequest, model: &str, max_tokens_field: &str) -> (&
             false => (COMPLETIONS, max_tokens_field),
         };
         for (name, value) in client_body {
-            let name = if name == MAX_TOKENS {
-                max_tokens_field
-            } else {
-                &name
-            };
+            let name = if name == MAX_TOKENS { max_tokens_field } else { &name };
             body[name] = value;
         }
         if path == INFILL {
@@ -85,10 +72,9 @@ pub(crate) fn body(ask: &TextRequest, model: &str, max_tokens_field: &str) -> (&
     for (name, value) in [("temperature", ask.temperature), ("top_p", ask.top_p)] {
         body[name] = exact(value).into();
     }
-    for (name, value) in [
-        ("presence_penalty", ask.presence_penalty),
-        ("frequency_penalty", ask.frequency_penalty),
-    ] {
+    for (name, value) in
+        [("presence_penalty", ask.presence_penalty), ("frequency_penalty", ask.frequency_penalty)]
+    {
         // Zero is the default everywhere, and some servers lack penalties.
         if value != 0.0 {
             body[name] = exact(value).into();
@@ -110,11 +96,8 @@ mod tests {
 
     #[test]
     fn client_fields_are_forwarded_with_explicit_defaults() -> Result<(), Box<dyn std::error::Error>> {
-        let mut ask = TextRequest::new(
-            "org/a".parse()?,
-            TextPrompt::Chat(vec![("user".into(), "Hello".into())]),
-            9,
-        );
+        let mut ask =
+            TextRequest::new("org/a".parse()?, TextPrompt::Chat(vec![("user".into(), "Hello".into())]), 9);
         let usual = json!({
             "model": "m", "stream": true, "stream_options": { "include_usage": true }, "max_tokens": 9,
             "messages": [{ "role": "user", "content": "Hello" }], "temperature": 1.0, "top_p": 1.0,
@@ -134,15 +117,9 @@ mod tests {
             "model": "m", "stream": true, "stream_options": { "include_usage": true }, "messages": [], "tools": [],
             "max_completion_tokens": 5,
         });
-        assert_eq!(
-            body(&ask, "m", "max_completion_tokens"),
-            ("/chat/completions", client_body)
-        );
+        assert_eq!(body(&ask, "m", "max_completion_tokens"), ("/chat/completions", client_body));
         ask.body = Some("{\"input\":[\"a\"]}".into());
-        assert_eq!(
-            body(&ask, "m", "max_tokens"),
-            (EMBEDDINGS, json!({ "input": ["a"], "model": "m" }))
-        );
+        assert_eq!(body(&ask, "m", "max_tokens"), (EMBEDDINGS, json!({ "input": ["a"], "model": "m" })));
         ask.body = Some("{\"query\":\"q\",\"documents\":[\"a\"]}".into());
         let ranked = json!({ "query": "q", "documents": ["a"], "model": "m" });
         assert_eq!(body(&ask, "m", "max_tokens"), (RERANK, ranked));

@@ -120,10 +120,7 @@ mod tests {
         breaker.gave_up(true);
         assert_eq!(breaker.admit(s(16)), Ok(true));
         breaker.began(true);
-        assert_eq!(
-            (breaker.admit(s(16)), breaker.admit(s(16))),
-            (Ok(false), Ok(false))
-        );
+        assert_eq!((breaker.admit(s(16)), breaker.admit(s(16))), (Ok(false), Ok(false)));
         // One that begins and breaks off is no better.
         breaker.failed(false, s(17), None);
         assert_eq!(breaker.admit(s(18)), Err(s(4)));

@@ -83,11 +83,7 @@ impl Client {
                 Some(value)
             }
         };
-        let connector = Connector::new(
-            &settings.address,
-            settings.authorities.as_deref(),
-            &settings.proxy,
-        )?;
+        let connector = Connector::new(&settings.address, settings.authorities.as_deref(), &settings.proxy)?;
         let pool = Pool::new(connector);
         Ok(Self(Arc::new(Shared {
             address: settings.address,
@@ -166,19 +162,10 @@ impl Client {
             false => UpstreamError::CircuitOpen(left),
         })?;
         drop(breaker);
-        let mut turn = Turn {
-            client: self.clone(),
-            outcome_recorded: false,
-            is_trial,
-            number: 0,
-            _slot: slot,
-        };
+        let mut turn =
+            Turn { client: self.clone(), outcome_recorded: false, is_trial, number: 0, _slot: slot };
         // When refused, dropping `turn` tells the breaker.
-        turn.number = self
-            .0
-            .rate()
-            .admit(now, tokens)
-            .map_err(UpstreamError::RateLimited)?;
+        turn.number = self.0.rate().admit(now, tokens).map_err(UpstreamError::RateLimited)?;
         Ok(turn)
     }
 }
@@ -209,10 +196,9 @@ impl Shared {
             request = request.header(AUTHORIZATION, authorization.clone());
         }
         let request = match body {
-            Some(body) => request
-                .method(Method::POST)
-                .header(CONTENT_TYPE, JSON)
-                .body(Full::from(body.to_string())),
+            Some(body) => {
+                request.method(Method::POST).header(CONTENT_TYPE, JSON).body(Full::from(body.to_string()))
+            }
             None => request.body(Full::default()),
         };
         request.map_err(|error| UpstreamError::Unreachable(error.to_string()))
@@ -269,16 +255,9 @@ impl Turn {
         limit: Duration,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let server = &self.client.0;
-        let accepted = if is_document(path) {
-            JSON
-        } else {
-            "text/event-stream"
-        };
+        let accepted = if is_document(path) { JSON } else { "text/event-stream" };
         let base = server.address.base.as_str();
-        let base = base
-            .strip_suffix("/v1")
-            .filter(|_| path == INFILL)
-            .unwrap_or(base);
+        let base = base.strip_suffix("/v1").filter(|_| path == INFILL).unwrap_or(base);
         let request = server.request(&format!("{base}{path}"), accepted, Some(&body))?;
         drop(body);
         server.pool.send(request, limit, server.on_stale()).await

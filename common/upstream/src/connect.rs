@@ -74,9 +74,7 @@ impl Connector {
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let Some(proxy) = &self.proxy else {
             let socket = tcp.call(self.origin.clone()).await;
-            return socket
-                .map(TokioIo::into_inner)
-                .map_err(|error| root_cause(&error));
+            return socket.map(TokioIo::into_inner).map_err(|error| root_cause(&error));
         };
         let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
         if let Some(credentials) = proxy.basic_auth() {
@@ -130,9 +128,7 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
 /// # Errors
 /// The file holds no certificate.
 fn tls_connector(more_authorities: Option<&[u8]>) -> Result<TlsConnector, String> {
-    let mut roots = RootCertStore {
-        roots: webpki_roots::TLS_SERVER_ROOTS.to_vec(),
-    };
+    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
     if let Some(pem) = more_authorities {
         let mut added = 0;
         for certificate in CertificateDer::pem_slice_iter(pem) {

@@ -95,13 +95,7 @@ impl UpstreamError {
     }
 
     pub fn is_unauthorized(&self) -> bool {
-        matches!(
-            self,
-            UpstreamError::Refused {
-                status: 401 | 403,
-                ..
-            }
-        )
+        matches!(self, UpstreamError::Refused { status: 401 | 403, .. })
     }
 
     /// Whether the server has surely generated nothing: it was not reached, or refused.
@@ -126,9 +120,9 @@ impl UpstreamError {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             // Only these pass with time: a rejected key, say, does not.
-            UpstreamError::Refused {
-                status, retry_after, ..
-            } => retry_after.filter(|_| matches!(status, 429 | 503)),
+            UpstreamError::Refused { status, retry_after, .. } => {
+                retry_after.filter(|_| matches!(status, 429 | 503))
+            }
             UpstreamError::RateLimited(left) | UpstreamError::Overloaded(left) => Some(*left),
             // One of its answers ends soon, at an unknown time.
             UpstreamError::Busy(_) => Some(Duration::from_secs(5)),

@@ -86,10 +86,7 @@ impl Events {
 
     fn end(&mut self) -> Piece {
         self.ended = true;
-        Piece::End {
-            reason: self.reason.unwrap_or(FinishReason::Stop),
-            usage: self.usage,
-        }
+        Piece::End { reason: self.reason.unwrap_or(FinishReason::Stop), usage: self.usage }
     }
 
     fn on_event(&mut self, data: &str, pieces: &mut Vec<Piece>) -> Result<(), UpstreamError> {
@@ -111,11 +108,7 @@ impl Events {
         let count = |name: &str| event["usage"][name].as_u64();
         if let (Some(prompt), Some(answer)) = (count("prompt_tokens"), count("completion_tokens")) {
             let cached = &event["usage"]["prompt_tokens_details"]["cached_tokens"];
-            self.usage = Some(Usage {
-                prompt,
-                answer,
-                cached: cached.as_u64().unwrap_or(0),
-            });
+            self.usage = Some(Usage { prompt, answer, cached: cached.as_u64().unwrap_or(0) });
         }
         let choice = &event["choices"][0];
         let delta = &choice["delta"];
@@ -155,9 +148,7 @@ impl Events {
         pieces.extend(text.map(|text| Piece::Text(text.to_owned())));
         if event["stop"] == true {
             self.reason = (event["stop_type"] == "limit").then_some(FinishReason::Length);
-            let counts = event["tokens_evaluated"]
-                .as_u64()
-                .zip(event["tokens_predicted"].as_u64());
+            let counts = event["tokens_evaluated"].as_u64().zip(event["tokens_predicted"].as_u64());
             self.usage = counts.map(|(prompt, answer)| Usage {
                 prompt,
                 answer,
@@ -181,11 +172,7 @@ impl Events {
             return Err(garbage("too many tool calls"));
         }
         if position == self.calls.len() {
-            self.calls.push(PartialCall {
-                index,
-                id: id.to_owned(),
-                ..PartialCall::default()
-            });
+            self.calls.push(PartialCall { index, id: id.to_owned(), ..PartialCall::default() });
         }
         let part = &mut self.calls[position];
         part.name.push_str(name);
@@ -235,11 +222,7 @@ mod tests {
             \"tokens_predicted\":1,\"timings\":{\"cache_n\":4}}\n\n";
         let end = Piece::End {
             reason: FinishReason::Length,
-            usage: Some(Usage {
-                prompt: 7,
-                answer: 1,
-                cached: 4,
-            }),
+            usage: Some(Usage { prompt: 7, answer: 1, cached: 4 }),
         };
         let read = Events::default().push(stream.as_bytes());
         assert_eq!(read, Ok(vec![Piece::Text(" a".into()), end]));
@@ -252,17 +235,10 @@ mod tests {
             Piece::Part(TextPart::Reasoning(String::new())),
             Piece::Part(TextPart::Reasoning(String::new())),
             Piece::Text("fel".into()),
-            Piece::Part(TextPart::Call {
-                name: "f".into(),
-                arguments: "{}".into(),
-            }),
+            Piece::Part(TextPart::Call { name: "f".into(), arguments: "{}".into() }),
             Piece::End {
                 reason: FinishReason::Length,
-                usage: Some(Usage {
-                    prompt: 7,
-                    answer: 2,
-                    cached: 4,
-                }),
+                usage: Some(Usage { prompt: 7, answer: 2, cached: 4 }),
             },
         ]
     }
@@ -316,21 +292,12 @@ mod tests {
     fn malformed_events_are_errors() {
         for (text, why) in [
             ("data: <html>\n\n", "not JSON"),
-            (
-                "data: {\"error\":{\"message\":\"no\"}}\n\n",
-                "an error event in the stream",
-            ),
-            (
-                "data: {\"choices\":[{\"finish_reason\":\"content_filter\"}]}\n\n",
-                "content filter",
-            ),
+            ("data: {\"error\":{\"message\":\"no\"}}\n\n", "an error event in the stream"),
+            ("data: {\"choices\":[{\"finish_reason\":\"content_filter\"}]}\n\n", "content filter"),
             ("data: [DONE]\n\n", "closed mid-response"),
         ] {
             let outcome = Events::default().push(text.as_bytes());
-            assert!(
-                outcome.is_err_and(|error| error.to_string().contains(why)),
-                "{text}"
-            );
+            assert!(outcome.is_err_and(|error| error.to_string().contains(why)), "{text}");
         }
         let outcome = Events::default().push(&[0xff, b'\n']);
         assert!(outcome.is_err());
@@ -338,17 +305,9 @@ mod tests {
         assert!(Events::default().push(&endless).is_err());
         // Cut off, and finished without `[DONE]`.
         let mut events = Events::default();
-        assert!(
-            events
-                .push(b"data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n")
-                .is_ok()
-        );
+        assert!(events.push(b"data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n").is_ok());
         assert_eq!(events.finish(), Err(UpstreamError::BrokeOff));
-        assert!(
-            events
-                .push(b"data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\n")
-                .is_ok()
-        );
+        assert!(events.push(b"data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\n").is_ok());
         assert!(matches!(events.finish(), Ok(Some(Piece::End { .. }))));
     }
 }

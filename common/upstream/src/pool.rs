@@ -57,9 +57,7 @@ impl Pool {
         builder.pool_timer(TokioTimer::new());
         builder.pool_idle_timeout(IDLE_TIMEOUT);
         Self {
-            reusing: builder
-                .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-                .build(connector.clone()),
+            reusing: builder.pool_max_idle_per_host(MAX_IDLE_CONNECTIONS).build(connector.clone()),
             fresh: builder.pool_max_idle_per_host(0).build(connector),
             drains: Mutex::default(),
         }
@@ -75,10 +73,11 @@ impl Pool {
         let upload = Duration::from_secs(request.body().size_hint().lower() / MIN_UPLOAD_BYTES_PER_S);
         let deadline = Instant::now() + upload + limit;
         let response = match attempt(&self.reusing, request.clone(), deadline).await {
-            Err(Failed {
-                error: UpstreamError::BrokeOff,
-                was_reused: true,
-            }) if on_stale == OnStale::Resend => attempt(&self.fresh, request, deadline).await,
+            Err(Failed { error: UpstreamError::BrokeOff, was_reused: true })
+                if on_stale == OnStale::Resend =>
+            {
+                attempt(&self.fresh, request, deadline).await
+            }
             response => response,
         };
         response.map_err(|failed| failed.error)
@@ -107,10 +106,7 @@ async fn attempt(
                 used.0.store(true, Ordering::Relaxed);
             }
             // llama-server promises keep-alive, and closes the connection after each stream.
-            if response
-                .headers()
-                .get(SERVER)
-                .is_some_and(|server| server == "llama.cpp")
+            if response.headers().get(SERVER).is_some_and(|server| server == "llama.cpp")
                 && let Some(connected) = connection.connection_metadata().as_ref()
             {
                 connected.poison();

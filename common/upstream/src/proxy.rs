@@ -21,10 +21,7 @@ impl Proxy {
             let mut values = names.into_iter().filter_map(|name| std::env::var(name).ok());
             values.find(|value| !value.is_empty()).unwrap_or_default()
         };
-        Self {
-            url: first(["HTTPS_PROXY", "https_proxy"]),
-            no_proxy: first(["NO_PROXY", "no_proxy"]),
-        }
+        Self { url: first(["HTTPS_PROXY", "https_proxy"]), no_proxy: first(["NO_PROXY", "no_proxy"]) }
     }
 
     /// Loopback is never proxied, nor plain HTTP, whose keys and prompts a proxy could read. An unusable proxy is an
@@ -48,18 +45,12 @@ impl Proxy {
 /// pattern such as `*.office.test` or `10.*`. Clouds and pulls both ask here.
 pub fn bypasses_proxy(no_proxy: &str, server: &Uri) -> bool {
     let host = server.host().unwrap_or_default().to_ascii_lowercase();
-    let usual_port = if server.scheme_str() == Some("https") {
-        443
-    } else {
-        80
-    };
+    let usual_port = if server.scheme_str() == Some("https") { 443 } else { 80 };
     let port = format!(":{}", server.port_u16().unwrap_or(usual_port));
     no_proxy.to_ascii_lowercase().split(',').any(|entry| {
         let entry = entry.trim();
         // The end of a bare IPv6 address is no port.
-        let without_port = entry
-            .strip_suffix(&port)
-            .filter(|_| entry.parse::<IpAddr>().is_err());
+        let without_port = entry.strip_suffix(&port).filter(|_| entry.parse::<IpAddr>().is_err());
         let entry = without_port.unwrap_or(entry);
         match (entry.strip_prefix('*'), entry.strip_suffix('*')) {
             (Some(end), _) => host.ends_with(end),
@@ -85,16 +76,8 @@ mod tests {
     use super::*;
 
     fn select(url: &str, no_proxy: &str, tls: bool, host: &str) -> Result<Option<String>, String> {
-        let address = ServerAddress {
-            tls,
-            host: host.into(),
-            port: 8443,
-            base: "/v1".into(),
-        };
-        let proxy = Proxy {
-            url: url.into(),
-            no_proxy: no_proxy.into(),
-        };
+        let address = ServerAddress { tls, host: host.into(), port: 8443, base: "/v1".into() };
+        let proxy = Proxy { url: url.into(), no_proxy: no_proxy.into() };
         let selected = proxy.select(&address, &address.to_string().parse().unwrap())?;
         Ok(selected.map(|proxy| proxy.uri().to_string()))
     }
@@ -115,11 +98,7 @@ mod tests {
             ("", true, "::ffff:127.0.0.1", false),
         ] {
             let expected = is_proxied.then(|| "http://proxy.test:3128/".to_owned());
-            assert_eq!(
-                select("proxy.test:3128", no_proxy, tls, host),
-                Ok(expected),
-                "{host}"
-            );
+            assert_eq!(select("proxy.test:3128", no_proxy, tls, host), Ok(expected), "{host}");
         }
     }
 
@@ -140,26 +119,16 @@ mod tests {
             let bypasses = |no_proxy: &str, host: &str| {
                 bypasses_proxy(no_proxy, &format!("https://{host}/a").parse().unwrap())
             };
-            assert!(
-                bypasses(no_proxy, listed) && !bypasses(no_proxy, other),
-                "{no_proxy}"
-            );
+            assert!(bypasses(no_proxy, listed) && !bypasses(no_proxy, other), "{no_proxy}");
             assert!(bypasses("a.test,*", other) && !bypasses("", other), "{other}");
         }
     }
 
     #[test]
     fn invalid_proxy_error_redacts_the_password() {
-        for url in [
-            "socks5://me:secret@proxy.test:1080",
-            "ftp://proxy.test",
-            "http://me:secret@a b",
-        ] {
+        for url in ["socks5://me:secret@proxy.test:1080", "ftp://proxy.test", "http://me:secret@a b"] {
             let error = select(url, "", true, "cloud.test").unwrap_err();
-            assert!(
-                error.contains("HTTPS_PROXY") && !error.contains("secret"),
-                "{error}"
-            );
+            assert!(error.contains("HTTPS_PROXY") && !error.contains("secret"), "{error}");
             assert_eq!(select(url, "cloud.test", true, "cloud.test"), Ok(None));
         }
     }

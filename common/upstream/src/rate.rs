@@ -21,11 +21,7 @@ pub struct Rate {
 impl Rate {
     /// `None` is no limit.
     pub fn new(requests: Option<u32>, tokens: Option<u64>) -> Self {
-        Self {
-            requests,
-            tokens,
-            ..Self::default()
-        }
+        Self { requests, tokens, ..Self::default() }
     }
 
     /// Admits a request of at most `tokens` tokens; returns its number for [`Rate::took`].
@@ -36,18 +32,12 @@ impl Rate {
         while self.recent.front().is_some_and(|(at, ..)| *at + MINUTE <= now) {
             self.recent.pop_front();
         }
-        let most = self.requests.map_or(MAX_REQUESTS_PER_MINUTE, |most| {
-            MAX_REQUESTS_PER_MINUTE.min(most as usize)
-        });
+        let most =
+            self.requests.map_or(MAX_REQUESTS_PER_MINUTE, |most| MAX_REQUESTS_PER_MINUTE.min(most as usize));
         let mut left = self.recent.len();
-        let mut taken = self
-            .recent
-            .iter()
-            .fold(0u64, |sum, (.., tokens)| sum.saturating_add(*tokens));
+        let mut taken = self.recent.iter().fold(0u64, |sum, (.., tokens)| sum.saturating_add(*tokens));
         let is_full = |left: usize, taken: u64| {
-            let tokens = self
-                .tokens
-                .is_some_and(|most| left > 0 && taken.saturating_add(tokens) > most);
+            let tokens = self.tokens.is_some_and(|most| left > 0 && taken.saturating_add(tokens) > most);
             left >= most.max(1) || tokens
         };
         let mut wait = Duration::ZERO;

@@ -9,9 +9,7 @@ use pomona_upstream::{Client, CompletionStream, Proxy, Rate, Settings, Timeouts,
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const CLOUD: Timeouts = Timeouts::Cloud {
-    first_text: Duration::from_secs(60),
-};
+const CLOUD: Timeouts = Timeouts::Cloud { first_text: Duration::from_secs(60) };
 const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n";
 const TEXT: &str = "data: {\"choices\":[{\"text\":\"upon\"}]}\n\n";
 const END: &str = "data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]\n\n";
@@ -104,10 +102,9 @@ async fn abandoned_response_closes_its_connection() {
 
 #[tokio::test]
 async fn a_stale_connection_is_retried_at_an_adopted_server_but_not_at_a_cloud() {
-    for (timeouts, expected) in [
-        (Timeouts::Adopted(ProgressTimeouts::default()), None),
-        (CLOUD, Some(UpstreamError::BrokeOff)),
-    ] {
+    for (timeouts, expected) in
+        [(Timeouts::Adopted(ProgressTimeouts::default()), None), (CLOUD, Some(UpstreamError::BrokeOff))]
+    {
         let (listener, client) = listen(timeouts).await;
         let mut socket = idle_connection(&listener, &client).await;
         let server = async {

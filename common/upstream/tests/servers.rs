@@ -36,14 +36,7 @@ struct Server {
 }
 
 async fn server(behaviour: Behaviour, parallel: usize) -> Server {
-    server_with(
-        behaviour,
-        parallel,
-        Timeouts::Cloud {
-            first_text: FIRST_TEXT,
-        },
-    )
-    .await
+    server_with(behaviour, parallel, Timeouts::Cloud { first_text: FIRST_TEXT }).await
 }
 
 async fn server_with(behaviour: Behaviour, parallel: usize, timeouts: Timeouts) -> Server {
@@ -74,11 +67,7 @@ async fn server_with(behaviour: Behaviour, parallel: usize, timeouts: Timeouts) 
         proxy: Proxy::default(),
         max_tokens_field: "max_tokens".into(),
     });
-    Server {
-        client: client.unwrap(),
-        _tasks: tasks,
-        requests,
-    }
+    Server { client: client.unwrap(), _tasks: tasks, requests }
 }
 
 async fn serve(mut socket: TcpStream, behaviour: Behaviour, requests: tokio::sync::mpsc::Sender<String>) {
@@ -101,11 +90,7 @@ async fn serve(mut socket: TcpStream, behaviour: Behaviour, requests: tokio::syn
 }
 
 fn asked() -> TextRequest {
-    TextRequest::new(
-        "org/a".parse().unwrap(),
-        TextPrompt::Chat(vec![("user".into(), "Hello".into())]),
-        9,
-    )
+    TextRequest::new("org/a".parse().unwrap(), TextPrompt::Chat(vec![("user".into(), "Hello".into())]), 9)
 }
 
 async fn ask(client: &Client) -> Result<CompletionStream, UpstreamError> {
@@ -125,14 +110,8 @@ async fn all(client: &Client) -> Result<Vec<Piece>, UpstreamError> {
 #[tokio::test]
 async fn response_streams_and_request_is_minimal() {
     let mut server = server(Behaviour::Sends(format!("{HEAD}{TEXT}{END}")), 2).await;
-    let end = Piece::End {
-        reason: FinishReason::Stop,
-        usage: None,
-    };
-    assert_eq!(
-        all(&server.client).await,
-        Ok(vec![Piece::Text("Apples".into()), end])
-    );
+    let end = Piece::End { reason: FinishReason::Stop, usage: None };
+    assert_eq!(all(&server.client).await, Ok(vec![Piece::Text("Apples".into()), end]));
     let request = server.requests.recv().await.unwrap();
     for part in [
         "POST /v1/chat/completions HTTP/1.1\r\n",
@@ -150,10 +129,7 @@ async fn response_streams_and_request_is_minimal() {
 #[tokio::test]
 async fn invalid_responses_are_errors_without_secrets() {
     let json = |status: &str, body: &str| {
-        format!(
-            "HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
+        format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
     };
     for (sent, why) in [
         (
@@ -167,29 +143,20 @@ async fn invalid_responses_are_errors_without_secrets() {
             ),
             "HTTP 401 (invalid_api_key)",
         ),
-        (
-            json("500 Oops", "{\"error\":{\"code\":\"sk-secret 1\"}}"),
-            "HTTP 500",
-        ),
+        (json("500 Oops", "{\"error\":{\"code\":\"sk-secret 1\"}}"), "HTTP 500"),
         (
             "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\ncontent-length: 2\r\n\r\nhi".to_owned(),
             "text/html instead of an event stream",
         ),
         (format!("{HEAD}data: <html>\n\n"), "not JSON"),
         (format!("{HEAD}{TEXT}"), "closed mid-response"),
-        (
-            format!("{HEAD}{TEXT}data: {{\"error\":{{\"message\":\"sk-secret\"}}}}\n\n"),
-            "an error event",
-        ),
+        (format!("{HEAD}{TEXT}data: {{\"error\":{{\"message\":\"sk-secret\"}}}}\n\n"), "an error event"),
         ("SSH-2.0-OpenSSH_9.9\r\n\r\n".to_owned(), "malformed HTTP"),
         (String::new(), "closed mid-response"),
     ] {
         let server = server(Behaviour::Sends(sent.clone()), 2).await;
         let error = all(&server.client).await.unwrap_err().to_string();
-        assert!(
-            error.contains(why) && !error.contains("secret"),
-            "{sent}: {error}"
-        );
+        assert!(error.contains(why) && !error.contains("secret"), "{sent}: {error}");
     }
 }
 
@@ -219,10 +186,7 @@ async fn assert_silent(timeouts: Timeouts, ask: &TextRequest, (sent, phase, limi
     let (took, limit) = (began.elapsed(), Duration::from_secs(limit_s));
     tokio::time::resume();
     assert_eq!(error, Some(UpstreamError::Silent(phase)), "{sent}");
-    assert!(
-        limit <= took && took < limit + exchange + Duration::from_secs(1),
-        "{phase}: {took:?}"
-    );
+    assert!(limit <= took && took < limit + exchange + Duration::from_secs(1), "{phase}: {took:?}");
 }
 
 #[tokio::test]
@@ -241,10 +205,7 @@ async fn each_phase_times_out_and_sse_comments_are_not_progress() {
 
 #[tokio::test]
 async fn adopted_server_gets_extra_time_for_prefill_and_buffered_calls() {
-    let long = TextRequest {
-        prompt_tokens: 100_000,
-        ..asked()
-    };
+    let long = TextRequest { prompt_tokens: 100_000, ..asked() };
     for case in [
         (String::new(), Phase::Status, 300 + 4000),
         (HEAD.to_owned(), Phase::FirstText, 300 + 4000),
@@ -260,10 +221,7 @@ async fn context_errors_of_servers_are_recognised() {
         (r#"{"code":"context_length_exceeded"}"#, true),
         (r#"{"code":400,"type":"exceed_context_size_error"}"#, true),
         (r#""the input length exceeds the context length""#, true),
-        (
-            r#"{"code":400,"message":"This model's maximum context length is 8 tokens."}"#,
-            true,
-        ),
+        (r#"{"code":400,"message":"This model's maximum context length is 8 tokens."}"#, true),
         (r#"{"code":"invalid_value"}"#, false),
     ] {
         let sent = format!("HTTP/1.1 400 No\r\n\r\n{{\"error\":{error}}}");
@@ -281,24 +239,15 @@ async fn server_errors_open_the_breaker_but_client_errors_do_not() {
     )
     .await;
     for _ in 0..3 {
-        assert!(matches!(
-            all(&ill.client).await,
-            Err(UpstreamError::Refused { status: 503, .. })
-        ));
+        assert!(matches!(all(&ill.client).await, Err(UpstreamError::Refused { status: 503, .. })));
     }
-    assert!(matches!(
-        all(&ill.client).await,
-        Err(UpstreamError::CircuitOpen(_))
-    ));
+    assert!(matches!(all(&ill.client).await, Err(UpstreamError::CircuitOpen(_))));
     // One that begins every time, and never ends.
     let flaky = server(Behaviour::Sends(format!("{HEAD}{TEXT}")), 2).await;
     for _ in 0..3 {
         assert_eq!(all(&flaky.client).await, Err(UpstreamError::BrokeOff));
     }
-    assert!(matches!(
-        all(&flaky.client).await,
-        Err(UpstreamError::CircuitOpen(_))
-    ));
+    assert!(matches!(all(&flaky.client).await, Err(UpstreamError::CircuitOpen(_))));
     let busy = "HTTP/1.1 429 No\r\nretry-after: 40\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let busy = server(Behaviour::Sends(busy.into()), 2).await;
     assert!(all(&busy.client).await.is_err());
@@ -312,10 +261,7 @@ async fn server_errors_open_the_breaker_but_client_errors_do_not() {
     )
     .await;
     for _ in 0..9 {
-        assert!(matches!(
-            all(&strict.client).await,
-            Err(UpstreamError::Refused { status: 400, .. })
-        ));
+        assert!(matches!(all(&strict.client).await, Err(UpstreamError::Refused { status: 400, .. })));
     }
 }
 
@@ -334,27 +280,17 @@ async fn closed_port_is_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     drop(listener);
-    let address = ServerAddress {
-        tls: false,
-        host: "127.0.0.1".into(),
-        port,
-        base: String::new(),
-    };
+    let address = ServerAddress { tls: false, host: "127.0.0.1".into(), port, base: String::new() };
     let client = Client::new(Settings {
         address,
         key: None,
         parallel: 1,
         rate: Rate::default(),
-        timeouts: Timeouts::Cloud {
-            first_text: FIRST_TEXT,
-        },
+        timeouts: Timeouts::Cloud { first_text: FIRST_TEXT },
         left_alone: true,
         authorities: None,
         proxy: Proxy::default(),
         max_tokens_field: "max_tokens".into(),
     });
-    assert!(matches!(
-        all(&client.unwrap()).await,
-        Err(UpstreamError::Unreachable(_))
-    ));
+    assert!(matches!(all(&client.unwrap()).await, Err(UpstreamError::Unreachable(_))));
 }

@@ -44,18 +44,11 @@ async fn ask_through(
     authorities: Option<&[u8]>,
 ) -> Result<Piece, UpstreamError> {
     let client = Client::new(Settings {
-        address: ServerAddress {
-            tls: true,
-            host: host.into(),
-            port,
-            base: "/v1".into(),
-        },
+        address: ServerAddress { tls: true, host: host.into(), port, base: "/v1".into() },
         key: None,
         parallel: 1,
         rate: Rate::default(),
-        timeouts: Timeouts::Cloud {
-            first_text: FIRST_TEXT,
-        },
+        timeouts: Timeouts::Cloud { first_text: FIRST_TEXT },
         left_alone: true,
         authorities: authorities.map(<[u8]>::to_vec),
         proxy,
@@ -113,18 +106,11 @@ async fn certificate_must_match_host_and_trusted_ca() {
     }
     assert!(
         Client::new(Settings {
-            address: ServerAddress {
-                tls: true,
-                host: "a".into(),
-                port: 1,
-                base: String::new(),
-            },
+            address: ServerAddress { tls: true, host: "a".into(), port: 1, base: String::new() },
             key: Some("bad\nkey".into()),
             parallel: 1,
             rate: Rate::default(),
-            timeouts: Timeouts::Cloud {
-                first_text: FIRST_TEXT
-            },
+            timeouts: Timeouts::Cloud { first_text: FIRST_TEXT },
             left_alone: true,
             authorities: None,
             proxy: Proxy::default(),
@@ -141,10 +127,7 @@ async fn tunnel(listener: &TcpListener, status: &str) -> String {
     while !head.ends_with(b"\r\n\r\n") {
         head.push(socket.read_u8().await.unwrap());
     }
-    socket
-        .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
-        .await
-        .unwrap();
+    socket.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.unwrap();
     if let Ok(mut stream) = acceptor().accept(socket).await {
         while stream.read_u8().await.unwrap() != b'{' {}
         let answer = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n\
@@ -176,10 +159,7 @@ async fn a_proxy_tunnels_to_a_cloud_whose_certificate_is_still_checked() {
             None => assert_eq!(outcome, Ok(Piece::Text("upon".into()))),
             Some(fault) => {
                 let error = outcome.unwrap_err();
-                assert!(
-                    error.made_nothing() && error.to_string().contains(fault),
-                    "{error}"
-                );
+                assert!(error.made_nothing() && error.to_string().contains(fault), "{error}");
             }
         }
     }

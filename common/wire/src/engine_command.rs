@@ -65,8 +65,5 @@ fn decode_start(fields: &[u8]) -> Result<EngineCommand, WireError> {
     let (sequence, request) = fields.split_first_chunk().ok_or(WireError::Truncated)?;
     let sequence = u64::from_le_bytes(*sequence);
     let request = named::decode_request(request).map_err(|error| error.of_sequence(sequence))?;
-    Ok(EngineCommand::Start {
-        sequence,
-        request: Box::new(request),
-    })
+    Ok(EngineCommand::Start { sequence, request: Box::new(request) })
 }

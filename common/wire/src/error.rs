@@ -80,25 +80,17 @@ impl WireError {
     }
 
     pub(crate) fn refused(failure: Failure) -> Self {
-        WireError::Refused {
-            sequence: None,
-            failure: Box::new(failure),
-        }
+        WireError::Refused { sequence: None, failure: Box::new(failure) }
     }
 
     /// Limits the error to one sequence of an engine.
     pub(crate) fn of_sequence(self, sequence: u64) -> Self {
-        WireError::Refused {
-            sequence: Some(sequence),
-            failure: Box::new(self.into_failure()),
-        }
+        WireError::Refused { sequence: Some(sequence), failure: Box::new(self.into_failure()) }
     }
 }
 
 pub(crate) fn unreadable(cause: impl std::fmt::Display) -> Failure {
-    Failure::Internal {
-        detail: format!("the request cannot be read: {cause}"),
-    }
+    Failure::Internal { detail: format!("the request cannot be read: {cause}") }
 }
 
 /// The refusal of a need that a program does not know. Other machines may be newer, so they are still asked.

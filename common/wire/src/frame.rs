@@ -57,22 +57,13 @@ pub fn decode_body<M: Message>(body: &[u8]) -> Result<M, WireError> {
         return Err(WireError::Truncated);
     };
     if *kind != M::KIND {
-        return Err(WireError::Kind {
-            got: *kind,
-            want: M::KIND,
-        });
+        return Err(WireError::Kind { got: *kind, want: M::KIND });
     }
     if *version < M::OLDEST {
-        return Err(WireError::OldFrame {
-            got: *version,
-            oldest: M::OLDEST,
-        });
+        return Err(WireError::OldFrame { got: *version, oldest: M::OLDEST });
     }
     if *version > M::VERSION {
-        return Err(WireError::Version {
-            got: *version,
-            known: M::VERSION,
-        });
+        return Err(WireError::Version { got: *version, known: M::VERSION });
     }
     M::decode_payload(payload)
 }

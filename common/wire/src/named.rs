@@ -52,10 +52,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> 
 }
 
 fn deserializer(bytes: &[u8]) -> rmp_serde::Deserializer<ReadReader<CountedReader<'_>>> {
-    let reader = CountedReader {
-        rest: bytes,
-        reads_left: MAX_READS,
-    };
+    let reader = CountedReader { rest: bytes, reads_left: MAX_READS };
     let mut deserializer = rmp_serde::Deserializer::new(reader);
     deserializer.set_max_depth(MAX_DEPTH);
     deserializer

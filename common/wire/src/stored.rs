@@ -78,24 +78,15 @@ pub fn decode_grown<T: DeserializeOwned>(bytes: &[u8], added: Added<'_>) -> Resu
         return Err(WireError::Truncated);
     };
     if *version < OLDEST {
-        return Err(WireError::TooOld {
-            got: *version,
-            oldest: OLDEST,
-        });
+        return Err(WireError::TooOld { got: *version, oldest: OLDEST });
     }
     if *version > VERSION {
-        return Err(WireError::Version {
-            got: *version,
-            known: VERSION,
-        });
+        return Err(WireError::Version { got: *version, known: VERSION });
     }
     let missing = added.iter().filter(|(by, _)| by > version);
     let missing: Vec<u8> = missing.flat_map(|(_, bytes)| *bytes).copied().collect();
-    let payload = if missing.is_empty() {
-        Cow::Borrowed(payload)
-    } else {
-        Cow::Owned([payload, &missing].concat())
-    };
+    let payload =
+        if missing.is_empty() { Cow::Borrowed(payload) } else { Cow::Owned([payload, &missing].concat()) };
     let config =
         bincode::config::standard().with_limit::<{ 4 * pomona_common::limits::RAFT_SNAPSHOT_BYTES }>();
     let (value, used) = bincode::serde::decode_from_slice(&payload, config).map_err(WireError::Decode)?;

@@ -22,11 +22,7 @@ use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, encode_
 fn request() -> Result<Request, pomona_common::id::IdError> {
     Ok(Request {
         id: RequestId::from_bits(7),
-        digests: ModelDigests {
-            weights: "w".into(),
-            tokenizer: "t".into(),
-            template: "c".into(),
-        },
+        digests: ModelDigests { weights: "w".into(), tokenizer: "t".into(), template: "c".into() },
         class: Class::Batch,
         prompt: [1, 300, 70_000].into(),
         max_tokens: 9,
@@ -38,11 +34,7 @@ fn request() -> Result<Request, pomona_common::id::IdError> {
 /// Released bytes: they must decode for ever. A change here is a new version.
 #[test]
 fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    let chunk = GenerationEvent::Chunk(Chunk {
-        position: 3,
-        tokens: vec![5, 251, 70_000],
-        logprobs: vec![],
-    });
+    let chunk = GenerationEvent::Chunk(Chunk { position: 3, tokens: vec![5, 251, 70_000], logprobs: vec![] });
     let golden = "0f0000000401010303 05fbfb00fc7011010000".replace(' ', "");
     assert_eq!(hex::encode(encode(&chunk)?), golden);
     let join = JoinRequest {
@@ -53,10 +45,7 @@ fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
         proof: [6; 32],
         signature: vec![7],
     };
-    assert_eq!(
-        hex::encode(encode(&join)?),
-        include_str!("../golden/join.hex").trim()
-    );
+    assert_eq!(hex::encode(encode(&join)?), include_str!("../golden/join.hex").trim());
     let admitted = JoinAnswer::Admitted {
         certificate: "pem".into(),
         coordinators: vec![([10, 0, 0, 1], 7712).into()],
@@ -73,10 +62,7 @@ fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
 #[test]
 fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(hex::encode(encode(&GenerationEvent::Progress)?), "0300000004010a");
-    let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
-        tokens: 9,
-        context: 8,
-    });
+    let exceeded = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 9, context: 8 });
     assert_eq!(hex::encode(encode(&exceeded)?), "060000000401030b0908");
     let contexts = BTreeMap::from([("m".parse()?, 8)]);
     let largest = CoordinatorMessage::Contexts(contexts.clone());
@@ -92,10 +78,7 @@ fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error:
             contexts,
         }),
     }));
-    assert_eq!(
-        hex::encode(encode(&capacity)?),
-        "1000000001020e01010501010200030401016d08"
-    );
+    assert_eq!(hex::encode(encode(&capacity)?), "1000000001020e01010501010200030401016d08");
     Ok(())
 }
 
@@ -105,12 +88,7 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
         prefill_ns_per_token: Some(2),
         context_unit: 3,
         decode_ns_per_token: None,
-        staging: Some(Staging {
-            layers: 4,
-            kv_bytes_per_token: 5,
-            activation_bytes_per_token: 6,
-            layout: 7,
-        }),
+        staging: Some(Staging { layers: 4, kv_bytes_per_token: 5, activation_bytes_per_token: 6, layout: 7 }),
     };
     let speeds = ModelSpeeds::from([("m".parse()?, speed)]);
     let message = NodeMessage::ModelSpeeds(speeds.clone());
@@ -118,22 +96,12 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
         (hex::encode(encode(&message)?).as_str(), message.since()),
         ("0f00000001021201016d010203000104050607", Some(26))
     );
-    assert_eq!(
-        hex::encode(encode(&EngineEvent::Speeds(speeds))?),
-        "0f00000007010d01016d010203000104050607"
-    );
-    assert_eq!(
-        hex::encode(encode(&GenerationEvent::AwaitsStages)?),
-        "0300000004010e"
-    );
-    let fetch = EngineCommand::FetchStages {
-        sequence: 9,
-        sockets: vec!["a".into()],
-    };
-    for (command, golden) in [
-        (EngineCommand::ReportSpeeds, "03000000060118"),
-        (fetch, "0700000006011909010161"),
-    ] {
+    assert_eq!(hex::encode(encode(&EngineEvent::Speeds(speeds))?), "0f00000007010d01016d010203000104050607");
+    assert_eq!(hex::encode(encode(&GenerationEvent::AwaitsStages)?), "0300000004010e");
+    let fetch = EngineCommand::FetchStages { sequence: 9, sockets: vec!["a".into()] };
+    for (command, golden) in
+        [(EngineCommand::ReportSpeeds, "03000000060118"), (fetch, "0700000006011909010161")]
+    {
         let frame = encode(&command)?;
         assert_eq!(hex::encode(&frame), golden);
         assert_eq!(decode_body::<EngineCommand>(&frame[4..])?, command);
@@ -145,31 +113,16 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
 fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let request = StreamRequest::FetchVision("m".parse()?);
     let frame = encode(&request)?;
-    assert_eq!(
-        (hex::encode(&frame).as_str(), request.since()),
-        ("05000000030114016d", 25)
-    );
+    assert_eq!((hex::encode(&frame).as_str(), request.since()), ("05000000030114016d", 25));
     assert_eq!(decode_body::<StreamRequest>(&frame[4..])?, request);
     let engine = NodeMessage::EngineProtocol(21);
-    assert_eq!(
-        (hex::encode(encode(&engine)?).as_str(), engine.since()),
-        ("0400000001021115", Some(25))
-    );
-    let spec = VisionSpec {
-        family: VisionFamily::Gemma3 { side: 56, tokens: 16 },
-        image_token: 7,
-    };
-    for (vision, golden) in [
-        (None, "0400000010010000"),
-        (Some(spec), "080000001001000102381007"),
-    ] {
+    assert_eq!((hex::encode(encode(&engine)?).as_str(), engine.since()), ("0400000001021115", Some(25)));
+    let spec = VisionSpec { family: VisionFamily::Gemma3 { side: 56, tokens: 16 }, image_token: 7 };
+    for (vision, golden) in [(None, "0400000010010000"), (Some(spec), "080000001001000102381007")] {
         let vision: Result<_, Failure> = Ok(vision);
         let frame = encode(&vision)?;
         assert_eq!(hex::encode(&frame), golden);
-        assert_eq!(
-            decode_body::<Result<Option<VisionSpec>, Failure>>(&frame[4..])?,
-            vision
-        );
+        assert_eq!(decode_body::<Result<Option<VisionSpec>, Failure>>(&frame[4..])?, vision);
     }
     Ok(())
 }
@@ -177,10 +130,7 @@ fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error:
 #[test]
 fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let request = StreamRequest::FetchSampling("m".parse()?);
-    assert_eq!(
-        (hex::encode(encode(&request)?).as_str(), request.since()),
-        ("0500000003010b016d", 19)
-    );
+    assert_eq!((hex::encode(encode(&request)?).as_str(), request.since()), ("0500000003010b016d", 19));
     let mut defaults = SamplingDefaults::default();
     defaults.set("top_k", 2.0)?;
     let values = "0105746f705f6b0000000000000040";
@@ -191,10 +141,7 @@ fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error:
         version: 3,
         models: BTreeMap::from([("m".parse()?, defaults)]),
     }));
-    assert_eq!(
-        hex::encode(encode(&overrides)?),
-        format!("160000000201160301016d{values}")
-    );
+    assert_eq!(hex::encode(encode(&overrides)?), format!("160000000201160301016d{values}"));
     assert_eq!(overrides.since(), Some(19));
     // The sign of `top_k`: a peer's values are checked as they are read.
     *frame.last_mut().ok_or("empty frame")? |= 0x80;
@@ -210,15 +157,9 @@ fn golden_frames_of_protocol_20_still_decode() -> Result<(), Box<dyn std::error:
         body: vec![7],
         last_event_id: None,
     }));
-    assert_eq!(
-        hex::encode(encode(&request)?),
-        "0d00000003010c03505554022f61010700"
-    );
+    assert_eq!(hex::encode(encode(&request)?), "0d00000003010c03505554022f61010700");
     assert_eq!(request.since(), 20);
-    let head = AdminFrame::Head {
-        status: 200,
-        content_type: "t".into(),
-    };
+    let head = AdminFrame::Head { status: 200, content_type: "t".into() };
     for (frame, golden) in [
         (AdminFrame::Ready, "030000000f0100"),
         (AdminFrame::Proceed, "030000000f0101"),
@@ -232,10 +173,7 @@ fn golden_frames_of_protocol_20_still_decode() -> Result<(), Box<dyn std::error:
 
 #[test]
 fn golden_frames_of_protocol_21_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    let vectors = GenerationEvent::Vectors(Vectors {
-        width: 1,
-        values: vec![1.0],
-    });
+    let vectors = GenerationEvent::Vectors(Vectors { width: 1, values: vec![1.0] });
     assert_eq!(hex::encode(encode(&vectors)?), "0900000004010b01010000803f");
     assert_eq!(vectors.since(), Some(21));
     Ok(())
@@ -270,10 +208,7 @@ fn the_largest_vectors_fit_one_frame() -> Result<(), WireError> {
 fn frames_round_trip() -> Result<(), Box<dyn std::error::Error>> {
     let events = [
         GenerationEvent::Granted,
-        GenerationEvent::Finished {
-            reason: FinishReason::Length,
-            accounting: Accounting::default(),
-        },
+        GenerationEvent::Finished { reason: FinishReason::Length, accounting: Accounting::default() },
         GenerationEvent::Failed(Failure::EngineLost),
     ];
     let mut pipe = Vec::new();
@@ -323,11 +258,7 @@ fn random_payloads_never_panic() {
         }
         for kind in 1..=11 {
             body[0] = kind;
-            body[1] = if kind == NodeMessage::KIND {
-                NodeMessage::VERSION
-            } else {
-                1
-            };
+            body[1] = if kind == NodeMessage::KIND { NodeMessage::VERSION } else { 1 };
             let _ = decode_body::<NodeMessage>(&body);
             let _ = decode_body::<StreamRequest>(&body);
             let _ = decode_body::<EngineCommand>(&body);

@@ -18,10 +18,7 @@ const LONG_BYTES: u8 = 0xc6;
 #[test]
 fn an_unknown_hint_is_skipped() -> Outcome {
     let body = with_field(&run(request()?)?, "hints", "standby", &[ARRAY_OF_ONE, 7])?;
-    assert_eq!(
-        decode_body::<StreamRequest>(&body)?,
-        StreamRequest::Run(Box::new(request()?))
-    );
+    assert_eq!(decode_body::<StreamRequest>(&body)?, StreamRequest::Run(Box::new(request()?)));
     Ok(())
 }
 
@@ -33,10 +30,7 @@ fn an_unknown_need_is_refused_by_name() -> Outcome {
         (with_field(&body, "", "audio", &[NIL])?, "`audio`"),
         (with_field(&body, "sampling", "xtc", &[1])?, "`sampling.xtc`"),
         (with_field(&forward, "forward", "tier", &[1])?, "`task.tier`"),
-        (
-            replaced(&body, &string("generate"), &string("transcribe"))?,
-            "`transcribe`",
-        ),
+        (replaced(&body, &string("generate"), &string("transcribe"))?, "`transcribe`"),
     ] {
         let failure = failure_of(&newer)?;
         assert!(failure.is_retryable(), "a newer machine may have it");
@@ -49,26 +43,11 @@ fn an_unknown_need_is_refused_by_name() -> Outcome {
 
 #[test]
 fn an_engine_learns_which_sequence_it_cannot_read() -> Outcome {
-    let start = EngineCommand::Start {
-        sequence: 9,
-        request: Box::new(request()?),
-    };
+    let start = EngineCommand::Start { sequence: 9, request: Box::new(request()?) };
     let body = encode(&start)?.split_off(4);
-    for bad in [
-        &with_field(&body, "sampling", "xtc", &[1])?,
-        &body[..body.len() - 1],
-    ] {
+    for bad in [&with_field(&body, "sampling", "xtc", &[1])?, &body[..body.len() - 1]] {
         let error = decode_body::<EngineCommand>(bad).err();
-        assert!(
-            matches!(
-                error,
-                Some(WireError::Refused {
-                    sequence: Some(9),
-                    ..
-                })
-            ),
-            "{error:?}"
-        );
+        assert!(matches!(error, Some(WireError::Refused { sequence: Some(9), .. })), "{error:?}");
     }
     Ok(())
 }
@@ -78,26 +57,14 @@ fn a_request_that_is_cut_deep_or_large_gets_its_reason() -> Outcome {
     let body = run(request()?)?;
     let deep = [vec![ARRAY_OF_ONE; 100_000], vec![NIL]].concat();
     let count = 2_000_000_u32;
-    let many = [
-        &[LONG_ARRAY][..],
-        &count.to_be_bytes(),
-        &vec![NIL; count as usize],
-    ]
-    .concat();
+    let many = [&[LONG_ARRAY][..], &count.to_be_bytes(), &vec![NIL; count as usize]].concat();
     let huge = [LONG_BYTES, 0xff, 0xff, 0xff, 0xff];
-    for (value, reason) in [
-        (&deep[..], "16 levels deep"),
-        (&many, "too many values"),
-        (&huge, "truncated"),
-    ] {
+    for (value, reason) in [(&deep[..], "16 levels deep"), (&many, "too many values"), (&huge, "truncated")] {
         let message = failure_of(&with_field(&body, "hints", "new", value)?)?.to_string();
         assert!(message.contains(reason), "{message}");
     }
     for length in 3..body.len() {
-        assert!(
-            failure_of(&body[..length])?.to_string().contains("truncated"),
-            "{length}"
-        );
+        assert!(failure_of(&body[..length])?.to_string().contains("truncated"), "{length}");
     }
     Ok(())
 }
@@ -111,10 +78,7 @@ fn the_longest_chat_is_within_the_limits() -> Outcome {
 
 #[test]
 fn a_token_takes_four_bytes() -> Outcome {
-    let long = Request {
-        prompt: (0..100_000).collect(),
-        ..request()?
-    };
+    let long = Request { prompt: (0..100_000).collect(), ..request()? };
     assert!((400_000..401_000).contains(&run(long)?.len()));
     Ok(())
 }
@@ -126,10 +90,7 @@ fn the_names_of_protocol_24_still_decode() -> Outcome {
         (&include_bytes!("../golden/named-generate.bin")[..], request()?),
         (include_bytes!("../golden/named-forward.bin"), forward(1)?),
     ] {
-        assert_eq!(
-            decode_body::<StreamRequest>(golden)?,
-            StreamRequest::Run(Box::new(request))
-        );
+        assert_eq!(decode_body::<StreamRequest>(golden)?, StreamRequest::Run(Box::new(request)));
     }
     Ok(())
 }
@@ -140,10 +101,7 @@ fn request() -> Outcome<Request> {
 
 fn forward(messages: usize) -> Outcome<Request> {
     let prompt = TextPrompt::Chat(vec![("user".into(), "a".repeat(40)); messages]);
-    Ok(Request {
-        task: Task::Forward(TextRequest::new("a/b".parse()?, prompt, 1).into()),
-        ..request()?
-    })
+    Ok(Request { task: Task::Forward(TextRequest::new("a/b".parse()?, prompt, 1).into()), ..request()? })
 }
 
 /// The frame of a request, without its length.
@@ -159,24 +117,9 @@ fn failure_of(body: &[u8]) -> Outcome<Failure> {
 /// Adds a field to the map under the key `parent`, or to the request itself.
 fn with_field(body: &[u8], parent: &str, name: &str, value: &[u8]) -> Outcome<Vec<u8>> {
     const MAP_16: u8 = 0xde;
-    let marker = if parent.is_empty() {
-        3
-    } else {
-        position(body, &string(parent))? + 1 + parent.len()
-    };
-    let count = if body[marker] == MAP_16 {
-        marker + 2
-    } else {
-        marker
-    };
-    Ok([
-        &body[..count],
-        &[body[count] + 1],
-        &string(name),
-        value,
-        &body[count + 1..],
-    ]
-    .concat())
+    let marker = if parent.is_empty() { 3 } else { position(body, &string(parent))? + 1 + parent.len() };
+    let count = if body[marker] == MAP_16 { marker + 2 } else { marker };
+    Ok([&body[..count], &[body[count] + 1], &string(name), value, &body[count + 1..]].concat())
 }
 
 fn replaced(body: &[u8], old: &[u8], new: &[u8]) -> Outcome<Vec<u8>> {
@@ -185,10 +128,7 @@ fn replaced(body: &[u8], old: &[u8], new: &[u8]) -> Outcome<Vec<u8>> {
 }
 
 fn position(body: &[u8], part: &[u8]) -> Outcome<usize> {
-    Ok(body
-        .windows(part.len())
-        .position(|window| window == part)
-        .ok_or("not in the frame")?)
+    Ok(body.windows(part.len()).position(|window| window == part).ok_or("not in the frame")?)
 }
 
 fn string(text: &str) -> Vec<u8> {

@@ -65,10 +65,7 @@ fn a_release_gets_only_the_hints_that_it_knows() -> Outcome {
         ..Hints::default()
     };
     for protocol in OLDEST_PROTOCOL..=PROTOCOL {
-        let sent = Request {
-            hints: hints.clone(),
-            ..case("generate")?
-        };
+        let sent = Request { hints: hints.clone(), ..case("generate")? };
         let read = received(sent, protocol)?.hints;
         let boundaries: &[u32] = if protocol >= 21 { &[1, 2] } else { &[] };
         assert_eq!(read.boundaries, boundaries, "{protocol}");
@@ -106,25 +103,16 @@ fn a_warm_up_and_its_switch_seek_any_better_target_before_0_3() -> Outcome {
 
 #[test]
 fn a_warm_up_that_a_released_coordinator_passes_on_is_recognised() -> Outcome {
-    let passed_on = Request {
-        max_tokens: 2,
-        ..case("generate")?
-    };
+    let passed_on = Request { max_tokens: 2, ..case("generate")? };
     assert!(received(passed_on.clone(), 21)?.task.is_warm_up());
-    let last_token = Request {
-        seek: Seek::Better,
-        ..passed_on
-    };
+    let last_token = Request { seek: Seek::Better, ..passed_on };
     assert_eq!(received(last_token, 21)?.task, Task::Generate);
     Ok(())
 }
 
 #[test]
 fn a_release_gets_no_need_that_it_lacks() -> Outcome {
-    let needed_body = TextRequest {
-        needs_body: true,
-        ..text(true)?
-    };
+    let needed_body = TextRequest { needs_body: true, ..text(true)? };
     for (request, since) in [
         (case("encode")?, 21),
         (case("grammar")?, 17),
@@ -135,9 +123,7 @@ fn a_release_gets_no_need_that_it_lacks() -> Outcome {
     ] {
         let message = StreamRequest::Run(Box::new(request));
         for protocol in OLDEST_PROTOCOL..=PROTOCOL {
-            let failure = encode_for(&message, protocol)
-                .err()
-                .map(pomona_wire::WireError::into_failure);
+            let failure = encode_for(&message, protocol).err().map(pomona_wire::WireError::into_failure);
             assert_eq!(failure.is_none(), protocol >= since, "{protocol}: {message:?}");
             assert!(failure.as_ref().is_none_or(Failure::is_retryable));
         }
@@ -171,15 +157,8 @@ fn images_travel_packed_and_only_to_current_programs() -> Outcome {
 
 #[test]
 fn copies_and_stages_go_only_to_current_programs() -> Outcome {
-    let stage = Stage {
-        first_layer: 8,
-        end_layer: 16,
-        upstream: Some(NODE),
-    };
-    for (task, name) in [
-        (Task::Copy { source: NODE }, "`copy`"),
-        (Task::Stage(stage), "`stage`"),
-    ] {
+    let stage = Stage { first_layer: 8, end_layer: 16, upstream: Some(NODE) };
+    for (task, name) in [(Task::Copy { source: NODE }, "`copy`"), (Task::Stage(stage), "`stage`")] {
         let request = Request { task, ..base()? };
         assert_eq!(received(request.clone(), PROTOCOL)?, request);
         let start = released_start(request.clone());
@@ -198,13 +177,8 @@ fn copies_and_stages_go_only_to_current_programs() -> Outcome {
 fn a_whole_body_of_images_fits_a_frame_as_one_file_or_as_many() -> Outcome {
     for count in [1, 10_000] {
         let file = vec![0xff; limits::CHAT_BODY_BYTES / count];
-        let image = PromptImage {
-            start: 100_000,
-            end: 100_008,
-            width: 4096,
-            height: 4096,
-            file: file.into(),
-        };
+        let image =
+            PromptImage { start: 100_000, end: 100_008, width: 4096, height: 4096, file: file.into() };
         let mut request = base()?;
         request.prompt = vec![u32::MAX; 262_144].into();
         request.images = vec![image; count];
@@ -224,10 +198,7 @@ fn a_release_gets_no_frame_beyond_its_limit() -> Outcome {
     ] {
         let request = with_body(&"a".repeat(bytes))?;
         let text = request.task.text().ok_or("no text")?.clone();
-        for message in [
-            StreamRequest::Spill(Box::new(text)),
-            StreamRequest::Run(Box::new(request)),
-        ] {
+        for message in [StreamRequest::Spill(Box::new(text)), StreamRequest::Run(Box::new(request))] {
             assert_eq!(encode_for(&message, protocol).is_ok(), is_sent, "{bytes}");
         }
     }
@@ -257,10 +228,7 @@ fn released_start(mut request: Request) -> EngineCommand {
     request.pools = Pools::default();
     request.hints.kv_source = None;
     request.hints.loop_guard = false;
-    EngineCommand::Start {
-        sequence: 300,
-        request: Box::new(request),
-    }
+    EngineCommand::Start { sequence: 300, request: Box::new(request) }
 }
 
 /// The request of a line of the golden files.
@@ -286,10 +254,7 @@ fn case(name: &str) -> Outcome<Request> {
             request.hints.kv_source = Some(NODE);
         }
         "encode" => {
-            let inputs = vec![EncoderInput {
-                tokens: 3,
-                first_segment: 2,
-            }];
+            let inputs = vec![EncoderInput { tokens: 3, first_segment: 2 }];
             request.task = Task::Encode(Encoding { inputs }.into());
             request.resume.clear();
         }
@@ -303,11 +268,7 @@ fn base() -> Outcome<Request> {
     Ok(Request {
         id: RequestId::from_bits(7),
         choice: 1,
-        digests: ModelDigests {
-            weights: "w".into(),
-            tokenizer: "t".into(),
-            template: "c".into(),
-        },
+        digests: ModelDigests { weights: "w".into(), tokenizer: "t".into(), template: "c".into() },
         class: Class::Batch,
         prompt: [1, 300, 70_000].into(),
         resume: vec![8],
@@ -326,10 +287,7 @@ fn base() -> Outcome<Request> {
             top_logprobs: Some(2),
         },
         cache_salt: 6,
-        hints: Hints {
-            loop_guard: true,
-            ..Hints::default()
-        },
+        hints: Hints { loop_guard: true, ..Hints::default() },
         ..Request::new("a/b".parse()?)
     })
 }
@@ -347,15 +305,9 @@ fn text(has_body: bool) -> Outcome<TextRequest> {
 }
 
 fn with_body(body: &str) -> Outcome<Request> {
-    forward(TextRequest {
-        body: Some(body.into()),
-        ..text(false)?
-    })
+    forward(TextRequest { body: Some(body.into()), ..text(false)? })
 }
 
 fn forward(text: TextRequest) -> Outcome<Request> {
-    Ok(Request {
-        task: Task::Forward(text.into()),
-        ..base()?
-    })
+    Ok(Request { task: Task::Forward(text.into()), ..base()? })
 }

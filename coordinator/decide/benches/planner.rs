@@ -49,11 +49,7 @@ fn policy(dice: &mut Dice) -> ModelPolicy {
             0 => Replicas::Everywhere,
             _ => Replicas::Count(1 + dice.below(4) as u32),
         },
-        pools: if dice.below(3) == 0 {
-            [MachineRole::Rack].into()
-        } else {
-            [].into()
-        },
+        pools: if dice.below(3) == 0 { [MachineRole::Rack].into() } else { [].into() },
         spread: dice.below(4) == 0,
         keep: match dice.below(4) {
             0 => Keep::Always,
@@ -71,10 +67,7 @@ fn world(nodes: usize, models: usize, dice: &mut Dice) -> (ClusterState, Invento
         // The catalogue has a limit that this benchmark is beyond.
         state.catalogue.insert(record.name.clone(), record.clone());
         state.placement.policies.insert(record.name.clone(), policy(dice));
-        state
-            .placement
-            .used_s
-            .insert(record.name.clone(), NOW_S - dice.below(7200));
+        state.placement.used_s.insert(record.name.clone(), NOW_S - dice.below(7200));
     }
     let mut inventory = Inventory::new();
     for i in 0..nodes {
@@ -105,11 +98,7 @@ fn carry_out(state: &mut ClusterState, inventory: &mut Inventory, outcome: PlanO
     };
     for one in &step.moves {
         let node = inventory.get_mut(&one.node).unwrap();
-        let _ = if one.load {
-            node.loaded.insert(one.model.clone())
-        } else {
-            node.loaded.remove(&one.model)
-        };
+        let _ = if one.load { node.loaded.insert(one.model.clone()) } else { node.loaded.remove(&one.model) };
     }
     apply(state, &Command::Replan { step, now_s: NOW_S });
     true
@@ -150,12 +139,9 @@ fn measure(nodes: usize, models: usize, runs: usize) -> (Value, Value) {
     let asked: Vec<f64> = asked.collect();
     let mut figures = Map::new();
     let mut all = Vec::new();
-    for (name, samples) in [
-        ("from_nothing", &nothing),
-        ("at_rest", &rest),
-        ("lost_node", &lost),
-        ("asked_for", &asked),
-    ] {
+    for (name, samples) in
+        [("from_nothing", &nothing), ("at_rest", &rest), ("lost_node", &lost), ("asked_for", &asked)]
+    {
         figures.insert(format!("{name}_p99_ms"), json!(p99(samples)));
         all.extend_from_slice(samples);
     }

@@ -49,22 +49,13 @@ fn report() -> NodeReport {
             memory_available: gib(20),
             pressure: Reading::Measured(Percent(30.0)),
             thermal: Reading::Unavailable,
-            agent: ProcessReport {
-                rss: gib(0),
-                footprint: gib(0),
-            },
-            engine: ProcessReport {
-                rss: gib(20),
-                footprint: gib(22),
-            },
+            agent: ProcessReport { rss: gib(0), footprint: gib(0) },
+            engine: ProcessReport { rss: gib(20), footprint: gib(22) },
             chip: "Apple M4 Pro".into(),
             os: "macOS 26.1 25B78".into(),
             conditions: Conditions {
                 rails: ["cpu", "gpu", "ane", "dram"]
-                    .map(|name| Rail {
-                        name: name.into(),
-                        power: Watts(4.0),
-                    })
+                    .map(|name| Rail { name: name.into(), power: Watts(4.0) })
                     .to_vec(),
                 supply: Reading::Measured(Supply::Mains),
                 battery: Reading::Measured(Percent(80.0)),
@@ -108,9 +99,7 @@ fn main() {
         let began = Instant::now();
         for node in 0..NODES {
             let message: NodeMessage = pomona_wire::decode_body(&frame[4..]).unwrap();
-            let NodeMessage::Report(mut report) = message else {
-                unreachable!("a report was encoded")
-            };
+            let NodeMessage::Report(mut report) = message else { unreachable!("a report was encoded") };
             telemetry.ingest(now_s, NodeId::from_bits(node), &mut report);
         }
         seconds.push(began.elapsed().as_secs_f64());

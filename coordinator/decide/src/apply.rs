@@ -135,10 +135,9 @@ fn begin_epoch(state: &mut ClusterState, now_s: u64) -> Reply {
 fn add_model(state: &mut ClusterState, record: &ModelRecord) -> Reply {
     match state.catalogue.get(&record.name) {
         Some(own) if own.digests == record.digests => Reply::Unchanged,
-        Some(_) => Reply::Refused(format!(
-            "`{}` is already in the catalogue with a different digest",
-            record.name
-        )),
+        Some(_) => {
+            Reply::Refused(format!("`{}` is already in the catalogue with a different digest", record.name))
+        }
         None if !record.is_plausible() => {
             Reply::Refused(format!("`{}` has invalid model metadata", record.name))
         }
@@ -162,9 +161,8 @@ fn update_model(state: &mut ClusterState, version: &ModelVersion) -> Reply {
     let before = std::mem::replace(listed, record.clone());
     let history = state.versions.entry(record.name.clone()).or_default();
     let replaced = [before.digests].into_iter();
-    let replaced = replaced
-        .chain(std::mem::take(&mut history.replaced))
-        .chain(version.replaces.iter().cloned());
+    let replaced =
+        replaced.chain(std::mem::take(&mut history.replaced)).chain(version.replaces.iter().cloned());
     history.replaced = newest_distinct(replaced.filter(|digests| *digests != record.digests));
     history.files.clone_from(&version.files);
     Reply::Done
@@ -214,9 +212,7 @@ fn record_kills(state: &mut ClusterState, node: NodeId, counted: (u64, u64), now
         return Reply::Unchanged;
     }
     record.kills_counted = counted;
-    let new = usize::try_from(total - before)
-        .unwrap_or(MAX_KILLS_PER_NODE)
-        .min(MAX_KILLS_PER_NODE);
+    let new = usize::try_from(total - before).unwrap_or(MAX_KILLS_PER_NODE).min(MAX_KILLS_PER_NODE);
     record.kills_s.extend(std::iter::repeat_n(now_s, new));
     let surplus = record.kills_s.len().saturating_sub(MAX_KILLS_PER_NODE);
     record.kills_s.drain(..surplus);
@@ -239,13 +235,7 @@ mod tests {
     #[test]
     fn new_target_must_descend_from_the_current_one() {
         let mut state = ClusterState::default();
-        let plan = |id, parent| {
-            Command::SetPlan(Plan {
-                id,
-                parent: Some(parent),
-                ..Plan::default()
-            })
-        };
+        let plan = |id, parent| Command::SetPlan(Plan { id, parent: Some(parent), ..Plan::default() });
         assert_eq!(apply(&mut state, &plan(1, 0)), Reply::Done);
         assert!(matches!(apply(&mut state, &plan(1, 0)), Reply::Unchanged));
         assert!(matches!(apply(&mut state, &plan(3, 2)), Reply::Refused(_)));
@@ -256,21 +246,9 @@ mod tests {
     fn kills_are_counted_once_and_bounded() {
         let mut state = ClusterState::default();
         let node = NodeId::from_bits(1);
-        apply(
-            &mut state,
-            &Command::AdmitNode {
-                id: node,
-                name: "a".into(),
-                now_s: 0,
-            },
-        );
+        apply(&mut state, &Command::AdmitNode { id: node, name: "a".into(), now_s: 0 });
         let mut record = |instance, total, now_s| {
-            let command = Command::RecordKills {
-                node,
-                instance,
-                total,
-                now_s,
-            };
+            let command = Command::RecordKills { node, instance, total, now_s };
             apply(&mut state, &command)
         };
         for total in 1..=100 {

@@ -22,12 +22,7 @@ pub(crate) struct Footprint {
 
 impl Footprint {
     pub(crate) fn of_file(bytes: u64, name: &str) -> Self {
-        Self {
-            files: 1,
-            bytes,
-            text_bytes: name.len() as u64,
-            ..Self::default()
-        }
+        Self { files: 1, bytes, text_bytes: name.len() as u64, ..Self::default() }
     }
 
     /// `bytes` are those of an input that no file holds.
@@ -76,13 +71,7 @@ impl BatchBook {
 
     /// Why a job would be refused now. `bytes` are those of an input that no file holds.
     pub fn refuses_job(&self, owner: BatchOwner, bytes: u64) -> Option<String> {
-        let wanted = Footprint {
-            running: 1,
-            jobs: 1,
-            files: RESULT_FILES,
-            bytes,
-            text_bytes: 0,
-        };
+        let wanted = Footprint { running: 1, jobs: 1, files: RESULT_FILES, bytes, text_bytes: 0 };
         self.refuses(owner, wanted)
     }
 
@@ -108,10 +97,7 @@ impl BatchBook {
         [Some(owner), None].into_iter().find_map(|scope| {
             let used = self.footprint(scope, |job| !self.is_evictable(job));
             let (limit, remedy) = exceeded(used, wanted, Footprint::limits(scope))?;
-            Some(format!(
-                "{} has reached its limit of {limit}: {remedy}",
-                subject(scope)
-            ))
+            Some(format!("{} has reached its limit of {limit}: {remedy}", subject(scope)))
         })
     }
 

@@ -107,10 +107,7 @@ pub enum Command {
     /// Sets the placement policy of a model.
     SetPolicy { model: ModelName, policy: ModelPolicy },
     /// Says whether a node takes replicas.
-    SetAvailability {
-        node: NodeId,
-        availability: Availability,
-    },
+    SetAvailability { node: NodeId, availability: Availability },
     /// These models were asked for.
     UseModels {
         models: Vec<ModelName>,
@@ -257,12 +254,7 @@ pub enum Command {
     /// Ends an operator's grant on one node, or with `None` all grants and unused tokens of that name.
     RevokeOperator { name: String, node: Option<NodeId> },
     /// Opens a join token that also grants an operator's permissions.
-    OpenOperatorToken {
-        id: TokenId,
-        token: TokenRecord,
-        operator: String,
-        now_s: u64,
-    },
+    OpenOperatorToken { id: TokenId, token: TokenRecord, operator: String, now_s: u64 },
     /// Drains a node at its own request, or with `None` ends that drain.
     SetOwnDrain { node: NodeId, until_s: Option<u64> },
     /// Changes nothing. It carries the audit record of an action outside the replicated state.
@@ -270,18 +262,9 @@ pub enum Command {
     /// Changes the files or jobs of the batch APIs.
     Batch(Box<BatchCommand>),
     /// Opens an unnamed join token that admits several nodes. They all get the same lease.
-    OpenMultiUseToken {
-        id: TokenId,
-        token: TokenRecord,
-        uses: u32,
-        lease: Option<Lease>,
-        now_s: u64,
-    },
+    OpenMultiUseToken { id: TokenId, token: TokenRecord, uses: u32, lease: Option<Lease>, now_s: u64 },
     /// Sets where coordinators dial a machine; `None` ends that.
-    SetDial {
-        target: DialTarget,
-        address: Option<HostPort>,
-    },
+    SetDial { target: DialTarget, address: Option<HostPort> },
     /// Makes a version the catalogue's, if that is one of those it replaces. All settings of the model stay.
     UpdateModel(Box<ModelVersion>),
     /// Takes a coordinator out of the cluster. Its batch jobs and files go to `heir`, the node on its machine.
@@ -293,25 +276,11 @@ pub enum Command {
     /// Makes nodes prefer this state to all that they learned before: it may have been set back.
     BeginEpoch { now_s: u64 },
     /// Admits a team's node whose record a restore has lost, as what its certificate says.
-    ReadmitNode {
-        id: NodeId,
-        name: String,
-        key: KeyPrint,
-        role: MachineRole,
-        now_s: u64,
-    },
+    ReadmitNode { id: NodeId, name: String, key: KeyPrint, role: MachineRole, now_s: u64 },
     /// Unloads a model from a node, or with `None` from all, until it is requested again.
-    StopModel {
-        model: ModelName,
-        node: Option<NodeId>,
-        now_s: u64,
-    },
+    StopModel { model: ModelName, node: Option<NodeId>, now_s: u64 },
     /// Ends a model's stop on a node, or with `None` on all, because a request needs it.
-    ResumeModel {
-        model: ModelName,
-        node: Option<NodeId>,
-        now_s: u64,
-    },
+    ResumeModel { model: ModelName, node: Option<NodeId>, now_s: u64 },
     /// As `GrantOperator`, also for a node that started beside a coordinator, and so has no key in its record.
     GrantFormerCoordinator { node: NodeId, name: String, now_s: u64 },
 }

@@ -45,12 +45,7 @@ pub fn next_member_change(
     records: &BTreeMap<u64, CoordinatorRecord>,
     members: &Members,
 ) -> Option<(MemberChange, &'static str)> {
-    let known: BTreeSet<u64> = members
-        .voters
-        .iter()
-        .copied()
-        .filter(|n| records.contains_key(n))
-        .collect();
+    let known: BTreeSet<u64> = members.voters.iter().copied().filter(|n| records.contains_key(n)).collect();
     let ready: Vec<u64> = members
         .learners
         .iter()
@@ -61,50 +56,27 @@ pub fn next_member_change(
         .collect();
     if let Some(goal) = &members.changing_to {
         // The leader that began it may be gone. Until it ends, both the old and the new voters are needed.
-        return Some((
-            MemberChange::SetVoters(goal.clone()),
-            "completing an unfinished membership change",
-        ));
+        return Some((MemberChange::SetVoters(goal.clone()), "completing an unfinished membership change"));
     }
     if known != members.voters && !known.is_empty() {
-        return Some((
-            MemberChange::SetVoters(known),
-            "a voter was removed from the cluster",
-        ));
+        return Some((MemberChange::SetVoters(known), "a voter was removed from the cluster"));
     }
     if known.is_empty()
         && let Some(others) = odd_addition(0, ready.len())
     {
         let voters = ready.into_iter().take(others).collect();
-        return Some((
-            MemberChange::SetVoters(voters),
-            "replacing the last voter, which was removed",
-        ));
+        return Some((MemberChange::SetVoters(voters), "replacing the last voter, which was removed"));
     }
     if let Some(gone) = members.learners.keys().find(|n| !records.contains_key(n)) {
-        return Some((
-            MemberChange::RemoveLearner(*gone),
-            "it was removed from the cluster",
-        ));
+        return Some((MemberChange::RemoveLearner(*gone), "it was removed from the cluster"));
     }
     let mut reachable = records.iter().filter(|(_, record)| record.address.is_some());
     if let Some((new, _)) = reachable.find(|(n, _)| !members.contains(**n)) {
-        return Some((
-            MemberChange::AddLearner(*new),
-            "it has joined and announced its address",
-        ));
+        return Some((MemberChange::AddLearner(*new), "it has joined and announced its address"));
     }
     let more = odd_addition(members.voters.len(), ready.len())?;
-    let voters = members
-        .voters
-        .iter()
-        .copied()
-        .chain(ready.into_iter().take(more))
-        .collect();
-    Some((
-        MemberChange::SetVoters(voters),
-        "they have caught up and make the number of voters odd",
-    ))
+    let voters = members.voters.iter().copied().chain(ready.into_iter().take(more)).collect();
+    Some((MemberChange::SetVoters(voters), "they have caught up and make the number of voters odd"))
 }
 
 /// Number of ready learners that become voters. An even number tolerates no more failures than the odd one below it,
@@ -121,14 +93,9 @@ mod tests {
     use super::*;
 
     fn records(numbers: impl IntoIterator<Item = u64>) -> BTreeMap<u64, CoordinatorRecord> {
-        let record = CoordinatorRecord {
-            address: Some(([10, 0, 0, 1], 7712).into()),
-            ..CoordinatorRecord::default()
-        };
-        numbers
-            .into_iter()
-            .map(|number| (number, record.clone()))
-            .collect()
+        let record =
+            CoordinatorRecord { address: Some(([10, 0, 0, 1], 7712).into()), ..CoordinatorRecord::default() };
+        numbers.into_iter().map(|number| (number, record.clone())).collect()
     }
 
     /// Carries a change out, as Raft would.
@@ -160,10 +127,7 @@ mod tests {
 
     #[test]
     fn second_coordinator_is_a_learner_until_a_third_joins() {
-        let mut members = Members {
-            voters: [1].into(),
-            ..Members::default()
-        };
+        let mut members = Members { voters: [1].into(), ..Members::default() };
         settle(&records([1, 2]), &mut members);
         assert_eq!(members.voters, [1].into());
         assert!(members.learners.contains_key(&2));
@@ -177,16 +141,8 @@ mod tests {
 
     #[test]
     fn a_cluster_moves_off_its_first_coordinator() {
-        let mut members = Members {
-            voters: [1].into(),
-            learners: [(2, None)].into(),
-            ..Members::default()
-        };
-        assert_eq!(
-            next_member_change(&records([2]), &members),
-            None,
-            "nobody has its state"
-        );
+        let mut members = Members { voters: [1].into(), learners: [(2, None)].into(), ..Members::default() };
+        assert_eq!(next_member_change(&records([2]), &members), None, "nobody has its state");
         members.learners.insert(2, Some(0));
         settle(&records([2]), &mut members);
         assert_eq!(members.voters, [2].into());
@@ -195,21 +151,15 @@ mod tests {
 
     #[test]
     fn sole_voter_can_be_removed_before_its_successor_catches_up() {
-        let mut members = Members {
-            voters: [1].into(),
-            ..Members::default()
-        };
+        let mut members = Members { voters: [1].into(), ..Members::default() };
         settle(&records([2]), &mut members);
         assert_eq!(members.voters, [2].into());
     }
 
     #[test]
     fn pending_membership_change_completes_first() {
-        let members = Members {
-            voters: [1, 2, 3].into(),
-            changing_to: Some([1, 2, 3].into()),
-            ..Members::default()
-        };
+        let members =
+            Members { voters: [1, 2, 3].into(), changing_to: Some([1, 2, 3].into()), ..Members::default() };
         let change = next_member_change(&records([1, 2, 3, 4]), &members).map(|(change, _)| change);
         assert_eq!(change, Some(MemberChange::SetVoters([1, 2, 3].into())));
     }

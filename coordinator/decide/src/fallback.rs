@@ -49,10 +49,7 @@ mod tests {
         let mut state = ClusterState::default();
         let [laptop, rack, rented, unknown] = [1, 2, 3, 4].map(NodeId::from_bits);
         for (node, role) in [laptop, rack, rented].into_iter().zip(MachineRole::ALL) {
-            let record = NodeRecord {
-                role,
-                ..NodeRecord::default()
-            };
+            let record = NodeRecord { role, ..NodeRecord::default() };
             state.nodes.insert(node, record);
         }
         let model: ModelName = "org/a".parse().map_err(|error| format!("{error}"))?;
@@ -69,16 +66,9 @@ mod tests {
         let only_rented = Pools::only([MachineRole::Rented]);
         assert_eq!(ranks(&state, &only_rented), [None; 4]);
         state.clouds.private.clear();
-        let mut set = Fallbacks {
-            version: 1,
-            ..Fallbacks::default()
-        };
+        let mut set = Fallbacks { version: 1, ..Fallbacks::default() };
         set.set(Class::Batch, "rented, rack".parse()?);
-        let made = Revision {
-            set,
-            by: String::new(),
-            at_s: 1,
-        };
+        let made = Revision { set, by: String::new(), at_s: 1 };
         state.fallbacks.add(&made);
         assert_eq!(ranks(&state, &any), [None, Some(1), Some(0), None]);
         assert_eq!(ranks(&state, &private), [None, Some(1), None, None]);

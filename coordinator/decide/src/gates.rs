@@ -54,10 +54,7 @@ pub struct GateWatch {
 impl GateWatch {
     /// One that has seen nothing yet.
     pub fn new(choices: GateOptions) -> Self {
-        Self {
-            choices,
-            ..Self::default()
-        }
+        Self { choices, ..Self::default() }
     }
 
     /// The transitions that are due: at most one for each gate of a node. `now` is of a clock that stands
@@ -87,9 +84,7 @@ impl GateWatch {
             let causes = signals.get(id).map(|node| &node.kill_causes);
             kills(state, (*id, known, causes), now_s, &mut due);
         }
-        due.into_iter()
-            .map(|transition| Command::PassGate(Box::new(transition)))
-            .collect()
+        due.into_iter().map(|transition| Command::PassGate(Box::new(transition))).collect()
     }
 
     /// What the ladder needs to know of each node: why its answers are late, and which model makes room.
@@ -122,16 +117,7 @@ impl GateWatch {
         signals: &'a BTreeMap<NodeId, NodeSignals>,
         (now, now_s): (Duration, u64),
     ) -> Observation<'a> {
-        Observation {
-            state,
-            id,
-            name,
-            choices: self.choices,
-            node,
-            signals,
-            now,
-            now_s,
-        }
+        Observation { state, id, name, choices: self.choices, node, signals, now, now_s }
     }
 
     /// Clears what was measured of nodes that are away: when they come back it is measured anew.
@@ -144,8 +130,7 @@ impl GateWatch {
         due: &mut Vec<Transition>,
     ) {
         let open = &state.gates.open;
-        self.away
-            .retain(|id, _| open.contains_key(id) && !signals.contains_key(id));
+        self.away.retain(|id, _| open.contains_key(id) && !signals.contains_key(id));
         for id in open.keys().filter(|id| !signals.contains_key(id)) {
             let since = *self.away.entry(*id).or_insert(now);
             if now.saturating_sub(since) < ABSENCE_TIMEOUT {
@@ -210,10 +195,7 @@ fn kills(
             to,
             at_s: now_s,
             reason,
-            samples: at_s
-                .iter()
-                .map(|at_s| Sample::ago(now_s.saturating_sub(*at_s), 1.0))
-                .collect(),
+            samples: at_s.iter().map(|at_s| Sample::ago(now_s.saturating_sub(*at_s), 1.0)).collect(),
             relocates: None,
             ticket: too_many.then_some(text),
         });

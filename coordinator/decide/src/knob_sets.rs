@@ -20,14 +20,10 @@ pub fn forbidden(state: &ClusterState, before: &KnobSet, after: &KnobSet) -> Opt
 /// Why no acceptance run may load the cluster now, if so. A warm laptop that takes no part does not count.
 pub fn trial_forbidden(state: &ClusterState, takes_part: impl Fn(&NodeId) -> bool) -> Option<String> {
     state.gates.open.iter().find_map(|(node, gates)| {
-        let ((gate, _), open) = gates
-            .iter()
-            .find(|((gate, _), _)| *gate != Gate::Comfort || takes_part(node))?;
+        let ((gate, _), open) =
+            gates.iter().find(|((gate, _), _)| *gate != Gate::Comfort || takes_part(node))?;
         let name = state.nodes.get(node).map_or("a node", |record| &record.name);
-        Some(format!(
-            "the {gate} gate of {name} has tripped ({}); see `pomona gates`",
-            open.reason
-        ))
+        Some(format!("the {gate} gate of {name} has tripped ({}); see `pomona gates`", open.reason))
     })
 }
 
@@ -51,14 +47,8 @@ fn enlarges_batch(before: &KnobSet, after: &KnobSet) -> Option<String> {
         ("batch.step_share", larger(|set| set.batch.step_share)),
         ("slice_ms", larger(|set| set.slice_ms)),
         ("interactive.max_slots", smaller(|set| set.interactive.max_slots)),
-        (
-            "interactive.reserved_slots",
-            smaller(|set| set.interactive.reserved_slots),
-        ),
-        (
-            "interactive.step_share",
-            smaller(|set| set.interactive.step_share),
-        ),
+        ("interactive.reserved_slots", smaller(|set| set.interactive.reserved_slots)),
+        ("interactive.step_share", smaller(|set| set.interactive.step_share)),
     ];
     let changed = knobs.into_iter().filter(|(_, changed)| *changed);
     let names: Vec<&str> = changed.map(|(name, _)| name).collect();
@@ -84,12 +74,7 @@ mod tests {
         let mut state = ClusterState::default();
         let (before, larger) = (knobs(50), knobs(200));
         assert_eq!(forbidden(&state, &before, &larger), None);
-        let open = Open {
-            stage: Stage::Tripped,
-            since_s: 1,
-            reason: String::new(),
-            relocates: None,
-        };
+        let open = Open { stage: Stage::Tripped, since_s: 1, reason: String::new(), relocates: None };
         let node = pomona_common::NodeId::from_bits(1);
         state.gates.open.insert(node, [((Gate::Tail, None), open)].into());
         let why = forbidden(&state, &before, &larger);

@@ -34,14 +34,12 @@ impl fmt::Display for KvRefusal {
             Self::SameNode => f.write_str("source and target are the same node"),
             Self::Absent(node) => write!(f, "node {node} is not connected"),
             Self::TooOld(node) => write!(f, "node {node} runs an older version of Pomona"),
-            Self::OutsidePools(node) => write!(
-                f,
-                "node {node} is outside the request's pools, or the model is private"
-            ),
-            Self::NotVouched(node) => write!(
-                f,
-                "node {node} is rented or unknown, and was not given this request here"
-            ),
+            Self::OutsidePools(node) => {
+                write!(f, "node {node} is outside the request's pools, or the model is private")
+            }
+            Self::NotVouched(node) => {
+                write!(f, "node {node} is rented or unknown, and was not given this request here")
+            }
             Self::OtherWeights => f.write_str("the catalogue has other weights under this name, or none"),
         }
     }
@@ -62,9 +60,7 @@ impl ClusterState {
         if record.is_none_or(|record| record.digests.weights != request.weights) {
             return Some(KvRefusal::OtherWeights);
         }
-        let mut nodes = [request.source, transfer.target]
-            .into_iter()
-            .zip(transfer.protocols);
+        let mut nodes = [request.source, transfer.target].into_iter().zip(transfer.protocols);
         nodes.find_map(|(node, protocol)| match protocol {
             None => Some(KvRefusal::Absent(node)),
             Some(..KV_TRANSFERS_SINCE) => Some(KvRefusal::TooOld(node)),
@@ -100,13 +96,7 @@ mod tests {
     fn state() -> ClusterState {
         let mut state = ClusterState::default();
         for (node, role) in [LAPTOP, RACK, RENTED].into_iter().zip(MachineRole::ALL) {
-            state.nodes.insert(
-                node,
-                NodeRecord {
-                    role,
-                    ..NodeRecord::default()
-                },
-            );
+            state.nodes.insert(node, NodeRecord { role, ..NodeRecord::default() });
         }
         let record = ModelRecord {
             name: request(LAPTOP).model,
@@ -122,12 +112,7 @@ mod tests {
     }
 
     fn dispatched(request: &KvRequest, target: NodeId) -> KvTransfer<'_> {
-        KvTransfer {
-            request,
-            target,
-            claimant: None,
-            protocols: [Some(KV_TRANSFERS_SINCE); 2],
-        }
+        KvTransfer { request, target, claimant: None, protocols: [Some(KV_TRANSFERS_SINCE); 2] }
     }
 
     #[test]
@@ -136,10 +121,7 @@ mod tests {
         let own = Pools::only([MachineRole::Laptop, MachineRole::Rack]);
         let refusals = |state: &ClusterState, pools: &Pools| {
             [(LAPTOP, RACK), (RENTED, RACK), (RACK, RENTED)].map(|(source, target)| {
-                let request = KvRequest {
-                    pools: pools.clone(),
-                    ..request(source)
-                };
+                let request = KvRequest { pools: pools.clone(), ..request(source) };
                 state.refuses_kv(&dispatched(&request, target))
             })
         };
@@ -154,10 +136,7 @@ mod tests {
     fn only_own_machines_may_claim_the_salt_of_kv() {
         let request = request(LAPTOP);
         let refusal = |claimant, target| {
-            state().refuses_kv(&KvTransfer {
-                claimant: Some(claimant),
-                ..dispatched(&request, target)
-            })
+            state().refuses_kv(&KvTransfer { claimant: Some(claimant), ..dispatched(&request, target) })
         };
         assert_eq!(refusal(RACK, RACK), None);
         assert_eq!(refusal(LAPTOP, RENTED), None);
@@ -174,20 +153,11 @@ mod tests {
             ([Some(21), Some(20)], KvRefusal::TooOld(RACK)),
             ([None, Some(21)], KvRefusal::Absent(LAPTOP)),
         ] {
-            let transfer = KvTransfer {
-                protocols,
-                ..dispatched(&request, RACK)
-            };
+            let transfer = KvTransfer { protocols, ..dispatched(&request, RACK) };
             assert_eq!(state.refuses_kv(&transfer), Some(expected));
         }
-        assert_eq!(
-            state.refuses_kv(&dispatched(&request, LAPTOP)),
-            Some(KvRefusal::SameNode)
-        );
+        assert_eq!(state.refuses_kv(&dispatched(&request, LAPTOP)), Some(KvRefusal::SameNode));
         request.weights = "other".into();
-        assert_eq!(
-            state.refuses_kv(&dispatched(&request, RACK)),
-            Some(KvRefusal::OtherWeights)
-        );
+        assert_eq!(state.refuses_kv(&dispatched(&request, RACK)), Some(KvRefusal::OtherWeights));
     }
 }

@@ -145,14 +145,7 @@ impl Ladder {
             let has_room = can_go && may_move;
             let has_room_for_all = may_move && room >= node.batch();
             let step = watched
-                .up(
-                    node,
-                    &before,
-                    stress.as_ref(),
-                    (has_room, has_room_for_all),
-                    now,
-                    now_s,
-                )
+                .up(node, &before, stress.as_ref(), (has_room, has_room_for_all), now, now_s)
                 .inspect(|shed_level| watched.moved_stalled = skips_pause(&before, *shed_level))
                 .map(|shed_level| climbed(&before, shed_level, stress.as_ref(), node.occupied, now_s))
                 .or_else(|| {
@@ -212,8 +205,7 @@ impl ShedTracker {
         self.stressed.note(is_stressed, now);
         self.calm.note(!is_stressed, now);
         let waits = |stress: &Stress| stress.up_to > stress.sudden_to.max(shed_level);
-        self.sustained
-            .note(is_stressed && stress.as_ref().is_some_and(waits), now);
+        self.sustained.note(is_stressed && stress.as_ref().is_some_and(waits), now);
         stress
     }
 
@@ -267,11 +259,7 @@ impl ShedTracker {
             _ if is_stranded => ShedLevel::MoveRunning,
             _ => return None,
         };
-        let step = if is_sudden {
-            URGENT_STEP_UP_INTERVAL
-        } else {
-            STEP_UP_INTERVAL
-        };
+        let step = if is_sudden { URGENT_STEP_UP_INTERVAL } else { STEP_UP_INTERVAL };
         if shed_level > ShedLevel::Normal && self.at_level_for(shed_level, now) < step {
             return None;
         }
@@ -280,9 +268,7 @@ impl ShedTracker {
         let relapses = before.relapses > 0 && stress.is_some() && !node.occupied;
         let stood_for = self.stands.lasted(now).unwrap_or_default();
         let stood = is_sudden || lasts || relapses || stood_for >= PAUSED_MOVE_DELAY;
-        let mut above = ShedLevel::ALL
-            .into_iter()
-            .filter(|next| *next > shed_level && *next <= up_to);
+        let mut above = ShedLevel::ALL.into_iter().filter(|next| *next > shed_level && *next <= up_to);
         above.find(|next| match next {
             ShedLevel::Normal => false,
             ShedLevel::Hold => true,
@@ -391,13 +377,9 @@ fn unloads(node: &NodeSignals) -> bool {
 /// The step to a level.
 fn command(id: NodeId, node: &NodeSignals, seen: ShedLevel, shed: ShedRecord, now_s: u64) -> Command {
     match &node.spare {
-        Some(model) if shed.shedding.shed_level == ShedLevel::Unload => Command::Unload {
-            node: id,
-            model: model.clone(),
-            until_s: now_s + UNLOADED_S,
-            seen,
-            shed,
-        },
+        Some(model) if shed.shedding.shed_level == ShedLevel::Unload => {
+            Command::Unload { node: id, model: model.clone(), until_s: now_s + UNLOADED_S, seen, shed }
+        }
         _ => Command::Shed { node: id, seen, shed },
     }
 }
@@ -418,9 +400,7 @@ fn room(
         let mut works = node.busy.iter();
         works.any(|model| may_have(*id, other, model, state, now_s))
     };
-    let taking = signals
-        .iter()
-        .filter(|(id, other)| takes(id, other) && has(id, other));
+    let taking = signals.iter().filter(|(id, other)| takes(id, other) && has(id, other));
     taking.map(|(_, other)| other.free_slots).sum()
 }
 

@@ -17,11 +17,9 @@ pub fn due(state: &ClusterState, now_s: u64) -> Vec<Command> {
     let leases = state.leases.of_nodes.iter();
     let command = |(node, lease): (&NodeId, &Lease)| match lease.phase(now_s) {
         Phase::Running | Phase::Draining { .. } => None,
-        Phase::Evicting => (!lease.evicting).then_some(Command::Evict {
-            node: *node,
-            seen: Some(*lease),
-            now_s,
-        }),
+        Phase::Evicting => {
+            (!lease.evicting).then_some(Command::Evict { node: *node, seen: Some(*lease), now_s })
+        }
         Phase::Over => Some(Command::EndLease {
             node: *node,
             seen: *lease,

@@ -30,24 +30,15 @@ impl PlanningDelay {
     /// Whether the plan is left as it is for now.
     pub fn waits(&mut self, state: &ClusterState, inventory: &Inventory, now: Duration) -> bool {
         let began = *self.began.get_or_insert(now);
-        let planned = state
-            .plan
-            .nodes
-            .iter()
-            .filter(|(_, target)| !target.models.is_empty());
-        let missing = planned
-            .map(|(id, _)| *id)
-            .filter(|id| !inventory.contains_key(id));
+        let planned = state.plan.nodes.iter().filter(|(_, target)| !target.models.is_empty());
+        let missing = planned.map(|(id, _)| *id).filter(|id| !inventory.contains_key(id));
         let mut since: BTreeMap<NodeId, Duration> = BTreeMap::new();
         for id in missing {
             since.insert(id, self.missing.get(&id).copied().unwrap_or(now));
         }
         self.missing = since;
         let young = now < began + NEW_LEADER_GRACE;
-        let may_return = self
-            .missing
-            .values()
-            .any(|since| young || now < *since + RECONNECT_GRACE);
+        let may_return = self.missing.values().any(|since| young || now < *since + RECONNECT_GRACE);
         if !may_return {
             self.waits_since = None;
             return false;

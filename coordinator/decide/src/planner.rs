@@ -70,10 +70,7 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
             }
         }
     }
-    PlanOutcome {
-        step: planning.step(),
-        unplaced,
-    }
+    PlanOutcome { step: planning.step(), unplaced }
 }
 
 struct Planning<'a> {
@@ -93,10 +90,7 @@ impl<'a> Planning<'a> {
             now_s,
             sites: sites(state, inventory, now_s),
             moves: Vec::new(),
-            being_saved: copies
-                .filter(|copy| copy.blocked.is_none())
-                .map(|copy| copy.model)
-                .collect(),
+            being_saved: copies.filter(|copy| copy.blocked.is_none()).map(|copy| copy.model).collect(),
         }
     }
 
@@ -110,11 +104,7 @@ impl<'a> Planning<'a> {
     fn rank(&self, model: &'a ModelRecord) -> (bool, std::cmp::Reverse<u64>, &'a ModelName) {
         let placement = &self.state.placement;
         let kept = placement.policy(&model.name).keep == Keep::Always;
-        (
-            !kept,
-            std::cmp::Reverse(placement.used_s(&model.name)),
-            &model.name,
-        )
+        (!kept, std::cmp::Reverse(placement.used_s(&model.name)), &model.name)
     }
 
     /// What a node cannot or must not hold is given up at once.
@@ -141,12 +131,8 @@ impl<'a> Planning<'a> {
         for (id, name, why) in gone {
             self.unload(id, &name, why);
         }
-        let overfull: Vec<NodeId> = self
-            .sites
-            .values()
-            .filter(|site| site.is_overfull())
-            .map(|site| site.id)
-            .collect();
+        let overfull: Vec<NodeId> =
+            self.sites.values().filter(|site| site.is_overfull()).map(|site| site.id).collect();
         for id in overfull {
             while let Some(last) = self.least_wanted(id) {
                 if !self.unload(id, last, "the node no longer has enough memory".into()) {
@@ -159,10 +145,7 @@ impl<'a> Planning<'a> {
     /// What an overfull node gives up next.
     fn least_wanted(&self, id: NodeId) -> Option<&'a ModelName> {
         let site = self.sites.get(&id).filter(|site| site.is_overfull())?;
-        let held = site
-            .holds
-            .iter()
-            .filter_map(|name| self.state.catalogue.get(*name));
+        let held = site.holds.iter().filter_map(|name| self.state.catalogue.get(*name));
         held.max_by_key(|model| self.rank(model)).map(|model| &model.name)
     }
 
@@ -206,15 +189,10 @@ impl<'a> Planning<'a> {
         let Keep::Ttl(ttl_s) = policy.keep else {
             return false;
         };
-        let unused_s = self
-            .now_s
-            .saturating_sub(self.state.placement.used_s(&model.name));
+        let unused_s = self.now_s.saturating_sub(self.state.placement.used_s(&model.name));
         // Its recorded time of use may be a step old.
         unused_s > ttl_s + self.state.placement.use_step_s(&model.name)
-            && !self
-                .sites
-                .values()
-                .any(|site| site.node.busy.contains(&model.name))
+            && !self.sites.values().any(|site| site.node.busy.contains(&model.name))
     }
 
     /// Adds missing replicas, on the best nodes first.
@@ -243,12 +221,8 @@ impl<'a> Planning<'a> {
         if missing == 0 {
             return;
         }
-        let candidates: Vec<NodeId> = self
-            .sites
-            .keys()
-            .copied()
-            .filter(|id| self.can_load(*id, model, policy))
-            .collect();
+        let candidates: Vec<NodeId> =
+            self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)).collect();
         let mut left = candidates.clone();
         while missing > 0 {
             // With spread, each replica changes the next one's score.
@@ -345,10 +319,7 @@ impl<'a> Planning<'a> {
     /// Connected nodes that hold a model.
     fn holders(&self, model: &ModelName) -> Vec<NodeId> {
         let sites = self.sites.values();
-        sites
-            .filter(|site| site.holds.contains(model))
-            .map(|site| site.id)
-            .collect()
+        sites.filter(|site| site.holds.contains(model)).map(|site| site.id).collect()
     }
 
     /// Of those, the ones that may go on holding it.
@@ -440,12 +411,7 @@ impl<'a> Planning<'a> {
         if self.moves.len() >= MAX_MOVES_PER_PLAN {
             return false;
         }
-        self.moves.push(Move {
-            model: model.clone(),
-            node,
-            load,
-            reason,
-        });
+        self.moves.push(Move { model: model.clone(), node, load, reason });
         true
     }
 

@@ -44,21 +44,14 @@ mod tests {
     use super::*;
 
     fn admit(node: u128) -> Command {
-        Command::AdmitNode {
-            id: NodeId::from_bits(node),
-            name: "n".into(),
-            now_s: 0,
-        }
+        Command::AdmitNode { id: NodeId::from_bits(node), name: "n".into(), now_s: 0 }
     }
 
     #[test]
     fn retried_proposal_returns_the_original_reply() {
         let mut state = ClusterState::default();
-        let found = |id, cluster| Proposal {
-            id,
-            seen: 0,
-            command: Command::Found(ClusterId::from_bits(cluster)),
-        };
+        let found =
+            |id, cluster| Proposal { id, seen: 0, command: Command::Found(ClusterId::from_bits(cluster)) };
         assert_eq!(apply_proposal(&mut state, 1, &found(7, 1)), Reply::Done);
         assert_eq!(apply_proposal(&mut state, 2, &found(7, 1)), Reply::Done);
         assert_eq!(apply_proposal(&mut state, 3, &found(8, 1)), Reply::Unchanged);

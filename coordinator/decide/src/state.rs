@@ -188,9 +188,7 @@ impl ClusterState {
 
     /// Whether `pomona stop` keeps a model off a node.
     pub fn is_stopped_on(&self, model: &ModelName, node: NodeId) -> bool {
-        self.stops
-            .get(model)
-            .is_some_and(|nodes| nodes.contains_key(&node))
+        self.stops.get(model).is_some_and(|nodes| nodes.contains_key(&node))
     }
 
     /// The service level of a class.
@@ -241,9 +239,7 @@ impl ClusterState {
             Some(Phase::Evicting | Phase::Over) => now_s,
         };
         match configured {
-            Availability::Draining { until_s } => Availability::Draining {
-                until_s: until_s.min(leaves_s),
-            },
+            Availability::Draining { until_s } => Availability::Draining { until_s: until_s.min(leaves_s) },
             _ => Availability::Draining { until_s: leaves_s },
         }
     }
@@ -257,17 +253,13 @@ impl ClusterState {
     /// The number that a machine got when it joined as a coordinator.
     pub fn coordinator_joined_as(&self, joined_as: (NodeId, KeyPrint)) -> Option<u64> {
         let mut records = self.coordinators.iter();
-        records
-            .find(|(_, record)| record.joined_as == Some(joined_as))
-            .map(|(number, _)| *number)
+        records.find(|(_, record)| record.joined_as == Some(joined_as)).map(|(number, _)| *number)
     }
 
     /// Where the coordinators are, as far as they have said.
     pub fn coordinator_addresses(&self) -> Vec<(u64, SocketAddr)> {
         let records = self.coordinators.iter();
-        records
-            .filter_map(|(number, record)| Some((*number, record.address?)))
-            .collect()
+        records.filter_map(|(number, record)| Some((*number, record.address?))).collect()
     }
 
     /// How much batch work a node sheds.

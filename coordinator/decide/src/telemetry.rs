@@ -33,20 +33,14 @@ struct NodeHistory {
 impl Telemetry {
     /// Follows at most so many nodes.
     pub fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            nodes: BTreeMap::new(),
-        }
+        Self { limit, nodes: BTreeMap::new() }
     }
 
     /// Takes in a report, and takes out of it what cannot be true; gives how many places that were.
     pub fn ingest(&mut self, now_s: u64, node: NodeId, report: &mut NodeReport) -> usize {
         let dropped = keep_plausible(report);
         if self.nodes.len() >= self.limit && !self.nodes.contains_key(&node) {
-            let stalest = self
-                .nodes
-                .iter()
-                .min_by_key(|(id, followed)| (followed.last, **id));
+            let stalest = self.nodes.iter().min_by_key(|(id, followed)| (followed.last, **id));
             if let Some(id) = stalest.map(|(id, _)| *id) {
                 self.nodes.remove(&id);
             }
@@ -70,9 +64,7 @@ impl Telemetry {
     /// What a node's reports said of one thing over the last `span_s` seconds, oldest first.
     pub fn points(&self, node: NodeId, series: Series, now_s: u64, span_s: u64) -> Vec<Point> {
         let followed = self.nodes.get(&node);
-        followed.map_or_else(Vec::new, |followed| {
-            followed.history.points(series, now_s, span_s)
-        })
+        followed.map_or_else(Vec::new, |followed| followed.history.points(series, now_s, span_s))
     }
 
     /// Joules that a token took on a node over the last ten minutes; `None` when it made none, or its
@@ -81,10 +73,7 @@ impl Telemetry {
         let history = &self.nodes.get(&node)?.history;
         let (mut joules, mut tokens) = (0.0, 0.0);
         for sample in history.seconds(now_s, 600) {
-            let (power, rate) = (
-                sample.of_series(Series::Power),
-                sample.of_series(Series::TokenRate),
-            );
+            let (power, rate) = (sample.of_series(Series::Power), sample.of_series(Series::TokenRate));
             if power.is_finite() && rate > 0.0 {
                 joules += power;
                 tokens += rate;
@@ -113,10 +102,7 @@ mod tests {
 
     fn report(watts: f32) -> NodeReport {
         NodeReport {
-            machine: MachineReport {
-                power: Reading::Measured(Watts(watts)),
-                ..MachineReport::default()
-            },
+            machine: MachineReport { power: Reading::Measured(Watts(watts)), ..MachineReport::default() },
             ..NodeReport::default()
         }
     }
@@ -126,10 +112,7 @@ mod tests {
         let mut telemetry = Telemetry::new(4);
         let node = NodeId::from_bits(1);
         let busy = |tokens| {
-            let class = pomona_common::machine::report::ClassReport {
-                tokens,
-                ..Default::default()
-            };
+            let class = pomona_common::machine::report::ClassReport { tokens, ..Default::default() };
             NodeReport {
                 engine: Some(pomona_common::machine::report::EngineReport {
                     classes: [(pomona_common::Class::Batch, class)].into(),
@@ -159,9 +142,6 @@ mod tests {
             telemetry.ingest(20 + i as u64, NodeId::from_bits(i), &mut report(1.0));
         }
         assert_eq!(telemetry.nodes().count(), 256);
-        assert!(
-            telemetry.nodes().all(|id| id != node),
-            "who was heard of last stays"
-        );
+        assert!(telemetry.nodes().all(|id| id != node), "who was heard of last stays");
     }
 }

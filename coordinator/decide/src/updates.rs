@@ -63,9 +63,7 @@ impl<'a> Updates<'a> {
                 }
             }
         }
-        proposals
-            .into_iter()
-            .max_by_key(|proposal| proposal.version.record.created_s)
+        proposals.into_iter().max_by_key(|proposal| proposal.version.record.created_s)
     }
 
     fn is_listed(&self, version: &ModelVersion, listed: &ModelRecord) -> bool {
@@ -125,9 +123,8 @@ impl<'a> Updates<'a> {
         }
         let holders = self.holders(proposed);
         let is_ready = |stage: &HolderStage| *stage == HolderStage::Ready;
-        let is_shared_ready = holders
-            .iter()
-            .any(|(id, stage)| is_ready(stage) && !self.state.is_personal(*id));
+        let is_shared_ready =
+            holders.iter().any(|(id, stage)| is_ready(stage) && !self.state.is_personal(*id));
         let is_awaited = |(id, stage): (&NodeId, &HolderStage)| match stage {
             // A laptop on slow Wi-Fi keeps its own version until the copy has arrived.
             _ if is_shared_ready && self.state.is_personal(*id) => false,
@@ -190,19 +187,13 @@ impl<'a> Updates<'a> {
         }
         let serves = |other: &NodeInventory| {
             // A node serves its next version if it has one.
-            let served = other
-                .versions
-                .get(&record.name)
-                .and_then(|versions| versions.iter().next());
+            let served = other.versions.get(&record.name).and_then(|versions| versions.iter().next());
             served.is_some_and(|version| version.files == files)
         };
         let sources = self.inventory.iter().filter(|(_, other)| serves(other));
         Some(VersionCopy {
             node: id,
-            record: ModelRecord {
-                name: record.name.next_version(),
-                ..record.clone()
-            },
+            record: ModelRecord { name: record.name.next_version(), ..record.clone() },
             sources: sources.map(|(id, _)| *id).collect(),
         })
     }
@@ -233,10 +224,7 @@ fn holder_stage(node: &NodeInventory, proposed: &ModelVersion) -> HolderStage {
 
 fn lacks_disk(node: &NodeInventory, record: &ModelRecord) -> bool {
     // APFS clones unchanged weights.
-    let has_weights = node
-        .stored
-        .iter()
-        .any(|own| own.digests.weights == record.digests.weights);
+    let has_weights = node.stored.iter().any(|own| own.digests.weights == record.digests.weights);
     let need = record.weight_bytes.saturating_add(RESERVE_DISK_BYTES);
     !has_weights && node.disk_free.is_some_and(|free| free < need)
 }

@@ -131,9 +131,8 @@ pub fn too_new(
     }
     let since = u16::from(command.since());
     // A coordinator that is lost need not read its own removal.
-    let mut others = others
-        .into_iter()
-        .filter(|(number, version)| version.is_some() || !command.retires(*number));
+    let mut others =
+        others.into_iter().filter(|(number, version)| version.is_some() || !command.retires(*number));
     let (number, version) = others.find(|(_, version)| version.is_none_or(|version| version < since))?;
     Some(match version {
         Some(_) => {
@@ -156,31 +155,21 @@ mod tests {
 
     #[test]
     fn new_command_waits_until_all_coordinators_upgrade() {
-        let aliases = Revision {
-            set: Aliases::default(),
-            by: "admin".into(),
-            at_s: 1,
-        };
+        let aliases = Revision { set: Aliases::default(), by: "admin".into(), at_s: 1 };
         let new = Command::SetAliases(aliases.clone());
         let mut state = ClusterState::default();
         assert_eq!(too_new(&new, &state, [(2, Some(13)), (3, Some(14))]), None);
         for (version, what) in [(Some(12), "runs an older program"), (None, "was not seen")] {
             let refused = too_new(&new, &state, [(2, Some(13)), (3, version)]);
             let refused = refused.unwrap_or_default();
-            assert!(
-                refused.contains("coordinator 3") && refused.contains(what),
-                "{refused}"
-            );
+            assert!(refused.contains("coordinator 3") && refused.contains(what), "{refused}");
         }
         let old = Command::ApproveNode(NodeId::from_bits(1));
         assert_eq!(too_new(&old, &state, [(2, Some(12)), (3, None)]), None);
         state.aliases.0.push_back(aliases);
         assert_eq!(too_new(&new, &state, [(2, Some(13)), (3, None)]), None);
-        let sampling = Command::SetSampling(Revision {
-            set: SamplingOverrides::default(),
-            by: "admin".into(),
-            at_s: 1,
-        });
+        let sampling =
+            Command::SetSampling(Revision { set: SamplingOverrides::default(), by: "admin".into(), at_s: 1 });
         assert!(too_new(&sampling, &state, [(2, Some(14))]).is_some());
         assert_eq!(too_new(&sampling, &state, [(2, Some(15))]), None);
     }

@@ -96,29 +96,16 @@ impl World {
             }
         });
         let entries = entries.collect();
-        let limits = KeyLimits {
-            tokens_per_minute: Some(PER_MINUTE),
-            ..KeyLimits::default()
-        };
+        let limits = KeyLimits { tokens_per_minute: Some(PER_MINUTE), ..KeyLimits::default() };
         let mut record = KeyRecord::new("ci", KeyHash([0; 32]), 0);
         record.terms.limits = limits;
         let record = Box::new(record);
         apply(&mut state, &Command::MakeKey { id: KEY, record });
-        Self {
-            state,
-            now_s: BEGIN_S,
-            entries,
-            spent: 0,
-            lost: 0,
-            model: "org/m".parse().unwrap(),
-        }
+        Self { state, now_s: BEGIN_S, entries, spent: 0, lost: 0, model: "org/m".parse().unwrap() }
     }
 
     fn windows(&self) -> Windows {
-        let account = Account {
-            key: KEY,
-            model: None,
-        };
+        let account = Account { key: KEY, model: None };
         self.state.keys.spent.get(&account).copied().unwrap_or_default()
     }
 
@@ -144,12 +131,7 @@ impl World {
 
     fn ask(&mut self, ingress: usize, tokens: u64) -> Result<(), Denied> {
         let (record, now_s) = (&self.state.keys.keys[&KEY], self.now_s);
-        let Ingress {
-            meter,
-            ring,
-            uncounted,
-            ..
-        } = &mut self.entries[ingress];
+        let Ingress { meter, ring, uncounted, .. } = &mut self.entries[ingress];
         let mut held = meter.begin(ring, (KEY, record), &self.model, now_s)?;
         let outcome = meter.reserve(ring, record, &mut held, tokens, now_s);
         let took = if outcome.is_ok() { tokens } else { 0 };

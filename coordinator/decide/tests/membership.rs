@@ -10,24 +10,12 @@ use proptest::prelude::*;
 
 #[derive(Debug, Clone)]
 enum Event {
-    Make {
-        token: u8,
-        life: u8,
-        uses: u8,
-    },
+    Make { token: u8, life: u8, uses: u8 },
     RevokeToken(u8),
-    Join {
-        token: u8,
-        node: u8,
-        key: u8,
-        approved: bool,
-    },
+    Join { token: u8, node: u8, key: u8, approved: bool },
     Approve(u8),
     RevokeNode(u8),
-    Rename {
-        node: u8,
-        name: u8,
-    },
+    Rename { node: u8, name: u8 },
     Wait(u8),
 }
 
@@ -81,19 +69,11 @@ impl Model {
                 let waits = self.members.contains_key(&node) && self.approved.insert(node);
                 (Command::ApproveNode(node_id(node)), waits)
             }
-            Event::Join {
-                token,
-                node,
-                key,
-                approved,
-            } => self.join(token, node, key, approved),
+            Event::Join { token, node, key, approved } => self.join(token, node, key, approved),
             Event::RevokeNode(node) => self.revoke_node(node),
             // Names are checked below, not here: whether it changes anything depends on them.
             Event::Rename { node, name } => {
-                let command = Command::RenameNode {
-                    node: node_id(node),
-                    name: format!("name-{name}"),
-                };
+                let command = Command::RenameNode { node: node_id(node), name: format!("name-{name}") };
                 return self.members.contains_key(&node).then_some((command, true));
             }
         })
@@ -103,11 +83,7 @@ impl Model {
         let expires_s = self.now + u64::from(life);
         self.tokens.retain(|_, token| token.expires_s > self.now);
         let fresh = !self.tokens.contains_key(&token);
-        self.tokens.entry(token).or_insert(ModelToken {
-            expires_s,
-            uses_left: uses,
-            used_by: Vec::new(),
-        });
+        self.tokens.entry(token).or_insert(ModelToken { expires_s, uses_left: uses, used_by: Vec::new() });
         let record = TokenRecord {
             verifier: TokenVerifier([token; 32]),
             admits: Admits::Node(MachineRole::Rack),
@@ -117,18 +93,8 @@ impl Model {
         };
         let (id, now_s) = (token_id(token), self.now);
         let command = match uses {
-            1 => Command::MakeToken {
-                id,
-                token: record,
-                now_s,
-            },
-            _ => Command::OpenMultiUseToken {
-                id,
-                token: record,
-                uses: uses.into(),
-                lease: None,
-                now_s,
-            },
+            1 => Command::MakeToken { id, token: record, now_s },
+            _ => Command::OpenMultiUseToken { id, token: record, uses: uses.into(), lease: None, now_s },
         };
         (command, fresh)
     }
@@ -168,16 +134,9 @@ impl Model {
         if let Some(key) = key {
             self.gone_nodes.insert(node);
             self.gone_keys.insert(key);
-            self.tokens
-                .retain(|_, token| token.used_by.iter().all(|(by, _)| *by != node));
+            self.tokens.retain(|_, token| token.used_by.iter().all(|(by, _)| *by != node));
         }
-        (
-            Command::RevokeNode {
-                node: node_id(node),
-                now_s: self.now,
-            },
-            key.is_some(),
-        )
+        (Command::RevokeNode { node: node_id(node), now_s: self.now }, key.is_some())
     }
 }
 
@@ -245,13 +204,7 @@ fn multi_use(admits: Admits, name: &str, uses: u32) -> Command {
         expires_s: 600,
         used_by: None,
     };
-    Command::OpenMultiUseToken {
-        id: token_id(1),
-        token,
-        uses,
-        lease: None,
-        now_s: 0,
-    }
+    Command::OpenMultiUseToken { id: token_id(1), token, uses, lease: None, now_s: 0 }
 }
 
 #[test]
@@ -265,10 +218,7 @@ fn only_unnamed_tokens_of_nodes_have_several_uses() {
         multi_use(rack, "", 0),
         multi_use(rack, "", limits::TOKEN_USES + 1),
     ] {
-        assert!(
-            matches!(apply(&mut state, &command), Reply::Refused(_)),
-            "{command:?}"
-        );
+        assert!(matches!(apply(&mut state, &command), Reply::Refused(_)), "{command:?}");
         assert!(state.tokens.is_empty() && state.token_uses.is_empty());
     }
 }
@@ -283,10 +233,7 @@ fn a_multi_use_token_waits_for_older_coordinators_and_answers_repeats() {
     assert_eq!(apply(&mut state, &open), Reply::Done);
     assert_eq!(state.since(), 18);
     let mut join = |node| apply(&mut state, &Model::default().join(1, node, node, true).0);
-    assert_eq!(
-        [join(1), join(1), join(2)],
-        [Reply::Done, Reply::Unchanged, Reply::Done]
-    );
+    assert_eq!([join(1), join(1), join(2)], [Reply::Done, Reply::Unchanged, Reply::Done]);
     assert!(matches!(join(3), Reply::Refused(why) if why.contains("all 2 uses")));
     assert_eq!([join(1), join(2)], [Reply::Unchanged, Reply::Unchanged]);
 }
@@ -301,10 +248,7 @@ fn laptop_can_become_rack_but_rented_role_is_fixed() -> Result<(), String> {
         (3, MachineRole::Rented, MachineRole::Laptop, false),
     ] {
         let id = NodeId::from_bits(node);
-        let record = NodeRecord {
-            role: from,
-            ..NodeRecord::default()
-        };
+        let record = NodeRecord { role: from, ..NodeRecord::default() };
         state.nodes.insert(id, record);
         let reply = apply(&mut state, &Command::SetRole { node: id, role: to });
         assert_eq!(reply == Reply::Done, changes, "{reply:?}");

@@ -37,11 +37,7 @@ fn node(i: usize) -> NodeId {
 fn record(i: usize, gib: u64) -> ModelRecord {
     ModelRecord {
         name: name(i),
-        digests: ModelDigests {
-            weights: "w".into(),
-            tokenizer: "t".into(),
-            template: "c".into(),
-        },
+        digests: ModelDigests { weights: "w".into(), tokenizer: "t".into(), template: "c".into() },
         weight_bytes: gib * GIB,
         dequantized_bytes: 8 * gib * GIB,
         kv_bytes_per_token: 1,
@@ -63,26 +59,15 @@ impl World {
         for (i, gib) in sizes.iter().enumerate() {
             apply(&mut state, &Command::AddModel(record(i, *gib)));
         }
-        Self {
-            state,
-            inventory: Inventory::new(),
-            now_s: NOW_S,
-        }
+        Self { state, inventory: Inventory::new(), now_s: NOW_S }
     }
 
     /// A node that stores these models, with so many gibibytes.
     fn add(&mut self, i: usize, role: MachineRole, gib: u64, stored: impl IntoIterator<Item = usize>) {
-        let admitted = Command::AdmitNode {
-            id: node(i),
-            name: format!("n{i}"),
-            now_s: 0,
-        };
+        let admitted = Command::AdmitNode { id: node(i), name: format!("n{i}"), now_s: 0 };
         apply(&mut self.state, &admitted);
         self.state.nodes.get_mut(&node(i)).unwrap().role = role;
-        let stored = stored
-            .into_iter()
-            .filter_map(|i| self.state.catalogue.get(&name(i)).cloned())
-            .collect();
+        let stored = stored.into_iter().filter_map(|i| self.state.catalogue.get(&name(i)).cloned()).collect();
         let inventory = NodeInventory {
             stored,
             memory_total: Some(gib * GIB),
@@ -124,15 +109,9 @@ impl World {
         };
         assert!(step.moves.len() <= MAX_MOVES_PER_PLAN);
         let before = self.state.plan.clone();
-        let command = Command::Replan {
-            step: step.clone(),
-            now_s: self.now_s,
-        };
+        let command = Command::Replan { step: step.clone(), now_s: self.now_s };
         assert_eq!(apply(&mut self.state, &command), Reply::Done);
-        assert!(
-            matches!(apply(&mut self.state, &command), Reply::Refused(_)),
-            "once"
-        );
+        assert!(matches!(apply(&mut self.state, &command), Reply::Refused(_)), "once");
         self.check_moves(&before, &step.moves);
         true
     }
@@ -141,9 +120,7 @@ impl World {
     fn check_moves(&self, before: &pomona_common::policy::plan::Plan, moves: &[Move]) {
         let holds = |plan: &pomona_common::policy::plan::Plan| -> BTreeSet<(NodeId, ModelName)> {
             let targets = plan.nodes.iter();
-            targets
-                .flat_map(|(id, target)| target.models.keys().map(|name| (*id, name.clone())))
-                .collect()
+            targets.flat_map(|(id, target)| target.models.keys().map(|name| (*id, name.clone()))).collect()
         };
         let mut expected = holds(before);
         for step in moves {
@@ -161,14 +138,9 @@ impl World {
     fn obey(&mut self) {
         for (id, inventory) in &mut self.inventory {
             let target = self.state.plan.nodes.get(id);
-            inventory.loaded = target
-                .map(|target| target.models.keys().cloned().collect())
-                .unwrap_or_default();
-            let used: u64 = inventory
-                .loaded
-                .iter()
-                .map(|name| self.state.catalogue[name].weight_bytes)
-                .sum();
+            inventory.loaded =
+                target.map(|target| target.models.keys().cloned().collect()).unwrap_or_default();
+            let used: u64 = inventory.loaded.iter().map(|name| self.state.catalogue[name].weight_bytes).sum();
             let total = inventory.memory_total.unwrap();
             inventory.memory_available = Some(total.saturating_sub(used));
         }
@@ -203,11 +175,7 @@ fn policies() -> impl Strategy<Value = ModelPolicy> {
         prop::collection::btree_set(roles(), 0..3),
         prop::collection::btree_set((0..6usize).prop_map(node), 0..2),
         any::<bool>(),
-        prop_oneof![
-            Just(Keep::WhileThereIsRoom),
-            (1..500u64).prop_map(Keep::Ttl),
-            Just(Keep::Always)
-        ],
+        prop_oneof![Just(Keep::WhileThereIsRoom), (1..500u64).prop_map(Keep::Ttl), Just(Keep::Always)],
     )
         .prop_map(|(replicas, pools, pins, spread, keep)| ModelPolicy {
             replicas,
@@ -225,20 +193,14 @@ fn check_targets_fit(world: &World) -> Result<(), TestCaseError> {
             .keys()
             .map(|name| world.state.catalogue[name].weight_bytes)
             .sum();
-        let room = inventory
-            .memory_total
-            .unwrap()
-            .saturating_sub(RESERVE_BYTES + inventory.kv_budget);
+        let room = inventory.memory_total.unwrap().saturating_sub(RESERVE_BYTES + inventory.kv_budget);
         prop_assert!(placed <= room);
         for name in world.state.plan.nodes[id].models.keys() {
             prop_assert!(inventory.stored.iter().any(|stored| stored.name == *name));
             let policy = world.state.placement.policy(name);
             let role = world.state.nodes[id].role;
             prop_assert!(policy.pools.is_empty() || policy.pools.contains(&role) || policy.pins.contains(id));
-            prop_assert!(
-                world.state.placement.availability(*id) == Availability::Open,
-                "nothing new"
-            );
+            prop_assert!(world.state.placement.availability(*id) == Availability::Open, "nothing new");
         }
     }
     Ok(())
@@ -250,10 +212,7 @@ fn check_replica_counts(world: &World, models: usize) -> Result<(), TestCaseErro
         let idle = matches!(policy.keep, Keep::Ttl(ttl_s) if NOW_S - world.state.placement.used_s(&name(i)) > ttl_s + world.state.placement.use_step_s(&name(i)));
         let holders = world.holders(i).len();
         let explained = explain(&world.state, &world.inventory, &name(i), NOW_S).unwrap();
-        let could = explained
-            .nodes
-            .iter()
-            .any(|(_, verdict)| matches!(verdict, Verdict::Could(_)));
+        let could = explained.nodes.iter().any(|(_, verdict)| matches!(verdict, Verdict::Could(_)));
         match policy.replicas {
             _ if idle => prop_assert_eq!(holders, 0),
             Replicas::Everywhere => prop_assert!(!could, "{:?}", explained),
@@ -335,13 +294,7 @@ proptest! {
 fn drained_node_keeps_its_replica_until_another_serves() {
     let mut world = World::new(&[2]);
     world.add(1, MachineRole::Laptop, 16, [0]);
-    world.policy(
-        0,
-        ModelPolicy {
-            replicas: Replicas::Count(1),
-            ..ModelPolicy::default()
-        },
-    );
+    world.policy(0, ModelPolicy { replicas: Replicas::Count(1), ..ModelPolicy::default() });
     world.settle();
     world.add(2, MachineRole::Rack, 16, [0]);
     let drain = Command::SetAvailability {
@@ -394,10 +347,7 @@ fn cached_kv_keeps_a_model_until_the_end_of_a_leases_drain() {
         availability: Availability::Draining { until_s: NOW_S + 60 },
     };
     assert_eq!(holders_after(&|world| drop(apply(&mut world.state, &drain))), [2]);
-    let nowhere = ModelPolicy {
-        replicas: Replicas::Count(0),
-        ..ModelPolicy::default()
-    };
+    let nowhere = ModelPolicy { replicas: Replicas::Count(0), ..ModelPolicy::default() };
     assert!(holders_after(&|world| world.policy(0, nowhere.clone())).is_empty());
 }
 
@@ -408,31 +358,13 @@ fn requested_model_evicts_an_idle_one() {
     world.used(0, 4000);
     world.used(1, 3000);
     world.settle();
-    assert_eq!(
-        (world.holders(0), world.holders(1), world.holders(2)),
-        (vec![1], vec![1], vec![])
-    );
-    assert!(
-        world.plan().unplaced[&name(2)].contains("GiB"),
-        "{:?}",
-        world.plan().unplaced
-    );
+    assert_eq!((world.holders(0), world.holders(1), world.holders(2)), (vec![1], vec![1], vec![]));
+    assert!(world.plan().unplaced[&name(2)].contains("GiB"), "{:?}", world.plan().unplaced);
     world.used(2, 0);
     world.settle();
-    assert_eq!(
-        (world.holders(0), world.holders(1), world.holders(2)),
-        (vec![], vec![1], vec![1])
-    );
-    let reasons: Vec<&str> = world
-        .state
-        .placement
-        .history
-        .back()
-        .unwrap()
-        .moves
-        .iter()
-        .map(|step| step.reason.as_str())
-        .collect();
+    assert_eq!((world.holders(0), world.holders(1), world.holders(2)), (vec![], vec![1], vec![1]));
+    let reasons: Vec<&str> =
+        world.state.placement.history.back().unwrap().moves.iter().map(|step| step.reason.as_str()).collect();
     assert!(reasons[0].contains("`m02` was requested"), "{reasons:?}");
     // One that works, is kept, or was in use a moment ago stays.
     world.inventory.get_mut(&node(1)).unwrap().busy = [name(1)].into();
@@ -445,13 +377,7 @@ fn requested_model_evicts_an_idle_one() {
 fn ttl_model_loads_on_demand_and_unloads_when_idle() {
     let mut world = World::new(&[2]);
     world.add(1, MachineRole::Rack, 16, [0]);
-    world.policy(
-        0,
-        ModelPolicy {
-            keep: Keep::Ttl(300),
-            ..ModelPolicy::default()
-        },
-    );
+    world.policy(0, ModelPolicy { keep: Keep::Ttl(300), ..ModelPolicy::default() });
     world.settle();
     assert!(world.holders(0).is_empty());
     world.used(0, 0);
@@ -472,16 +398,8 @@ fn scoring_prefers_rack_mains_power_cool_nodes_and_pool_spread() {
     world.add(1, MachineRole::Laptop, 32, [0]);
     world.add(2, MachineRole::Rack, 32, [0]);
     world.add(3, MachineRole::Rack, 32, [0]);
-    let two = |spread| ModelPolicy {
-        replicas: Replicas::Count(2),
-        spread,
-        ..ModelPolicy::default()
-    };
-    let mut spread = World {
-        state: world.state.clone(),
-        inventory: world.inventory.clone(),
-        now_s: NOW_S,
-    };
+    let two = |spread| ModelPolicy { replicas: Replicas::Count(2), spread, ..ModelPolicy::default() };
+    let mut spread = World { state: world.state.clone(), inventory: world.inventory.clone(), now_s: NOW_S };
     world.policy(0, two(false));
     world.settle();
     assert_eq!(world.holders(0), [2, 3]);
@@ -496,21 +414,11 @@ fn scoring_prefers_rack_mains_power_cool_nodes_and_pool_spread() {
     world.inventory.get_mut(&node(1)).unwrap().supply = Some(Supply::Battery);
     world.inventory.get_mut(&node(2)).unwrap().thermal =
         Some(pomona_common::machine::report::Thermal::Serious);
-    world.policy(
-        0,
-        ModelPolicy {
-            replicas: Replicas::Count(1),
-            ..ModelPolicy::default()
-        },
-    );
+    world.policy(0, ModelPolicy { replicas: Replicas::Count(1), ..ModelPolicy::default() });
     world.settle();
     assert_eq!(world.holders(0), [3]);
     let explained = explain(&world.state, &world.inventory, &name(0), NOW_S).unwrap();
-    assert!(
-        explained.nodes[0].1.to_string().contains("battery -300"),
-        "{}",
-        explained.nodes[0].1
-    );
+    assert!(explained.nodes[0].1.to_string().contains("battery -300"), "{}", explained.nodes[0].1);
 }
 
 #[test]
@@ -568,13 +476,7 @@ fn model_is_fetched_only_with_enough_disk_space() {
     world.add(1, MachineRole::Rack, 64, []);
     for i in [0, 1] {
         let replicas = Replicas::Count(2);
-        world.policy(
-            i,
-            ModelPolicy {
-                replicas,
-                ..ModelPolicy::default()
-            },
-        );
+        world.policy(i, ModelPolicy { replicas, ..ModelPolicy::default() });
     }
     world.inventory.get_mut(&node(0)).unwrap().serves = true;
     // Room for one of the two beside the reserve; both would be brought there by the same plan.
@@ -646,10 +548,7 @@ fn relocated_model_returns_if_unserved_or_pinned() {
         world.settle();
         assert_eq!(world.holders(0), [2]);
         if pinned {
-            let policy = ModelPolicy {
-                pins: [node(1)].into(),
-                ..ModelPolicy::default()
-            };
+            let policy = ModelPolicy { pins: [node(1)].into(), ..ModelPolicy::default() };
             world.policy(0, policy);
             world.settle();
             assert_eq!(world.holders(0), [1, 2]);
@@ -681,13 +580,7 @@ fn unplaced_with(
     let target = world.state.plan.nodes.get(&node(0));
     let is_placed = target.is_some_and(|target| target.models.contains_key(&name(0)));
     let explanation = explain(&world.state, &world.inventory, &name(0), NOW_S).unwrap();
-    (!is_placed).then(|| {
-        explanation
-            .nodes
-            .iter()
-            .map(|(_, verdict)| verdict.to_string())
-            .collect()
-    })
+    (!is_placed).then(|| explanation.nodes.iter().map(|(_, verdict)| verdict.to_string()).collect())
 }
 
 fn automatic(gpu_gib: Option<u64>, cached_gib: u64) -> NodeCapacity {
@@ -776,10 +669,7 @@ fn stored_model_fit_uses_the_future_kv_budget() {
 
 #[test]
 fn weights_stay_within_the_limit_of_the_gpu() {
-    let configured = NodeCapacity {
-        is_automatic: false,
-        ..automatic(Some(21), 0)
-    };
+    let configured = NodeCapacity { is_automatic: false, ..automatic(Some(21), 0) };
     for (capacity, most_gib) in [(automatic(Some(21), 0), 19), (configured, 20)] {
         assert_eq!(unplaced_with(most_gib, (32, 32), &capacity), None);
         let why = unplaced_with(most_gib + 1, (32, 32), &capacity).unwrap();

@@ -59,9 +59,9 @@ impl Context {
         }
         for (name, days) in unwritten {
             let records = days.into_values().fold(0, u64::saturating_add);
-            context.losses.insert(format!(
-                "{name} could not write {records} of its records (full or failing disk)"
-            ));
+            context
+                .losses
+                .insert(format!("{name} could not write {records} of its records (full or failing disk)"));
         }
         context
     }

@@ -20,9 +20,7 @@ impl Month {
     /// The month of a time in seconds since 1970.
     pub fn of(at_s: u64) -> Self {
         let day = (OffsetDateTime::UNIX_EPOCH + Duration::seconds(at_s.min(LAST_S) as i64)).date();
-        Self {
-            first_day: day - Duration::days(i64::from(day.day()) - 1),
-        }
+        Self { first_day: day - Duration::days(i64::from(day.day()) - 1) }
     }
 
     /// Its span in seconds since 1970.
@@ -35,12 +33,7 @@ impl Month {
 
 impl fmt::Display for Month {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}-{:02}",
-            self.first_day.year(),
-            u8::from(self.first_day.month())
-        )
+        write!(f, "{}-{:02}", self.first_day.year(), u8::from(self.first_day.month()))
     }
 }
 

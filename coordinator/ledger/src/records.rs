@@ -74,11 +74,8 @@ pub enum Fact {
 impl Fact {
     /// The facts for the losses of an endpoint.
     pub fn of_losses(name: &str, losses: &LossesByDay) -> Vec<Self> {
-        let fact = |(&day_s, &records): (&u64, &u64)| Self::Unwritten {
-            name: name.to_owned(),
-            day_s,
-            records,
-        };
+        let fact =
+            |(&day_s, &records): (&u64, &u64)| Self::Unwritten { name: name.to_owned(), day_s, records };
         losses.iter().rev().take(MAX_LOSS_DAYS).map(fact).collect()
     }
 }

@@ -66,15 +66,9 @@ impl Steps {
                 "the start must be within the last {MAX_AGE_DAYS} days, in seconds since 1970"
             ));
         }
-        let steps = Self {
-            since_s: slot_of(since_s),
-            step_s,
-            now_s,
-        };
+        let steps = Self { since_s: slot_of(since_s), step_s, now_s };
         if steps.count() > MAX_BUCKETS {
-            return Err(format!(
-                "a series has at most {MAX_BUCKETS} steps: choose a longer step"
-            ));
+            return Err(format!("a series has at most {MAX_BUCKETS} steps: choose a longer step"));
         }
         Ok(steps)
     }
@@ -111,11 +105,7 @@ struct MonthIndex {
 impl SeriesIndex {
     /// Reads the records that the ledger has gained since the last call, and sums up the steps. It may block.
     pub fn series(&mut self, ledger: &Ledger, steps: Steps) -> io::Result<UsageSeries> {
-        let Steps {
-            since_s,
-            step_s,
-            now_s,
-        } = steps;
+        let Steps { since_s, step_s, now_s } = steps;
         let oldest = Month::of(now_s.saturating_sub(MAX_AGE_S));
         self.months.retain(|month, _| *month >= oldest);
         let mut total = Sums::default();
@@ -132,9 +122,7 @@ impl SeriesIndex {
         Ok(UsageSeries {
             step_s,
             total: total.bucket(since_s),
-            buckets: buckets
-                .map(|(sums, nth)| sums.bucket(since_s + nth * step_s))
-                .collect(),
+            buckets: buckets.map(|(sums, nth)| sums.bucket(since_s + nth * step_s)).collect(),
         })
     }
 }
@@ -188,10 +176,7 @@ impl Sums {
             ttft_bins: BTreeMap::new(),
         });
         if let Some(ttft_ms) = record.first_token_ms.filter(|_| record.class != Class::Batch) {
-            let bin = ttft_ms
-                .clamp(TTFT_RANGE_MS.0, TTFT_RANGE_MS.1)
-                .log(BIN_RATIO)
-                .round();
+            let bin = ttft_ms.clamp(TTFT_RANGE_MS.0, TTFT_RANGE_MS.1).log(BIN_RATIO).round();
             *self.ttft_bins.entry(bin as u16).or_default() += 1;
         }
     }
@@ -269,26 +254,13 @@ mod tests {
     fn steps_cross_the_border_of_a_month_and_include_empty_ones() {
         let root = tempfile::tempdir().unwrap();
         let since_s = DECEMBER_S - 900;
-        let times = [
-            since_s - 1,
-            since_s,
-            DECEMBER_S + 899,
-            since_s + 3600,
-            since_s + 9000,
-        ];
+        let times = [since_s - 1, since_s, DECEMBER_S + 899, since_s + 3600, since_s + 9000];
         let ledger = ledger_with(root.path(), times.map(|at_s| record(at_s, "interactive", 100)));
         let steps = Steps::new(since_s + 7, 1800, since_s + 3700).unwrap();
         let UsageSeries { total, buckets, .. } = SeriesIndex::default().series(&ledger, steps).unwrap();
-        let requests = Vec::from_iter(
-            buckets
-                .iter()
-                .map(|bucket| (bucket.at_s - since_s, bucket.requests)),
-        );
+        let requests = Vec::from_iter(buckets.iter().map(|bucket| (bucket.at_s - since_s, bucket.requests)));
         assert_eq!(requests, [(0, 2), (1800, 0), (3600, 1)]);
-        assert_eq!(
-            (total.prompt_tokens, total.cached_tokens, total.completion_tokens),
-            (30, 12, 15)
-        );
+        assert_eq!((total.prompt_tokens, total.cached_tokens, total.completion_tokens), (30, 12, 15));
         assert_eq!((buckets[1].ttft_p50_ms, total.joules), (None, None));
     }
 
@@ -297,16 +269,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let waited = (1..=100).map(|nth| record(DECEMBER_S + 30 * nth, "interactive", 10 * nth));
         let batch = (0..100).map(|nth| record(DECEMBER_S + nth, "batch", 60_000));
-        let total = first_hour(
-            &mut SeriesIndex::default(),
-            &ledger_with(root.path(), waited.chain(batch)),
-        );
+        let total = first_hour(&mut SeriesIndex::default(), &ledger_with(root.path(), waited.chain(batch)));
         assert_eq!(total.requests, 200);
         for (found, exact) in [(total.ttft_p50_ms, 500.0), (total.ttft_p95_ms, 950.0)] {
-            assert!(
-                (found.unwrap() / exact - 1.0).abs() < 0.02,
-                "{found:?} for {exact}"
-            );
+            assert!((found.unwrap() / exact - 1.0).abs() < 0.02, "{found:?} for {exact}");
         }
     }
 
@@ -347,18 +313,9 @@ mod tests {
             (days_ago(93), 86_400),
             (days_ago(30), 900),
         ] {
-            assert!(
-                Steps::new(since_s, step_s, DECEMBER_S).is_err(),
-                "{since_s} {step_s}"
-            );
+            assert!(Steps::new(since_s, step_s, DECEMBER_S).is_err(), "{since_s} {step_s}");
         }
-        assert_eq!(
-            Steps::new(days_ago(92), 86_400, DECEMBER_S)
-                .unwrap()
-                .months()
-                .count(),
-            5
-        );
+        assert_eq!(Steps::new(days_ago(92), 86_400, DECEMBER_S).unwrap().months().count(), 5);
         let future = Steps::new(u64::MAX, 900, DECEMBER_S).unwrap();
         assert_eq!((future.count(), future.months().count()), (0, 0));
     }

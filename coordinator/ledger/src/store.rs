@@ -21,10 +21,7 @@ use crate::summary::{Summary, SummaryBuilder};
 
 /// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
 const MAX_BYTES: u64 = 8 << 30;
-const ONE_FILE: Bounds = Bounds {
-    file_bytes: u64::MAX,
-    files: 1,
-};
+const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 /// Each open book has a hash of every line in memory.
 const MAX_OPEN_BOOKS: usize = 4;
 /// The name of an endpoint's only cursor.
@@ -90,12 +87,7 @@ impl OpenBook {
         for_each_line(folder, |line| {
             hashes.insert(hasher.hash_one(line));
         })?;
-        Ok(Self {
-            book,
-            journal,
-            hasher,
-            hashes,
-        })
+        Ok(Self { book, journal, hasher, hashes })
     }
 }
 
@@ -112,12 +104,7 @@ fn dated(lines: Vec<String>, knows_keys: bool) -> Vec<(u64, String)> {
 impl Ledger {
     /// `own_usage` is the journal of this coordinator's endpoint.
     pub fn new(folder: PathBuf, own_usage: PathBuf) -> Self {
-        Self {
-            own_usage,
-            folder,
-            open: Arc::default(),
-            latest: Arc::default(),
-        }
+        Self { own_usage, folder, open: Arc::default(), latest: Arc::default() }
     }
 
     /// Adds the lines that the book lacks, durably, and returns their number.
@@ -130,18 +117,12 @@ impl Ledger {
             )));
         }
         // A failed write leaves the book closed, so that its hashes are read from the disk again.
-        let mut open = match books
-            .iter()
-            .position(|open| open.book == book)
-            .map(|at| books.remove(at))
-        {
+        let mut open = match books.iter().position(|open| open.book == book).map(|at| books.remove(at)) {
             Some(open) if self.path(book).exists() => open,
             _ => OpenBook::open(book, &self.path(book))?,
         };
-        let new: Vec<&String> = lines
-            .iter()
-            .filter(|line| open.hashes.insert(open.hasher.hash_one(line)))
-            .collect();
+        let new: Vec<&String> =
+            lines.iter().filter(|line| open.hashes.insert(open.hasher.hash_one(line))).collect();
         for (nth, line) in new.iter().enumerate() {
             open.journal.add(line, nth + 1 == new.len())?;
         }
@@ -170,10 +151,7 @@ impl Ledger {
         if let Some((at_s, line)) = records.first().filter(|_| page.follows_gap)
             && self.add(Book::Usage(Month::of(*at_s)), std::slice::from_ref(line))? > 0
         {
-            self.add_facts(&[Fact::Gap {
-                name: source.name.clone(),
-                at_s: *at_s,
-            }])?;
+            self.add_facts(&[Fact::Gap { name: source.name.clone(), at_s: *at_s }])?;
         }
         self.add_by_month(records)?;
         self.advance(source.origin, USAGE.into(), page.cursor)
@@ -197,11 +175,7 @@ impl Ledger {
 
     /// Files all new records of this coordinator's own endpoint.
     pub fn add_own_usage(&self) -> io::Result<()> {
-        let source = Source {
-            origin: Origin::Own,
-            name: "a coordinator".into(),
-            knows_keys: true,
-        };
+        let source = Source { origin: Origin::Own, name: "a coordinator".into(), knows_keys: true };
         loop {
             let page = pomona_journal::read_after(&self.own_usage, &self.usage_cursor(Origin::Own))?;
             let is_last = !page.is_full();
@@ -263,22 +237,17 @@ impl Ledger {
     ) -> io::Result<Summary> {
         let mut builder = SummaryBuilder::new(month, [self.facts()?, facts].concat(), cloud_prices);
         let mut damaged = 0_u64;
-        for_each_line(
-            &self.path(Book::Usage(month)),
-            |line| match serde_json::from_str::<Record>(&line) {
-                Ok(record) => {
-                    builder.add(&record);
-                    self.latest.lock().add(&record, line);
-                }
-                // The record of a torn write is fetched and stored again.
-                Err(error) => damaged += u64::from(!error.is_eof()),
-            },
-        )?;
+        for_each_line(&self.path(Book::Usage(month)), |line| match serde_json::from_str::<Record>(&line) {
+            Ok(record) => {
+                builder.add(&record);
+                self.latest.lock().add(&record, line);
+            }
+            // The record of a torn write is fetched and stored again.
+            Err(error) => damaged += u64::from(!error.is_eof()),
+        })?;
         let mut summary = builder.finish(now_s);
         if damaged > 0 {
-            summary
-                .incomplete
-                .push(format!("the ledger has corrupt lines ({damaged})"));
+            summary.incomplete.push(format!("the ledger has corrupt lines ({damaged})"));
         }
         Ok(summary)
     }
@@ -306,10 +275,7 @@ impl Ledger {
 
     fn parsed<T: DeserializeOwned>(&self, book: Book) -> io::Result<Vec<T>> {
         let lines = pomona_journal::lines(&self.path(book))?;
-        Ok(lines
-            .iter()
-            .filter_map(|line| serde_json::from_str(line).ok())
-            .collect())
+        Ok(lines.iter().filter_map(|line| serde_json::from_str(line).ok()).collect())
     }
 
     fn advance(&self, origin: Origin, name: String, cursor: String) -> io::Result<()> {
@@ -331,21 +297,12 @@ impl Ledger {
         fs::create_dir_all(&self.folder)?;
         let months =
             fs::read_dir(&self.folder)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        Ok(months
-            .map(Book::Usage)
-            .chain([Book::Facts, Book::Steps])
-            .collect())
+        Ok(months.map(Book::Usage).chain([Book::Facts, Book::Steps]).collect())
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        let folders = self
-            .books()?
-            .into_iter()
-            .flat_map(|book| fs::read_dir(self.path(book)));
-        Ok(folders
-            .flatten()
-            .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
-            .sum())
+        let folders = self.books()?.into_iter().flat_map(|book| fs::read_dir(self.path(book)));
+        Ok(folders.flatten().filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum())
     }
 
     pub(crate) fn path(&self, book: Book) -> PathBuf {

@@ -99,30 +99,20 @@ impl SummaryBuilder {
 
     pub fn finish(mut self, now_s: u64) -> Summary {
         let span = self.month.seconds();
-        let Context {
-            mut members,
-            mut key_names,
-            losses,
-        } = self.context;
+        let Context { mut members, mut key_names, losses } = self.context;
         key_names.retain(|id, _| self.keys.contains_key(&Some(*id)));
         for id in self.machines.keys() {
             members.entry(*id).or_default();
         }
         let overlap = |from_s: Option<u64>, until_s: Option<u64>| {
             from_s.map_or(0, |from_s| {
-                until_s
-                    .unwrap_or(now_s)
-                    .min(span.end)
-                    .saturating_sub(from_s.max(span.start))
+                until_s.unwrap_or(now_s).min(span.end).saturating_sub(from_s.max(span.start))
             })
         };
         let observed_s = overlap(members.values().filter_map(|member| member.joined_s).min(), None);
         let mut machines = Vec::new();
         for (id, member) in members {
-            let name = member
-                .name
-                .or(id.map(String::from))
-                .unwrap_or_else(|| "(unknown)".into());
+            let name = member.name.or(id.map(String::from)).unwrap_or_else(|| "(unknown)".into());
             let member_s = overlap(member.joined_s, member.left_s);
             let used = self.machines.remove(&id);
             if member_s > 0 || used.is_some() {
@@ -164,10 +154,7 @@ fn key_name(names: &BTreeMap<KeyId, String>, id: KeyId) -> String {
 }
 
 fn rows<K>(groups: BTreeMap<K, Accumulator>, name: impl Fn(&K) -> String) -> Vec<Totals> {
-    let mut rows: Vec<Totals> = groups
-        .into_iter()
-        .map(|(key, group)| group.finish(name(&key)))
-        .collect();
+    let mut rows: Vec<Totals> = groups.into_iter().map(|(key, group)| group.finish(name(&key))).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     rows
 }

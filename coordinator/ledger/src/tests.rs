@@ -21,31 +21,19 @@ fn record(at_s: u64, tokens: u64) -> serde_json::Value {
 }
 
 fn write(endpoint: &Path, files: usize, record: &serde_json::Value) {
-    let mut journal = Journal::open(
-        endpoint,
-        Bounds {
-            file_bytes: 400,
-            files,
-        },
-    )
-    .unwrap();
+    let mut journal = Journal::open(endpoint, Bounds { file_bytes: 400, files }).unwrap();
     journal.add(&record.to_string(), false).unwrap();
 }
 
 fn gather(ledger: &Ledger, endpoint: &Path) {
-    let source = Source {
-        origin: Origin::Node(NODE),
-        name: "mini".into(),
-        knows_keys: false,
-    };
+    let source = Source { origin: Origin::Node(NODE), name: "mini".into(), knows_keys: false };
     let page = read_after(endpoint, &ledger.usage_cursor(source.origin)).unwrap();
     ledger.add_usage(&source, page).unwrap();
 }
 
 fn copy(from: &Ledger, to: &Ledger) {
     let peer = Origin::Coordinator(1);
-    to.add_pages(peer, from.read_after(&to.cursors(peer)).unwrap())
-        .unwrap();
+    to.add_pages(peer, from.read_after(&to.cursors(peer)).unwrap()).unwrap();
 }
 
 fn open(folder: PathBuf) -> Ledger {
@@ -54,9 +42,7 @@ fn open(folder: PathBuf) -> Ledger {
 
 fn december(ledger: &Ledger) -> Summary {
     let month = "2026-12".parse().unwrap();
-    ledger
-        .summary(month, Vec::new(), [].into(), 2 * DECEMBER_S)
-        .unwrap()
+    ledger.summary(month, Vec::new(), [].into(), 2 * DECEMBER_S).unwrap()
 }
 
 #[test]
@@ -132,29 +118,14 @@ fn monthly_totals_use_only_that_months_measured_values() {
     gather(&ledger, &endpoint);
     ledger
         .add_facts(&[
-            Fact::Joined {
-                id: NODE,
-                name: "mini".into(),
-                role: MachineRole::Rented,
-                at_s: 0,
-            },
-            Fact::Left {
-                id: NODE,
-                name: "mini".into(),
-                at_s: DECEMBER_S + 7200,
-            },
+            Fact::Joined { id: NODE, name: "mini".into(), role: MachineRole::Rented, at_s: 0 },
+            Fact::Left { id: NODE, name: "mini".into(), at_s: DECEMBER_S + 7200 },
         ])
         .unwrap();
     let Summary { total, machines, .. } = december(&ledger);
-    assert_eq!(
-        (total.requests, total.tokens.completion, total.missed_minutes),
-        (3, 30, 2)
-    );
+    assert_eq!((total.requests, total.tokens.completion, total.missed_minutes), (3, 30, 2));
     assert_eq!([total.joules, total.ttft_p50_ms, total.engine_ms], [None; 3]);
-    assert_eq!(
-        (machines[0].totals.name.as_str(), machines[0].member_s),
-        ("mini", 7200)
-    );
+    assert_eq!((machines[0].totals.name.as_str(), machines[0].member_s), ("mini", 7200));
 }
 
 #[test]
@@ -173,18 +144,10 @@ fn records_deleted_before_collection_are_reported() {
 fn peer_syncs_a_multi_page_backlog() {
     let root = tempfile::tempdir().unwrap();
     let [ledger, peer] = ["a", "b"].map(|name| open(root.path().join(name)));
-    let mut journal = Journal::open(
-        &root.path().join("a.own"),
-        Bounds {
-            file_bytes: 300_000,
-            files: 9,
-        },
-    )
-    .unwrap();
+    let mut journal =
+        Journal::open(&root.path().join("a.own"), Bounds { file_bytes: 300_000, files: 9 }).unwrap();
     for tokens in 0..8000 {
-        journal
-            .add(&record(DECEMBER_S, tokens).to_string(), false)
-            .unwrap();
+        journal.add(&record(DECEMBER_S, tokens).to_string(), false).unwrap();
     }
     for is_complete in [false, false, true] {
         copy(&ledger, &peer);
@@ -212,10 +175,7 @@ fn full_ledger_rejects_writes_and_still_serves_peers() {
 #[test]
 fn keys_with_the_same_name_stay_distinct() {
     let ids = [1 << 124, 2 << 124].map(KeyId::from_bits);
-    let facts = ids.map(|id| Fact::Key {
-        id,
-        name: "ci".into(),
-    });
+    let facts = ids.map(|id| Fact::Key { id, name: "ci".into() });
     let mut builder = SummaryBuilder::new(Month::of(DECEMBER_S), facts.into(), [].into());
     for id in ids {
         let mut line = record(DECEMBER_S, 1);
@@ -230,44 +190,25 @@ fn keys_with_the_same_name_stay_distinct() {
 fn unwritten_records_are_reported_once_in_their_month_by_every_ledger() {
     let root = tempfile::tempdir().unwrap();
     let [ledger, peer] = ["a", "b"].map(|name| open(root.path().join(name)));
-    let source = Source {
-        origin: Origin::Node(NODE),
-        name: "mini".into(),
-        knows_keys: true,
-    };
+    let source = Source { origin: Origin::Node(NODE), name: "mini".into(), knows_keys: true };
     for so_far in [40, 90, 90] {
         let page = Page {
-            losses: [
-                (DECEMBER_S - 86_400, 7),
-                (DECEMBER_S, 3),
-                (DECEMBER_S + 86_400, so_far),
-            ]
-            .into(),
+            losses: [(DECEMBER_S - 86_400, 7), (DECEMBER_S, 3), (DECEMBER_S + 86_400, so_far)].into(),
             ..Page::default()
         };
         let sent = serde_json::to_vec(&page).unwrap();
-        ledger
-            .add_usage(&source, serde_json::from_slice(&sent).unwrap())
-            .unwrap();
+        ledger.add_usage(&source, serde_json::from_slice(&sent).unwrap()).unwrap();
     }
     copy(&ledger, &peer);
-    assert_eq!(
-        december(&peer).incomplete,
-        ["mini could not write 93 of its records (full or failing disk)"]
-    );
+    assert_eq!(december(&peer).incomplete, ["mini could not write 93 of its records (full or failing disk)"]);
 }
 
 #[test]
 fn a_damaged_line_is_reported_and_a_torn_write_is_not() {
     let root = tempfile::tempdir().unwrap();
     let ledger = open(root.path().join("ledger"));
-    let (book, whole) = (
-        Book::Usage(Month::of(DECEMBER_S)),
-        record(DECEMBER_S, 1).to_string(),
-    );
-    ledger
-        .add(book, &[whole[..30].to_owned(), whole.clone()])
-        .unwrap();
+    let (book, whole) = (Book::Usage(Month::of(DECEMBER_S)), record(DECEMBER_S, 1).to_string());
+    ledger.add(book, &[whole[..30].to_owned(), whole.clone()]).unwrap();
     assert!(december(&ledger).incomplete.is_empty());
     ledger.add(book, &[whole.replace(':', ";")]).unwrap();
     assert_eq!(december(&ledger).incomplete, ["the ledger has corrupt lines (1)"]);

@@ -82,10 +82,7 @@ pub(crate) struct Accumulator {
 impl Default for Accumulator {
     fn default() -> Self {
         Self {
-            totals: Totals {
-                cloud_cost: Some(Money(0)),
-                ..Totals::default()
-            },
+            totals: Totals { cloud_cost: Some(Money(0)), ..Totals::default() },
             ttft_ms: Vec::new(),
             missed_minutes: BTreeSet::new(),
         }
@@ -114,11 +111,7 @@ impl Accumulator {
     ) {
         let totals = &mut self.totals;
         totals.tokens.add(answer);
-        totals
-            .tokens_by_model
-            .entry(record.model.clone())
-            .or_default()
-            .add(answer);
+        totals.tokens_by_model.entry(record.model.clone()).or_default().add(answer);
         if record.class == Class::Batch {
             totals.batch_tokens.add(answer);
         }
@@ -132,10 +125,7 @@ impl Accumulator {
         if answer.step_share_ms > 0.0 {
             *totals.engine_ms.get_or_insert(0.0) += answer.step_share_ms;
         }
-        totals.cloud_cost = totals
-            .cloud_cost
-            .zip(cloud_cost)
-            .map(|(sum, cost)| sum.plus(cost));
+        totals.cloud_cost = totals.cloud_cost.zip(cloud_cost).map(|(sum, cost)| sum.plus(cost));
     }
 
     pub(crate) fn finish(mut self, name: String) -> Totals {

@@ -28,14 +28,8 @@ impl FileIdentity {
             marker.ancestors().take(2).try_for_each(durable::sync)?;
         }
         let (log, marker) = (std::fs::metadata(log)?, std::fs::metadata(marker)?);
-        let created = log
-            .created()
-            .ok()
-            .and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let created = log.created().ok().and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
         let changed = Duration::new(marker.ctime() as u64, marker.ctime_nsec() as u32);
-        Ok(Self {
-            inode: log.ino(),
-            changed_ns: changed.max(created.unwrap_or_default()).as_nanos() as u64,
-        })
+        Ok(Self { inode: log.ino(), changed_ns: changed.max(created.unwrap_or_default()).as_nanos() as u64 })
     }
 }

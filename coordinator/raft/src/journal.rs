@@ -144,17 +144,10 @@ mod tests {
 
     /// Appends an entry of a third of a row. The state is the index that it includes.
     fn commit(db: &Database, index: u64) {
-        let command = Command::RenameNode {
-            node: NodeId::from_bits(1),
-            name: "n".repeat(TAIL_BYTES / 3),
-        };
+        let command = Command::RenameNode { node: NodeId::from_bits(1), name: "n".repeat(TAIL_BYTES / 3) };
         let entry = Entry::<TypeConfig> {
             log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
-            payload: EntryPayload::Normal(Proposal {
-                id: u128::from(index),
-                seen: 0,
-                command,
-            }),
+            payload: EntryPayload::Normal(Proposal { id: u128::from(index), seen: 0, command }),
         };
         append(db, vec![entry], || Ok(index.to_le_bytes().to_vec())).unwrap();
     }

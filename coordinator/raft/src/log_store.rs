@@ -39,11 +39,7 @@ impl LogStore {
             transaction.open_table(META)?;
             Ok(())
         })?;
-        let log = Self {
-            db,
-            home,
-            durable_index: None,
-        };
+        let log = Self { db, home, durable_index: None };
         if get::<FileIdentity>(&log.db, META, FILE_IDENTITY_KEY)?.is_none() {
             log.settle()?;
         }
@@ -52,10 +48,7 @@ impl LogStore {
 
     /// The same log for Raft, which purges only what the state on disk includes.
     pub(crate) fn following(&self, durable_index: watch::Receiver<u64>) -> Self {
-        Self {
-            durable_index: Some(durable_index),
-            ..self.clone()
-        }
+        Self { durable_index: Some(durable_index), ..self.clone() }
     }
 
     /// Whether the log was restored from a copy: its file is not the one that it was written to.
@@ -69,9 +62,7 @@ impl LogStore {
         let Some(home) = &self.home else {
             return Ok(());
         };
-        write(&self.db, |transaction| {
-            put(transaction, META, FILE_IDENTITY_KEY, home)
-        })
+        write(&self.db, |transaction| put(transaction, META, FILE_IDENTITY_KEY, home))
     }
 
     /// Ends the term of coordinator `id` if it led: with a log that was rolled back it would write conflicting entries.
@@ -80,10 +71,7 @@ impl LogStore {
         let Some(vote) = vote.filter(|vote| vote.committed && vote.leader_id.voted_for() == Some(id)) else {
             return Ok(());
         };
-        let vote = Vote {
-            committed: false,
-            ..vote
-        };
+        let vote = Vote { committed: false, ..vote };
         write(&self.db, |transaction| put(transaction, META, "vote", &vote))
     }
 
@@ -151,14 +139,9 @@ impl LogStore {
     fn state(&self) -> DbResult<LogState<TypeConfig>> {
         let purged: Option<LogId<u64>> = get(&self.db, META, "purged")?;
         let table = self.db.begin_read()?.open_table(LOG)?;
-        let last: Option<Entry<TypeConfig>> = table
-            .last()?
-            .map(|(_, value)| decode(value.value()))
-            .transpose()?;
-        Ok(LogState {
-            last_purged_log_id: purged,
-            last_log_id: last.map(|entry| entry.log_id).or(purged),
-        })
+        let last: Option<Entry<TypeConfig>> =
+            table.last()?.map(|(_, value)| decode(value.value())).transpose()?;
+        Ok(LogState { last_purged_log_id: purged, last_log_id: last.map(|entry| entry.log_id).or(purged) })
     }
 }
 
@@ -168,8 +151,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> Result<Vec<Entry<TypeConfig>>, Fault> {
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
-        self.entries(bounds)
-            .map_err(|error| IoError::read_logs(&error).into())
+        self.entries(bounds).map_err(|error| IoError::read_logs(&error).into())
     }
 
     async fn limited_get_log_entries(
@@ -177,8 +159,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry<TypeConfig>>, Fault> {
-        self.chunk(start, end)
-            .map_err(|error| IoError::read_logs(&error).into())
+        self.chunk(start, end).map_err(|error| IoError::read_logs(&error).into())
     }
 }
 
@@ -223,9 +204,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId<u64>) -> Result<(), Fault> {
         write(&self.db, |transaction| {
-            transaction
-                .open_table(LOG)?
-                .retain_in(log_id.index.., |_, _| false)?;
+            transaction.open_table(LOG)?.retain_in(log_id.index.., |_, _| false)?;
             Ok(())
         })
         .map_err(|error| IoError::write_logs(&error).into())
@@ -234,10 +213,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId<u64>) -> Result<(), Fault> {
         // openraft purges while another task still stores a received snapshot: a crash would leave a gap.
         if let Some(durable_index) = &mut self.durable_index {
-            let is_stored = durable_index
-                .wait_for(|index| *index >= log_id.index)
-                .await
-                .is_ok();
+            let is_stored = durable_index.wait_for(|index| *index >= log_id.index).await.is_ok();
             if !is_stored {
                 let error = std::io::Error::other("a received snapshot was not stored");
                 return Err(IoError::write_state_machine(&error).into());
@@ -245,9 +221,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         write(&self.db, |transaction| {
             put(transaction, META, "purged", &log_id)?;
-            transaction
-                .open_table(LOG)?
-                .retain_in(..=log_id.index, |_, _| false)?;
+            transaction.open_table(LOG)?.retain_in(..=log_id.index, |_, _| false)?;
             Ok(())
         })
         .map_err(|error| IoError::write_logs(&error).into())

@@ -21,11 +21,7 @@ impl Replica {
         let learners: BTreeMap<u64, Option<u64>> = membership.learner_ids().map(|n| (n, behind(n))).collect();
         let configs = membership.get_joint_config();
         let changing_to = configs.last().filter(|_| configs.len() > 1).cloned();
-        Members {
-            voters,
-            learners,
-            changing_to,
-        }
+        Members { voters, learners, changing_to }
     }
 
     /// Whether this replica belongs to the cluster. A removed leader belongs to it until the others have committed the

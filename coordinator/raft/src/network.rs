@@ -124,10 +124,7 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(caller: Caller) -> Self {
-        Self {
-            caller,
-            _lasting: EndOnPanic,
-        }
+        Self { caller, _lasting: EndOnPanic }
     }
 }
 
@@ -162,12 +159,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, id: u64, _: &EmptyNode) -> Peer {
-        Peer {
-            caller: self.caller.clone(),
-            id,
-            transfer: Mutex::new(None),
-            _lasting: EndOnPanic,
-        }
+        Peer { caller: self.caller.clone(), id, transfer: Mutex::new(None), _lasting: EndOnPanic }
     }
 }
 

@@ -40,13 +40,9 @@ mod tests {
         let file = folder.path().join("log.redb");
         assert_eq!(LogPosition::read(&file), None);
         let log = LogStore::new(Database::create(&file).unwrap().into(), None).unwrap();
-        log.begin_after(LogId::new(CommittedLeaderId::new(3, 2), 40))
-            .unwrap();
+        log.begin_after(LogId::new(CommittedLeaderId::new(3, 2), 40)).unwrap();
         drop(log);
-        let expected = LogPosition {
-            vote: Some((3, Some(2))),
-            last: Some((3, 40)),
-        };
+        let expected = LogPosition { vote: Some((3, Some(2))), last: Some((3, 40)) };
         assert_eq!(LogPosition::read(&file), Some(expected));
         std::fs::write(&file, [7; 4096]).unwrap();
         assert_eq!(LogPosition::read(&file), None);

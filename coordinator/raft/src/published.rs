@@ -50,16 +50,11 @@ mod tests {
     fn an_earlier_state_never_replaces_a_later_one() {
         let published = Published::default();
         for (index, expected) in [(0, 0), (9, 9), (4, 9), (8, 9), (10, 10)] {
-            let state = ClusterState {
-                cluster: Some(ClusterId::from_bits(index.into())),
-                ..ClusterState::default()
-            };
+            let state =
+                ClusterState { cluster: Some(ClusterId::from_bits(index.into())), ..ClusterState::default() };
             published.advance(index, state);
             assert_eq!(published.index(), expected);
-            assert_eq!(
-                published.get().cluster,
-                Some(ClusterId::from_bits(expected.into()))
-            );
+            assert_eq!(published.get().cluster, Some(ClusterId::from_bits(expected.into())));
         }
     }
 }

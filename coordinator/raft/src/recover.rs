@@ -41,11 +41,8 @@ pub fn recover(
         let mut index = last.map_or(0, |id| id.index);
         for command in commands(&applied.state) {
             index += 1;
-            let proposal = Proposal {
-                id: u128::from(term) << 64 | u128::from(index),
-                seen: index - 1,
-                command,
-            };
+            let proposal =
+                Proposal { id: u128::from(term) << 64 | u128::from(index), seen: index - 1, command };
             apply_proposal(&mut applied.state, index, &proposal);
         }
         let newest = LogId::new(leader, index + 1);
@@ -59,10 +56,7 @@ pub fn recover(
         // No coordinator is left to catch up from.
         log.settle()
     };
-    recovered().map_err(|source| RaftError::Open {
-        folder: folder.to_owned(),
-        source: Box::new(source),
-    })
+    recovered().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
 }
 
 /// Reads the state of a stopped coordinator; the default if it has never run.
@@ -76,8 +70,5 @@ pub fn stored_state(folder: &Path) -> Result<ClusterState, RaftError> {
     }
     let read =
         || -> Result<ClusterState, redb::Error> { Ok(state_machine::read(&Database::create(&path)?)?.state) };
-    read().map_err(|source| RaftError::Open {
-        folder: folder.to_owned(),
-        source: Box::new(source),
-    })
+    read().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
 }

@@ -32,10 +32,7 @@ pub struct ReplicaConfig {
 
 impl ReplicaConfig {
     pub(crate) fn cannot_open(&self, source: redb::Error) -> RaftError {
-        RaftError::Open {
-            folder: self.folder.clone(),
-            source: Box::new(source),
-        }
+        RaftError::Open { folder: self.folder.clone(), source: Box::new(source) }
     }
 }
 
@@ -290,19 +287,13 @@ impl Replica {
     /// The call does not decode.
     pub async fn serve(&self, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, RaftError> {
         let answer = match kind {
-            RpcKind::Append => encode(
-                &self
-                    .raft()
-                    .append_entries(decode(body).map_err(RaftError::Message)?)
-                    .await,
-            ),
+            RpcKind::Append => {
+                encode(&self.raft().append_entries(decode(body).map_err(RaftError::Message)?).await)
+            }
             RpcKind::Vote => self.serve_vote(decode(body).map_err(RaftError::Message)?).await,
-            RpcKind::Snapshot => encode(
-                &self
-                    .raft()
-                    .install_snapshot(decode(body).map_err(RaftError::Message)?)
-                    .await,
-            ),
+            RpcKind::Snapshot => {
+                encode(&self.raft().install_snapshot(decode(body).map_err(RaftError::Message)?).await)
+            }
             RpcKind::Write => self.serve_write(body).await,
             RpcKind::ReadIndex => self.serve_read_index().await,
             RpcKind::Instance => encode(&self.instance),
@@ -339,11 +330,7 @@ impl Replica {
             return Ok(());
         };
         self.fold_journal().map_err(|error| stopped(&error))?;
-        self.raft()
-            .trigger()
-            .purge_log(applied.index)
-            .await
-            .map_err(|error| stopped(&error))?;
+        self.raft().trigger().purge_log(applied.index).await.map_err(|error| stopped(&error))?;
         self.raft()
             .wait(Some(at_most))
             .metrics(|metrics| metrics.purged >= Some(applied), "the log is dropped")
@@ -368,10 +355,7 @@ impl Replica {
             log.copy_to(&Database::create(folder.join(LOG_FILE))?)?;
             state_machine::copy(&machine, &Database::create(folder.join(STATE_FILE))?)
         };
-        copy().map_err(|source| RaftError::Open {
-            folder: folder.to_owned(),
-            source: Box::new(source),
-        })
+        copy().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
     }
 
     /// Stops Raft; what was acknowledged is on disk.
@@ -395,12 +379,9 @@ async fn start_raft(
     let applied_index = applying.applied().index();
     let has_peers = applying.applied().membership.nodes().count() > 1;
     if is_catching_up || has_peers {
-        log.step_down(config.id)
-            .map_err(|source| config.cannot_open(source))?;
+        log.step_down(config.id).map_err(|source| config.cannot_open(source))?;
     }
-    let settings = timing::config(!is_catching_up)
-        .validate()
-        .map_err(|error| stopped(&error))?;
+    let settings = timing::config(!is_catching_up).validate().map_err(|error| stopped(&error))?;
     let network = Network::new(caller.clone());
     let log = log.following(applying.durable_index());
     let raft = Raft::new(config.id, Arc::new(settings), network, log, applying).await;

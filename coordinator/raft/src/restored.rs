@@ -126,10 +126,7 @@ impl Replica {
         // As if that follower led, in a term that no other coordinator sees and in which nothing is written.
         let vote = Vote::new_committed(term, follower);
         let before = full_state.meta.last_log_id;
-        let snapshot = Snapshot {
-            meta: full_state.meta,
-            snapshot: Box::new(Cursor::new(full_state.state)),
-        };
+        let snapshot = Snapshot { meta: full_state.meta, snapshot: Box::new(Cursor::new(full_state.state)) };
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;
         installed.map_err(|error| stopped(&error))?;
         let last = full_state.entries.last().map(|entry| entry.log_id).or(before);
@@ -139,10 +136,7 @@ impl Replica {
             entries: full_state.entries,
             leader_commit: last,
         };
-        self.raft()
-            .append_entries(rest)
-            .await
-            .map_err(|error| stopped(&error))?;
+        self.raft().append_entries(rest).await.map_err(|error| stopped(&error))?;
         self.wait_applied(last.map_or(0, |id| id.index)).await
     }
 
@@ -162,11 +156,7 @@ impl Replica {
     /// and none has a newer log than the candidate.
     pub(crate) async fn serve_vote(&self, request: VoteRequest<u64>) -> io::Result<Vec<u8>> {
         if self.is_catching_up() && !self.is_ahead_of_all(&request).await {
-            let refused = VoteResponse {
-                vote: self.metrics().vote,
-                vote_granted: false,
-                last_log_id: None,
-            };
+            let refused = VoteResponse { vote: self.metrics().vote, vote_granted: false, last_log_id: None };
             return encode(&Ok::<_, openraft::error::RaftError<u64>>(refused));
         }
         encode(&self.raft().vote(request).await)
@@ -190,12 +180,7 @@ impl Replica {
         let members = self.members();
         Ok(LogStatus {
             last,
-            members: members
-                .voters
-                .iter()
-                .chain(members.learners.keys())
-                .copied()
-                .collect(),
+            members: members.voters.iter().chain(members.learners.keys()).copied().collect(),
             voters: members.voters,
         })
     }
@@ -206,9 +191,7 @@ impl Replica {
 
     pub(crate) async fn serve_full_state(&self) -> io::Result<Vec<u8>> {
         let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
-        self.snapshot(SNAPSHOT_TIMEOUT)
-            .await
-            .map_err(|error| failed(&error))?;
+        self.snapshot(SNAPSHOT_TIMEOUT).await.map_err(|error| failed(&error))?;
         let snapshot = self.raft().get_snapshot().await.map_err(|error| failed(&error))?;
         let snapshot = snapshot.ok_or_else(|| failed(&"no snapshot exists"))?;
         let after = snapshot.meta.last_log_id.map_or(0, |id| id.index + 1);

@@ -117,9 +117,7 @@ pub(crate) fn fold_journal(db: &Database) -> DbResult<()> {
         return Ok(());
     }
     // Reads within the transaction, which keeps a concurrent commit out.
-    write(db, |transaction| {
-        journal::put_whole(transaction, &read(db)?.encode()?)
-    })
+    write(db, |transaction| journal::put_whole(transaction, &read(db)?.encode()?))
 }
 
 /// Copies the state to another database.
@@ -169,17 +167,13 @@ impl StateMachine {
     /// Announces a state that is on disk.
     fn publish(&self) {
         self.durable_index.send_replace(self.applied.index());
-        self.published
-            .advance(self.applied.index(), self.applied.state.clone());
+        self.published.advance(self.applied.index(), self.applied.state.clone());
     }
 
     async fn keep_snapshot(&self, meta: &SnapshotMeta<u64, EmptyNode>, data: Vec<u8>) {
         let mut latest = self.snapshot.lock().await;
         // A build may end after a newer snapshot was received.
-        if latest
-            .as_ref()
-            .is_none_or(|(kept, _)| kept.last_log_id <= meta.last_log_id)
-        {
+        if latest.as_ref().is_none_or(|(kept, _)| kept.last_log_id <= meta.last_log_id) {
             *latest = Some((meta.clone(), data));
         }
     }
@@ -196,10 +190,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         let data =
             encode_state(&self.applied.state).map_err(|error| IoError::write_snapshot(None, &error))?;
         self.keep_snapshot(&meta, data.clone()).await;
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(Cursor::new(data)),
-        })
+        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
     }
 }
 
@@ -244,11 +235,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let data = snapshot.into_inner();
         let fault = |error: redb::Error| IoError::write_snapshot(Some(meta.signature()), &error);
         let state = decode_state(&data).map_err(|error| fault(error.into()))?;
-        self.applied = Applied {
-            log_id: meta.last_log_id,
-            membership: meta.last_membership.clone(),
-            state,
-        };
+        self.applied = Applied { log_id: meta.last_log_id, membership: meta.last_membership.clone(), state };
         replace(&self.db, &self.applied).map_err(fault)?;
         self.publish();
         self.keep_snapshot(meta, data).await;
@@ -257,10 +244,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Fault> {
         let latest = self.snapshot.lock().await.clone();
-        Ok(latest.map(|(meta, data)| Snapshot {
-            meta,
-            snapshot: Box::new(Cursor::new(data)),
-        }))
+        Ok(latest.map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
     }
 }
 
@@ -273,10 +257,7 @@ mod tests {
 
     fn bytes(hex: &str) -> Vec<u8> {
         let digits: Vec<u32> = hex.trim().chars().filter_map(|c| c.to_digit(16)).collect();
-        digits
-            .chunks(2)
-            .map(|pair| (pair[0] * 16 + pair[1]) as u8)
-            .collect()
+        digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect()
     }
 
     /// Coordinators are updated one at a time: a newer one writes the older format until the state has something that
@@ -284,10 +265,9 @@ mod tests {
     #[test]
     fn state_is_written_in_the_oldest_compatible_version() -> std::io::Result<()> {
         // Each with the number of bytes that the empty fields up to version 12 take.
-        for (golden, omitted) in [
-            (include_str!("../golden/snapshot-3.hex"), 92),
-            (include_str!("../golden/snapshot-4.hex"), 88),
-        ] {
+        for (golden, omitted) in
+            [(include_str!("../golden/snapshot-3.hex"), 92), (include_str!("../golden/snapshot-4.hex"), 88)]
+        {
             let mut state = decode_state(&bytes(golden))?;
             let mut expected = bytes(golden);
             expected[0] = 12;
@@ -340,13 +320,8 @@ mod tests {
         state.batches.last_number = 1;
         let older = encode_state(&state)?;
         assert_eq!(older[0], 17);
-        let uses = pomona_decide::TokenUses {
-            limit: 3,
-            machines: Default::default(),
-        };
-        state
-            .token_uses
-            .insert(pomona_common::TokenId::from_bits(0), uses);
+        let uses = pomona_decide::TokenUses { limit: 3, machines: Default::default() };
+        state.token_uses.insert(pomona_common::TokenId::from_bits(0), uses);
         let golden = [&[18], &older[1..], &[1, 32], &[b'0'; 32], &[3, 0, 0]].concat();
         assert_eq!(encode_state(&state)?, golden);
         assert_eq!(decode_state(&golden)?, state);
@@ -369,10 +344,7 @@ mod tests {
     #[test]
     fn states_of_version_4_still_decode() -> std::io::Result<()> {
         let state: ClusterState = decode_grown(&bytes(include_str!("../golden/snapshot-4.hex")), ADDED)?;
-        let (node, model) = (
-            NodeId::from_bits(7),
-            "org/model".parse().map_err(std::io::Error::other)?,
-        );
+        let (node, model) = (NodeId::from_bits(7), "org/model".parse().map_err(std::io::Error::other)?);
         assert_eq!(state.nodes[&node].name, "mini-7");
         assert_eq!(state.placement.used_s(&model), 300);
         let cordoned = pomona_decide::Availability::Cordoned;
@@ -422,12 +394,7 @@ mod tests {
         let node = NodeId::from_bits(7);
         assert_eq!(state.nodes[&node].name, "mini-7");
         assert_eq!(state.nodes[&node].kills_s, [200, 200]);
-        assert!(
-            state.plan.nodes[&node]
-                .models
-                .values()
-                .all(|why| why == "stored here and fits")
-        );
+        assert!(state.plan.nodes[&node].models.values().all(|why| why == "stored here and fits"));
         assert_eq!(state.placement, pomona_decide::Placement::default());
         let again = decode_state(&encode_state(&state)?)?;
         assert_eq!(again, state);

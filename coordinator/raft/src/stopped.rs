@@ -114,10 +114,7 @@ impl Replica {
             return false;
         }
         let raft = self.raft();
-        let heard = timeout(
-            LEADER_SILENCE,
-            raft.with_raft_state(|state| state.vote_last_modified()),
-        );
+        let heard = timeout(LEADER_SILENCE, raft.with_raft_state(|state| state.vote_last_modified()));
         matches!(heard.await, Ok(Ok(Some(at))) if at.elapsed() < LEADER_SILENCE)
     }
 

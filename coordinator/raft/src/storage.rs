@@ -43,10 +43,7 @@ impl Storage {
         let log = Arc::new(builder.open(folder.join(LOG_FILE))?);
         let machine = Arc::new(builder.open(folder.join(STATE_FILE))?);
         let home = FileIdentity::of(&folder.join(LOG_FILE))?;
-        Ok(Self {
-            log: LogStore::new(log, Some(home))?,
-            machine,
-        })
+        Ok(Self { log: LogStore::new(log, Some(home))?, machine })
     }
 }
 

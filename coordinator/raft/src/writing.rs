@@ -55,19 +55,12 @@ impl Replica {
         // Not the index applied here: a new member is behind. So is a restarted leader, which may not know yet that it
         // was replaced.
         let seen = self.read_index().await?;
-        let proposal = Proposal {
-            id: random_id()?,
-            seen,
-            command,
-        };
+        let proposal = Proposal { id: random_id()?, seen, command };
         let body = encode_since(&proposal, proposal.command.since()).map_err(RaftError::Message)?;
-        let written: Written = self
-            .through_leader(RpcKind::Write, &body, || self.write_here(proposal.clone()))
-            .await?;
+        let written: Written =
+            self.through_leader(RpcKind::Write, &body, || self.write_here(proposal.clone())).await?;
         // Committed, but not applied here yet: this must not look like a failed write.
-        self.wait_applied(written.index)
-            .await
-            .map_err(|_| RaftError::Unknown)?;
+        self.wait_applied(written.index).await.map_err(|_| RaftError::Unknown)?;
         match written.reply {
             // An earlier attempt may have applied it, and is no longer remembered.
             Reply::Refused(why) if why == TOO_LATE => Err(RaftError::Unknown),
@@ -86,8 +79,7 @@ impl Replica {
     }
 
     async fn read_index(&self) -> Result<u64, RaftError> {
-        self.through_leader(RpcKind::ReadIndex, &[], || self.read_index_here())
-            .await
+        self.through_leader(RpcKind::ReadIndex, &[], || self.read_index_here()).await
     }
 
     /// Answers another coordinator's [`RpcKind::Write`].
@@ -119,16 +111,10 @@ impl Replica {
     async fn write_here(&self, proposal: Proposal) -> LeaderReply<Written> {
         // Checked again: the leader knows the members best.
         if let Some(why) = self.too_new(&proposal.command) {
-            return LeaderReply::Done(Written {
-                reply: Reply::Refused(why),
-                index: 0,
-            });
+            return LeaderReply::Done(Written { reply: Reply::Refused(why), index: 0 });
         }
         match self.raft().client_write(proposal).await {
-            Ok(response) => LeaderReply::Done(Written {
-                reply: response.data,
-                index: response.log_id.index,
-            }),
+            Ok(response) => LeaderReply::Done(Written { reply: response.data, index: response.log_id.index }),
             Err(error) => match error.forward_to_leader::<EmptyNode>() {
                 Some(_) => LeaderReply::NotLeader,
                 None => LeaderReply::Failed(error.to_string()),

@@ -28,11 +28,7 @@ async fn start(content: &Content, room: &Arc<AtomicU64>) -> Replica {
 }
 
 fn admit(i: u64) -> Command {
-    Command::AdmitNode {
-        id: NodeId::from_bits(u128::from(i)),
-        name: format!("node {i}"),
-        now_s: i,
-    }
+    Command::AdmitNode { id: NodeId::from_bits(u128::from(i)), name: format!("node {i}"), now_s: i }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,11 +57,7 @@ async fn full_disk_is_reported_without_data_loss() {
         assert!(error.to_string().contains("disk"), "{error}");
         assert!(replica.stopped().is_some());
         // The last state is still readable for routing.
-        assert_eq!(
-            replica.state().borrow().nodes.len() as u64,
-            acknowledged,
-            "point {point}"
-        );
+        assert_eq!(replica.state().borrow().nodes.len() as u64, acknowledged, "point {point}");
         replica.stop().await;
         drop(replica);
 
@@ -78,11 +70,7 @@ async fn full_disk_is_reported_without_data_loss() {
                 "point {point}: {i} is gone"
             );
         }
-        assert_eq!(
-            replica.write(admit(5000)).await.unwrap(),
-            Reply::Done,
-            "it goes on"
-        );
+        assert_eq!(replica.write(admit(5000)).await.unwrap(), Reply::Done, "it goes on");
         replica.stop().await;
     }
 }

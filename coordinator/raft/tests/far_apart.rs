@@ -67,14 +67,8 @@ impl Transport for Line {
 async fn start(cluster: &Arc<Cluster>, id: u64) -> Replica {
     let history = History::default();
     let [log, machine] = [0, 1].map(|number| Disk::database(number, Vec::new(), &history).unwrap());
-    let config = ReplicaConfig {
-        id,
-        folder: PathBuf::new(),
-    };
-    let line = Line {
-        from: id,
-        cluster: cluster.clone(),
-    };
+    let config = ReplicaConfig { id, folder: PathBuf::new() };
+    let line = Line { from: id, cluster: cluster.clone() };
     let replica = Replica::start_on(config, log, machine, line).await.unwrap();
     cluster.up.lock().unwrap().insert(id, replica.clone());
     replica
@@ -89,11 +83,9 @@ async fn far_cluster() -> (Arc<Cluster>, [Replica; 3]) {
     first.found().await.unwrap();
     assert!(first.wait_for_leader(PATIENCE).await);
     commit(&first, &Command::Found(ClusterId::from_bits(5))).await;
-    for change in [
-        MemberChange::AddLearner(2),
-        MemberChange::AddLearner(3),
-        MemberChange::SetVoters([1, 2, 3].into()),
-    ] {
+    for change in
+        [MemberChange::AddLearner(2), MemberChange::AddLearner(3), MemberChange::SetVoters([1, 2, 3].into())]
+    {
         first.change_members(change).await.unwrap();
     }
     cluster.is_far.store(true, Ordering::Relaxed);
@@ -112,11 +104,7 @@ async fn commit(through: &Replica, command: &Command) -> Reply {
 }
 
 fn admit(node: u128) -> Command {
-    Command::AdmitNode {
-        id: NodeId::from_bits(node),
-        name: format!("node {node}"),
-        now_s: 1,
-    }
+    Command::AdmitNode { id: NodeId::from_bits(node), name: format!("node {node}"), now_s: 1 }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,10 +123,7 @@ async fn slow_entries_and_snapshots_reach_far_coordinators() {
     let (cluster, [first, second, _]) = far_cluster().await;
     let away = cluster.up.lock().unwrap().remove(&3).unwrap();
     away.stop().await;
-    let large = Command::RenameNode {
-        node: NodeId::from_bits(9),
-        name: "n".repeat(LARGE_BYTES),
-    };
+    let large = Command::RenameNode { node: NodeId::from_bits(9), name: "n".repeat(LARGE_BYTES) };
     let admission = admit(1);
     tokio::join!(commit(&first, &large), commit(&first, &admission));
     assert_eq!(second.read().await.unwrap().nodes.len(), 1);

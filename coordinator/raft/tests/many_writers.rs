@@ -48,11 +48,7 @@ async fn write_all() {
             for turn in 0..COMMANDS {
                 let name = format!("node {writer} of turn {turn}");
                 let command = if turn == 0 {
-                    Command::AdmitNode {
-                        id: node,
-                        name,
-                        now_s: 1,
-                    }
+                    Command::AdmitNode { id: node, name, now_s: 1 }
                 } else {
                     Command::RenameNode { node, name }
                 };

@@ -1,12 +1,6 @@
 //! Coordinators restored from copies of their folders at any moment: nothing that a majority acknowledged is lost, and
 //! all end with one state.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -65,11 +59,7 @@ struct Cluster {
 
 impl Cluster {
     async fn new(size: u64) -> Self {
-        let mut cluster = Self {
-            folders: BTreeMap::new(),
-            up: Arc::default(),
-            admitted: Vec::new(),
-        };
+        let mut cluster = Self { folders: BTreeMap::new(), up: Arc::default(), admitted: Vec::new() };
         for number in 1..=size {
             cluster.folders.insert(number, tempfile::tempdir().unwrap());
             cluster.start(number).await;
@@ -80,18 +70,12 @@ impl Cluster {
         let founded = first.write(Command::Found(ClusterId::from_bits(5))).await;
         assert_eq!(founded.unwrap(), Reply::Done);
         for number in 2..=size {
-            first
-                .change_members(MemberChange::AddLearner(number))
-                .await
-                .unwrap();
+            first.change_members(MemberChange::AddLearner(number)).await.unwrap();
         }
         // Like the leader, keeps the number of voters odd.
         if size > 2 {
             let voters = (1..=size).collect();
-            first
-                .change_members(MemberChange::SetVoters(voters))
-                .await
-                .unwrap();
+            first.change_members(MemberChange::SetVoters(voters)).await.unwrap();
         }
         cluster
     }
@@ -101,14 +85,8 @@ impl Cluster {
     }
 
     async fn start(&mut self, number: u64) {
-        let config = ReplicaConfig {
-            id: number,
-            folder: self.folders[&number].path().to_owned(),
-        };
-        let lines = Lines {
-            from: number,
-            up: self.up.clone(),
-        };
+        let config = ReplicaConfig { id: number, folder: self.folders[&number].path().to_owned() };
+        let lines = Lines { from: number, up: self.up.clone() };
         let replica = Replica::start(config, lines).await.unwrap();
         self.up.lock().unwrap().insert(number, replica);
     }
@@ -130,11 +108,7 @@ impl Cluster {
     async fn admit(&mut self, count: u64) {
         for _ in 0..count {
             let node = NodeId::from_bits(self.admitted.len() as u128 + 1);
-            let command = Command::AdmitNode {
-                id: node,
-                name: format!("node {node}"),
-                now_s: 1,
-            };
+            let command = Command::AdmitNode { id: node, name: format!("node {node}"), now_s: 1 };
             self.write(command).await;
             self.admitted.push(node);
         }
@@ -178,11 +152,7 @@ impl Cluster {
                 return;
             }
             let counts: Vec<usize> = states.iter().map(|state| state.nodes.len()).collect();
-            assert!(
-                began.elapsed() < PATIENCE,
-                "nodes {counts:?} of {}",
-                self.admitted.len()
-            );
+            assert!(began.elapsed() < PATIENCE, "nodes {counts:?} of {}", self.admitted.len());
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -226,10 +196,7 @@ async fn rolled_back_leader_causes_no_split_brain() {
 /// Copies a replica, revokes a key and writes on, then restores the copy.
 async fn restore_once(size: u64, number: u64, how: Restore, state: &mut u64) {
     let mut cluster = Cluster::new(size).await;
-    let (id, record) = (
-        KeyId::from_bits(1),
-        Box::new(KeyRecord::new("old", KeyHash([1; 32]), 1)),
-    );
+    let (id, record) = (KeyId::from_bits(1), Box::new(KeyRecord::new("old", KeyHash([1; 32]), 1)));
     cluster.write(Command::MakeKey { id, record }).await;
     cluster.agrees().await;
     cluster.admit(1 + random(state) % 5).await;
@@ -256,10 +223,7 @@ async fn restore_once(size: u64, number: u64, how: Restore, state: &mut u64) {
     cluster.agrees().await;
     cluster.admit(3).await;
     cluster.agrees().await;
-    assert_eq!(
-        cluster.replica(number).known().keys.keys.contains_key(&id),
-        size == 1
-    );
+    assert_eq!(cluster.replica(number).known().keys.keys.contains_key(&id), size == 1);
     for number in 1..=size {
         cluster.stop(number).await;
     }
@@ -301,23 +265,13 @@ async fn sole_survivor_recovers_without_its_peers() {
         cluster.folders.remove(&number);
     }
     let node = NodeId::from_bits(99);
-    let command = |name: &str| Command::RenameNode {
-        node: NodeId::from_bits(1),
-        name: name.into(),
-    };
+    let command = |name: &str| Command::RenameNode { node: NodeId::from_bits(1), name: name.into() };
     let alone = cluster.replica(3).write(command("before")).await;
     assert!(alone.is_err(), "one of three decides nothing");
     let folder = cluster.folders[&3].path().to_owned();
-    assert!(
-        pomona_raft::recover(&folder, 3, |_| Vec::new()).is_err(),
-        "it runs"
-    );
+    assert!(pomona_raft::recover(&folder, 3, |_| Vec::new()).is_err(), "it runs");
     cluster.stop(3).await;
-    let admit = Command::AdmitNode {
-        id: node,
-        name: "with it".into(),
-        now_s: 1,
-    };
+    let admit = Command::AdmitNode { id: node, name: "with it".into(), now_s: 1 };
     let began = Instant::now();
     while let Err(error) = pomona_raft::recover(&folder, 3, |_| vec![admit.clone()]) {
         assert!(began.elapsed() < PATIENCE, "{error:?}");
@@ -332,10 +286,7 @@ async fn sole_survivor_recovers_without_its_peers() {
     // Other coordinators can still join it.
     cluster.folders.insert(4, tempfile::tempdir().unwrap());
     cluster.start(4).await;
-    survivor
-        .change_members(MemberChange::AddLearner(4))
-        .await
-        .unwrap();
+    survivor.change_members(MemberChange::AddLearner(4)).await.unwrap();
     cluster.agrees().await;
 }
 

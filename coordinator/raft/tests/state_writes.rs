@@ -41,10 +41,7 @@ async fn add_ended_job(replica: &Replica, number: u128) {
         id: FileId::from_bits(number),
         owner,
         name: format!("tickets-{number}.jsonl"),
-        blob: BlobRef {
-            digest: BlobDigest([1; 32]),
-            bytes: 100,
-        },
+        blob: BlobRef { digest: BlobDigest([1; 32]), bytes: 100 },
         expires_after_s: None,
         now_s: 1,
     };
@@ -68,11 +65,7 @@ async fn add_ended_job(replica: &Replica, number: u128) {
         param: None,
         line: None,
     };
-    let job = NewJob {
-        id: BatchId::from_bits(number),
-        spec,
-        input: Err(vec![error]),
-    };
+    let job = NewJob { id: BatchId::from_bits(number), spec, input: Err(vec![error]) };
     commit(replica, BatchCommand::CreateJob(job).into()).await;
 }
 
@@ -95,11 +88,7 @@ async fn cluster(history: &History) -> Replica {
     let [log, machine] = [0, 1].map(|number| Disk::database(number, Vec::new(), history).unwrap());
     let replica = leading(log, machine).await;
     commit(&replica, Command::Found(ClusterId::from_bits(5))).await;
-    let admit = Command::AdmitNode {
-        id: NODE,
-        name: "mini".into(),
-        now_s: 1,
-    };
+    let admit = Command::AdmitNode { id: NODE, name: "mini".into(), now_s: 1 };
     commit(&replica, admit).await;
     for number in [1_u8, 2] {
         let id = KeyId::from_bits(u128::from(number));

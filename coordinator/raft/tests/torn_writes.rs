@@ -24,11 +24,7 @@ const VARIANTS: u64 = 3;
 fn command(i: u64) -> Command {
     let node = NodeId::from_bits(u128::from(i));
     if i.is_multiple_of(2) {
-        return Command::AdmitNode {
-            id: node,
-            name: format!("node {i}"),
-            now_s: i,
-        };
+        return Command::AdmitNode { id: node, name: format!("node {i}"), now_s: i };
     }
     let load = Move {
         model: format!("model-{i}").parse().unwrap(),
@@ -36,11 +32,7 @@ fn command(i: u64) -> Command {
         load: true,
         reason: "stored here and fits".into(),
     };
-    let step = PlanStep {
-        parent: i / 2,
-        moves: vec![load],
-        welcome: Vec::new(),
-    };
+    let step = PlanStep { parent: i / 2, moves: vec![load], welcome: Vec::new() };
     Command::Replan { step, now_s: i }
 }
 
@@ -50,13 +42,7 @@ async fn record() -> Vec<Operation> {
     let log = Disk::database(0, Vec::new(), &history).unwrap();
     let machine = Disk::database(1, Vec::new(), &history).unwrap();
     let replica = leading(log, machine).await;
-    assert_eq!(
-        replica
-            .write(Command::Found(ClusterId::from_bits(5)))
-            .await
-            .unwrap(),
-        Reply::Done
-    );
+    assert_eq!(replica.write(Command::Found(ClusterId::from_bits(5))).await.unwrap(), Reply::Done);
     for i in 0..COMMANDS {
         assert_eq!(replica.write(command(i)).await.unwrap(), Reply::Done);
         history.lock().unwrap().push(Operation::Acknowledged(i));
@@ -89,18 +75,13 @@ async fn power_loss_keeps_acknowledged_writes_or_fails_explicitly() {
         // At every sync point, and now and then between.
         if at_sync || random() % 16 == 0 {
             for _ in 0..VARIANTS {
-                let disks = [
-                    images[0].after_power_loss(&mut random),
-                    images[1].after_power_loss(&mut random),
-                ];
+                let disks =
+                    [images[0].after_power_loss(&mut random), images[1].after_power_loss(&mut random)];
                 restarts += 1;
                 if let Err(problem) = restart(disks, acknowledged).await {
                     refusals += 1;
                     assert!(!problem.is_empty());
-                    assert_eq!(
-                        acknowledged, 0,
-                        "a restart refused after acknowledgements: {problem}"
-                    );
+                    assert_eq!(acknowledged, 0, "a restart refused after acknowledgements: {problem}");
                 }
             }
         }
@@ -133,24 +114,16 @@ async fn restart(disks: [Vec<u8>; 2], acknowledged: u64) -> Result<(), String> {
     let [log, machine] = disks;
     let open = |number, content| Disk::database(number, content, &history).map_err(|error| error.to_string());
     let (log, machine) = (open(0, log)?, open(1, machine)?);
-    let replica = Replica::start_on(config(), log, machine, Alone)
-        .await
-        .map_err(|error| error.to_string())?;
+    let replica =
+        Replica::start_on(config(), log, machine, Alone).await.map_err(|error| error.to_string())?;
     let state = replica.state().borrow().clone();
-    assert!(
-        state.plan.id >= acknowledged / 2,
-        "an acknowledged step of the plan is gone"
-    );
+    assert!(state.plan.id >= acknowledged / 2, "an acknowledged step of the plan is gone");
     for i in (0..acknowledged).step_by(2) {
         let id = NodeId::from_bits(u128::from(i));
         let found = state.nodes.get(&id).map(|node| node.name.clone());
         assert_eq!(found, Some(format!("node {i}")), "acknowledged, and gone");
         let model = format!("model-{}", i + 1).parse().unwrap();
-        let planned = state
-            .plan
-            .nodes
-            .get(&id)
-            .is_some_and(|target| target.models.contains_key(&model));
+        let planned = state.plan.nodes.get(&id).is_some_and(|target| target.models.contains_key(&model));
         assert!(planned || i + 1 >= acknowledged, "step {i} of the plan is gone");
     }
     replica.stop().await;

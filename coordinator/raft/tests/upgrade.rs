@@ -47,20 +47,12 @@ struct End {
 impl Transport for End {
     fn peers(&self) -> Vec<u64> {
         let replicas = self.wire.replicas.lock().unwrap();
-        replicas
-            .keys()
-            .copied()
-            .filter(|peer| *peer != self.own)
-            .collect()
+        replicas.keys().copied().filter(|peer| *peer != self.own).collect()
     }
 
     fn version(&self, peer: u64) -> Option<u16> {
         let newest = u16::from(pomona_wire::stored::VERSION);
-        Some(if peer == 2 {
-            self.wire.version.load(Ordering::Relaxed)
-        } else {
-            newest
-        })
+        Some(if peer == 2 { self.wire.version.load(Ordering::Relaxed) } else { newest })
     }
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
@@ -83,10 +75,7 @@ impl Transport for End {
 async fn start(id: u64, folder: &std::path::Path, wire: &Wire) -> Replica {
     let folder = folder.join(id.to_string());
     std::fs::create_dir_all(&folder).unwrap();
-    let end = End {
-        own: id,
-        wire: wire.clone(),
-    };
+    let end = End { own: id, wire: wire.clone() };
     let replica = Replica::start(ReplicaConfig { id, folder }, end).await.unwrap();
     wire.replicas.lock().unwrap().insert(id, replica.clone());
     replica
@@ -101,11 +90,7 @@ async fn older_coordinator_receives_only_compatible_entries() {
     newer.found().await.unwrap();
     assert!(newer.wait_for_leader(Duration::from_secs(10)).await);
     let node = NodeId::from_bits(7);
-    let admit = Command::AdmitNode {
-        id: node,
-        name: "mini-7".into(),
-        now_s: 1,
-    };
+    let admit = Command::AdmitNode { id: node, name: "mini-7".into(), now_s: 1 };
     for command in [Command::Found(ClusterId::from_bits(1)), admit] {
         assert_eq!(newer.write(command).await.unwrap(), Reply::Done);
     }
@@ -115,38 +100,25 @@ async fn older_coordinator_receives_only_compatible_entries() {
     newer.change_members(MemberChange::AddLearner(2)).await.unwrap();
     let mut seen = older.state();
     let caught_up = seen.wait_for(|state| state.nodes.contains_key(&node));
-    tokio::time::timeout(Duration::from_secs(10), caught_up)
-        .await
-        .expect("it catches up")
-        .unwrap();
+    tokio::time::timeout(Duration::from_secs(10), caught_up).await.expect("it catches up").unwrap();
 
     let set_aliases = Command::SetAliases(Revision {
-        set: Aliases {
-            version: 1,
-            ..Aliases::default()
-        },
+        set: Aliases { version: 1, ..Aliases::default() },
         by: "admin".into(),
         at_s: 1,
     });
     let batch = Command::from(BatchCommand::Prune { now_s: 1 });
     for (replica, command) in [(&newer, &set_aliases), (&older, &set_aliases), (&newer, &batch)] {
         let refused = replica.write(command.clone()).await.unwrap();
-        assert!(
-            matches!(&refused, Reply::Refused(why) if why.contains("coordinator 2")),
-            "{refused:?}"
-        );
+        assert!(matches!(&refused, Reply::Refused(why) if why.contains("coordinator 2")), "{refused:?}");
     }
     // Commands that it knows still work.
-    let renamed = Command::RenameNode {
-        node,
-        name: "mini 8".into(),
-    };
+    let renamed = Command::RenameNode { node, name: "mini 8".into() };
     assert_eq!(newer.write(renamed).await.unwrap(), Reply::Done);
     assert!(*wire.sent.lock().unwrap() > 0);
     assert!(*wire.snapshots.lock().unwrap() > 0, "it got the log only");
 
-    wire.version
-        .store(pomona_wire::stored::VERSION.into(), Ordering::Relaxed);
+    wire.version.store(pomona_wire::stored::VERSION.into(), Ordering::Relaxed);
     assert_eq!(older.write(set_aliases).await.unwrap(), Reply::Done);
     assert!(older.state().borrow().aliases.current().is_some());
     for replica in [newer, older] {

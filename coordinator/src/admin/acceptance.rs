@@ -16,19 +16,11 @@ use super::versioned::reject_problems;
 use super::{Admin, AdminCaller, AdminError, Routes, conflict, knobs, not_found, unavailable};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::LIST_STEPS, steps)
-        .add(&api::ADD_STEP, add_step)
-        .add(&api::RENEW_TRIAL, renew)
+    Routes::new().add(&api::LIST_STEPS, steps).add(&api::ADD_STEP, add_step).add(&api::RENEW_TRIAL, renew)
 }
 
 async fn steps(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Vec<Value>, AdminError> {
-    admin
-        .peers
-        .ledger()
-        .call(Ledger::steps)
-        .await
-        .map_err(unavailable)
+    admin.peers.ledger().call(Ledger::steps).await.map_err(unavailable)
 }
 
 async fn add_step(admin: AdminCaller, []: [String; 0], step: Value) -> Result<Empty, AdminError> {
@@ -46,9 +38,7 @@ async fn renew(
         reject_problems(&knobs.problems())?;
     }
     let with_laptops = laptops.parse().ok();
-    let view = (trial.stage != TrialStage::Over)
-        .then(|| view(&admin, &model, with_laptops))
-        .transpose()?;
+    let view = (trial.stage != TrialStage::Over).then(|| view(&admin, &model, with_laptops)).transpose()?;
     let mut nodes = admin.backend.sessions.all();
     let request = StreamRequest::TryKnobs(Box::new(trial));
     nodes.retain(|id, _| view.as_ref().is_none_or(|view| view.nodes.contains_key(id)));
@@ -73,10 +63,7 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
     for (id, connected) in admin.backend.sessions.all() {
         if let Some((_, report)) = connected.report()
             && let Some(record) = state.nodes.get(&id)
-            && report
-                .engine
-                .as_ref()
-                .is_some_and(|engine| engine.models.contains_key(&model.name))
+            && report.engine.as_ref().is_some_and(|engine| engine.models.contains_key(&model.name))
         {
             let node = TrialNode {
                 name: record.name.clone(),
@@ -92,11 +79,5 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
     if let Some(why) = trial_forbidden(&state, |node| nodes.contains_key(node)) {
         return Err(conflict(why));
     }
-    Ok(TrialView {
-        knobs: knobs::in_force(admin, &state)?,
-        slos: state.slos.in_force(),
-        model,
-        pools,
-        nodes,
-    })
+    Ok(TrialView { knobs: knobs::in_force(admin, &state)?, slos: state.slos.in_force(), model, pools, nodes })
 }

@@ -16,11 +16,7 @@ pub(super) fn routes() -> Routes {
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<ModelAliases, AdminError> {
     let state = current(&admin).await?;
     let now = state.aliases.in_force();
-    Ok(ModelAliases {
-        version: now.version,
-        aliases: now.models,
-        history: history(&state.aliases),
-    })
+    Ok(ModelAliases { version: now.version, aliases: now.models, history: history(&state.aliases) })
 }
 
 async fn change(
@@ -35,11 +31,7 @@ async fn change(
         let Some(model) = model else {
             if set.models.remove(&pattern).is_none() {
                 let known = set.models.keys().map(AliasPattern::as_str);
-                return Err(bad_request(unknown_name(
-                    "alias pattern",
-                    pattern.as_str(),
-                    known,
-                )));
+                return Err(bad_request(unknown_name("alias pattern", pattern.as_str(), known)));
             }
             continue;
         };

@@ -18,12 +18,7 @@ async fn attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attent
     let certificate_expires_s = expiry.await.ok().flatten();
     let status = status::whole(&admin).await;
     let tickets = Vec::from(admin.backend.replica.known().gates.tickets.clone());
-    Ok(Attention::of(Facts {
-        status: &status,
-        tickets: &tickets,
-        certificate_expires_s,
-        now_s: wall_s(),
-    }))
+    Ok(Attention::of(Facts { status: &status, tickets: &tickets, certificate_expires_s, now_s: wall_s() }))
 }
 
 /// Reads the files each time, as the endpoint reloads them when they change.

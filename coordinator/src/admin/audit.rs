@@ -32,17 +32,9 @@ async fn entries(chain: Chain, caller: AdminCaller) -> Result<Vec<AuditEntry>, A
 /// Audits an action that changes no replicated state. It only logs a failure, because these actions must also work
 /// beside an older coordinator, and `listen` without a majority.
 pub(super) async fn record_action(caller: &AdminCaller, action: &str, subject: String, detail: String) {
-    let record = AuditRecord {
-        by: caller.by.clone(),
-        action: action.to_owned(),
-        subject,
-        detail,
-        at_s: wall_s(),
-    };
-    let audited = Command::Audited(Box::new(Audited {
-        record: record.clone(),
-        command: Command::NoOp,
-    }));
+    let record =
+        AuditRecord { by: caller.by.clone(), action: action.to_owned(), subject, detail, at_s: wall_s() };
+    let audited = Command::Audited(Box::new(Audited { record: record.clone(), command: Command::NoOp }));
     let outcome = caller.backend.replica.write(audited).await;
     if !matches!(outcome, Ok(Reply::Done)) {
         tracing::warn!(?record, ?outcome, "an action is missing from the audit log");
@@ -52,13 +44,7 @@ pub(super) async fn record_action(caller: &AdminCaller, action: &str, subject: S
 /// Audit record of a command, with the names that nodes and keys had before it.
 pub(crate) fn record_of(state: &ClusterState, command: &Command, by: &str) -> AuditRecord {
     let (action, subject, detail) = describe(state, command);
-    AuditRecord {
-        by: by.to_owned(),
-        action: action.to_owned(),
-        subject,
-        detail,
-        at_s: wall_s(),
-    }
+    AuditRecord { by: by.to_owned(), action: action.to_owned(), subject, detail, at_s: wall_s() }
 }
 
 /// The action, subject and detail of an audit record.
@@ -194,30 +180,16 @@ mod tests {
     fn an_audit_record_names_its_subject_and_holds_no_secret() {
         let id = KeyId::from_bits(7);
         let record = KeyRecord::new("ci", KeyHash([0xab; 32]), 5);
-        let make = Command::MakeKey {
-            id,
-            record: Box::new(record.clone()),
-        };
+        let make = Command::MakeKey { id, record: Box::new(record.clone()) };
         let mut state = ClusterState::default();
         let made = record_of(&state, &make, "ann");
         assert_eq!((made.by.as_str(), made.action.as_str()), ("ann", "key.create"));
-        assert!(
-            made.subject.starts_with("ci ") && !made.detail.contains("171"),
-            "{made:?}"
-        );
+        assert!(made.subject.starts_with("ci ") && !made.detail.contains("171"), "{made:?}");
         state.keys.keys.insert(id, record);
-        let rotate = Command::RotateKey {
-            id,
-            secret: KeyHash([0xab; 32]),
-            grace_until_s: 9,
-            now_s: 5,
-        };
+        let rotate = Command::RotateKey { id, secret: KeyHash([0xab; 32]), grace_until_s: 9, now_s: 5 };
         for command in [rotate, Command::RevokeKey(id)] {
             let record = record_of(&state, &command, "ann");
-            assert!(
-                record.subject.starts_with("ci ") && !record.detail.contains("171"),
-                "{record:?}"
-            );
+            assert!(record.subject.starts_with("ci ") && !record.detail.contains("171"), "{record:?}");
         }
     }
 }

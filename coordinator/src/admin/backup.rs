@@ -19,9 +19,7 @@ async fn copy(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Empty, Admi
         replica.copy_to(&folder).map_err(|error| format!("{error:#}"))
     });
     copied.await.map_err(unavailable)?.map_err(|why| {
-        unavailable(format!(
-            "cannot copy the databases ({why}): check the free space in the state folder"
-        ))
+        unavailable(format!("cannot copy the databases ({why}): check the free space in the state folder"))
     })?;
     Ok(Empty {})
 }

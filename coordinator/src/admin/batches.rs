@@ -22,11 +22,7 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn cancel(admin: AdminCaller, [text]: [String; 1], (): ()) -> Result<ListedJob, AdminError> {
-    let unknown = || {
-        not_found(format!(
-            "there is no job `{text:.64}`: see `pomona batch list --all`"
-        ))
-    };
+    let unknown = || not_found(format!("there is no job `{text:.64}`: see `pomona batch list --all`"));
     let state = current(&admin).await?;
     let mut jobs = state.batches.jobs.iter();
     let found = jobs.find(|(id, job)| BatchId::from_public(&text, job.spec.dialect) == Some(**id));
@@ -45,11 +41,7 @@ pub(super) async fn remove_owner(
 ) -> Result<Removal, AdminError> {
     let deleted = BatchData::of(&admin.backend.replica.known(), |other| other == owner);
     let Changed { changed } = write(admin, command).await?;
-    Ok(Removal {
-        changed,
-        deleted,
-        kept: BatchData::default(),
-    })
+    Ok(Removal { changed, deleted, kept: BatchData::default() })
 }
 
 /// Leaves a node's jobs with the coordinator on its machine. A failure must not hold up the node's revocation.
@@ -69,13 +61,9 @@ pub(super) async fn give_to_coordinator(admin: &AdminCaller, node: NodeId) {
 pub(super) fn lost_with(admin: &AdminCaller, node: NodeId) -> BatchData {
     let replica = &admin.backend.replica;
     let state = replica.known();
-    let can_give = replica
-        .too_new(&Command::GiveBatchesToCoordinator(node))
-        .is_none();
+    let can_give = replica.too_new(&Command::GiveBatchesToCoordinator(node)).is_none();
     if can_give && state.coordinator_beside(node).is_some() {
         return BatchData::default();
     }
-    BatchData::of(&state, |owner| {
-        owner == BatchOwner::Keyless(IngressId::Node(node))
-    })
+    BatchData::of(&state, |owner| owner == BatchOwner::Keyless(IngressId::Node(node)))
 }

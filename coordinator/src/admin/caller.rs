@@ -26,10 +26,7 @@ impl AdminCaller {
 
     /// The same author, for undoing a temporary change. That has to work after the author's grant is revoked.
     pub(super) fn for_cleanup(self) -> Self {
-        Self {
-            origin: Caller::Local,
-            ..self
-        }
+        Self { origin: Caller::Local, ..self }
     }
 }
 
@@ -41,27 +38,19 @@ impl FromRequestParts<Admin> for AdminCaller {
         let origin = parts.extensions.get::<Caller>().copied().unwrap_or(Caller::Local);
         let mut state = admin.backend.replica.known();
         if origin != Caller::Local {
-            let route = parts
-                .extensions
-                .get::<Route>()
-                .ok_or_else(AdminError::unknown_route)?;
+            let route = parts.extensions.get::<Route>().ok_or_else(AdminError::unknown_route)?;
             // A coordinator that lags or is cut off must not honour a revoked grant.
             if matches!(route.access, Access::Operator | Access::OwnNode) {
                 state = current(admin).await?;
             }
             origin.authorize(&state, route, parts.uri.path())?;
         }
-        let user = parts
-            .headers
-            .get(USER_HEADER)
-            .and_then(|value| value.to_str().ok());
+        let user = parts.headers.get(USER_HEADER).and_then(|value| value.to_str().ok());
         Ok(Self {
             admin: admin.clone(),
             origin,
             role: origin.role(&state),
-            by: origin
-                .audit_name(&state)
-                .unwrap_or_else(|| user.unwrap_or_default().to_owned()),
+            by: origin.audit_name(&state).unwrap_or_else(|| user.unwrap_or_default().to_owned()),
         })
     }
 }

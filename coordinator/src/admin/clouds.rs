@@ -79,11 +79,7 @@ fn shown(admin: &Admin, state: &ClusterState, name: &CloudName, now_s: u64) -> C
         in_flight: client.and_then(|client| Some(client.ok()?.under_way())),
         models,
         approval,
-        month: MonthlyUse {
-            money: month.money.to_string(),
-            tokens: month.tokens,
-            requests: month.requests,
-        },
+        month: MonthlyUse { money: month.money.to_string(), tokens: month.tokens, requests: month.requests },
     }
 }
 
@@ -103,15 +99,11 @@ async fn approve(
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("add [cloud.{cloud}] to its configuration, and restart it"),
         };
-        return Err(bad_request(format!(
-            "`{cloud}` is not configured on this coordinator: {advice}"
-        )));
+        return Err(bad_request(format!("`{cloud}` is not configured on this coordinator: {advice}")));
     };
     let mut prices = here.models.values().filter_map(|model| model.prices);
     if money.is_none() && prices.any(|prices| prices != Prices::default()) {
-        return Err(bad_request(format!(
-            "`{cloud}` has prices: give it a ceiling with --money"
-        )));
+        return Err(bad_request(format!("`{cloud}` has prices: give it a ceiling with --money")));
     }
     let now_s = wall_s();
     // A ceiling below what the month has cost would block the cloud, even for models without prices.
@@ -134,9 +126,7 @@ async fn revoke(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Chang
     if let Some(near) = nearest(&name, state.clouds.approvals.keys().map(CloudName::as_str))
         && !state.clouds.approvals.contains_key(&cloud)
     {
-        return Err(conflict(format!(
-            "`{cloud}` is not approved: did you mean `{near}`?"
-        )));
+        return Err(conflict(format!("`{cloud}` is not approved: did you mean `{near}`?")));
     }
     write(&admin, Command::RevokeCloud(cloud)).await
 }
@@ -146,12 +136,7 @@ async fn set_budget(
     [key]: [String; 1],
     budget: BudgetRequest,
 ) -> Result<Changed, AdminError> {
-    let monthly = budget
-        .monthly
-        .as_deref()
-        .map(str::parse::<Money>)
-        .transpose()
-        .map_err(bad_request)?;
+    let monthly = budget.monthly.as_deref().map(str::parse::<Money>).transpose().map_err(bad_request)?;
     let (_, key) = keys::find(&admin, &key).await?;
     write(&admin, Command::SetBudget { key, monthly }).await
 }

@@ -25,11 +25,8 @@ fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<Coordin
 }
 
 async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Retirement, AdminError> {
-    let invalid = |_| {
-        bad_request(format!(
-            "`{number}` is not a coordinator's number; see `pomona coordinator list`"
-        ))
-    };
+    let invalid =
+        |_| bad_request(format!("`{number}` is not a coordinator's number; see `pomona coordinator list`"));
     let number: u64 = number.parse().map_err(invalid)?;
     if let Some(why) = admin.blobs.refuses_removal(number).await {
         return Err(conflict(why));
@@ -38,11 +35,7 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
     let replica = &admin.backend.replica;
     let is_move = admin.origin == Caller::Local && number == replica.number();
     // Only the machine itself knows a node that has not started yet.
-    let own = admin
-        .authority_folder
-        .parent()
-        .filter(|_| is_move)
-        .and_then(own_node);
+    let own = admin.authority_folder.parent().filter(|_| is_move).and_then(own_node);
     let own = own.filter(|node| !state.revoked.contains_key(node));
     let heir = own.or_else(|| state.node_beside(number));
     let owner = BatchOwner::Keyless(IngressId::Coordinator(number));
@@ -70,11 +63,7 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
         true => (data, BatchData::default()),
         false => (BatchData::default(), data),
     };
-    let removal = Removal {
-        changed,
-        deleted,
-        kept,
-    };
+    let removal = Removal { changed, deleted, kept };
     Ok(Retirement { removal, handover })
 }
 
@@ -103,11 +92,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 round_trip_ms: round_trip.map(|trip| trip.as_millis() as u64),
                 this,
                 stopped,
-                stored_version: if this {
-                    Some(u16::from(STORED))
-                } else {
-                    peers.version(*number)
-                },
+                stored_version: if this { Some(u16::from(STORED)) } else { peers.version(*number) },
             }
         })
         .collect()

@@ -8,9 +8,7 @@ use super::membership::{find, token_id};
 use super::{AdminCaller, AdminError, Routes, write};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::DIAL_TOKEN, dial_token)
-        .add(&api::DIAL_NODE, dial_node)
+    Routes::new().add(&api::DIAL_TOKEN, dial_token).add(&api::DIAL_NODE, dial_node)
 }
 
 async fn dial_token(

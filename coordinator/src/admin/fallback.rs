@@ -14,27 +14,16 @@ pub(super) fn routes() -> Routes {
 }
 
 fn lists(set: &Fallbacks) -> Lists {
-    let list = |class| {
-        (
-            class,
-            set.class(class).0.iter().map(ToString::to_string).collect(),
-        )
-    };
+    let list = |class| (class, set.class(class).0.iter().map(ToString::to_string).collect());
     Class::ALL.into_iter().map(list).collect()
 }
 
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<FallbackLists, AdminError> {
     let state = current(&admin).await?;
-    let history = state.fallbacks.0.iter().map(|made| ListsVersion {
-        version: version(made),
-        lists: lists(&made.set),
-    });
+    let history =
+        state.fallbacks.0.iter().map(|made| ListsVersion { version: version(made), lists: lists(&made.set) });
     let now = state.fallbacks.in_force();
-    Ok(FallbackLists {
-        version: now.version,
-        lists: lists(&now),
-        history: history.collect(),
-    })
+    Ok(FallbackLists { version: now.version, lists: lists(&now), history: history.collect() })
 }
 
 async fn change(admin: AdminCaller, []: [String; 0], change: Change<String>) -> Result<Changed, AdminError> {

@@ -18,10 +18,7 @@ use tokio::sync::watch;
 use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SHOW, show)
-        .stream(&api::EVENTS, events)
-        .add(&api::CLOSE_TICKET, close)
+    Routes::new().add(&api::SHOW, show).stream(&api::EVENTS, events).add(&api::CLOSE_TICKET, close)
 }
 
 fn name(state: &ClusterState, node: NodeId) -> Option<String> {
@@ -83,9 +80,8 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Gates, Admi
     let state = current(&admin).await?;
     let (book, now_s) = (&state.gates, wall_s());
     let open = book.open.iter();
-    let open = open
-        .flat_map(|(node, gates)| gates.iter().map(move |gate| (*node, gate)))
-        .map(|(node, ((gate, model), open))| OpenGate {
+    let open = open.flat_map(|(node, gates)| gates.iter().map(move |gate| (*node, gate))).map(
+        |(node, ((gate, model), open))| OpenGate {
             node,
             name: name(&state, node),
             gate: *gate,
@@ -94,7 +90,8 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Gates, Admi
             since_s: open.since_s,
             reason: open.reason.clone(),
             relocates: open.relocates.clone(),
-        });
+        },
+    );
     let kills = book.kills.iter();
     let kills = kills
         .flat_map(|(node, kills)| kills.within_week(now_s).map(move |kills| (*node, kills)))

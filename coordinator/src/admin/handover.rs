@@ -65,11 +65,7 @@ async fn grant(admin: &AdminCaller, node: NodeId) -> Result<String, String> {
     }
     let mut problem = String::new();
     for name in [admin.by.as_str(), FALLBACK_OPERATOR] {
-        let command = Command::GrantFormerCoordinator {
-            node,
-            name: name.to_owned(),
-            now_s: wall_s(),
-        };
+        let command = Command::GrantFormerCoordinator { node, name: name.to_owned(), now_s: wall_s() };
         match write(admin, command).await {
             Ok(_) => return Ok(name.to_owned()),
             Err(error) => problem = error.to_string(),

@@ -12,9 +12,7 @@ use super::{AdminCaller, AdminError, Routes, bad_request, not_found};
 pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::HISTORY, history)
-        .add(&api::OF_NODE, |admin: AdminCaller, parameters, ()| {
-            ready(of_node(&admin, &parameters))
-        })
+        .add(&api::OF_NODE, |admin: AdminCaller, parameters, ()| ready(of_node(&admin, &parameters)))
 }
 
 fn history(admin: AdminCaller, [series, span_s]: [String; 2], (): ()) -> Ready<Result<History, AdminError>> {
@@ -33,9 +31,7 @@ fn of_node(admin: &AdminCaller, [node, series, span_s]: &[String; 3]) -> Result<
 }
 
 fn response(admin: &AdminCaller, series: Series, nodes: Vec<(NodeId, Vec<Point>)>) -> History {
-    let nodes = nodes
-        .into_iter()
-        .map(|(node, points)| (node, points.iter().map(point).collect()));
+    let nodes = nodes.into_iter().map(|(node, points)| (node, points.iter().map(point).collect()));
     History {
         series: series.name().to_owned(),
         fields: HistoryPoint::FIELDS.map(str::to_owned).into(),
@@ -45,22 +41,10 @@ fn response(admin: &AdminCaller, series: Series, nodes: Vec<(NodeId, Vec<Point>)
 }
 
 fn parse(series: &str, span_s: &str) -> Result<(Series, u64), AdminError> {
-    let invalid = |_| {
-        bad_request(format!(
-            "invalid time span `{span_s}`: use a whole number of seconds"
-        ))
-    };
-    Ok((
-        series.parse().map_err(bad_request)?,
-        span_s.parse().map_err(invalid)?,
-    ))
+    let invalid = |_| bad_request(format!("invalid time span `{span_s}`: use a whole number of seconds"));
+    Ok((series.parse().map_err(bad_request)?, span_s.parse().map_err(invalid)?))
 }
 
 fn point(point: &Point) -> HistoryPoint {
-    HistoryPoint {
-        age_s: point.age_s,
-        step_s: point.step_s,
-        mean: point.mean,
-        max: point.max,
-    }
+    HistoryPoint { age_s: point.age_s, step_s: point.step_s, mean: point.mean, max: point.max }
 }

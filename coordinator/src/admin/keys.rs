@@ -66,20 +66,13 @@ fn apply_checked(
     catalogue: &[&str],
 ) -> Result<Vec<ModelName>, String> {
     let named = |terms: &KeyTerms| -> BTreeSet<ModelName> {
-        terms
-            .models
-            .iter()
-            .chain(terms.of_models.keys())
-            .cloned()
-            .collect()
+        terms.models.iter().chain(terms.of_models.keys()).cloned().collect()
     };
     let (before, allows_missing) = (named(terms), change.allow_missing_models);
     apply(change, terms)?;
     let mut missing = Vec::from_iter(named(terms));
     missing.retain(|model| !before.contains(model) && !catalogue.contains(&model.as_str()));
-    let misspelt = missing
-        .iter()
-        .find_map(|model| Some((model, misspelling_of(model.as_str(), catalogue)?)));
+    let misspelt = missing.iter().find_map(|model| Some((model, misspelling_of(model.as_str(), catalogue)?)));
     match misspelt {
         Some((model, near)) if !allows_missing => Err(format!(
             "{} For a model that you will pull later, add --allow-missing-model",
@@ -105,10 +98,7 @@ async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<Crea
         terms,
         ..KeyRecord::new(&new.name, secret.hash(), now_s)
     };
-    let command = Command::MakeKey {
-        id,
-        record: Box::new(record.clone()),
-    };
+    let command = Command::MakeKey { id, record: Box::new(record.clone()) };
     if state.keys.keys.values().all(|other| other.name != record.name) {
         make_room(&admin, &state).await;
     }
@@ -140,9 +130,7 @@ fn keys_to_revoke(state: &ClusterState, now_s: u64) -> Vec<KeyId> {
     let ends = keys.iter().filter_map(|(id, key)| Some((key.expires_s?, *id)));
     let expired: BTreeSet<_> = ends.filter(|(end_s, _)| *end_s <= now_s).collect();
     let ids = expired.into_iter().map(|(_, id)| id);
-    ids.filter(|id| !state.batches.has_owner(BatchOwner::Key(*id)))
-        .take(REVOKED_AT_ONCE)
-        .collect()
+    ids.filter(|id| !state.batches.has_owner(BatchOwner::Key(*id))).take(REVOKED_AT_ONCE).collect()
 }
 
 async fn rotate(
@@ -161,16 +149,10 @@ async fn rotate(
     };
     let record = &state.keys.keys[&id];
     if record.expires_s.is_some_and(|end_s| end_s <= now_s) {
-        return Err(conflict(
-            "this key has expired: create another one with `pomona key create`",
-        ));
+        return Err(conflict("this key has expired: create another one with `pomona key create`"));
     }
     write_secret(&admin, command, &secret).await?;
-    Ok(RotatedKey {
-        id,
-        name: record.name.clone(),
-        secret: secret.to_string(),
-    })
+    Ok(RotatedKey { id, name: record.name.clone(), secret: secret.to_string() })
 }
 
 async fn change(
@@ -182,10 +164,7 @@ async fn change(
     let mut terms = Box::new(state.keys.keys[&id].terms.clone());
     let missing_models = apply_checked(change, &mut terms, &model_names(&state)).map_err(bad_request)?;
     let Changed { changed } = write(&admin, Command::ChangeKey { id, terms }).await?;
-    Ok(ChangedKey {
-        changed,
-        missing_models,
-    })
+    Ok(ChangedKey { changed, missing_models })
 }
 
 async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Removal, AdminError> {
@@ -196,9 +175,7 @@ async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Remova
 async fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Vec<Key>, AdminError> {
     let state = current(&admin).await?;
     let (keys, now_s) = (state.keys.keys.iter(), wall_s());
-    Ok(keys
-        .map(|(id, record)| shown(*id, record, &state.keys.spent, now_s))
-        .collect())
+    Ok(keys.map(|(id, record)| shown(*id, record, &state.keys.spent, now_s)).collect())
 }
 
 fn shown(id: KeyId, record: &KeyRecord, spent: &BTreeMap<Account, Windows>, now_s: u64) -> Key {
@@ -212,10 +189,7 @@ fn shown(id: KeyId, record: &KeyRecord, spent: &BTreeMap<Account, Windows>, now_
         expires_s: record.expires_s,
         grace_until_s: grace_until_s.filter(|until_s| *until_s > now_s),
         terms: record.terms.clone(),
-        spent: KeyUse {
-            minute: spent.minute(now_s),
-            day: spent.day(now_s),
-        },
+        spent: KeyUse { minute: spent.minute(now_s), day: spent.day(now_s) },
     }
 }
 
@@ -226,10 +200,9 @@ async fn write_secret(
     secret: &KeySecret,
 ) -> Result<Changed, AdminError> {
     write(admin, command).await.map_err(|error| match error.code {
-        ErrorCode::Unavailable | ErrorCode::NoQuorum => AdminError::new(
-            error.code,
-            format!("{error}. If it was done, this is the key: {secret}"),
-        ),
+        ErrorCode::Unavailable | ErrorCode::NoQuorum => {
+            AdminError::new(error.code, format!("{error}. If it was done, this is the key: {secret}"))
+        }
         _ => error,
     })
 }
@@ -237,12 +210,7 @@ async fn write_secret(
 pub(super) async fn find(admin: &Admin, text: &str) -> Result<(Arc<ClusterState>, KeyId), AdminError> {
     let state = current(admin).await?;
     let names = state.keys.keys.values().map(|record| &record.name);
-    let unknown = || {
-        not_found(format!(
-            "{} (see `pomona key list`)",
-            unknown_name("key", text, names)
-        ))
-    };
+    let unknown = || not_found(format!("{} (see `pomona key list`)", unknown_name("key", text, names)));
     let id = state.keys.find(text).ok_or_else(unknown)?;
     Ok((state, id))
 }
@@ -265,10 +233,7 @@ mod tests {
             state.keys.keys.insert(id(nth), record);
         }
         assert!(keys_to_revoke(&state, 0).is_empty());
-        assert_eq!(
-            keys_to_revoke(&state, 2),
-            [1, 2].map(|nth| id(limits::KEYS - nth))
-        );
+        assert_eq!(keys_to_revoke(&state, 2), [1, 2].map(|nth| id(limits::KEYS - nth)));
         assert_eq!(keys_to_revoke(&state, u64::MAX).len(), REVOKED_AT_ONCE);
     }
 
@@ -280,10 +245,7 @@ mod tests {
             "limits":{"rpm":5,"org/a:tokens_per_day":100}}"#;
         apply(parse(first)?, &mut terms)?;
         assert_eq!(terms.problem(), None);
-        assert_eq!(
-            (terms.class, terms.private),
-            (Some(pomona_common::Class::Batch), true)
-        );
+        assert_eq!((terms.class, terms.private), (Some(pomona_common::Class::Batch), true));
         assert_eq!(terms.limits.requests_per_minute, Some(5));
         let before = terms.clone();
         apply(parse("{}")?, &mut terms)?;
@@ -292,11 +254,7 @@ mod tests {
             "limits":{"requests_per_minute":null,"org/a:tokens_per_day":null}}"#;
         apply(parse(lift)?, &mut terms)?;
         assert_eq!(terms, KeyTerms::default());
-        for wrong in [
-            r#"{"class":"fast"}"#,
-            r#"{"limits":{"speed":1}}"#,
-            r#"{"limits":{"a b:rpm":1}}"#,
-        ] {
+        for wrong in [r#"{"class":"fast"}"#, r#"{"limits":{"speed":1}}"#, r#"{"limits":{"a b:rpm":1}}"#] {
             assert!(apply(parse(wrong)?, &mut terms).is_err(), "{wrong}");
         }
         Ok(())
@@ -319,18 +277,11 @@ mod tests {
             assert!(why.contains(&format!("did you mean `{near}`?")), "{why}");
         }
         let mut terms = KeyTerms::default();
-        assert_eq!(
-            run(&mut terms, r#"{"models":["tiny","gemma"]}"#).unwrap(),
-            ["gemma"]
-        );
+        assert_eq!(run(&mut terms, r#"{"models":["tiny","gemma"]}"#).unwrap(), ["gemma"]);
         let forced = r#"{"models":["tinyy"],"allow_missing_models":true}"#;
         assert_eq!(run(&mut terms, forced).unwrap(), ["tinyy"]);
         let sibling = r#"{"models":["org/qwen3-4b"]}"#;
         assert_eq!(run(&mut terms, sibling).unwrap(), ["org/qwen3-4b"]);
-        assert!(
-            run(&mut terms, r#"{"limits":{"org/qwen3-4b:rpm":5}}"#)
-                .unwrap()
-                .is_empty()
-        );
+        assert!(run(&mut terms, r#"{"limits":{"org/qwen3-4b:rpm":5}}"#).unwrap().is_empty());
     }
 }

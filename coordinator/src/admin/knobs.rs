@@ -29,13 +29,8 @@ async fn change(admin: AdminCaller, []: [String; 0], change: KnobChange) -> Resu
         None => in_force(&admin, &state)?,
         version => base_set(&state.knobs, version)?,
     };
-    if change
-        .parent
-        .is_some_and(|parent| parent != state.knobs.next() - 1)
-    {
-        return Err(conflict(
-            "the knobs were changed meanwhile: see `pomona knobs show`, and try again",
-        ));
+    if change.parent.is_some_and(|parent| parent != state.knobs.next() - 1) {
+        return Err(conflict("the knobs were changed meanwhile: see `pomona knobs show`, and try again"));
     }
     for (name, value) in &change.set {
         set.set(name, *value).map_err(bad_request)?;
@@ -73,10 +68,7 @@ fn before(admin: &Admin, state: &ClusterState) -> Vec<KnobSet> {
     let nodes = admin.backend.sessions.all().into_values();
     for configured in nodes.filter_map(|connected| connected.configured()) {
         // Configured knobs were not agreed on, so their version means nothing.
-        let configured = KnobSet {
-            version: 0,
-            ..configured
-        };
+        let configured = KnobSet { version: 0, ..configured };
         if !before.contains(&configured) {
             before.push(configured);
         }

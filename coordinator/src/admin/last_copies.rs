@@ -16,9 +16,7 @@ use crate::inventory::inventory;
 const DRAIN_MAX_S: u64 = 24 * 3600;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SET_AVAILABILITY, set_availability)
-        .add(&api::HOLDINGS, holdings)
+    Routes::new().add(&api::SET_AVAILABILITY, set_availability).add(&api::HOLDINGS, holdings)
 }
 
 /// The models that only nodes store which are drained, or whose lease ends soon.
@@ -62,10 +60,7 @@ async fn holdings(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Nod
     let engine = report.as_ref().and_then(|(_, report)| report.engine.as_ref());
     let loaded = engine.into_iter().flat_map(|engine| engine.models.keys());
     let target = state.plan.nodes.get(&node).into_iter();
-    let models: BTreeSet<_> = target
-        .flat_map(|target| target.models.keys())
-        .chain(loaded)
-        .collect();
+    let models: BTreeSet<_> = target.flat_map(|target| target.models.keys()).chain(loaded).collect();
     let mut last_copies = lost_with(&admin, node);
     if admin.rented_node().is_some() {
         for copy in &mut last_copies {
@@ -100,9 +95,9 @@ async fn set_availability(
     let availability = match change {
         AvailabilityChange::Open => Availability::Open,
         AvailabilityChange::Cordoned => Availability::Cordoned,
-        AvailabilityChange::Draining { within_s } if within_s <= DRAIN_MAX_S => Availability::Draining {
-            until_s: wall_s() + within_s,
-        },
+        AvailabilityChange::Draining { within_s } if within_s <= DRAIN_MAX_S => {
+            Availability::Draining { until_s: wall_s() + within_s }
+        }
         AvailabilityChange::Draining { .. } => {
             return Err(bad_request(format!(
                 "a drain takes a day at most: give up to {DRAIN_MAX_S} seconds"

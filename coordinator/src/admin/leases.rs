@@ -10,10 +10,7 @@ use super::membership::find;
 use super::{AdminCaller, AdminError, Routes, current, write};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SET, set)
-        .add(&api::REMOVE, remove)
-        .add(&api::EVICT, evict)
+    Routes::new().add(&api::SET, set).add(&api::REMOVE, remove).add(&api::EVICT, evict)
 }
 
 async fn set(admin: AdminCaller, [node]: [String; 1], terms: LeaseTerms) -> Result<Changed, AdminError> {

@@ -49,15 +49,11 @@ async fn create_token(
         return Err(bad_request("a token's lifetime must be 1 second to 24 hours"));
     }
     if request.operator.is_some() && request.lease.is_some() {
-        return Err(bad_request(
-            "an operator's machine cannot have a lease: leave out one of the two",
-        ));
+        return Err(bad_request("an operator's machine cannot have a lease: leave out one of the two"));
     }
     let uses = request.uses.filter(|uses| *uses != 1);
     if request.operator.is_some() && uses.is_some() {
-        return Err(bad_request(
-            "an operator's token admits only one machine: create one for each",
-        ));
+        return Err(bad_request("an operator's token admits only one machine: create one for each"));
     }
     let secret = JoinToken::draw(admin.authority.cluster(), admin.authority.print()).map_err(unavailable)?;
     let (id, now_s) = (secret.id(), wall_s());
@@ -71,25 +67,9 @@ async fn create_token(
     let details = details(id, &token, request.operator.clone(), uses);
     let lease = request.lease.map(|terms| terms.starting_at(latest_s()));
     let command = match (request.operator, uses) {
-        (Some(operator), _) => Command::OpenOperatorToken {
-            id,
-            token,
-            operator,
-            now_s,
-        },
-        (None, Some(uses)) => Command::OpenMultiUseToken {
-            id,
-            token,
-            uses,
-            lease,
-            now_s,
-        },
-        (None, None) => Command::OpenToken {
-            id,
-            token,
-            lease,
-            now_s,
-        },
+        (Some(operator), _) => Command::OpenOperatorToken { id, token, operator, now_s },
+        (None, Some(uses)) => Command::OpenMultiUseToken { id, token, uses, lease, now_s },
+        (None, None) => Command::OpenToken { id, token, lease, now_s },
     };
     write(&admin, command).await?;
     Ok(CreatedToken {
@@ -113,14 +93,13 @@ fn details(id: TokenId, token: &TokenRecord, operator: Option<String>, uses_left
 async fn list_tokens(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Vec<Token>, AdminError> {
     let state = current(&admin).await?;
     let now_s = wall_s();
-    let open = state
-        .tokens
-        .iter()
-        .filter(|(_, token)| token.expires_s > now_s && token.used_by.is_none())
-        .map(|(id, token)| {
-            let uses_left = state.token_uses.get(id).map(TokenUses::left);
-            details(*id, token, state.operators.of_tokens.get(id).cloned(), uses_left)
-        });
+    let open =
+        state.tokens.iter().filter(|(_, token)| token.expires_s > now_s && token.used_by.is_none()).map(
+            |(id, token)| {
+                let uses_left = state.token_uses.get(id).map(TokenUses::left);
+                details(*id, token, state.operators.of_tokens.get(id).cloned(), uses_left)
+            },
+        );
     Ok(open.collect())
 }
 
@@ -129,8 +108,7 @@ async fn revoke_token(admin: AdminCaller, [id]: [String; 1], (): ()) -> Result<C
 }
 
 pub(super) fn token_id(text: &str) -> Result<TokenId, AdminError> {
-    text.parse()
-        .map_err(|_| bad_request("invalid token id: `pomona token list` shows the ids"))
+    text.parse().map_err(|_| bad_request("invalid token id: `pomona token list` shows the ids"))
 }
 
 async fn listen(
@@ -238,23 +216,14 @@ mod tests {
     #[test]
     fn nodes_resolve_by_name_or_id_prefix() {
         let mut state = ClusterState::default();
-        for (bits, name) in [
-            (0xabcd_1234u128 << 96, "studio"),
-            (0xabcd_5678u128 << 96, "abcd1234"),
-        ] {
-            let record = NodeRecord {
-                name: name.into(),
-                ..NodeRecord::default()
-            };
+        for (bits, name) in [(0xabcd_1234u128 << 96, "studio"), (0xabcd_5678u128 << 96, "abcd1234")] {
+            let record = NodeRecord { name: name.into(), ..NodeRecord::default() };
             state.nodes.insert(NodeId::from_bits(bits), record);
         }
         let id = |bits: u128| Ok(NodeId::from_bits(bits << 96));
         assert_eq!(named(&state, "studio"), id(0xabcd_1234));
         assert_eq!(named(&state, "abcd5"), id(0xabcd_5678));
-        assert!(
-            named(&state, "abcd1234").is_err(),
-            "one node's name, the other's id"
-        );
+        assert!(named(&state, "abcd1234").is_err(), "one node's name, the other's id");
         let whole = format!("abcd1234{}", "0".repeat(24));
         assert_eq!(named(&state, &whole), id(0xabcd_1234));
         assert!(named(&state, "abcd").is_err());

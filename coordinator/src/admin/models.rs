@@ -40,10 +40,8 @@ async fn stored(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<S
     let state = admin.backend.replica.known();
     let connected = admin.backend.sessions.get(id);
     let connected = connected.ok_or_else(|| conflict(format!("{} is not connected", state.node_name(id))))?;
-    let described = |record: ModelRecord| StoredModel {
-        taken_name: taken_name(&state, id, &record),
-        model: record.name,
-    };
+    let described =
+        |record: ModelRecord| StoredModel { taken_name: taken_name(&state, id, &record), model: record.name };
     Ok(connected.stored().into_iter().map(described).collect())
 }
 
@@ -56,9 +54,7 @@ async fn remove(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Chang
 
 /// Sends a request to a node's store. The error completes a sentence about the node.
 pub(super) async fn call_store(node: &Connected, request: StoreRequest) -> Result<StoreReply, &'static str> {
-    let reply = node
-        .call(&StreamRequest::Store(Box::new(request)), MAX_REPLY_BYTES)
-        .await?;
+    let reply = node.call(&StreamRequest::Store(Box::new(request)), MAX_REPLY_BYTES).await?;
     serde_json::from_slice(&reply).map_err(|_| "sent an unreadable reply")
 }
 
@@ -74,10 +70,7 @@ fn copies(admin: &Admin, model: &ModelName) -> Copies {
     let away = state.nodes.keys().filter(|id| !connected.contains_key(id));
     Copies {
         in_catalogue: state.catalogue.contains_key(model),
-        nodes: holders(admin, model)
-            .keys()
-            .map(|id| state.node_name(*id))
-            .collect(),
+        nodes: holders(admin, model).keys().map(|id| state.node_name(*id)).collect(),
         disconnected: away.map(|id| state.node_name(*id)).collect(),
         is_replicated: policy.replicas != Replicas::Everywhere || !policy.pins.is_empty(),
     }
@@ -100,9 +93,7 @@ async fn remove_copies(
         record_action(&admin, "model.delete", name.clone(), holders.join(", ")).await;
     }
     nodes.values().for_each(|node| node.withdraw_copy(&model));
-    let calls = nodes
-        .values()
-        .map(|node| call_store(node, StoreRequest::Remove(model.clone())));
+    let calls = nodes.values().map(|node| call_store(node, StoreRequest::Remove(model.clone())));
     let replies = join_all(calls).await;
     let (mut removal, mut cleared) = (Removal::default(), Vec::new());
     for (id, reply) in nodes.keys().zip(replies) {
@@ -124,10 +115,7 @@ async fn remove_copies(
     if (!cleared.is_empty() || scope == RemovalScope::All)
         && let Err(error) = update_catalogue(&admin, &model, &cleared).await
     {
-        removal.failed.push(NodeProblem {
-            node: "the catalogue".to_owned(),
-            reason: error.message,
-        });
+        removal.failed.push(NodeProblem { node: "the catalogue".to_owned(), reason: error.message });
     }
     removal.remaining = copies(&admin, &model);
     Ok(removal)
@@ -141,21 +129,14 @@ async fn checked_nodes(
     scope: &RemovalScope,
 ) -> Result<Nodes, AdminError> {
     let refused = |id: NodeId, problem: &str, remedy: &str| {
-        conflict(format!(
-            "nothing was removed: {} {problem}. {remedy}",
-            state.node_name(id)
-        ))
+        conflict(format!("nothing was removed: {} {problem}. {remedy}", state.node_name(id)))
     };
     let (mut nodes, holders) = (admin.backend.sessions.all(), holders(admin, model));
     if let RemovalScope::Nodes(names) = scope {
         let ids = names.iter().map(|name| named(state, name).map_err(not_found));
         let ids = ids.collect::<Result<Vec<_>, _>>()?;
         if let Some(away) = ids.iter().find(|id| !nodes.contains_key(id)) {
-            return Err(refused(
-                *away,
-                "is not connected",
-                "Try again when `pomona nodes` shows it",
-            ));
+            return Err(refused(*away, "is not connected", "Try again when `pomona nodes` shows it"));
         }
         nodes.retain(|id, _| ids.contains(id));
     }
@@ -163,9 +144,7 @@ async fn checked_nodes(
     nodes.retain(|id, node| {
         holders.contains_key(id) || node.is_alive() && node.session.version() >= STORE_REQUESTS_SINCE
     });
-    let checks = nodes
-        .values()
-        .map(|node| call_store(node, StoreRequest::PullState(model.clone())));
+    let checks = nodes.values().map(|node| call_store(node, StoreRequest::PullState(model.clone())));
     let replies = join_all(checks).await;
     for ((id, node), reply) in nodes.iter().zip(replies) {
         let mut stored = node.stored().into_iter();

@@ -19,9 +19,7 @@ async fn set_comfort(
     comfort: Comfort,
 ) -> Result<Changed, AdminError> {
     if matches!(comfort, Comfort::Watts(watts) if !(1..=WATTS_MAX).contains(&watts)) {
-        return Err(bad_request(format!(
-            "a power budget is 1 to {WATTS_MAX} watts, or \"off\""
-        )));
+        return Err(bad_request(format!("a power budget is 1 to {WATTS_MAX} watts, or \"off\"")));
     }
     let node = find(&admin, &node).await?;
     write(&admin, Command::SetComfort { node, comfort }).await

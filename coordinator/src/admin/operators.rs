@@ -13,9 +13,7 @@ pub(super) fn routes() -> Routes {
         .add(&LIST, list)
         .add(&GRANT, grant)
         .add(&REVOKE, |caller, [name], ()| revoke(caller, name, None))
-        .add(&REVOKE_ON_NODE, |caller, [name, node], ()| {
-            revoke(caller, name, Some(node))
-        })
+        .add(&REVOKE_ON_NODE, |caller, [name, node], ()| revoke(caller, name, Some(node)))
         .add(&WHOAMI, whoami)
 }
 
@@ -48,23 +46,10 @@ async fn revoke(caller: AdminCaller, name: String, node: Option<String>) -> Resu
         return write(&caller, Command::RevokeOperator { name, node: None }).await;
     };
     let node = find(&caller, &typed).await?;
-    if operators
-        .of_nodes
-        .get(&node)
-        .is_none_or(|grant| grant.name != name)
-    {
-        return Err(not_found(format!(
-            "{name} has no grant on {typed}: see `pomona operator list`"
-        )));
+    if operators.of_nodes.get(&node).is_none_or(|grant| grant.name != name) {
+        return Err(not_found(format!("{name} has no grant on {typed}: see `pomona operator list`")));
     }
-    write(
-        &caller,
-        Command::RevokeOperator {
-            name,
-            node: Some(node),
-        },
-    )
-    .await
+    write(&caller, Command::RevokeOperator { name, node: Some(node) }).await
 }
 
 async fn whoami(caller: AdminCaller, []: [String; 0], (): ()) -> Result<Identity, AdminError> {

@@ -19,9 +19,7 @@ const FORMER_NAME_S: u64 = 7 * 86_400;
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::OVERVIEW, overview)
-        .add(&api::SHEDDING, shedding)
+    Routes::new().add(&api::OVERVIEW, overview).add(&api::SHEDDING, shedding)
 }
 
 fn shedding(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<ShedStep>, AdminError>> {
@@ -33,19 +31,11 @@ async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overvie
     let flows = flows(&admin).await;
     let (backend, now_s) = (&admin.backend, wall_s());
     let state = backend.replica.known();
-    let nodes = status::nodes(&state, &backend.sessions, now_s)
-        .into_iter()
-        .map(|node| {
-            let progress = backend
-                .sessions
-                .get(node.id)
-                .map(|connected| connected.progress());
-            NodeOverview::new(node, progress)
-        });
-    let former = state
-        .revoked
-        .iter()
-        .filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
+    let nodes = status::nodes(&state, &backend.sessions, now_s).into_iter().map(|node| {
+        let progress = backend.sessions.get(node.id).map(|connected| connected.progress());
+        NodeOverview::new(node, progress)
+    });
+    let former = state.revoked.iter().filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
     Ok(Overview {
         moves: backend.dispatcher.moves.newest_first().into(),
         flows,
@@ -57,10 +47,7 @@ async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overvie
 /// The running answers of the whole cluster.
 async fn flows(admin: &Admin) -> Vec<Flow> {
     let state = admin.backend.replica.known();
-    let others = state
-        .coordinators
-        .keys()
-        .filter(|number| **number != admin.peers.number());
+    let others = state.coordinators.keys().filter(|number| **number != admin.peers.number());
     let sessions = Vec::from_iter(others.filter_map(|number| admin.peers.session(*number)));
     let of_peers = join_all(sessions.into_iter().map(dispatched_by)).await;
     let mut reported = BTreeMap::new();

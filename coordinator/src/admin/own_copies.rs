@@ -47,9 +47,7 @@ async fn copy(
         policy_allows_copy(&state, id, &model).map_err(refused)?;
     } else {
         let others = requested.iter().filter_map(|name| state.catalogue.get(name));
-        let reserved = others
-            .map(|other| other.weight_bytes)
-            .fold(0, u64::saturating_add);
+        let reserved = others.map(|other| other.weight_bytes).fold(0, u64::saturating_add);
         let nodes = inventory(&admin.backend.sessions);
         admit_own_copy(&state, &nodes, (id, record), reserved, wall_s()).map_err(refused)?;
     }
@@ -80,10 +78,7 @@ fn copy_stage(admin: &Admin, node: &Connected, record: &ModelRecord) -> Stage {
         return Stage::Copying { done, total };
     }
     let nodes = admin.backend.sessions.all();
-    if !nodes
-        .values()
-        .any(|other| other.stores(record) && other.gives_through())
-    {
+    if !nodes.values().any(|other| other.stores(record) && other.gives_through()) {
         return blocked("no connected machine supplies it");
     }
     let report = node.report().map(|(_, report)| report);
@@ -94,12 +89,7 @@ fn copy_stage(admin: &Admin, node: &Connected, record: &ModelRecord) -> Stage {
 }
 
 async fn stored_stage(admin: &Admin, state: &ClusterState, node: NodeId, model: &ModelName) -> Stage {
-    let pull = Pull {
-        model: model.clone(),
-        nodes: vec![node],
-        downloader: None,
-        skipped: Vec::new(),
-    };
+    let pull = Pull { model: model.clone(), nodes: vec![node], downloader: None, skipped: Vec::new() };
     let stage = progress(admin, &pull).await.pop().map(|node| node.stage);
     match (stage, replica_limit(state, node, model)) {
         (Some(Stage::Stored { .. }), Some(reason)) => Stage::Stored { reason },

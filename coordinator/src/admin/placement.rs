@@ -22,9 +22,7 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::PLAN, show)
         .add(&api::MOVES, moves)
-        .add(&api::EXPLAIN, |admin, [name]: [String; 1], ()| {
-            ready(explained(&admin, &name))
-        })
+        .add(&api::EXPLAIN, |admin, [name]: [String; 1], ()| ready(explained(&admin, &name)))
         .add(&api::CHANGE_POLICY, change_policy)
         .add(&api::SET_PRIVATE, set_private)
         .add(&api::FORGIVE_KILLS, forgive_kills)
@@ -38,9 +36,7 @@ fn model_named<'a>(
     text: &str,
 ) -> Result<ModelName, String> {
     let found = known.clone().find(|name| name.as_str() == text);
-    found
-        .cloned()
-        .ok_or_else(|| unknown_name("model", text, known.map(ModelName::as_str)))
+    found.cloned().ok_or_else(|| unknown_name("model", text, known.map(ModelName::as_str)))
 }
 
 fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Plan, AdminError>> {
@@ -90,11 +86,7 @@ fn moves(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Moves, Adm
             model: one.model.clone(),
             node: one.node,
             name: name_of(&state, one.node),
-            action: if one.load {
-                MoveAction::Load
-            } else {
-                MoveAction::Unload
-            },
+            action: if one.load { MoveAction::Load } else { MoveAction::Unload },
             reason: one.reason.clone(),
         };
         moves.iter().map(shown).collect()
@@ -172,10 +164,7 @@ async fn change_policy(
 fn changed(state: &ClusterState, model: &ModelName, change: PolicyChange) -> Result<ModelPolicy, String> {
     let before = state.placement.policy(model);
     let pins = match change.pins {
-        Some(pins) => pins
-            .iter()
-            .map(|pin| named(state, pin))
-            .collect::<Result<_, _>>()?,
+        Some(pins) => pins.iter().map(|pin| named(state, pin)).collect::<Result<_, _>>()?,
         None => before.pins,
     };
     let policy = ModelPolicy {
@@ -235,18 +224,11 @@ async fn stop_everywhere(admin: AdminCaller, [name]: [String; 1], (): ()) -> Res
 async fn stop(admin: &AdminCaller, name: &str, node: Option<NodeId>) -> Result<Changed, AdminError> {
     let state = current(admin).await?;
     // A rented node learns nothing of the models of others.
-    let is_visible = |model: &&ModelName| {
-        admin
-            .rented_node()
-            .is_none_or(|own| state.is_planned_on(model, own))
-    };
+    let is_visible =
+        |model: &&ModelName| admin.rented_node().is_none_or(|own| state.is_planned_on(model, own));
     let known: Vec<&ModelName> = state.catalogue.keys().filter(is_visible).collect();
     let model = model_named(known.into_iter(), name).map_err(not_found)?;
-    if state
-        .catalogue
-        .get(&model)
-        .is_some_and(|record| record.digests.is_adopted())
-    {
+    if state.catalogue.get(&model).is_some_and(|record| record.digests.is_adopted()) {
         return Err(conflict(format!(
             "`{model}` is in the memory of an adopted server: unload it with that server's own command"
         )));

@@ -21,9 +21,7 @@ use crate::inventory::inventory;
 const UNCLAIMED: u64 = u64::MAX;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SPARE_COPIES, list)
-        .add(&api::PRUNE_COPY, prune)
+    Routes::new().add(&api::SPARE_COPIES, list).add(&api::PRUNE_COPY, prune)
 }
 
 async fn list(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<SpareCopy>, AdminError> {
@@ -89,9 +87,7 @@ async fn responding(admin: &Admin, holders: BTreeSet<NodeId>, model: &ModelName)
     let checks = holders.into_iter().map(|id| async move {
         let node = admin.backend.sessions.get(id)?;
         let responds = match node.session.version() >= STORE_REQUESTS_SINCE {
-            true => call_store(&node, StoreRequest::PullState(model.clone()))
-                .await
-                .is_ok(),
+            true => call_store(&node, StoreRequest::PullState(model.clone())).await.is_ok(),
             false => node.is_alive(),
         };
         responds.then_some(id)

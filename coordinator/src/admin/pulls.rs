@@ -46,11 +46,7 @@ impl Running {
     }
 
     fn start(&mut self, admin: AdminCaller, pull: Pull) {
-        if self
-            .pulls
-            .iter()
-            .any(|(other, task)| *other == pull && !task.is_finished())
-        {
+        if self.pulls.iter().any(|(other, task)| *other == pull && !task.is_finished()) {
             return;
         }
         let own = pull.clone();
@@ -66,12 +62,8 @@ impl Running {
 pub(super) fn routes() -> Routes {
     let running = Arc::new(Mutex::new(Running::default()));
     Routes::new()
-        .add(&api::PULL, move |admin, [], request| {
-            start(admin, request, running.clone())
-        })
-        .add(&api::PULL_PROGRESS, |admin, [], pull| async move {
-            Ok(progress(&admin, &pull).await)
-        })
+        .add(&api::PULL, move |admin, [], request| start(admin, request, running.clone()))
+        .add(&api::PULL_PROGRESS, |admin, [], pull| async move { Ok(progress(&admin, &pull).await) })
 }
 
 async fn start(
@@ -83,10 +75,7 @@ async fn start(
         return Err(bad_request("a pull needs a node or a pool"));
     }
     let state = current(&admin).await?;
-    let chosen = request
-        .nodes
-        .iter()
-        .map(|name| named(&state, name).map_err(not_found));
+    let chosen = request.nodes.iter().map(|name| named(&state, name).map_err(not_found));
     let chosen = chosen.collect::<Result<Vec<NodeId>, _>>()?;
     let candidates = candidates(&admin, &state, &request.model).await;
     let (targets, skipped) = select(&candidates, &chosen, &request.pools).map_err(conflict)?;
@@ -110,10 +99,9 @@ async fn start(
         if request.source.is_none() {
             let known = state.catalogue.keys().map(ModelName::as_str);
             return Err(match state.catalogue.contains_key(&pull.model) {
-                true => conflict(format!(
-                    "no connected node stores `{}`: pull it from its source",
-                    pull.model
-                )),
+                true => {
+                    conflict(format!("no connected node stores `{}`: pull it from its source", pull.model))
+                }
                 false => not_found(unknown_name("model", pull.model.as_str(), known)),
             });
         }
@@ -144,10 +132,9 @@ async fn download(admin: &AdminCaller, node: &Candidate, request: PullRequest) -
     match reply {
         Ok(StoreReply::Failed(why)) => Err(conflict(format!("{} cannot download it: {why}", node.name))),
         Ok(_) => Ok(()),
-        Err(problem) => Err(unavailable(format!(
-            "{} {problem}: see `pomona nodes`, and pull again",
-            node.name
-        ))),
+        Err(problem) => {
+            Err(unavailable(format!("{} {problem}: see `pomona nodes`, and pull again", node.name)))
+        }
     }
 }
 
@@ -155,20 +142,12 @@ async fn download(admin: &AdminCaller, node: &Candidate, request: PullRequest) -
 async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
     let id = pull.downloader?;
     let node = admin.backend.sessions.get(id)?;
-    let record = node
-        .stored()
-        .into_iter()
-        .find(|record| record.name == pull.model)?;
+    let record = node.stored().into_iter().find(|record| record.name == pull.model)?;
     taken_name(&admin.backend.replica.known(), id, &record)?;
     let state = call_store(&node, StoreRequest::PullState(pull.model.clone())).await;
     if matches!(state, Ok(StoreReply::Done)) {
         // The next poll repeats a failed write.
-        admin
-            .backend
-            .replica
-            .write(Command::AddModel(record))
-            .await
-            .ok()?;
+        admin.backend.replica.write(Command::AddModel(record)).await.ok()?;
     }
     Some(())
 }
@@ -187,29 +166,15 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
         }
         Ok(())
     };
-    tokio::time::timeout(PHASE_TIMEOUT, downloaded)
-        .await
-        .map_err(unavailable)??;
+    tokio::time::timeout(PHASE_TIMEOUT, downloaded).await.map_err(unavailable)??;
 
     let (state, model) = (current(admin).await?, &pull.model);
     let mut policy = state.placement.policy(model);
     let is_new = |id: &NodeId| state.nodes.contains_key(id) && !policy.pins.contains(id);
     let added: BTreeSet<NodeId> = pull.nodes.iter().copied().filter(is_new).collect();
     policy.pins.extend(&added);
-    write(
-        admin,
-        Command::SetPolicy {
-            model: model.clone(),
-            policy,
-        },
-    )
-    .await?;
-    let stopped = Vec::from_iter(
-        pull.nodes
-            .iter()
-            .copied()
-            .filter(|id| state.is_stopped_on(model, *id)),
-    );
+    write(admin, Command::SetPolicy { model: model.clone(), policy }).await?;
+    let stopped = Vec::from_iter(pull.nodes.iter().copied().filter(|id| state.is_stopped_on(model, *id)));
     admin.backend.dispatcher.resume(model, &stopped).await;
 
     let copied = async {
@@ -230,11 +195,7 @@ async fn unpin(admin: &AdminCaller, model: &ModelName, added: &BTreeSet<NodeId>)
     };
     let mut policy = state.placement.policy(model);
     for (id, node) in state.nodes.iter().filter(|(id, _)| added.contains(id)) {
-        let has_arrived = admin
-            .backend
-            .sessions
-            .get(*id)
-            .is_some_and(|node| node.stores(record));
+        let has_arrived = admin.backend.sessions.get(*id).is_some_and(|node| node.stores(record));
         if !has_arrived || policy.replicas == Replicas::Everywhere && policy.is_in_pool(node.role) {
             policy.pins.remove(id);
         }

@@ -113,19 +113,13 @@ async fn extract<Q: DeserializeOwned, const N: usize>(
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(route);
     let caller = AdminCaller::from_request_parts(&mut parts, admin).await?;
-    let parameters = parts
-        .uri
-        .path_and_query()
-        .and_then(|path| route.parameters(path.as_str()));
+    let parameters = parts.uri.path_and_query().and_then(|path| route.parameters(path.as_str()));
     let parameters = parameters
         .and_then(|parameters| <[String; N]>::try_from(parameters).ok())
         .ok_or_else(|| bad_request("a name in the path is empty or not UTF-8"))?;
     let body = to_bytes(body, route.max_body_bytes).await.map_err(|_| {
         let limit = route.max_body_bytes;
-        AdminError::new(
-            ErrorCode::TooLarge,
-            format!("the request's body is over {limit} bytes"),
-        )
+        AdminError::new(ErrorCode::TooLarge, format!("the request's body is over {limit} bytes"))
     })?;
     // An endpoint without a body ignores one.
     let body = match serde_json::from_slice(if body.is_empty() { b"null" } else { &body[..] }) {
@@ -164,20 +158,14 @@ mod tests {
     #[test]
     fn exactly_the_declared_routes_have_a_handler() {
         let handled: BTreeSet<_> = crate::admin::routes().0.into_keys().collect();
-        let declared: BTreeSet<_> = pomona_admin::routes()
-            .map(|route| (route.method, route.path))
-            .collect();
+        let declared: BTreeSet<_> = pomona_admin::routes().map(|route| (route.method, route.path)).collect();
         let differing: Vec<_> = handled.symmetric_difference(&declared).collect();
         assert!(differing.is_empty(), "{differing:?}");
     }
 
     #[tokio::test]
     async fn a_quiet_stream_sends_heartbeats() {
-        let event = Event {
-            id: Some(4),
-            name: "gate",
-            data: 1,
-        };
+        let event = Event { id: Some(4), name: "gate", data: 1 };
         let events = stream::iter([event]).chain(stream::pending());
         let frames = event_body(events).into_data_stream().take(2);
         let frames: Vec<_> = frames.map(Result::unwrap).collect().await;

@@ -10,20 +10,13 @@ use super::versioned::{base_set, history, reject_problems, revision};
 use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SHOW, show)
-        .add(&api::CHANGE, change)
-        .add(&api::OF_MODEL, of_model)
+    Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change).add(&api::OF_MODEL, of_model)
 }
 
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overrides, AdminError> {
     let state = current(&admin).await?;
     let now = state.sampling.in_force();
-    Ok(Overrides {
-        version: now.version,
-        overrides: now.models,
-        history: history(&state.sampling),
-    })
+    Ok(Overrides { version: now.version, overrides: now.models, history: history(&state.sampling) })
 }
 
 async fn of_model(admin: AdminCaller, [model]: [String; 1], (): ()) -> Result<ModelSampling, AdminError> {
@@ -59,10 +52,7 @@ fn model_sampling(
     ModelSampling {
         model,
         own,
-        in_force: SamplingDefaults::FIELDS
-            .into_iter()
-            .filter_map(in_force)
-            .collect(),
+        in_force: SamplingDefaults::FIELDS.into_iter().filter_map(in_force).collect(),
     }
 }
 

@@ -14,10 +14,7 @@ pub(super) fn routes() -> Routes {
 
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<ServiceLevels, AdminError> {
     let state = current(&admin).await?;
-    Ok(ServiceLevels {
-        slos: state.slos.in_force(),
-        history: history(&state.slos),
-    })
+    Ok(ServiceLevels { slos: state.slos.in_force(), history: history(&state.slos) })
 }
 
 async fn change(admin: AdminCaller, []: [String; 0], change: Change<u32>) -> Result<Changed, AdminError> {

@@ -82,18 +82,14 @@ pub(super) async fn whole(admin: &Admin) -> Status {
 fn team_endpoint((listens, has_tls): (SocketAddr, bool)) -> TeamEndpoint {
     let scheme = if has_tls { "https" } else { "http" };
     let is_open = !listens.ip().is_loopback();
-    TeamEndpoint {
-        url: is_open.then(|| format!("{scheme}://{}/v1", reachable(listens, None))),
-    }
+    TeamEndpoint { url: is_open.then(|| format!("{scheme}://{}/v1", reachable(listens, None))) }
 }
 
 /// Every node of the cluster, with its state.
 pub(super) fn nodes(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<NodeStatus> {
     let signals = signals(sessions);
     let records = state.nodes.iter();
-    records
-        .map(|(id, record)| node(*id, record, state, sessions, &signals, now_s))
-        .collect()
+    records.map(|(id, record)| node(*id, record, state, sessions, &signals, now_s)).collect()
 }
 
 fn node(
@@ -128,9 +124,7 @@ fn node(
         target: state.plan.nodes.get(&id).cloned(),
         kills_s: record.kills_s.clone(),
         availability: state.availability(id, now_s),
-        presence: connected.map_or(presence(record.role, None), |connected| {
-            connected.presence(record.role)
-        }),
+        presence: connected.map_or(presence(record.role, None), |connected| connected.presence(record.role)),
         line: connected.map(|connected| connected.session.line()),
         round_trip_ms: connected.map(|connected| connected.session.round_trip().as_secs_f64() * 1e3),
         address: connected.map(|connected| connected.session.remote_address()),
@@ -157,10 +151,7 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
     if !nodes.iter().any(is_empty) {
         return;
     }
-    let model = state
-        .catalogue
-        .keys()
-        .max_by_key(|model| state.placement.used_s(model));
+    let model = state.catalogue.keys().max_by_key(|model| state.placement.used_s(model));
     let explanation = model.and_then(|model| explain(state, &inventory(sessions), model, now_s));
     let verdicts = BTreeMap::from_iter(explanation.into_iter().flat_map(|explanation| explanation.nodes));
     for node in nodes.iter_mut().filter(|node| is_empty(node)) {
@@ -183,11 +174,7 @@ fn unavailable(
     sessions: &Sessions,
     now_s: u64,
 ) -> Vec<UnavailableModel> {
-    let connected = Vec::from_iter(
-        nodes
-            .iter()
-            .filter_map(|node| Some((node.id, node.report.as_deref()?))),
-    );
+    let connected = Vec::from_iter(nodes.iter().filter_map(|node| Some((node.id, node.report.as_deref()?))));
     // Made at the first use: usually every expected model is loaded.
     let mut trial = None;
     unavailable_models(state, &connected, now_s, |model| {
@@ -197,8 +184,6 @@ fn unavailable(
         requested.stops.clone_from(&state.stops);
         requested.stops.remove(model);
         let why = plan(requested, inventory, now_s).unplaced.remove(model)?;
-        switchable(requested, inventory, [model], now_s)
-            .is_empty()
-            .then_some(why)
+        switchable(requested, inventory, [model], now_s).is_empty().then_some(why)
     })
 }

@@ -13,10 +13,7 @@ use super::versioned::{base_set, history, revision};
 use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .add(&api::SHOW, show)
-        .add(&api::CHANGE, change)
-        .add(&api::OF_MODEL, of_model)
+    Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change).add(&api::OF_MODEL, of_model)
 }
 
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<TruncatedModels, AdminError> {
@@ -43,11 +40,7 @@ fn settings(state: &ClusterState, models: Vec<ModelName>) -> TruncatedModels {
         let is_on = set.models.contains(&model);
         truncate.insert(model, is_on);
     }
-    TruncatedModels {
-        version: set.version,
-        truncate,
-        history: history(&state.truncation),
-    }
+    TruncatedModels { version: set.version, truncate, history: history(&state.truncation) }
 }
 
 async fn change(admin: AdminCaller, []: [String; 0], change: Change<bool>) -> Result<Changed, AdminError> {

@@ -27,10 +27,9 @@ async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Upd
         };
         progress.proposed = Some(proposal.version.record.clone());
         for (id, holder) in updates.holders(proposal.version) {
-            progress.nodes.push(NodeProgress {
-                node: state.node_name(id),
-                stage: stage(&admin, id, &model, holder),
-            });
+            progress
+                .nodes
+                .push(NodeProgress { node: state.node_name(id), stage: stage(&admin, id, &model, holder) });
         }
     });
     Ok(progress)
@@ -38,10 +37,7 @@ async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Upd
 
 fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) -> Stage {
     let reported = admin.backend.sessions.get(node).map(|node| node.progress());
-    let copy = reported
-        .into_iter()
-        .flatten()
-        .find(|one| one.is_copy && one.model == *model);
+    let copy = reported.into_iter().flatten().find(|one| one.is_copy && one.model == *model);
     let (done, total) = copy.map_or((0, 0), |copy| (copy.done, copy.total));
     match holder {
         HolderStage::Copying => Stage::Copying { done, total },

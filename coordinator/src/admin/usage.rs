@@ -41,20 +41,14 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::CURRENT, move |admin, [], ()| present(admin, cache.clone()))
         .add(&api::MONTH, month)
-        .add(&api::SERIES, move |admin, parameters, ()| {
-            series(admin, parameters, index.clone())
-        })
+        .add(&api::SERIES, move |admin, parameters, ()| series(admin, parameters, index.clone()))
 }
 
 async fn month(admin: AdminCaller, [month]: [String; 1], (): ()) -> Result<Summary, AdminError> {
     let month = month.parse().map_err(bad_request)?;
     let unread = admin.gatherer.gather().await;
     let mut summary = summarise(&admin, month).await?;
-    summary.incomplete.extend(
-        unread
-            .iter()
-            .map(|(source, why)| format!("{} {why}", source.name)),
-    );
+    summary.incomplete.extend(unread.iter().map(|(source, why)| format!("{} {why}", source.name)));
     Ok(summary)
 }
 
@@ -65,10 +59,7 @@ async fn present(admin: AdminCaller, cache: Arc<Mutex<Cache>>) -> Result<Current
         let totals = summarise(&admin, Month::of(wall_s())).await?.keys;
         cache.renew(totals, began, began.elapsed());
     }
-    Ok(CurrentUsage {
-        month: cache.totals.clone(),
-        latest: admin.peers.ledger().latest(),
-    })
+    Ok(CurrentUsage { month: cache.totals.clone(), latest: admin.peers.ledger().latest() })
 }
 
 async fn series(
@@ -77,20 +68,13 @@ async fn series(
     index: Arc<Mutex<SeriesIndex>>,
 ) -> Result<UsageSeries, AdminError> {
     let seconds = |text: &str| {
-        let invalid = |_| {
-            bad_request(format!(
-                "invalid time `{text:.32}`: use a whole number of seconds"
-            ))
-        };
+        let invalid = |_| bad_request(format!("invalid time `{text:.32}`: use a whole number of seconds"));
         text.parse::<u64>().map_err(invalid)
     };
     let steps = Steps::new(seconds(&since_s)?, seconds(&step_s)?, wall_s()).map_err(bad_request)?;
     // Callers wait here while a month is read for the first time, and not on the ledger's few threads.
     let mut index = index.lock_owned().await;
-    let series = admin
-        .peers
-        .ledger()
-        .call(move |ledger| index.series(ledger, steps));
+    let series = admin.peers.ledger().call(move |ledger| index.series(ledger, steps));
     series.await.map_err(unavailable)
 }
 
@@ -105,10 +89,7 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
     let prices = prices.collect();
     // A full disk keeps these out of the ledger.
     let facts = [facts(&admin.backend.replica.known()), admin.gatherer.own_losses()].concat();
-    let summary = admin
-        .peers
-        .ledger()
-        .call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
+    let summary = admin.peers.ledger().call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
     summary.await.map_err(unavailable)
 }
 

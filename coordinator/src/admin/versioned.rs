@@ -13,21 +13,13 @@ pub(super) fn history<T: Versioned>(sets: &Sets<T>) -> Vec<Version> {
 }
 
 pub(super) fn version<T: Versioned>(revision: &Revision<T>) -> Version {
-    Version {
-        version: revision.set.version(),
-        by: revision.by.clone(),
-        at_s: revision.at_s,
-    }
+    Version { version: revision.set.version(), by: revision.by.clone(), at_s: revision.at_s }
 }
 
 /// A new version, by the caller unless the request names an author.
 pub(super) fn revision<T>(admin: &AdminCaller, set: T, by: String) -> Revision<T> {
     let by = if by.is_empty() { admin.by.clone() } else { by };
-    Revision {
-        set,
-        by,
-        at_s: wall_s(),
-    }
+    Revision { set, by, at_s: wall_s() }
 }
 
 /// Set that a change starts from: the current one, or `to_version`, where 0 stands for the built-in defaults.
@@ -39,10 +31,7 @@ pub(super) fn base_set<T: Versioned + Default>(
         None => Ok(sets.in_force()),
         Some(0) => Ok(T::default()),
         Some(version) => sets.get(version).cloned().ok_or_else(|| {
-            bad_request(format!(
-                "version {version} is not in the history: see `pomona {}`",
-                T::SHOWN_BY
-            ))
+            bad_request(format!("version {version} is not in the history: see `pomona {}`", T::SHOWN_BY))
         }),
     }
 }

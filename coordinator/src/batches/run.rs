@@ -64,13 +64,7 @@ pub(crate) fn start(
         let follow_leadership = async {
             loop {
                 if replica.is_leader() {
-                    lead(Context::new(
-                        backend.clone(),
-                        blobs.clone(),
-                        peers.clone(),
-                        members.clone(),
-                    ))
-                    .await;
+                    lead(Context::new(backend.clone(), blobs.clone(), peers.clone(), members.clone())).await;
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -106,12 +100,7 @@ async fn lead(context: Arc<Context>) {
         let is_running = |id: BatchId| running.contains_key(&id);
         let starting = schedule::jobs_to_start(&state.batches, is_running, is_waiting, settled_s());
         let mut unfinished = Vec::new();
-        for (id, job) in state
-            .batches
-            .jobs
-            .iter()
-            .filter(|(_, job)| !job.status.has_ended())
-        {
+        for (id, job) in state.batches.jobs.iter().filter(|(_, job)| !job.status.has_ended()) {
             unfinished.push(job.number);
             if starting.contains(id) {
                 waits.set(job.number, None);
@@ -138,9 +127,7 @@ fn no_place() -> String {
 /// Remembers the nodes' memory on every coordinator, as any may lead when a node has left.
 async fn observe(backend: &CoordinatorBackend, members: &Mutex<Members>) {
     loop {
-        members
-            .lock()
-            .observe(&backend.replica.known(), &backend.sessions);
+        members.lock().observe(&backend.replica.known(), &backend.sessions);
         sleep(OBSERVE_INTERVAL).await;
     }
 }
@@ -162,19 +149,11 @@ async fn share_waits(backend: &CoordinatorBackend, peers: &Peers) {
 
 /// `None` without unfinished jobs, and if the leader is absent or older.
 async fn waits_of_leader(replica: &Replica, peers: &Peers) -> Option<Reasons> {
-    if replica
-        .known()
-        .batches
-        .jobs
-        .values()
-        .all(|job| job.status.has_ended())
-    {
+    if replica.known().batches.jobs.values().all(|job| job.status.has_ended()) {
         return None;
     }
     let session = peers.session(replica.leader()?)?;
-    let answer = raft_link::call(&session, raft_link::JOB_WAITS_CODE, &[])
-        .await
-        .ok()?;
+    let answer = raft_link::call(&session, raft_link::JOB_WAITS_CODE, &[]).await.ok()?;
     serde_json::from_slice(&answer).ok()
 }
 

@@ -80,10 +80,7 @@ fn obstacle(state: &ClusterState, holder: &Reported, now_s: u64) -> Option<Strin
         Some(format!("{name} is draining"))
     } else {
         let stalled = holder.stalled_for.filter(|stalled| *stalled >= NOTABLE_STALL)?;
-        Some(format!(
-            "{name} has had no time for batch work for {} s",
-            stalled.as_secs()
-        ))
+        Some(format!("{name} has had no time for batch work for {} s", stalled.as_secs()))
     }
 }
 

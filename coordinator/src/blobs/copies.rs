@@ -69,10 +69,8 @@ mod tests {
 
     #[test]
     fn data_has_the_copies_of_its_least_copied_blob() {
-        let [input, results, unknown] = [1, 2, 3].map(|number| BlobRef {
-            digest: BlobDigest([number; 32]),
-            bytes: 9,
-        });
+        let [input, results, unknown] =
+            [1, 2, 3].map(|number| BlobRef { digest: BlobDigest([number; 32]), bytes: 9 });
         let mut counts = CopyCounts::default();
         counts.add_committed(input, 2);
         counts.add_committed(input, 1);
@@ -94,10 +92,7 @@ mod tests {
             (None, true, None),
         ] {
             let mut object = json!({});
-            let status = CopyStatus {
-                machines,
-                has_other_machine,
-            };
+            let status = CopyStatus { machines, has_other_machine };
             status.add_to(&mut object);
             let expected = json!({ "copies": machines, "copies_warning": warning });
             assert_eq!(object["pomona"], expected);

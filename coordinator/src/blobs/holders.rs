@@ -33,11 +33,7 @@ pub(super) struct Holders {
 
 impl Holders {
     pub(super) fn new(peers: Peers, sessions: Arc<Sessions>) -> Self {
-        Self {
-            peers,
-            sessions,
-            transfers: Arc::new(Semaphore::new(limits::BLOB_TRANSFERS)),
-        }
+        Self { peers, sessions, transfers: Arc::new(Semaphore::new(limits::BLOB_TRANSFERS)) }
     }
 
     pub(super) fn own(&self) -> Holder {
@@ -89,9 +85,7 @@ impl Holders {
             asked.push(self.list_one(*holder));
         }
         let listed = holders.into_iter().zip(join_all(asked).await);
-        listed
-            .filter_map(|(holder, blobs)| Some((holder, blobs?)))
-            .collect()
+        listed.filter_map(|(holder, blobs)| Some((holder, blobs?))).collect()
     }
 
     async fn list_one(&self, holder: Holder) -> Option<BTreeMap<BlobRef, StoredBlob>> {
@@ -100,13 +94,7 @@ impl Holders {
             false => self.client(holder).ok()?.list().await,
         };
         let listed = listed.inspect_err(|error| tracing::debug!(?holder, %error, "cannot list blobs"));
-        Some(
-            listed
-                .ok()?
-                .into_iter()
-                .map(|stored| (stored.blob, stored))
-                .collect(),
-        )
+        Some(listed.ok()?.into_iter().map(|stored| (stored.blob, stored)).collect())
     }
 
     /// The blobs that a coordinator is about to propose; `None` if it does not answer.

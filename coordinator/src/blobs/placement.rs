@@ -36,29 +36,16 @@ pub(super) struct Member {
 pub(super) fn members(state: &ClusterState) -> Vec<Member> {
     let mut members = Vec::new();
     // Without an address it has never run.
-    for (number, record) in state
-        .coordinators
-        .iter()
-        .filter(|(_, record)| record.address.is_some())
-    {
+    for (number, record) in state.coordinators.iter().filter(|(_, record)| record.address.is_some()) {
         let holder = Holder::Coordinator(*number);
         members.push(Member {
             holder,
             name: record.name.clone(),
             machine: holder,
-            rank: if record.laptop {
-                Rank::Laptop
-            } else {
-                Rank::Coordinator
-            },
+            rank: if record.laptop { Rank::Laptop } else { Rank::Coordinator },
         });
     }
-    members.extend(
-        state
-            .nodes
-            .iter()
-            .filter_map(|(id, record)| node_member(state, *id, record)),
-    );
+    members.extend(state.nodes.iter().filter_map(|(id, record)| node_member(state, *id, record)));
     members.sort_by_key(|member| (member.rank, member.holder));
     members
 }
@@ -100,9 +87,7 @@ pub(super) struct Survey {
 
 impl Survey {
     fn has(&self, holder: Holder, blob: BlobRef) -> bool {
-        self.listings
-            .get(&holder)
-            .is_some_and(|blobs| blobs.contains_key(&blob))
+        self.listings.get(&holder).is_some_and(|blobs| blobs.contains_key(&blob))
     }
 
     /// Counts the machines that had a blob when they were last listed.
@@ -202,14 +187,8 @@ mod tests {
 
     const KEY: KeyPrint = KeyPrint([1; 32]);
     const OWN: Holder = Holder::Coordinator(1);
-    const STORED: StoredBlob = StoredBlob {
-        blob: BlobRef {
-            digest: BlobDigest([7; 32]),
-            bytes: 9,
-        },
-        generation: 1,
-        age_s: 0,
-    };
+    const STORED: StoredBlob =
+        StoredBlob { blob: BlobRef { digest: BlobDigest([7; 32]), bytes: 9 }, generation: 1, age_s: 0 };
 
     fn node(id: u128) -> Holder {
         Holder::Node(NodeId::from_bits(id))
@@ -229,12 +208,8 @@ mod tests {
         let mut state = ClusterState::default();
         add_coordinator(&mut state, 1, None);
         for (id, role) in joined.iter().copied().chain([(100, MachineRole::Rack)]) {
-            let record = NodeRecord {
-                role,
-                approved: true,
-                key: (id != 100).then_some(KEY),
-                ..NodeRecord::default()
-            };
+            let record =
+                NodeRecord { role, approved: true, key: (id != 100).then_some(KEY), ..NodeRecord::default() };
             state.nodes.insert(NodeId::from_bits(id), record);
         }
         state
@@ -248,19 +223,9 @@ mod tests {
     fn a_blob_goes_to_another_own_machine_that_stays_awake() {
         use MachineRole::{Laptop, Rack, Rented};
         assert_eq!(order(&cluster(&[(1, Rented)]), OWN), []);
-        let mut state = cluster(&[
-            (1, Rack),
-            (2, Laptop),
-            (3, Rented),
-            (4, Rack),
-            (5, Rack),
-            (6, Rack),
-        ]);
+        let mut state = cluster(&[(1, Rack), (2, Laptop), (3, Rented), (4, Rack), (5, Rack), (6, Rack)]);
         let draining = Availability::Draining { until_s: 1 };
-        state
-            .placement
-            .availability
-            .insert(NodeId::from_bits(1), draining);
+        state.placement.availability.insert(NodeId::from_bits(1), draining);
         state.nodes.get_mut(&NodeId::from_bits(6)).unwrap().approved = false;
         add_coordinator(&mut state, 2, Some(5));
         let second = Holder::Coordinator(2);
@@ -312,11 +277,7 @@ mod tests {
                 pinned: is_pinned.then_some(STORED.blob).into_iter().collect(),
                 has_all_pins,
             };
-            assert_eq!(
-                fate(&StoredBlob { age_s, ..STORED }, &in_use),
-                expected,
-                "{in_use:?} {age_s}"
-            );
+            assert_eq!(fate(&StoredBlob { age_s, ..STORED }, &in_use), expected, "{in_use:?} {age_s}");
         }
     }
 }

@@ -43,12 +43,7 @@ impl Cluster {
         replica.found().await.unwrap();
         assert!(replica.wait_for_leader(TIMEOUT).await);
         let blobs = Blobs::new(replica, peers.clone(), sessions.clone());
-        let this = Self {
-            port,
-            sessions,
-            peers,
-            blobs,
-        };
+        let this = Self { port, sessions, peers, blobs };
         this.write(Command::Found(ClusterId::from_bits(1))).await;
         let announce = Command::AnnounceCoordinator {
             number: 1,
@@ -113,10 +108,7 @@ impl Cluster {
                 }
             }
         });
-        Online {
-            _registered: self.sessions.register(id, connected).unwrap(),
-            _server: server,
-        }
+        Online { _registered: self.sessions.register(id, connected).unwrap(), _server: server }
     }
 
     async fn commit(&self, content: &[u8]) -> Result<Committed, BlobError> {
@@ -203,11 +195,7 @@ async fn a_blob_opens_while_any_holder_has_it_intact() {
 
     // The node has verified its copy already, so it sends the damage.
     cluster.lose_copy(0, blob);
-    fs::write(
-        cluster.folder(1).join(blob.digest.to_string()),
-        vec![0; content.len()],
-    )
-    .unwrap();
+    fs::write(cluster.folder(1).join(blob.digest.to_string()), vec![0; content.len()]).unwrap();
     let damaged = cluster.blobs.open(&blob).await.unwrap_err().to_string();
     assert!(damaged.contains("mini: the data arrived damaged"), "{damaged}");
     drop(mini);

@@ -49,11 +49,7 @@ pub(super) async fn run(blobs: &Blobs) {
     let (mut handled, mut last_round, mut is_settled) = (Trigger::default(), Instant::now(), true);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if blobs
-            .replica
-            .known()
-            .has_removed_coordinator(blobs.replica.number())
-        {
+        if blobs.replica.known().has_removed_coordinator(blobs.replica.number()) {
             if let Err(error) = blobs.holders.folder().clear().await {
                 tracing::warn!(%error, "cannot delete the batch data of this removed coordinator");
             }
@@ -114,13 +110,9 @@ impl Upkeep {
         let is_member = |holder: &Holder| members.iter().any(|member| member.holder == *holder);
         self.listed_at.retain(|holder, _| is_member(holder));
         self.survey.listings.retain(|holder, _| is_member(holder));
-        let absent = self
-            .listed_at
-            .iter()
-            .filter(|(holder, _)| !listings.contains_key(*holder));
+        let absent = self.listed_at.iter().filter(|(holder, _)| !listings.contains_key(*holder));
         self.survey.absent_for = absent.map(|(holder, at)| (*holder, at.elapsed())).collect();
-        self.listed_at
-            .extend(listings.keys().map(|holder| (*holder, Instant::now())));
+        self.listed_at.extend(listings.keys().map(|holder| (*holder, Instant::now())));
         self.survey.listings.extend(listings);
     }
 

@@ -29,12 +29,7 @@ impl Dispatcher {
     pub(super) fn queue_copy(&self, turn: &Request, holder: NodeId) {
         // Most answers are short, and are not even cloned.
         if refuses_copy(turn, MachineRole::Rack, false).is_none() {
-            self.queue_turn(Turn {
-                request: turn.clone(),
-                holder,
-                ingress: self.ingress,
-                is_asked: false,
-            });
+            self.queue_turn(Turn { request: turn.clone(), holder, ingress: self.ingress, is_asked: false });
         }
     }
 
@@ -45,10 +40,7 @@ impl Dispatcher {
             return Err(Failure::invalid("", InvalidCode::InvalidValue, why));
         }
         self.queue_turn(Turn {
-            request: Request {
-                task: Task::Generate,
-                ..request
-            },
+            request: Request { task: Task::Generate, ..request },
             holder: source,
             ingress: self.ingress,
             is_asked: true,
@@ -59,11 +51,7 @@ impl Dispatcher {
             reason: FinishReason::Stop,
             accounting: Accounting::default(),
         });
-        Ok(GenerationStream {
-            source: AnswerSource::Node(source),
-            events,
-            stop_handle: stop_pair().0,
-        })
+        Ok(GenerationStream { source: AnswerSource::Node(source), events, stop_handle: stop_pair().0 })
     }
 
     /// Runs the queued copies until the stop, which cancels them.
@@ -145,12 +133,9 @@ impl Dispatcher {
                     tracing::info!(%request, %from, %to, "deferred a standby copy");
                     return CopyOutcome::Pending;
                 }
-                Err(
-                    error @ Failure::Invalid {
-                        code: InvalidCode::Unsupported,
-                        ..
-                    },
-                ) => tracing::debug!(%request, %to, %error, "a node takes no standby copies"),
+                Err(error @ Failure::Invalid { code: InvalidCode::Unsupported, .. }) => {
+                    tracing::debug!(%request, %to, %error, "a node takes no standby copies")
+                }
                 Err(error) => {
                     tracing::info!(%request, %from, %to, is_final, %error, "failed to make a standby copy");
                     return CopyOutcome::Pending;

@@ -22,18 +22,12 @@ impl Dispatcher {
             return false;
         }
         // Otherwise one request during a restart would end everybody's stops.
-        let is_settled = || {
-            self.decide(request, |cluster| {
-                cluster.is_served(request) || !cluster.awaits_holder(request)
-            })
-        };
+        let is_settled =
+            || self.decide(request, |cluster| cluster.is_served(request) || !cluster.awaits_holder(request));
         wait_until(REPLICA_TIMEOUT, is_settled).await;
         let nodes = in_the_way();
         self.resume(&request.model, &nodes).await;
-        wait_until(PLAN_TIMEOUT, || {
-            self.decide(request, |cluster| cluster.is_served(request))
-        })
-        .await;
+        wait_until(PLAN_TIMEOUT, || self.decide(request, |cluster| cluster.is_served(request))).await;
         true
     }
 
@@ -76,11 +70,7 @@ impl Dispatcher {
     }
 
     async fn resume_on(&self, model: &ModelName, node: NodeId) {
-        let command = Command::ResumeModel {
-            model: model.clone(),
-            node: Some(node),
-            now_s: wall_s(),
-        };
+        let command = Command::ResumeModel { model: model.clone(), node: Some(node), now_s: wall_s() };
         if let Err(error) = self.replica.write(command).await {
             tracing::warn!(%model, %error, "failed to resume a stopped model");
         }

@@ -66,17 +66,11 @@ impl Dispatcher {
         let why = match own {
             None if !self.is_expected(model) => return Ok(()),
             None => {
-                return Err(format!(
-                    "it is on other machines; `pomona stop {model} --all` unloads it"
-                ));
+                return Err(format!("it is on other machines; `pomona stop {model} --all` unloads it"));
             }
             Some(node) if state.placement.policy(model).keeps_on(node) => "it is pinned or kept",
             Some(node) => {
-                let stop = Command::StopModel {
-                    model: model.clone(),
-                    node: Some(node),
-                    now_s: wall_s(),
-                };
+                let stop = Command::StopModel { model: model.clone(), node: Some(node), now_s: wall_s() };
                 return match self.replica.write(stop).await {
                     Ok(Reply::Done | Reply::Unchanged) => Ok(()),
                     Ok(Reply::Refused(why)) => Err(why),

@@ -21,13 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn state_with_target(role: MachineRole, request: &Request) -> ClusterState {
     let mut state = ClusterState::default();
     for (node, role) in [(SOURCE, MachineRole::Rack), (TARGET, role)] {
-        state.nodes.insert(
-            node,
-            NodeRecord {
-                role,
-                ..NodeRecord::default()
-            },
-        );
+        state.nodes.insert(node, NodeRecord { role, ..NodeRecord::default() });
     }
     let record = ModelRecord {
         name: request.model.clone(),
@@ -65,17 +59,7 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
     dispatched.hints.kv_source = Some(SOURCE);
     let request = KvRequest::of(&dispatched).unwrap();
     let state = state_with_target(MachineRole::Rented, &dispatched);
-    let ask = |salt| {
-        verdict(
-            &state,
-            &sessions,
-            TARGET,
-            KvRequest {
-                salt,
-                ..request.clone()
-            },
-        )
-    };
+    let ask = |salt| verdict(&state, &sessions, TARGET, KvRequest { salt, ..request.clone() });
     let refused = KvVerdict::Refused(KvRefusal::NotVouched(TARGET).to_string());
 
     assert!(refusal(&state, &sessions, &request, None, TARGET).is_none());
@@ -90,20 +74,14 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
     };
     assert_eq!(address, Some(([127, 0, 0, 1], 7713).into()));
     assert_eq!((ticket.source, ticket.target), (SOURCE, TARGET));
-    let permit = Box::new(KvPermit {
-        ticket,
-        request: request.clone(),
-    });
+    let permit = Box::new(KvPermit { ticket, request: request.clone() });
     assert_eq!(announced.try_recv(), Ok(StreamRequest::ExpectKv(permit)));
     assert_eq!(ask(7).await, refused, "a second time");
     assert!(announced.try_recv().is_err());
 
     let state = state_with_target(MachineRole::Laptop, &dispatched);
     let at_own_endpoint = verdict(&state, &sessions, TARGET, request).await;
-    assert!(
-        matches!(at_own_endpoint, KvVerdict::Granted { .. }),
-        "{at_own_endpoint:?}"
-    );
+    assert!(matches!(at_own_endpoint, KvVerdict::Granted { .. }), "{at_own_endpoint:?}");
 }
 
 #[tokio::test]
@@ -116,16 +94,9 @@ async fn the_relay_passes_kv_both_ways_for_the_tickets_target_only() {
     let (target, accepted) = port.connect(Role::Node(TARGET), Purpose::RelayedWeights).await;
     let (mut tasks, serving) = (JoinSet::new(), relay.clone());
     tasks.spawn(async move { serving.serve(accepted).await });
-    let ticket = KvTicket {
-        nonce: 5,
-        source: SOURCE,
-        target: TARGET,
-    };
+    let ticket = KvTicket { nonce: 5, source: SOURCE, target: TARGET };
     let transfers = async {
-        let foreign = WeightsRequest::Kv(KvTicket {
-            target: NodeId::from_bits(3),
-            ..ticket
-        });
+        let foreign = WeightsRequest::Kv(KvTicket { target: NodeId::from_bits(3), ..ticket });
         let (mut first_send, mut first_receive) = target.open().await.unwrap();
         first_send.send(&foreign).await.unwrap();
         let (mut send, mut receive) = target.open().await.unwrap();
@@ -136,10 +107,7 @@ async fn the_relay_passes_kv_both_ways_for_the_tickets_target_only() {
         let (source, accepted) = port.connect(Role::Node(SOURCE), Purpose::Give).await;
         tasks.spawn(async move { relay.take(accepted).await });
         let (mut reply, mut asked) = source.accept().await.unwrap();
-        assert_eq!(
-            asked.next::<WeightsRequest>().await.unwrap(),
-            Some(WeightsRequest::Kv(ticket))
-        );
+        assert_eq!(asked.next::<WeightsRequest>().await.unwrap(), Some(WeightsRequest::Kv(ticket)));
         let mut tokens = [0; 6];
         asked.fill(&mut tokens).await.unwrap();
         assert_eq!(&tokens, b"tokens");

@@ -18,10 +18,7 @@ pub(super) async fn admit_as_rack(
 ) -> Result<Reply, RaftError> {
     let was_due = due(replica) == Some(id);
     if let Err(error) = durable::write(&marker(replica), id.to_string()) {
-        return Ok(Reply::Refused(format!(
-            "cannot write {}: {error}",
-            marker(replica).display()
-        )));
+        return Ok(Reply::Refused(format!("cannot write {}: {error}", marker(replica).display())));
     }
     let reply = replica.write(admission).await?;
     // A new leader may not have applied the node's record yet, and a stored role stays.

@@ -26,11 +26,8 @@ mod tests {
     #[test]
     fn the_role_follows_the_hardware_of_the_coordinator_beside_the_node() {
         let mut state = ClusterState::default();
-        let machines = [
-            ("air", true, None, true),
-            ("mini", false, Some(2), true),
-            ("starting", false, Some(3), false),
-        ];
+        let machines =
+            [("air", true, None, true), ("mini", false, Some(2), true), ("starting", false, Some(3), false)];
         for (number, (name, laptop, joined, is_announced)) in (1..).zip(machines) {
             let record = CoordinatorRecord {
                 name: name.into(),

@@ -72,17 +72,12 @@ pub(super) fn deletable(
 
 fn stores_files(node: &Connected, model: &ModelName) -> bool {
     let stored = node.stored();
-    stored
-        .iter()
-        .any(|own| own.name == *model && !own.digests.is_adopted())
+    stored.iter().any(|own| own.name == *model && !own.digests.is_adopted())
 }
 
 async fn remove(node: &Connected, model: &ModelName) -> Result<(), String> {
     let request = StreamRequest::Store(Box::new(StoreRequest::Remove(model.clone())));
-    let reply = node
-        .call(&request, MAX_REPLY_BYTES)
-        .await
-        .map_err(|problem| format!("it {problem}"))?;
+    let reply = node.call(&request, MAX_REPLY_BYTES).await.map_err(|problem| format!("it {problem}"))?;
     let reply: StoreReply = serde_json::from_slice(&reply).map_err(|error| error.to_string())?;
     if reply == StoreReply::Done {
         tracing::info!(node = node.name, %model, "deleted a private model on a rented node");

@@ -22,24 +22,14 @@ fn name(text: &str) -> ModelName {
 }
 
 fn revision<T>(set: T) -> Revision<T> {
-    Revision {
-        set,
-        by: String::new(),
-        at_s: 0,
-    }
+    Revision { set, by: String::new(), at_s: 0 }
 }
 
 /// The models `open` and `secret`, each with an alias and sampling values. `secret` is private.
 fn state() -> ClusterState {
     let mut state = ClusterState::default();
     for (node, role) in [LAPTOP, RACK, RENTED].into_iter().zip(MachineRole::ALL) {
-        state.nodes.insert(
-            node,
-            NodeRecord {
-                role,
-                ..NodeRecord::default()
-            },
-        );
+        state.nodes.insert(node, NodeRecord { role, ..NodeRecord::default() });
     }
     let mut aliases = Aliases::default();
     let mut sampling = SamplingOverrides::default();
@@ -54,9 +44,7 @@ fn state() -> ClusterState {
             created_s: 0,
         };
         state.catalogue.insert(name(model), record);
-        aliases
-            .models
-            .insert(format!("my-{model}").parse().unwrap(), name(model));
+        aliases.models.insert(format!("my-{model}").parse().unwrap(), name(model));
         sampling.models.insert(name(model), SamplingDefaults::built_in());
     }
     state.aliases.0.push_back(revision(aliases));
@@ -102,11 +90,7 @@ fn each_kind_of_node_gets_only_the_work_of_its_role() {
         (UNKNOWN, true, "open", "ask elsewhere"),
     ] {
         for request in work(model) {
-            assert_eq!(
-                verdict(node, needs_keys, &request),
-                expected,
-                "{node} {needs_keys} {request:?}"
-            );
+            assert_eq!(verdict(node, needs_keys, &request), expected, "{node} {needs_keys} {request:?}");
         }
     }
     let status = StreamRequest::AdminQuery("/admin/v1/status".into());
@@ -116,18 +100,9 @@ fn each_kind_of_node_gets_only_the_work_of_its_role() {
 #[test]
 fn a_rented_node_cannot_claim_the_cache_or_the_budget_of_a_key() {
     let key = KeyId::from_bits(7);
-    let request = Request {
-        cache_salt: key.cache_salt(),
-        ..Request::new(name("open"))
-    };
-    let text = TextRequest {
-        key: Some(key),
-        ..text_request("open")
-    };
-    for request in [
-        StreamRequest::Run(Box::new(request)),
-        StreamRequest::Spill(Box::new(text)),
-    ] {
+    let request = Request { cache_salt: key.cache_salt(), ..Request::new(name("open")) };
+    let text = TextRequest { key: Some(key), ..text_request("open") };
+    for request in [StreamRequest::Run(Box::new(request)), StreamRequest::Spill(Box::new(text))] {
         assert_eq!(verdict(RENTED, false, &request), "needs a key");
         assert_eq!(verdict(LAPTOP, false, &request), "served");
     }
@@ -148,30 +123,21 @@ fn catalogue_aliases_and_sampling_follow_the_private_mark_both_ways() {
     let mut sent = SentState::default();
     for (state, secret) in [(&private, 0), (&public, 3), (&private, 0)] {
         let updates = sent.updates(state, RENTED, 1);
-        assert_eq!(
-            (mentions(&updates, "open"), mentions(&updates, "secret")),
-            (3, secret)
-        );
+        assert_eq!((mentions(&updates, "open"), mentions(&updates, "secret")), (3, secret));
         assert!(sent.updates(state, RENTED, 1).is_empty());
     }
-    assert_eq!(
-        mentions(&SentState::default().updates(&private, LAPTOP, 1), "secret"),
-        3
-    );
+    assert_eq!(mentions(&SentState::default().updates(&private, LAPTOP, 1), "secret"), 3);
 }
 
 #[test]
 fn updates_truncation_and_length_refusals_name_a_private_model_only_to_the_team() {
     let mut state = state();
-    state.truncation.0.push_back(revision(Truncation {
-        version: 1,
-        models: [name("open"), name("secret")].into(),
-    }));
+    state
+        .truncation
+        .0
+        .push_back(revision(Truncation { version: 1, models: [name("open"), name("secret")].into() }));
     let state = Arc::new(state);
-    let refusal = LengthRefusal {
-        at_s: 1,
-        machine: "mini".into(),
-    };
+    let refusal = LengthRefusal { at_s: 1, machine: "mini".into() };
     let refusals = LengthRefusals([(name("secret"), refusal)].into());
     for (node, secret) in [(RACK, 5), (RENTED, 0), (UNKNOWN, 0)] {
         let mut sent = SentState::default();
@@ -179,10 +145,7 @@ fn updates_truncation_and_length_refusals_name_a_private_model_only_to_the_team(
         messages.extend(sent.length_refusals(&state, node, refusals.clone()));
         assert_eq!(mentions(&messages, "open"), 4, "{node}");
         assert_eq!(mentions(&messages, "secret"), secret, "{node}");
-        assert_eq!(
-            may_know(&state, node, &name("secret").next_version()),
-            node == RACK
-        );
+        assert_eq!(may_know(&state, node, &name("secret").next_version()), node == RACK);
         assert!(may_know(&state, node, &name("open").next_version()));
     }
 }
@@ -193,10 +156,7 @@ fn the_teams_nodes_admit_no_rented_peer_while_a_model_is_private() {
     let mut sent = SentState::default();
     let members = CoordinatorMessage::Members(vec![LAPTOP, RACK]);
     assert!(sent.updates(&Arc::new(state.clone()), RACK, 1).contains(&members));
-    assert!(
-        may_dial(&state, RACK, RENTED),
-        "last copies leave a rented node directly"
-    );
+    assert!(may_dial(&state, RACK, RENTED), "last copies leave a rented node directly");
     state.clouds.private.clear();
     let members = CoordinatorMessage::Members(vec![LAPTOP, RACK, RENTED]);
     assert!(sent.updates(&Arc::new(state), RACK, 1).contains(&members));
@@ -218,8 +178,5 @@ fn only_a_rented_node_is_told_that_keys_are_required() {
 fn the_last_copy_of_a_private_model_is_not_deleted() {
     let state = state();
     assert!(private_copies::deletable(&state, |holder, _| holder == RENTED).is_empty());
-    assert_eq!(
-        private_copies::deletable(&state, |holder, _| holder != RACK),
-        [name("secret")]
-    );
+    assert_eq!(private_copies::deletable(&state, |holder, _| holder != RACK), [name("secret")]);
 }

@@ -75,11 +75,7 @@ fn spent(known: Option<&KeyBook>, book: &KeyBook, node: NodeId, applied: u64) ->
     }
     let mut parts: Vec<Vec<_>> = new.chunks(limits::BATCH_ENTRIES).map(<[_]>::to_vec).collect();
     let last = parts.pop().unwrap_or_default();
-    let sent = |(spent, charged)| CoordinatorMessage::Spent {
-        applied,
-        spent,
-        charged,
-    };
+    let sent = |(spent, charged)| CoordinatorMessage::Spent { applied, spent, charged };
     let parts = parts.into_iter().map(|part| (part, had));
     parts.chain([(last, has)]).map(sent).collect()
 }
@@ -106,44 +102,23 @@ mod tests {
         let id = KeyId::from_bits(u128::from(key));
         let secret = KeyHash([number as u8; 32]);
         match kind {
-            0 => Command::MakeKey {
-                id,
-                record: Box::new(KeyRecord::new(&format!("key {key}"), secret, 0)),
-            },
-            1 => Command::RotateKey {
-                id,
-                secret,
-                grace_until_s: NOW_S,
-                now_s: NOW_S,
-            },
+            0 => Command::MakeKey { id, record: Box::new(KeyRecord::new(&format!("key {key}"), secret, 0)) },
+            1 => Command::RotateKey { id, secret, grace_until_s: NOW_S, now_s: NOW_S },
             2 => Command::RevokeKey(id),
             _ => charge(id, number),
         }
     }
 
     fn charge(key: KeyId, number: u64) -> Command {
-        let ingress = if number.is_multiple_of(2) {
-            IngressId::Node(NODE)
-        } else {
-            IngressId::Coordinator(1)
-        };
+        let ingress =
+            if number.is_multiple_of(2) { IngressId::Node(NODE) } else { IngressId::Coordinator(1) };
         let spent = Spent {
             account: Account { key, model: None },
             at_s: NOW_S,
-            amount: Amount {
-                requests: 1,
-                tokens: number,
-            },
+            amount: Amount { requests: 1, tokens: number },
         };
-        let batch = Batch {
-            instance: 1,
-            number,
-            spent: vec![spent],
-        };
-        Command::ChargeKeys {
-            charges: vec![(ingress, batch)],
-            now_s: NOW_S,
-        }
+        let batch = Batch { instance: 1, number, spent: vec![spent] };
+        Command::ChargeKeys { charges: vec![(ingress, batch)], now_s: NOW_S }
     }
 
     fn hear(learned: &mut KeyCache, message: CoordinatorMessage) {
@@ -154,11 +129,9 @@ mod tests {
             CoordinatorMessage::Key { applied, id, record } => {
                 learned.learn_key(applied, id, *record);
             }
-            CoordinatorMessage::Spent {
-                applied,
-                spent,
-                charged,
-            } => learned.learn_spent(applied, spent, charged, NOW_S),
+            CoordinatorMessage::Spent { applied, spent, charged } => {
+                learned.learn_spent(applied, spent, charged, NOW_S)
+            }
             _ => {}
         }
     }

@@ -9,10 +9,7 @@ use pomona_decide::{
 };
 
 pub(super) fn blob(byte: u8) -> BlobRef {
-    BlobRef {
-        digest: BlobDigest([byte; 32]),
-        bytes: 900,
-    }
+    BlobRef { digest: BlobDigest([byte; 32]), bytes: 900 }
 }
 
 pub(super) fn all() -> Vec<Command> {
@@ -45,19 +42,12 @@ pub(super) fn all() -> Vec<Command> {
             expires_after_s: None,
             now_s,
         }),
-        BatchCommand::CreateJob(NewJob {
-            id: job,
-            spec,
-            input: Ok(blob(1)),
-        }),
+        BatchCommand::CreateJob(NewJob { id: job, spec, input: Ok(blob(1)) }),
         BatchCommand::AddSegment(NewSegment {
             job,
             sealed: 0,
             absorbed: 0,
-            segment: Segment {
-                blob: blob(2),
-                lines: 4,
-            },
+            segment: Segment { blob: blob(2), lines: 4 },
             totals,
             spent: Vec::new(),
             now_s,
@@ -76,7 +66,5 @@ pub(super) fn all() -> Vec<Command> {
         BatchCommand::DeleteJob(job),
     ];
     let found = Command::Found(ClusterId::from_bits(1));
-    std::iter::once(found)
-        .chain(commands.map(Command::from))
-        .collect()
+    std::iter::once(found).chain(commands.map(Command::from)).collect()
 }

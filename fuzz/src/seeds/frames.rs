@@ -62,12 +62,7 @@ fn node_messages() -> Vec<Vec<u8>> {
     };
     vec![
         framed(0, &NodeMessage::Report(Box::new(report))),
-        framed(
-            0,
-            &NodeMessage::Store {
-                models: vec![model()],
-            },
-        ),
+        framed(0, &NodeMessage::Store { models: vec![model()] }),
         framed(0, &NodeMessage::Woke { slept_ms: 7_200_000 }),
         framed(0, &NodeMessage::Room { free_bytes: 64 << 30 }),
         framed(0, &NodeMessage::Configured(Box::default())),
@@ -76,54 +71,24 @@ fn node_messages() -> Vec<Vec<u8>> {
             &NodeMessage::KillCauses([(model().name, "jetsam ended it: per-process-limit".into())].into()),
         ),
         framed(0, &NodeMessage::GateCounters(Box::new(gate_counters()))),
-        framed(
-            0,
-            &NodeMessage::Speeds(Speeds {
-                answers: 30,
-                slow: 2,
-                steps_percent: Some(60),
-            }),
-        ),
+        framed(0, &NodeMessage::Speeds(Speeds { answers: 30, slow: 2, steps_percent: Some(60) })),
     ]
 }
 
 fn coordinator_messages() -> Vec<Vec<u8>> {
-    let target = NodeTarget {
-        generation: 3,
-        models: [(model().name, "stored here and fits".to_owned())].into(),
-    };
+    let target =
+        NodeTarget { generation: 3, models: [(model().name, "stored here and fits".to_owned())].into() };
     vec![
         framed(1, &CoordinatorMessage::Target(target)),
-        framed(
-            1,
-            &CoordinatorMessage::Coordinators(vec![(1, ([10, 0, 0, 1], 7712).into())]),
-        ),
-        framed(
-            1,
-            &CoordinatorMessage::Lease {
-                applied: 9,
-                ends_s: Some(1_000_000),
-            },
-        ),
+        framed(1, &CoordinatorMessage::Coordinators(vec![(1, ([10, 0, 0, 1], 7712).into())])),
+        framed(1, &CoordinatorMessage::Lease { applied: 9, ends_s: Some(1_000_000) }),
         framed(1, &CoordinatorMessage::Through(model())),
         framed(1, &CoordinatorMessage::StoreKey(pomona_common::StoreKey([7; 32]))),
-        framed(
-            1,
-            &CoordinatorMessage::Shedding {
-                applied: 9,
-                shedding: Shedding::default(),
-            },
-        ),
+        framed(1, &CoordinatorMessage::Shedding { applied: 9, shedding: Shedding::default() }),
         framed(1, &CoordinatorMessage::Knobs(Box::new(knob_set()))),
         framed(1, &CoordinatorMessage::Fallbacks(Box::default())),
         framed(1, &CoordinatorMessage::Slos(Box::default())),
-        framed(
-            1,
-            &CoordinatorMessage::Comfort {
-                applied: 9,
-                watts: Some(Watts(35.0)),
-            },
-        ),
+        framed(1, &CoordinatorMessage::Comfort { applied: 9, watts: Some(Watts(35.0)) }),
     ]
 }
 
@@ -131,20 +96,9 @@ fn key_messages() -> Vec<Vec<u8>> {
     vec![
         framed(
             1,
-            &CoordinatorMessage::Keys {
-                applied: 9,
-                ids: vec![KeyId::from_bits(7)],
-                role: MachineRole::Rack,
-            },
+            &CoordinatorMessage::Keys { applied: 9, ids: vec![KeyId::from_bits(7)], role: MachineRole::Rack },
         ),
-        framed(
-            1,
-            &CoordinatorMessage::Key {
-                applied: 9,
-                id: KeyId::from_bits(7),
-                record: Box::new(key()),
-            },
-        ),
+        framed(1, &CoordinatorMessage::Key { applied: 9, id: KeyId::from_bits(7), record: Box::new(key()) }),
         framed(
             1,
             &CoordinatorMessage::Spent {
@@ -159,18 +113,9 @@ fn key_messages() -> Vec<Vec<u8>> {
 
 fn generation_messages() -> Vec<Vec<u8>> {
     let canary = Request::canary(model().name);
-    let pooled = Request {
-        pools: Pools::only([MachineRole::Rack]),
-        ..canary.clone()
-    };
-    let forwarded = Request {
-        task: Task::Forward(text_request().into()),
-        ..canary.clone()
-    };
-    let moved = Request {
-        seek: Seek::Better,
-        ..forwarded.clone()
-    };
+    let pooled = Request { pools: Pools::only([MachineRole::Rack]), ..canary.clone() };
+    let forwarded = Request { task: Task::Forward(text_request().into()), ..canary.clone() };
+    let moved = Request { seek: Seek::Better, ..forwarded.clone() };
     vec![
         released_run(canary.clone()),
         released_run(pooled),
@@ -178,13 +123,7 @@ fn generation_messages() -> Vec<Vec<u8>> {
         released_run(forwarded),
         released_run(moved),
         framed(3, &GenerationEvent::Text("apples".into())),
-        framed(
-            3,
-            &GenerationEvent::Energy(Energy {
-                joules: 12.5,
-                source: "macmon".into(),
-            }),
-        ),
+        framed(3, &GenerationEvent::Energy(Energy { joules: 12.5, source: "macmon".into() })),
         framed(3, &GenerationEvent::GrantedByCloud(cloud())),
         framed(3, &GenerationEvent::Failed(Failure::EngineLost)),
         framed(4, &bundle()),
@@ -213,17 +152,11 @@ fn membership_and_weights_messages() -> Vec<Vec<u8>> {
 }
 
 fn messages_since_first_release() -> Vec<Vec<u8>> {
-    let scoring = Request {
-        task: pomona_common::Task::Score,
-        ..Request::canary(model().name)
-    };
+    let scoring = Request { task: pomona_common::Task::Score, ..Request::canary(model().name) };
     let scores = Chunk {
         position: 1,
         tokens: vec![5],
-        logprobs: vec![TokenLogprob {
-            logprob: -0.5,
-            top: vec![(5, -0.5)],
-        }],
+        logprobs: vec![TokenLogprob { logprob: -0.5, top: vec![(5, -0.5)] }],
     };
     vec![
         framed(1, &CoordinatorMessage::Aliases(Box::default())),
@@ -260,22 +193,12 @@ fn context_messages() -> Vec<Vec<u8>> {
         contexts: [(model().name, 8)].into(),
     };
     let contexts = CoordinatorMessage::Contexts(engine.contexts.clone());
-    let capacity = NodeCapacity {
-        is_automatic: true,
-        gpu_limit: Some(5),
-        engine: Some(engine),
-    };
+    let capacity = NodeCapacity { is_automatic: true, gpu_limit: Some(5), engine: Some(engine) };
     let bounded = Request {
-        hints: pomona_common::Hints {
-            boundaries: vec![1],
-            ..pomona_common::Hints::default()
-        },
+        hints: pomona_common::Hints { boundaries: vec![1], ..pomona_common::Hints::default() },
         ..Request::canary(model().name)
     };
-    let exceeded = Failure::ContextExceeded {
-        tokens: 9,
-        context: 8,
-    };
+    let exceeded = Failure::ContextExceeded { tokens: 9, context: 8 };
     vec![
         framed(0, &NodeMessage::Capacity(Box::new(capacity))),
         framed(1, &contexts),
@@ -287,10 +210,8 @@ fn context_messages() -> Vec<Vec<u8>> {
 
 fn sampling_messages() -> Vec<Vec<u8>> {
     let defaults = pomona_common::SamplingDefaults::built_in();
-    let overrides = pomona_common::SamplingOverrides {
-        version: 1,
-        models: [(model().name, defaults.clone())].into(),
-    };
+    let overrides =
+        pomona_common::SamplingOverrides { version: 1, models: [(model().name, defaults.clone())].into() };
     vec![
         framed(1, &CoordinatorMessage::Sampling(Box::new(overrides))),
         framed(2, &StreamRequest::FetchSampling(model().name)),
@@ -299,10 +220,7 @@ fn sampling_messages() -> Vec<Vec<u8>> {
 }
 
 fn admin_messages() -> Vec<Vec<u8>> {
-    let head = AdminFrame::Head {
-        status: 200,
-        content_type: "t".into(),
-    };
+    let head = AdminFrame::Head { status: 200, content_type: "t".into() };
     vec![
         framed(2, &StreamRequest::Admin(Box::new(AdminCall::get("/a".into())))),
         framed(14, &head),
@@ -316,10 +234,7 @@ fn encoding_messages() -> Vec<Vec<u8>> {
         task: pomona_common::Task::Encode(Encoding { inputs }.into()),
         ..Request::canary(model().name)
     };
-    let vectors = Vectors {
-        width: 2,
-        values: vec![0.6, 0.8],
-    };
+    let vectors = Vectors { width: 2, values: vec![0.6, 0.8] };
     vec![
         released_start(request.clone()),
         released_run(request),
@@ -328,12 +243,7 @@ fn encoding_messages() -> Vec<Vec<u8>> {
 }
 
 fn reuse_messages() -> Vec<Vec<u8>> {
-    let reuse = Reuse {
-        disk_tokens: 1,
-        drafted_tokens: 3,
-        accepted_tokens: 2,
-        peer_tokens: 4,
-    };
+    let reuse = Reuse { disk_tokens: 1, drafted_tokens: 3, accepted_tokens: 2, peer_tokens: 4 };
     let settings = DiskCacheSettings {
         folder: "f".into(),
         secret: [7; 32],
@@ -352,25 +262,12 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         seek: Seek::At(NodeId::from_bits(3)),
         ..Request::canary(model.clone())
     };
-    let serve = EngineCommand::ServeKv {
-        socket: socket.clone(),
-        model: model.clone(),
-        weights: "w".into(),
-        salt: 5,
-    };
-    let options = ModelOptions {
-        kv_bits: Some(8),
-        draft_folder: Some("d".into()),
-    };
+    let serve =
+        EngineCommand::ServeKv { socket: socket.clone(), model: model.clone(), weights: "w".into(), salt: 5 };
+    let options = ModelOptions { kv_bits: Some(8), draft_folder: Some("d".into()) };
     vec![
         released_run(moved),
-        framed(
-            1,
-            &CoordinatorMessage::Draining {
-                applied: 1,
-                is_draining: true,
-            },
-        ),
+        framed(1, &CoordinatorMessage::Draining { applied: 1, is_draining: true }),
         framed(5, &EngineCommand::FetchKv { sequence: 1, socket }),
         framed(5, &serve),
         framed(5, &EngineCommand::ModelOptions { model, options }),
@@ -381,11 +278,7 @@ fn reuse_messages() -> Vec<Vec<u8>> {
 }
 
 fn kv_permit_messages() -> Vec<Vec<u8>> {
-    let ticket = KvTicket {
-        nonce: u128::MAX,
-        source: NodeId::from_bits(1),
-        target: NodeId::from_bits(2),
-    };
+    let ticket = KvTicket { nonce: u128::MAX, source: NodeId::from_bits(1), target: NodeId::from_bits(2) };
     let request = KvRequest {
         request: pomona_common::RequestId::from_bits(3),
         source: ticket.source,
@@ -396,24 +289,14 @@ fn kv_permit_messages() -> Vec<Vec<u8>> {
     };
     vec![
         framed(2, &StreamRequest::PermitKv(Box::new(request.clone()))),
-        framed(
-            2,
-            &StreamRequest::ExpectKv(Box::new(KvPermit { ticket, request })),
-        ),
+        framed(2, &StreamRequest::ExpectKv(Box::new(KvPermit { ticket, request }))),
         framed(9, &WeightsRequest::Kv(ticket)),
     ]
 }
 
 fn blob_messages() -> Vec<Vec<u8>> {
-    let blob = pomona_common::BlobRef {
-        digest: pomona_common::BlobDigest([7; 32]),
-        bytes: u64::MAX,
-    };
-    let stored = StoredBlob {
-        blob,
-        generation: 1,
-        age_s: 2,
-    };
+    let blob = pomona_common::BlobRef { digest: pomona_common::BlobDigest([7; 32]), bytes: u64::MAX };
+    let stored = StoredBlob { blob, generation: 1, age_s: 2 };
     let requests = [
         BlobRequest::Put(blob),
         BlobRequest::Get(blob),
@@ -441,14 +324,8 @@ fn batch_call_messages() -> Vec<Vec<u8>> {
 }
 
 fn vision_messages() -> Vec<Vec<u8>> {
-    let spec = VisionSpec {
-        family: VisionFamily::Qwen { cell: 32 },
-        image_token: 7,
-    };
-    vec![
-        framed(2, &StreamRequest::FetchVision(model().name)),
-        framed(15, &Ok::<_, Failure>(Some(spec))),
-    ]
+    let spec = VisionSpec { family: VisionFamily::Qwen { cell: 32 }, image_token: 7 };
+    vec![framed(2, &StreamRequest::FetchVision(model().name)), framed(15, &Ok::<_, Failure>(Some(spec)))]
 }
 
 fn speed_messages() -> Vec<Vec<u8>> {
@@ -464,10 +341,7 @@ fn speed_messages() -> Vec<Vec<u8>> {
         }),
     };
     let speeds = ModelSpeeds::from([(model().name, speed)]);
-    let fetch = EngineCommand::FetchStages {
-        sequence: 1,
-        sockets: vec!["a".into(), "b".into()],
-    };
+    let fetch = EngineCommand::FetchStages { sequence: 1, sockets: vec!["a".into(), "b".into()] };
     vec![
         framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
         framed(5, &EngineCommand::ReportSpeeds),
@@ -530,18 +404,12 @@ fn guard_and_tuning_messages() -> Vec<Vec<u8>> {
     let mut request = Box::new(Request::new(model().name));
     request.hints.loop_guard = true;
     request.hints.excluded = vec![NodeId::from_bits(2)];
-    let start = EngineCommand::Start {
-        sequence: 1,
-        request: request.clone(),
-    };
+    let start = EngineCommand::Start { sequence: 1, request: request.clone() };
     vec![
         framed(5, &start),
         framed(2, &StreamRequest::Run(request)),
         framed(3, &GenerationEvent::Looped { cycle_tokens: 4 }),
-        framed(
-            3,
-            &GenerationEvent::Failed(Failure::StepFailed { detail: "d".into() }),
-        ),
+        framed(3, &GenerationEvent::Failed(Failure::StepFailed { detail: "d".into() })),
         framed(5, &EngineCommand::TuningFolder("f".into())),
         framed(5, &EngineCommand::MayTune(true)),
     ]

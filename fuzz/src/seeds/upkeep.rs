@@ -12,34 +12,20 @@ use super::{batch_commands, framed, model};
 fn next_version() -> ModelVersion {
     let mut record = model();
     record.digests.weights = "w".into();
-    ModelVersion {
-        record,
-        files: "f".into(),
-        replaces: vec![model().digests],
-    }
+    ModelVersion { record, files: "f".into(), replaces: vec![model().digests] }
 }
 
 fn truncation() -> Truncation {
-    Truncation {
-        version: 1,
-        models: [model().name].into(),
-    }
+    Truncation { version: 1, models: [model().name].into() }
 }
 
 pub(super) fn frames() -> Vec<Vec<u8>> {
     let versions = ModelVersions {
-        current: Some(ModelVersion {
-            record: model(),
-            files: String::new(),
-            replaces: Vec::new(),
-        }),
+        current: Some(ModelVersion { record: model(), files: String::new(), replaces: Vec::new() }),
         next: Some(next_version()),
         test_load: Some(TestLoad::failed("no memory")),
     };
-    let refusal = LengthRefusal {
-        at_s: 9,
-        machine: "mini".into(),
-    };
+    let refusal = LengthRefusal { at_s: 9, machine: "mini".into() };
     let refusals = LengthRefusals([(model().name, refusal)].into());
     vec![
         framed(0, &NodeMessage::Versions(model().name, Box::new(versions))),
@@ -64,11 +50,7 @@ pub(super) fn commands() -> Vec<Command> {
     // Up to the job's first segment.
     commands.truncate(4);
     commands.extend([
-        Command::AdmitNode {
-            id: node,
-            name: "mini".into(),
-            now_s,
-        },
+        Command::AdmitNode { id: node, name: "mini".into(), now_s },
         Command::OpenToken {
             id: token,
             token: TokenRecord {
@@ -91,17 +73,10 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::AddModel(model()),
         Command::UpdateModel(Box::new(next_version())),
-        Command::SetTruncation(Revision {
-            set: truncation(),
-            by: "anna".into(),
-            at_s: 9,
-        }),
+        Command::SetTruncation(Revision { set: truncation(), by: "anna".into(), at_s: 9 }),
         BatchCommand::DropSegments(lost).into(),
         Command::GiveBatchesToCoordinator(node),
-        Command::RetireCoordinator {
-            number: 1,
-            heir: Some(node),
-        },
+        Command::RetireCoordinator { number: 1, heir: Some(node) },
     ]);
     commands
 }

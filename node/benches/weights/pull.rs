@@ -32,19 +32,12 @@ pub(crate) fn rounds(count: usize) -> (Vec<f64>, Vec<f64>) {
         seconds
     };
     let pull = || {
-        let puller = Puller {
-            models: models.clone(),
-            engine: None,
-            served: Served::default(),
-        };
+        let puller = Puller { models: models.clone(), engine: None, served: Served::default() };
         puller.import(&name, &source, &mut |_| {}).unwrap();
     };
     let copy = || {
         let (script, place) = (r#"cp -R "$0" "$1" && sync "$1"/*"#, models.join("m"));
-        let copied = Command::new("sh")
-            .args(["-c", script])
-            .args([&source, &place])
-            .status();
+        let copied = Command::new("sh").args(["-c", script]).args([&source, &place]).status();
         assert!(copied.unwrap().success());
         write_record(&place, name.clone(), &mut |_| {}).unwrap();
     };
@@ -87,7 +80,5 @@ fn tensors() -> Vec<(String, Vec<u64>)> {
         norms.extend(["input", "post_attention"].map(|part| format!("{layer}.{part}_layernorm")));
     }
     let matrices = matrices.into_iter().map(|name| (name, vec![WIDTH, WIDTH]));
-    matrices
-        .chain(norms.into_iter().map(|name| (name, vec![WIDTH])))
-        .collect()
+    matrices.chain(norms.into_iter().map(|name| (name, vec![WIDTH]))).collect()
 }

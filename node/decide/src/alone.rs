@@ -46,10 +46,7 @@ impl Memory {
     }
 
     fn fits(&self, target: &Target) -> bool {
-        let limit = self
-            .total
-            .saturating_sub(RESERVE_BYTES)
-            .min(self.gpu_limit.unwrap_or(u64::MAX));
+        let limit = self.total.saturating_sub(RESERVE_BYTES).min(self.gpu_limit.unwrap_or(u64::MAX));
         let kv = self.kv_budget.unwrap_or_else(|| kv_floor(self.total));
         let weights = self.bytes(target);
         let is_available = |available: u64| {

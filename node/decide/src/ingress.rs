@@ -96,11 +96,7 @@ pub fn attempts(
         };
         nearest.iter().map(ask)
     };
-    let here_for = |why| Attempt {
-        target: IngressTarget::Here,
-        seek: Seek::Any,
-        why,
-    };
+    let here_for = |why| Attempt { target: IngressTarget::Here, seek: Seek::Any, why };
     let elsewhere = through(Seek::Any, "elsewhere in the cluster");
     let mut order: Vec<Attempt> = match turn(class, (here, shed_level), list.local()) {
         Turn::First(why) => [here_for(why)].into_iter().chain(elsewhere).collect(),
@@ -153,13 +149,7 @@ mod tests {
     }
 
     /// Its name, the model, levels, targets that refused, and the order for each class.
-    type Row<'a> = (
-        &'a str,
-        LocalModel,
-        &'a [ShedLevel],
-        &'a [IngressTarget],
-        [&'a [IngressTarget]; 3],
-    );
+    type Row<'a> = (&'a str, LocalModel, &'a [ShedLevel], &'a [IngressTarget], [&'a [IngressTarget]; 3]);
 
     #[test]
     fn target_order_matches_the_documented_table() {
@@ -174,42 +164,12 @@ mod tests {
         let rows: [Row<'_>; 12] = [
             ("well", Loaded, well, &[], [&here_first, &here_first, &here_last]),
             ("full", Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
-            (
-                "slowed down",
-                Late,
-                well,
-                &[],
-                [&here_second, &here_second, &here_last],
-            ),
-            (
-                "slowed down and pressured",
-                Late,
-                shedding,
-                &[],
-                [&here_second, &here_last, &here_last],
-            ),
+            ("slowed down", Late, well, &[], [&here_second, &here_second, &here_last]),
+            ("slowed down and pressured", Late, shedding, &[], [&here_second, &here_last, &here_last]),
             ("busy", Busy, well, &[], [&here_second, &here_second, &here_last]),
-            (
-                "pressured",
-                Loaded,
-                shedding,
-                &[],
-                [&here_first, &here_last, &here_last],
-            ),
-            (
-                "asleep soon",
-                Loaded,
-                shedding,
-                &[],
-                [&here_first, &here_last, &here_last],
-            ),
-            (
-                "drained",
-                Loaded,
-                well,
-                &[],
-                [&here_first, &here_first, &here_last],
-            ),
+            ("pressured", Loaded, shedding, &[], [&here_first, &here_last, &here_last]),
+            ("asleep soon", Loaded, shedding, &[], [&here_first, &here_last, &here_last]),
+            ("drained", Loaded, well, &[], [&here_first, &here_first, &here_last]),
             ("drained, and gone", Absent, well, &[], [&cluster; 3]),
             ("small context", Small, &ShedLevel::ALL, &[], [&here_last; 3]),
             ("loads", Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
@@ -251,13 +211,7 @@ mod tests {
             [Coordinator(3), Coordinator(1), Engine, Coordinator(2)]
         );
         let well = (LocalModel::Loaded, ShedLevel::Normal);
-        let alone = attempts(
-            Class::Interactive,
-            well,
-            &Fallback::of(Class::Interactive),
-            &[],
-            &[Engine],
-        );
+        let alone = attempts(Class::Interactive, well, &Fallback::of(Class::Interactive), &[], &[Engine]);
         assert_eq!(alone.len(), 1, "the engine here is all there is");
     }
 
@@ -271,13 +225,7 @@ mod tests {
             ("rack, local", ShedLevel::Normal, vec![cluster, here]),
             ("rack, pause", ShedLevel::Normal, vec![cluster]),
         ] {
-            let order = attempts(
-                Class::Batch,
-                (LocalModel::Loaded, shed_level),
-                &list.parse()?,
-                &at,
-                &[],
-            );
+            let order = attempts(Class::Batch, (LocalModel::Loaded, shed_level), &list.parse()?, &at, &[]);
             let order: Vec<IngressTarget> = order.into_iter().map(|ask| ask.target).collect();
             assert_eq!(order, wanted, "{list}, {shed_level}");
         }

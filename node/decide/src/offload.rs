@@ -113,10 +113,7 @@ pub struct Offloader {
 
 impl Offloader {
     pub fn new(rules: SpeedRules) -> Self {
-        Self {
-            rules,
-            ..Self::default()
-        }
+        Self { rules, ..Self::default() }
     }
 
     /// Takes in a reading of the machine. `is_enabled` is true on laptops, unless their configuration says otherwise.
@@ -145,20 +142,13 @@ impl Offloader {
         now: Duration,
     ) -> (EntryId, bool) {
         let mut entry = new_entry(request, engine);
-        let history = self
-            .conversations
-            .history(&entry.turn, self.overload.is_active(), now);
-        let shortest_kept = self
-            .by_priority()
-            .get(UNMARKED_SLOTS - 1)
-            .map(|kept| (kept.is_pinned, kept.tokens));
+        let history = self.conversations.history(&entry.turn, self.overload.is_active(), now);
+        let shortest_kept =
+            self.by_priority().get(UNMARKED_SLOTS - 1).map(|kept| (kept.is_pinned, kept.tokens));
         let is_surplus =
             self.is_limiting() && shortest_kept.is_some_and(|kept| (false, history.cached_here) <= kept);
         let is_shed = self.is_enabled && entry.is_unmarked && (is_surplus || history.belongs_elsewhere);
-        let freed = self
-            .just_ended(now)
-            .map(|ended| ended.tokens)
-            .fold(0, u32::saturating_add);
+        let freed = self.just_ended(now).map(|ended| ended.tokens).fold(0, u32::saturating_add);
         let lacks_memory = |engine| self.lacks_memory(request, engine, history.cached_here.max(freed));
         let needs_memory = request.class != Class::Batch && engine.is_some_and(lacks_memory);
         // One that leaves only for speed does not count, so that its next turn is compared again.
@@ -184,11 +174,7 @@ impl Offloader {
         let mut entry = new_entry(request, engine);
         entry.is_offloaded = self.surplus().contains(&entry.answer);
         if entry.is_offloaded {
-            let cached = if request.resume.is_empty() {
-                0
-            } else {
-                entry.tokens
-            };
+            let cached = if request.resume.is_empty() { 0 } else { entry.tokens };
             let estimate = self.estimate(request, engine, cached);
             entry.finish_within = estimate.and_then(|estimate| self.rules.shed_within(estimate.here));
         }
@@ -214,11 +200,7 @@ impl Offloader {
     /// Forgets an entry whose answer has ended, has moved on or was refused.
     pub fn remove(&mut self, id: EntryId, now: Duration) {
         // Long batch prompts would displace the conversations of agents.
-        let Some(entry) = self
-            .entries
-            .remove(&id)
-            .filter(|entry| entry.class != Class::Batch)
-        else {
+        let Some(entry) = self.entries.remove(&id).filter(|entry| entry.class != Class::Batch) else {
             return;
         };
         if entry.location == Location::Local {
@@ -245,17 +227,11 @@ impl Offloader {
             return Vec::new();
         }
         let beyond = self.by_priority().into_iter().skip(UNMARKED_SLOTS).rev();
-        beyond
-            .filter(|entry| !entry.is_pinned)
-            .map(|entry| entry.answer)
-            .collect()
+        beyond.filter(|entry| !entry.is_pinned).map(|entry| entry.answer).collect()
     }
 
     pub fn unmarked_here(&self) -> usize {
-        self.entries
-            .values()
-            .filter(|entry| entry.is_unmarked_here())
-            .count()
+        self.entries.values().filter(|entry| entry.is_unmarked_here()).count()
     }
 
     /// Number of running answers on each other node.
@@ -295,11 +271,7 @@ impl Offloader {
 
     /// Local unmarked answers, the most costly to move first; of equal ones the oldest.
     fn by_priority(&self) -> Vec<&Entry> {
-        let mut here: Vec<&Entry> = self
-            .entries
-            .values()
-            .filter(|entry| entry.is_unmarked_here())
-            .collect();
+        let mut here: Vec<&Entry> = self.entries.values().filter(|entry| entry.is_unmarked_here()).collect();
         here.sort_by_key(|entry| Reverse((entry.is_pinned, entry.tokens)));
         here
     }
@@ -313,10 +285,7 @@ impl Offloader {
     /// `reusable` tokens may count as used in the report, but are this request's to take.
     fn lacks_memory(&self, request: &Request, engine: LocalEngine<'_>, reusable: u32) -> bool {
         let memory = PromptMemory::of(request, engine.kv_bytes_per_token);
-        let local = self
-            .entries
-            .values()
-            .filter(|entry| entry.location == Location::Local);
+        let local = self.entries.values().filter(|entry| entry.location == Location::Local);
         let held = local.map(|entry| entry.kv_bytes).fold(0, u64::saturating_add);
         let exceeds_budget = held.saturating_add(memory.bytes()) > engine.report.knobs.kv_budget_bytes;
         (engine.context.is_some() && held > 0 && exceeds_budget)

@@ -62,11 +62,7 @@ pub struct Pacer {
 
 impl Default for Pacer {
     fn default() -> Self {
-        Self {
-            percent: INITIAL_PACE,
-            above: None,
-            looked: None,
-        }
+        Self { percent: INITIAL_PACE, above: None, looked: None }
     }
 }
 
@@ -89,19 +85,11 @@ impl Pacer {
         };
         let before = self.looked.replace(at);
         let passed = before.map_or(Duration::ZERO, |before| at.saturating_sub(before));
-        let aim = if warmth.is_delicate {
-            QUIET_POWER_SETPOINT
-        } else {
-            POWER_SETPOINT
-        };
+        let aim = if warmth.is_delicate { QUIET_POWER_SETPOINT } else { POWER_SETPOINT };
         let off = (aim * comfort.get() - watts.get()) / comfort.get().max(1.0);
         let seconds = passed.min(MAX_READING_GAP).as_secs_f32();
         // An impossible reading must not stop batch for good.
-        let off = if off.is_finite() {
-            off.clamp(-3.0, 1.0)
-        } else {
-            0.0
-        };
+        let off = if off.is_finite() { off.clamp(-3.0, 1.0) } else { 0.0 };
         let most = if works { 100.0 } else { INITIAL_PACE };
         self.percent = (self.percent + CONTROLLER_GAIN * seconds * off).clamp(MIN_PACE, most);
         // Above the budget batch rests at once, whatever draws the power.
@@ -116,11 +104,7 @@ impl Pacer {
     }
 
     fn pace(&self) -> u32 {
-        if self.above.is_some() {
-            0
-        } else {
-            self.percent.round() as u32
-        }
+        if self.above.is_some() { 0 } else { self.percent.round() as u32 }
     }
 }
 
@@ -134,10 +118,7 @@ mod tests {
     const COMFORT: Option<Watts> = Some(Watts(35.0));
 
     fn draws(watts: f32) -> Warmth {
-        Warmth {
-            watts: Some(Watts(watts)),
-            ..Warmth::default()
-        }
+        Warmth { watts: Some(Watts(watts)), ..Warmth::default() }
     }
 
     fn at(second: u64) -> Duration {
@@ -148,10 +129,7 @@ mod tests {
     fn settled(idle: f32, full: f32, comfort: f32, is_delicate: bool) -> Vec<f32> {
         let (mut pacer, mut watts, mut seen) = (Pacer::default(), idle, Vec::new());
         for second in 0..300 {
-            let warmth = Warmth {
-                is_delicate,
-                ..draws(watts)
-            };
+            let warmth = Warmth { is_delicate, ..draws(watts) };
             let pace = pacer.look(warmth, Some(Watts(comfort)), true, at(second)) as f32;
             let towards = idle + (full - idle) * pace / 100.0;
             watts += (towards - watts) * (1.0 - (-1.0f32 / 3.0).exp());
@@ -168,10 +146,7 @@ mod tests {
                 let seen = settled(idle, full, comfort, is_delicate);
                 assert!(seen.iter().all(|watts| *watts <= comfort), "{seen:?}");
                 let last = &seen[100..];
-                assert!(
-                    last.iter().all(|watts| (watts / comfort - aim).abs() < 0.03),
-                    "{last:?}"
-                );
+                assert!(last.iter().all(|watts| (watts / comfort - aim).abs() < 0.03), "{last:?}");
             }
         }
         // A machine that stays within its budget is not slowed down.
@@ -196,10 +171,7 @@ mod tests {
         // New work begins slowly. Without a budget, or on an unattended machine, there is no limit.
         assert_eq!(pacer.look(draws(5.0), COMFORT, false, at(31)), 20);
         assert_eq!(pacer.look(draws(90.0), None, true, at(32)), 100);
-        let alone = Warmth {
-            is_alone: true,
-            ..draws(90.0)
-        };
+        let alone = Warmth { is_alone: true, ..draws(90.0) };
         assert_eq!(pacer.look(alone, COMFORT, true, at(33)), 100);
     }
 
@@ -213,19 +185,11 @@ mod tests {
         assert_eq!(pacer.look(draws(34.0), COMFORT, true, at(60)), 5);
         // Above the budget it rests until power is a little below it, also while nothing can be read.
         for (watts, second, pace) in [(36.0, 61, 0), (34.0, 62, 0), (33.0, 63, 5), (36.0, 64, 0)] {
-            assert_eq!(
-                pacer.look(draws(watts), COMFORT, true, at(second)),
-                pace,
-                "{watts} W"
-            );
+            assert_eq!(pacer.look(draws(watts), COMFORT, true, at(second)), pace, "{watts} W");
         }
         assert_eq!(pacer.look(Warmth::default(), COMFORT, true, at(65)), 0);
         for (second, pace) in [(66, 0), (73, 0), (74, 5), (75, 5)] {
-            assert_eq!(
-                pacer.look(draws(34.0), COMFORT, true, at(second)),
-                pace,
-                "{second}"
-            );
+            assert_eq!(pacer.look(draws(34.0), COMFORT, true, at(second)), pace, "{second}");
         }
     }
 

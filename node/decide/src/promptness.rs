@@ -57,16 +57,7 @@ impl Strain {
 
     /// Each of two causes alone.
     fn parts(self) -> Vec<Self> {
-        let alone = [
-            Self {
-                builds: false,
-                ..self
-            },
-            Self {
-                is_warm: false,
-                ..self
-            },
-        ];
+        let alone = [Self { builds: false, ..self }, Self { is_warm: false, ..self }];
         let is_both = self.is_warm && self.builds;
         alone.into_iter().filter(|_| is_both).collect()
     }
@@ -74,20 +65,12 @@ impl Strain {
     /// Number of steps needed for a verdict: one may have shared the engine, and without a known cause a few prove
     /// nothing.
     fn least(self) -> usize {
-        if self == Self::default() {
-            MAX_RECENT_SAMPLES
-        } else {
-            2
-        }
+        if self == Self::default() { MAX_RECENT_SAMPLES } else { 2 }
     }
 
     /// How long a slowdown counts: the next build costs the same, but a warm chip may not throttle yet, or no more.
     fn lasts(self) -> Duration {
-        if self.builds && !self.is_warm {
-            BUILD_SLOWDOWN_TTL
-        } else {
-            SLOWDOWN_TTL
-        }
+        if self.builds && !self.is_warm { BUILD_SLOWDOWN_TTL } else { SLOWDOWN_TTL }
     }
 }
 
@@ -121,11 +104,7 @@ impl LocalTimings {
 
     /// Slowdown factor under a strain. If only one of two causes is known, it is at least that one's.
     fn slower(&self, strain: Strain, now: Duration) -> Option<f64> {
-        let of = |strain: Strain| {
-            self.slower
-                .get(&strain)?
-                .middle(strain.least(), strain.lasts(), now)
-        };
+        let of = |strain: Strain| self.slower.get(&strain)?.middle(strain.least(), strain.lasts(), now);
         let parts = strain.parts().into_iter().filter_map(of);
         of(strain).or_else(|| parts.max_by(f64::total_cmp))
     }
@@ -189,9 +168,7 @@ impl Promptness {
         let before = std::mem::replace(&mut self.strain, strain);
         if before != strain && self.read.is_some() {
             let since = now.saturating_sub(MAX_PROBE_LAG);
-            self.here
-                .values_mut()
-                .for_each(|here| here.forget_since(before, since));
+            self.here.values_mut().for_each(|here| here.forget_since(before, since));
         }
         self.read = Some(now);
     }
@@ -248,8 +225,7 @@ impl Promptness {
 
     /// Whether it is known what slows the machine down now.
     fn is_read(&self, now: Duration) -> bool {
-        self.read
-            .is_some_and(|read| now.saturating_sub(read) < PROBE_TIMEOUT)
+        self.read.is_some_and(|read| now.saturating_sub(read) < PROBE_TIMEOUT)
     }
 
     fn uncached(&self, request: &Request, now: Duration) -> Uncached {
@@ -258,10 +234,7 @@ impl Promptness {
         let elsewhere = warm.iter().filter(|(node, _)| **node != self.me);
         let most = elsewhere.map(|(_, warm)| warm.tokens).max().unwrap_or(0);
         let own = warm.get(&self.me).map_or(0, |warm| warm.tokens);
-        Uncached {
-            here: tokens.saturating_sub(own),
-            elsewhere: tokens.saturating_sub(most),
-        }
+        Uncached { here: tokens.saturating_sub(own), elsewhere: tokens.saturating_sub(most) }
     }
 }
 

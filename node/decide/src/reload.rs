@@ -22,11 +22,7 @@ pub struct Reloads {
 
 impl Reloads {
     pub fn note_failure(&mut self, now: Duration) -> Remedy {
-        self.failures = if self.has_recent_failure(now) {
-            self.failures + 1
-        } else {
-            1
-        };
+        self.failures = if self.has_recent_failure(now) { self.failures + 1 } else { 1 };
         self.last = now;
         match self.failures {
             1 => Remedy::Reload,

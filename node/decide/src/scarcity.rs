@@ -21,10 +21,7 @@ impl Scarcity {
         match pressure.filter(|percent| (0.0..=100.0).contains(percent)) {
             Some(percent) => {
                 let left = if self.is_short { PRESSURE_HYSTERESIS } else { 0.0 };
-                *self = Self {
-                    is_short: percent > PRESSURE_MAX - left,
-                    read: now,
-                };
+                *self = Self { is_short: percent > PRESSURE_MAX - left, read: now };
             }
             None => self.is_short &= now.saturating_sub(self.read) < READING_TIMEOUT,
         }

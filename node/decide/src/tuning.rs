@@ -48,14 +48,9 @@ impl TuningConditions {
         let (power, warmth) = (self.power, self.power.warmth);
         // An unknown reading counts against a machine with a battery only.
         let trusts_unknown = !self.is_laptop && !power.has_charge;
-        let is_on_mains = power
-            .supply
-            .map_or(trusts_unknown, |supply| supply == Supply::Mains);
-        let is_within = |budget: Watts| {
-            warmth
-                .watts
-                .map_or(trusts_unknown, |watts| watts.get() <= budget.get())
-        };
+        let is_on_mains = power.supply.map_or(trusts_unknown, |supply| supply == Supply::Mains);
+        let is_within =
+            |budget: Watts| warmth.watts.map_or(trusts_unknown, |watts| watts.get() <= budget.get());
         let is_within_budget = warmth.is_alone || self.budget.is_none_or(is_within);
         let is_hindered =
             power.is_low_power || warmth.is_delicate || self.is_short_of_memory || self.is_draining;
@@ -87,10 +82,7 @@ mod tests {
 
     /// A laptop on mains at 10 W of its 35, after `change`.
     fn laptop(change: impl FnOnce(&mut MachineReport)) -> TuningConditions {
-        let mut machine = MachineReport {
-            power: Measured(Watts(10.0)),
-            ..MachineReport::default()
-        };
+        let mut machine = MachineReport { power: Measured(Watts(10.0)), ..MachineReport::default() };
         machine.conditions.supply = Measured(Supply::Mains);
         change(&mut machine);
         TuningConditions {
@@ -112,14 +104,8 @@ mod tests {
             laptop(|machine| machine.power = Measured(Watts(36.0))),
             laptop(|machine| machine.power = Unavailable),
             laptop(|machine| machine.thermal = Measured(Thermal::Fair)),
-            TuningConditions {
-                is_short_of_memory: true,
-                ..calm
-            },
-            TuningConditions {
-                is_draining: true,
-                ..calm
-            },
+            TuningConditions { is_short_of_memory: true, ..calm },
+            TuningConditions { is_draining: true, ..calm },
         ] {
             let mut permit = TuningPermit::default();
             let allowed = [(0, calm), (1, obstacle), (30, calm), (31, calm)]
@@ -130,10 +116,7 @@ mod tests {
 
     #[test]
     fn a_desktop_without_readings_and_an_unattended_laptop_may_tune() {
-        let desktop = TuningConditions {
-            budget: Some(Watts(35.0)),
-            ..TuningConditions::default()
-        };
+        let desktop = TuningConditions { budget: Some(Watts(35.0)), ..TuningConditions::default() };
         let unattended = laptop(|machine| {
             machine.power = Measured(Watts(60.0));
             machine.conditions.activity.locked = Measured(true);

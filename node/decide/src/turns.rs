@@ -99,10 +99,7 @@ impl Turns {
 
     /// Whether a new request may go to the engine, once its model is loaded.
     pub fn is_open(&self, model: &ModelName) -> bool {
-        let stays = self
-            .waiting
-            .front()
-            .is_some_and(|next| next.target.contains(model));
+        let stays = self.waiting.front().is_some_and(|next| next.target.contains(model));
         self.current.contains(model) && (self.closed_since.is_none() || stays)
     }
 

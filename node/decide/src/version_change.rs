@@ -128,10 +128,7 @@ mod tests {
                 waited: Duration::from_secs(waited_s),
             };
             assert_eq!(waiting.step(), expected, "{waiting:?}");
-            let roomy = WaitingVersion {
-                fits_beside: true,
-                ..waiting
-            };
+            let roomy = WaitingVersion { fits_beside: true, ..waiting };
             assert_eq!(roomy.step(), WaitingStep::LoadBeside);
         }
     }

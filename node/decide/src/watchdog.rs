@@ -107,22 +107,13 @@ impl Watchdog {
         self.silent += 1;
         // Not taken back when there is nothing to do: an engine that fails at every step ends its work.
         self.stuck += u32::from(seen.works && !seen.loads && self.progress.is_some());
-        self.idle = if seen.works || seen.loads {
-            0
-        } else {
-            self.idle + 1
-        };
+        self.idle = if seen.works || seen.loads { 0 } else { self.idle + 1 };
         if let Some((_, age)) = &mut self.canary {
             *age += 1;
         }
         let factor = if self.compiles_kernels { CUDA_FACTOR } else { 1 };
         let (max_stalled, canary_within) = (factor * MAX_STALLED_TICKS, factor * CANARY_WITHIN);
-        let patience = factor
-            * if seen.loads {
-                MAX_SILENT_TICKS_LOADING
-            } else {
-                MAX_SILENT_TICKS
-            };
+        let patience = factor * if seen.loads { MAX_SILENT_TICKS_LOADING } else { MAX_SILENT_TICKS };
         if self.silent > patience {
             return Verdict::Wedged(format!("it did not respond for {patience} s"));
         }
@@ -150,16 +141,8 @@ mod tests {
 
     use super::*;
 
-    const IDLE: EngineObservation = EngineObservation {
-        works: false,
-        loads: false,
-        can_sing: true,
-    };
-    const WORKING: EngineObservation = EngineObservation {
-        works: true,
-        loads: false,
-        can_sing: true,
-    };
+    const IDLE: EngineObservation = EngineObservation { works: false, loads: false, can_sing: true };
+    const WORKING: EngineObservation = EngineObservation { works: true, loads: false, can_sing: true };
 
     /// Ticks until the verdict is not fine any more.
     fn ticks(
@@ -190,14 +173,8 @@ mod tests {
     #[test]
     fn a_silent_engine_is_wedged() {
         let (tick, verdict) = ticks(&mut Watchdog::default(), WORKING, |_, _| {});
-        assert_eq!(
-            (tick, matches!(verdict, Verdict::Wedged(_))),
-            (MAX_SILENT_TICKS + 1, true)
-        );
-        let loading = EngineObservation {
-            loads: true,
-            ..WORKING
-        };
+        assert_eq!((tick, matches!(verdict, Verdict::Wedged(_))), (MAX_SILENT_TICKS + 1, true));
+        let loading = EngineObservation { loads: true, ..WORKING };
         let (tick, _) = ticks(&mut Watchdog::default(), loading, |_, _| {});
         assert_eq!(tick, MAX_SILENT_TICKS_LOADING + 1, "a load may take longer");
     }
@@ -209,10 +186,7 @@ mod tests {
             watchdog.progress(7);
         });
         // The first tick saw the counter move.
-        assert!(
-            matches!(verdict, Verdict::Wedged(_)) && tick <= MAX_STALLED_TICKS + 2,
-            "{tick} {verdict:?}"
-        );
+        assert!(matches!(verdict, Verdict::Wedged(_)) && tick <= MAX_STALLED_TICKS + 2, "{tick} {verdict:?}");
     }
 
     #[test]
@@ -227,10 +201,7 @@ mod tests {
         assert_eq!((tick, verdict), (CANARY_EVERY, Verdict::SendCanary));
         watchdog.sent(6);
         let (tick, verdict) = ticks(&mut watchdog, IDLE, |watchdog, _| watchdog.heard());
-        assert_eq!(
-            (tick, matches!(verdict, Verdict::Wedged(_))),
-            (CANARY_WITHIN + 1, true)
-        );
+        assert_eq!((tick, matches!(verdict, Verdict::Wedged(_))), (CANARY_WITHIN + 1, true));
     }
 
     proptest! {

@@ -117,11 +117,7 @@ impl Backend {
                 ..Self::gpu("cpu")
             },
             DeviceKind::Metal => Self::metal_on(device::gpu_name().and_then(|name| chip::generation(&name))),
-            DeviceKind::Cuda => Self {
-                prompt_padding: 64,
-                small_attention: 1 << 18,
-                ..Self::gpu("cuda")
-            },
+            DeviceKind::Cuda => Self { prompt_padding: 64, small_attention: 1 << 18, ..Self::gpu("cuda") },
             DeviceKind::Emulated(emulation) => Self::emulated(emulation),
         }
     }
@@ -198,8 +194,7 @@ impl Backend {
     #[must_use]
     pub(crate) fn untuned(&self) -> Self {
         let variants = FastPath::VARIANTS.into_iter();
-        self.clone()
-            .without(variants.filter(|variant| *variant != FastPath::DeltaKernel))
+        self.clone().without(variants.filter(|variant| *variant != FastPath::DeltaKernel))
     }
 
     /// The same with these variants in use from the start, unless they are switched off or found faulty. Those in plain
@@ -340,11 +335,7 @@ impl Backend {
                 _ => self.dtype,
             },
             // Recurrent states would take padding for tokens.
-            prompt_padding: if folder.config.has_recurrent_layers() {
-                1
-            } else {
-                self.prompt_padding
-            },
+            prompt_padding: if folder.config.has_recurrent_layers() { 1 } else { self.prompt_padding },
             // MLX's fallback for wider heads reads the keys once for each query head.
             fused_attention: self.fused_attention
                 && (self.name != "cuda" || widest_head(&folder.config) <= MAX_FUSED_HEAD),
@@ -359,9 +350,8 @@ impl Backend {
         let [hidden, heads, dim] = [config.hidden_size, config.num_attention_heads, dim].map(u64::from);
         let number = self.kv_number_bytes();
         let experts = config.experts.as_ref();
-        let routed = experts.map_or(0, |experts| {
-            u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width))
-        });
+        let routed = experts
+            .map_or(0, |experts| u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width)));
         let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
         let mixers = config.layer_kinds.iter().copied().map(mixer_token_bytes);
         let recurrent_bytes = mixers.max().unwrap_or(0);
@@ -377,11 +367,7 @@ impl Backend {
             context_bytes: dequantized.max().unwrap_or(0),
             token_bytes: (dense + routed) * number + recurrent_bytes + rotation_bytes(config),
             recurrent_bytes,
-            pair_bytes: if has_score_matrix {
-                self.pair_bytes(heads)
-            } else {
-                0
-            },
+            pair_bytes: if has_score_matrix { self.pair_bytes(heads) } else { 0 },
             ..PrefillCost::default()
         };
         let cost = latent.map_or(cost, |latent| latent::prefill_cost(cost, &latent, heads, self));
@@ -443,10 +429,7 @@ impl Backend {
         };
         let threads = if self.is_on_gpu() { 0 } else { blas_threads() };
         let name = self.emulation.map_or(self.name, |_| emulation::NAME);
-        let identity = format!(
-            "{}|{MLX_VERSION}|{name}|{precision}|{blas}",
-            env!("CARGO_PKG_VERSION")
-        );
+        let identity = format!("{}|{MLX_VERSION}|{name}|{precision}|{blas}", env!("CARGO_PKG_VERSION"));
         EngineBuild {
             mlx_version: MLX_VERSION.to_owned(),
             build: pomona_store::digest::of_bytes(identity.as_bytes())[..16].to_owned(),
@@ -522,7 +505,5 @@ pub fn blas_library() -> String {
         .filter(|file| file.contains("blas"))
         .collect();
     let openblas = mapped.iter().find(|file| file.contains("openblas"));
-    openblas
-        .or(mapped.first())
-        .map_or_else(String::new, |file| (*file).to_owned())
+    openblas.or(mapped.first()).map_or_else(String::new, |file| (*file).to_owned())
 }

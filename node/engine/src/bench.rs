@@ -44,10 +44,7 @@ impl Trials {
     /// The model cannot be loaded.
     pub fn run(&self, backend: &Backend, each: impl FnMut(Measurement)) -> anyhow::Result<()> {
         let budget = MemoryBudget::fixed(self.kv_budget_bytes);
-        let backend = Backend {
-            quantizes_kv: self.quantized_kv,
-            ..backend.clone()
-        };
+        let backend = Backend { quantizes_kv: self.quantized_kv, ..backend.clone() };
         let mut decoder = loader::load(&ModelFolder::open(&self.model)?, &backend)?;
         tuner::measure(&mut decoder, budget.kv, budget.scratch, each);
         Ok(())
@@ -108,10 +105,7 @@ impl Steps {
             }
         }
         let names = arms.iter().map(|(name, _)| *name);
-        Ok(names
-            .zip(times)
-            .map(|(name, times)| (name, json!(times)))
-            .collect())
+        Ok(names.zip(times).map(|(name, times)| (name, json!(times))).collect())
     }
 }
 
@@ -124,17 +118,9 @@ struct Row {
 
 impl Row {
     fn new(decoder: &Decoder, context: u32) -> Result<Self, Exception> {
-        let slot = KvSlot {
-            slab: SLAB,
-            capacity: (context + MAX_STEP_TOKENS).next_multiple_of(256),
-            row: 0,
-        };
+        let slot = KvSlot { slab: SLAB, capacity: (context + MAX_STEP_TOKENS).next_multiple_of(256), row: 0 };
         let mut kv = decoder.new_slabs();
-        kv.apply(KvOp::Resize {
-            slab: SLAB,
-            rows: 1,
-            capacity: slot.capacity,
-        })?;
+        kv.apply(KvOp::Resize { slab: SLAB, rows: 1, capacity: slot.capacity })?;
         Ok(Self { kv, slot, context })
     }
 
@@ -188,10 +174,7 @@ mod tests {
         let times = steps.run(&Backend::detect()).unwrap();
         for name in ["plain", "folded-attention"] {
             let times: [[f64; 2]; 4] = serde_json::from_value(times[name].clone()).unwrap();
-            assert!(
-                times.as_flattened().iter().all(|ms| *ms > 0.0),
-                "{name}: {times:?}"
-            );
+            assert!(times.as_flattened().iter().all(|ms| *ms > 0.0), "{name}: {times:?}");
         }
     }
 }

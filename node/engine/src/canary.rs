@@ -72,9 +72,7 @@ impl Canary {
     }
 
     pub(crate) fn had_nan_at_load(&self) -> bool {
-        self.at_load
-            .as_ref()
-            .is_some_and(|reading| reading.logits.is_none())
+        self.at_load.as_ref().is_some_and(|reading| reading.logits.is_none())
     }
 
     /// Drops a run that has begun, since its first layers may have changed since.
@@ -103,11 +101,7 @@ impl Canary {
 
     fn read_layer(&mut self, decoder: &mut Decoder) -> Result<Option<Reading>, Exception> {
         // The fast paths of a model change while it is loaded.
-        let plain = Backend {
-            unused: FastPath::ALL.into(),
-            prompt_padding: 1,
-            ..decoder.backend.clone()
-        };
+        let plain = Backend { unused: FastPath::ALL.into(), prompt_padding: 1, ..decoder.backend.clone() };
         let probe = Probe::new(decoder, &plain);
         let mut run = match self.run.take() {
             Some(run) => run,
@@ -119,8 +113,7 @@ impl Canary {
             },
         };
         let decoder = probe.decoder();
-        run.sums
-            .extend(sums_of_bits(sparsely_read(decoder, run.pass.layer))?);
+        run.sums.extend(sums_of_bits(sparsely_read(decoder, run.pass.layer))?);
         if !probe.run(&mut run.pass, &mut run.row, 1)? {
             self.run = Some(run);
             return Ok(None);
@@ -129,10 +122,7 @@ impl Canary {
         timeline::wait([&logits])?;
         let logits = logits.as_slice::<f32>();
         Ok(Some(Reading {
-            logits: logits
-                .iter()
-                .all(|logit| logit.is_finite())
-                .then(|| logits.to_vec()),
+            logits: logits.iter().all(|logit| logit.is_finite()).then(|| logits.to_vec()),
             sums: run.sums,
         }))
     }

@@ -133,12 +133,9 @@ impl Layer {
             Mlp::Ungated { up, down } => arrays.extend([up.arrays(), down.arrays()].concat()),
             Mlp::Absent => {}
             Mlp::Experts(experts) => arrays.extend(experts.arrays()),
-            Mlp::Both {
-                gate_up,
-                down,
-                experts,
-                ..
-            } => arrays.extend([gate_up.arrays(), down.arrays(), experts.arrays()].concat()),
+            Mlp::Both { gate_up, down, experts, .. } => {
+                arrays.extend([gate_up.arrays(), down.arrays(), experts.arrays()].concat())
+            }
         }
         if let Some(own) = &self.per_layer_input {
             arrays.extend([own.gate.arrays(), own.projection.arrays()].concat());
@@ -168,10 +165,7 @@ impl Decoder {
 
     /// The spans of `feeds`, and all their tokens with padding.
     fn padded(&self, feeds: &[Feed]) -> (Vec<Span>, Vec<u32>) {
-        let spans: Vec<Span> = feeds
-            .iter()
-            .map(|feed| feed.span(self.backend.prompt_padding))
-            .collect();
+        let spans: Vec<Span> = feeds.iter().map(|feed| feed.span(self.backend.prompt_padding)).collect();
         let mut tokens = Vec::new();
         for (feed, span) in feeds.iter().zip(&spans) {
             tokens.extend_from_slice(&feed.tokens);
@@ -205,13 +199,11 @@ impl Decoder {
     /// Starts a pass from `x`, the inputs of the first layer.
     fn begin_from(&self, spans: Vec<Span>, tokens: &Array, x: Array) -> Result<Pass, Exception> {
         let own = self.per_layer_embeddings.as_ref();
-        let own = own
-            .map(|own| self.inputs_of_layers(own, tokens, &x))
-            .transpose()?;
-        let window = self.config.window().map(|window| Window {
-            tokens: window.tokens as i32,
-            room: window.room as i32,
-        });
+        let own = own.map(|own| self.inputs_of_layers(own, tokens, &x)).transpose()?;
+        let window = self
+            .config
+            .window()
+            .map(|window| Window { tokens: window.tokens as i32, room: window.room as i32 });
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
         pass.per_layer_embeddings = own;
         pass.embeddings = self.has_mtp_head().then(|| pass.x.clone());
@@ -238,10 +230,7 @@ impl Decoder {
             wants_logits: true,
         };
         let mut pass = self.begin_with(vec![span], token)?;
-        let rotations = self
-            .ropes
-            .iter()
-            .map(|rope| rope.rotation(&[position - rope_lag], &self.backend));
+        let rotations = self.ropes.iter().map(|rope| rope.rotation(&[position - rope_lag], &self.backend));
         pass.rotations = rotations.collect::<Result<_, _>>()?;
         pass.narrow_windows(position + 1 - stored.end, &self.backend)?;
         Ok(pass)
@@ -257,20 +246,11 @@ impl Decoder {
         let width = own.norm.dim(0);
         let number = |number: f32| Array::from_f32(number).as_dtype(x.dtype());
         let shape = [x.dim(0), self.layers.len() as i32, width];
-        let looked_up = own
-            .embedding
-            .lookup(tokens)?
-            .multiply(number((width as f32).sqrt())?)?;
+        let looked_up = own.embedding.lookup(tokens)?.multiply(number((width as f32).sqrt())?)?;
         let computed = own.projection.apply(x, &self.backend)?;
         let computed = computed.multiply(number((self.config.hidden_size as f32).powf(-0.5))?)?;
-        let computed = rms_norm(
-            computed.reshape(&shape)?,
-            Some(&own.norm),
-            self.config.rms_norm_eps,
-        )?;
-        computed
-            .add(looked_up.reshape(&shape)?)?
-            .multiply(number(0.5f32.sqrt())?)
+        let computed = rms_norm(computed.reshape(&shape)?, Some(&own.norm), self.config.rms_norm_eps)?;
+        computed.add(looked_up.reshape(&shape)?)?.multiply(number(0.5f32.sqrt())?)
     }
 
     /// Takes the pass through its next `layers` layers, which the device starts to compute while
@@ -311,9 +291,7 @@ impl Decoder {
         let (mut deferred, mut overlay) = (std::mem::take(&mut pass.deferred), pass.overlay.take());
         let mut states = States::new(kv, pass.layer, &mut deferred, pass.has_drafts);
         (states.overlay, states.pieces) = (overlay.as_mut(), pieces);
-        pass.x = self
-            .backend
-            .with_planted_fault(self.apply_layer(layer, pass, &mut states)?)?;
+        pass.x = self.backend.with_planted_fault(self.apply_layer(layer, pass, &mut states)?)?;
         if let Some(features) = pass.deepstack.get(pass.layer) {
             pass.x = pass.x.add(features)?;
         }
@@ -340,12 +318,8 @@ impl Decoder {
         let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;
         if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
             let input = inputs.take_axis(Array::from_int(states.layer as i32), 1)?;
-            let gated = gated(
-                &own.gate.apply(&x, &self.backend)?,
-                &input,
-                self.config.activation,
-                &self.backend,
-            )?;
+            let gated =
+                gated(&own.gate.apply(&x, &self.backend)?, &input, self.config.activation, &self.backend)?;
             let added = own.projection.apply(&gated, &self.backend)?;
             x = x.add(rms_norm(added, Some(&own.norm), self.config.rms_norm_eps)?)?;
         }
@@ -386,9 +360,7 @@ impl Decoder {
                 (StateInputs::Conv(all), _) => past_after(&all, kept as i32, write.state.dim(1))?,
                 (StateInputs::Recurrence { mixed, rates }, Some(Mixer::Delta(delta))) => {
                     let before = write.before(kv, span.slot)?;
-                    delta
-                        .recurrence
-                        .state_after(kept as i32, &mixed, &rates, &before, &self.backend)?
+                    delta.recurrence.state_after(kept as i32, &mixed, &rates, &before, &self.backend)?
                 }
                 (StateInputs::Recurrence { mixed, rates }, Some(Mixer::Linear(linear))) => {
                     linear.state_after(kept as i32, &mixed, &rates, &write.before(kv, span.slot)?)?
@@ -429,8 +401,7 @@ impl Decoder {
         let last = if wanted.len() as i32 == pass.x.dim(0) {
             pass.x.clone()
         } else {
-            pass.x
-                .take_axis(Array::from_slice(wanted, &[wanted.len() as i32]), 0)?
+            pass.x.take_axis(Array::from_slice(wanted, &[wanted.len() as i32]), 0)?
         };
         rms_norm(&last, Some(&self.norm), self.config.rms_norm_eps)
     }
@@ -505,12 +476,7 @@ impl Decoder {
                 let normed = normed()?;
                 experts.apply(&normed, &normed, backend)
             }
-            Mlp::Both {
-                gate_up,
-                down,
-                experts,
-                norms,
-            } => {
+            Mlp::Both { gate_up, down, experts, norms } => {
                 let [before, of_experts, of_dense] = &**norms;
                 let routed = experts.apply(&norm(x, before)?, x, backend)?;
                 norm(&dense(gate_up, down)?, of_dense)?.add(norm(&routed, of_experts)?)

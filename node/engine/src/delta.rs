@@ -65,20 +65,12 @@ pub(crate) struct Recurrence {
 
 impl Recurrence {
     pub(crate) fn new(config: DeltaConfig, decay: Array, decay_bias: Array) -> Self {
-        Self {
-            config,
-            decay,
-            decay_bias,
-            kernel: CheckedKernel::Absent,
-        }
+        Self { config, decay, decay_bias, kernel: CheckedKernel::Absent }
     }
 
     /// The same with this kernel whatever that computes, for the self-test.
     pub(crate) fn with_unchecked_kernel(self, kernel: Rc<dyn Launcher>) -> Self {
-        Self {
-            kernel: CheckedKernel::Ready(kernel),
-            ..self
-        }
+        Self { kernel: CheckedKernel::Ready(kernel), ..self }
     }
 
     /// As [`Recurrence::plain`], by the kernel if that passed its check and `backend` uses it.
@@ -151,9 +143,7 @@ impl GatedDelta {
             let mixed = after_past(&columns_of(&all, group, 0..channels)?, group, states)?;
             let mixed = silu(&convolve(&self.conv, &mixed)?, backend)?;
             let rates = columns_of(&all, group, gate_end..gate_end + 2 * heads)?;
-            let (output, state) = self
-                .recurrence
-                .apply(&mixed, &rates, &states.read(group, 1)?, backend)?;
+            let (output, state) = self.recurrence.apply(&mixed, &rates, &states.read(group, 1)?, backend)?;
             states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;
             Ok(output)
         })?;
@@ -165,12 +155,7 @@ impl GatedDelta {
 
     /// All arrays that products read, to evaluate them.
     pub(crate) fn arrays(&self) -> Vec<&Array> {
-        let vectors = [
-            &self.conv,
-            &self.recurrence.decay,
-            &self.recurrence.decay_bias,
-            &self.norm,
-        ];
+        let vectors = [&self.conv, &self.recurrence.decay, &self.recurrence.decay_bias, &self.norm];
         let products = self.input.arrays().into_iter().chain(self.out.arrays());
         products.chain(vectors).collect()
     }

@@ -74,9 +74,7 @@ pub(crate) fn synchronize() {
 
 /// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Its state is unknown then.
 pub(crate) fn is_device_error(message: &str) -> bool {
-    ["[METAL]", "cuda", "CUDA"]
-        .iter()
-        .any(|mark| message.contains(mark))
+    ["[METAL]", "cuda", "CUDA"].iter().any(|mark| message.contains(mark))
 }
 
 /// Whether an array has its values, without waiting for them.
@@ -113,9 +111,7 @@ pub(crate) fn system_release() -> String {
     unsafe {
         let mut names: libc::utsname = std::mem::zeroed();
         libc::uname(&raw mut names);
-        CStr::from_ptr(names.release.as_ptr())
-            .to_string_lossy()
-            .into_owned()
+        CStr::from_ptr(names.release.as_ptr()).to_string_lossy().into_owned()
     }
 }
 

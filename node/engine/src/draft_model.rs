@@ -59,11 +59,7 @@ pub(crate) struct Row {
 
 impl Row {
     fn slot(self) -> KvSlot {
-        KvSlot {
-            slab: SlabId::Own(self.id),
-            capacity: CONTEXT_TOKENS,
-            row: 0,
-        }
+        KvSlot { slab: SlabId::Own(self.id), capacity: CONTEXT_TOKENS, row: 0 }
     }
 
     /// Number of the text's tokens that it has not read.
@@ -92,11 +88,7 @@ fn kv_bytes(cost: RowCost) -> u64 {
 
 impl DraftModel {
     fn new(decoder: Decoder) -> Self {
-        Self {
-            kv: decoder.new_slabs(),
-            decoder,
-            rows: Vec::new(),
-        }
+        Self { kv: decoder.new_slabs(), decoder, rows: Vec::new() }
     }
 
     /// Most bytes that its KV cache takes.
@@ -160,11 +152,7 @@ impl DraftModel {
         self.kv.apply(resize(text.id, 0))?;
         self.kv.apply(resize(text.id, 1))?;
         let kept = text.without_images().take(MAX_CATCH_UP_TOKENS as usize).count();
-        Ok(Row {
-            id: text.id,
-            skipped: text.len() - kept as u32,
-            len: 0,
-        })
+        Ok(Row { id: text.id, skipped: text.len() - kept as u32, len: 0 })
     }
 
     /// The next `count` tokens of a row.
@@ -188,12 +176,7 @@ impl DraftModel {
         tokens: Vec<u32>,
         wants_logits: bool,
     ) -> Result<Option<Array>, Exception> {
-        let feed = Feed {
-            slot,
-            start,
-            tokens,
-            wants_logits,
-        };
+        let feed = Feed { slot, start, tokens, wants_logits };
         let logits = self.decoder.step(vec![feed], &mut self.kv)?;
         timeline::submit(self.kv.arrays_of(slot.slab).chain(&logits))?;
         Ok(logits)

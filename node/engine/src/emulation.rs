@@ -49,10 +49,7 @@ pub enum Fault {
 
 impl Default for Emulation {
     fn default() -> Self {
-        Self {
-            generation: DEFAULT_GENERATION,
-            fault: None,
-        }
+        Self { generation: DEFAULT_GENERATION, fault: None }
     }
 }
 

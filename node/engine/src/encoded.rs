@@ -19,10 +19,7 @@ impl Encoded {
             end += input.tokens;
             (*input, end - input.tokens..end)
         };
-        Self {
-            inputs: encoding.inputs.iter().map(place).collect(),
-            vectors: Vec::new(),
-        }
+        Self { inputs: encoding.inputs.iter().map(place).collect(), vectors: Vec::new() }
     }
 
     /// The inputs without a vector, in order.
@@ -36,9 +33,6 @@ impl Encoded {
     }
 
     pub(crate) fn vectors(&self) -> Vectors {
-        Vectors {
-            width: self.vectors.first().map_or(0, Vec::len) as u32,
-            values: self.vectors.concat(),
-        }
+        Vectors { width: self.vectors.first().map_or(0, Vec::len) as u32, values: self.vectors.concat() }
     }
 }

@@ -139,9 +139,7 @@ impl Encoder {
             Some(own)
         });
         if self.head.is_empty() {
-            return Ok(own_states
-                .map(|own| pooling::pool(own, hidden, &self.config))
-                .collect());
+            return Ok(own_states.map(|own| pooling::pool(own, hidden, &self.config)).collect());
         }
         let mean = |own| pooling::mean(own, hidden, self.config.pooling);
         let pooled: Vec<f32> = own_states.flat_map(mean).collect();
@@ -150,9 +148,7 @@ impl Encoder {
         let width = self.config.spec.width as usize;
         // Pooling a single row only normalises it.
         let vectors = results.chunks_exact(width);
-        Ok(vectors
-            .map(|vector| pooling::pool(vector, width, &self.config))
-            .collect())
+        Ok(vectors.map(|vector| pooling::pool(vector, width, &self.config)).collect())
     }
 }
 

@@ -49,25 +49,15 @@ impl FiniteCheck {
         if let Some(logits) = logits {
             of_model.push(Sums {
                 sums: logits.sum_axis(-1, false)?,
-                feeds: pass
-                    .wanted_tokens()
-                    .iter()
-                    .map(|token| feeds[*token as usize])
-                    .collect(),
+                feeds: pass.wanted_tokens().iter().map(|token| feeds[*token as usize]).collect(),
             });
         }
         if logits.is_none_or(|logits| (logits.dim(0) as usize) < feeds.len()) {
             // An MTP head reads them too, and is not to blame for them.
-            let last = pass
-                .last_stored
-                .as_ref()
-                .filter(|_| !reads_states && pass.mtp_stored.is_none());
+            let last = pass.last_stored.as_ref().filter(|_| !reads_states && pass.mtp_stored.is_none());
             of_model.push(by_token(last.unwrap_or(&pass.x))?);
         }
-        Ok(Self {
-            of_model,
-            of_mtp_head: pass.mtp_stored.as_ref().map(by_token).transpose()?,
-        })
+        Ok(Self { of_model, of_mtp_head: pass.mtp_stored.as_ref().map(by_token).transpose()? })
     }
 
     /// The arrays to compute with the pass.

@@ -29,20 +29,14 @@ pub(crate) fn model_name() -> ModelName {
 
 /// The folder of a model that `make_tiny.py` made.
 pub(crate) fn tiny_path(tiny: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/tiny")
-        .join(tiny)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tiny").join(tiny)
 }
 
 /// A copy of a tiny model with a context of 8,192 tokens, in which the rings of its windows wrap.
 pub(crate) fn with_long_context(tiny: &str) -> tempfile::TempDir {
     let source = tiny_path(tiny);
     let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        source.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
+    std::fs::copy(source.join("model.safetensors"), folder.path().join("model.safetensors")).unwrap();
     let config = std::fs::read(source.join("config.json")).unwrap();
     let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
     config["max_position_embeddings"] = 8192.into();
@@ -94,10 +88,7 @@ pub(crate) struct Answer {
 impl Answer {
     /// The answer to a request before its first event.
     pub(crate) fn begin(request: &Request) -> Self {
-        Self {
-            tokens: request.resume.clone(),
-            ..Self::default()
-        }
+        Self { tokens: request.resume.clone(), ..Self::default() }
     }
 
     /// Adds an event. Panics at a gap between chunks, and at any failure but that of a step.
@@ -106,8 +97,7 @@ impl Answer {
             GenerationEvent::Chunk(chunk) => {
                 assert_eq!(chunk.position as usize, self.tokens.len());
                 self.tokens.extend(chunk.tokens);
-                self.logprobs
-                    .extend(chunk.logprobs.iter().map(|token| token.logprob));
+                self.logprobs.extend(chunk.logprobs.iter().map(|token| token.logprob));
             }
             GenerationEvent::Reuse(reuse) => self.reuse = reuse,
             GenerationEvent::Finished { reason, accounting } => {
@@ -125,10 +115,7 @@ impl Answer {
         assert_eq!((&self.tokens, &self.failure), (&want.tokens, &None), "{case}");
         assert_eq!(self.logprobs.len(), want.logprobs.len(), "{case}");
         let mut logprobs = self.logprobs.iter().zip(&want.logprobs);
-        assert!(
-            logprobs.all(|(a, b)| (a - b).abs() < 2e-3),
-            "{case}: {self:?}, {want:?}"
-        );
+        assert!(logprobs.all(|(a, b)| (a - b).abs() < 2e-3), "{case}: {self:?}, {want:?}");
     }
 
     pub(crate) fn has_right_and_wrong_drafts(&self) -> bool {

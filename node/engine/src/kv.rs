@@ -52,12 +52,7 @@ impl KvSlabs {
             parts.extend(Part::of_layer(config, layer, dtype));
             first_parts.push(parts.len());
         }
-        Self {
-            parts,
-            first_parts,
-            slabs: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
-        }
+        Self { parts, first_parts, slabs: BTreeMap::new(), checkpoints: BTreeMap::new() }
     }
 
     /// In the type and the bits of a model's back end.
@@ -71,11 +66,7 @@ impl KvSlabs {
             parts.extend(plain.parts[layer[0]..layer[1]].iter().flat_map(Part::quantized));
             first_parts.push(parts.len());
         }
-        Self {
-            parts,
-            first_parts,
-            ..plain
-        }
+        Self { parts, first_parts, ..plain }
     }
 
     /// Empty memory like this, in which only some layers have arrays. The payloads of consecutive ranges add up to that of
@@ -84,10 +75,7 @@ impl KvSlabs {
         let first_part = |layer: usize| self.first_parts[layer.min(self.first_parts.len() - 1)];
         let end = first_part(layers.end);
         let first = first_part(layers.start).min(end);
-        let moved = self
-            .first_parts
-            .iter()
-            .map(|part| (*part).clamp(first, end) - first);
+        let moved = self.first_parts.iter().map(|part| (*part).clamp(first, end) - first);
         Self {
             parts: self.parts[first..end].to_vec(),
             first_parts: moved.collect(),
@@ -132,11 +120,7 @@ impl KvSlabs {
                 Kind::Full => cost.token += part.unit_bytes(),
                 Kind::State => cost.state += part.unit_bytes(),
                 Kind::Ring { room, window } => {
-                    let empty = WindowCost {
-                        token: 0,
-                        room,
-                        tokens: window,
-                    };
+                    let empty = WindowCost { token: 0, room, tokens: window };
                     cost.window.get_or_insert(empty).token += part.unit_bytes();
                 }
             }
@@ -213,10 +197,7 @@ impl KvSlabs {
         let mut rows = (self.parts.iter().zip(source).map(read)).collect::<Result<Vec<_>, _>>()?;
         if from.slab == to.slab {
             // While a view of the slab exists, a write would copy all of it.
-            rows = rows
-                .into_iter()
-                .map(|row| row.contiguous())
-                .collect::<Result<_, _>>()?;
+            rows = rows.into_iter().map(|row| row.contiguous()).collect::<Result<_, _>>()?;
             timeline::wait(&rows)?;
         }
         let target = self.slabs.get_mut(&to.slab).ok_or_else(missing)?;

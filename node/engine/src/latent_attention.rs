@@ -157,12 +157,10 @@ fn read(group: &Group, kv: &mut KvSlabs, layer: usize, backend: &Backend) -> Res
         [entries] => Ok(Stored::Dense(view(entries)?)),
         [numbers, scales, biases] => {
             let entries = packed([numbers, scales, biases], view)?;
-            Ok(
-                match group.len == 1 && backend.uses(FastPath::QuantizedAttention) {
-                    true => Stored::Packed(entries),
-                    false => Stored::Dequantized(dequantize(&entries, backend)?),
-                },
-            )
+            Ok(match group.len == 1 && backend.uses(FastPath::QuantizedAttention) {
+                true => Stored::Packed(entries),
+                false => Stored::Dequantized(dequantize(&entries, backend)?),
+            })
         }
         _ => Err(Exception::custom("a layer without its KV cache")),
     }

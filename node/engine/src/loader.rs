@@ -150,8 +150,7 @@ impl Loading {
                 None => self.embedding = Some(self.source.embedding()?),
                 Some(_) => {
                     let i = self.layers.len() as u32;
-                    self.layers
-                        .push(self.source.layer(&format!("model.layers.{i}"), i)?);
+                    self.layers.push(self.source.layer(&format!("model.layers.{i}"), i)?);
                 }
             }
             return Ok(None);
@@ -162,8 +161,7 @@ impl Loading {
         };
         let mut decoder = self.source.finish(embedding, std::mem::take(&mut self.layers))?;
         if self.wants_mtp_head {
-            self.source
-                .add_mtp_head(&mut decoder, self.separate_mtp_head.take());
+            self.source.add_mtp_head(&mut decoder, self.separate_mtp_head.take());
         }
         Ok(Some(decoder))
     }
@@ -192,15 +190,8 @@ impl Source {
         let mut tensors = HashMap::new();
         for file in &folder.files {
             let loaded = open_file(&file.path)?;
-            let rename = |name: &str| {
-                folder
-                    .config
-                    .tensor_name(name)
-                    .or_else(|| names::of_mtp_head(name))
-            };
-            let named = loaded
-                .into_iter()
-                .filter_map(|(name, tensor)| Some((rename(&name)?, tensor)));
+            let rename = |name: &str| folder.config.tensor_name(name).or_else(|| names::of_mtp_head(name));
+            let named = loaded.into_iter().filter_map(|(name, tensor)| Some((rename(&name)?, tensor)));
             tensors.extend(named);
         }
         // MLX turns the axes of convolutions, and adds the one to norms, when it saves a model of this kind.
@@ -215,10 +206,7 @@ impl Source {
             config: folder.config.clone(),
             // A model that embeds needs no head, and one that reranks only two of its rows.
             is_tied: folder.is_tied() || folder.encoder.is_some(),
-            yes_no: yes_no.map(|tokens| YesNo {
-                tokens,
-                is_tied: folder.is_tied(),
-            }),
+            yes_no: yes_no.map(|tokens| YesNo { tokens, is_tied: folder.is_tied() }),
             backend: backend.of_model(folder),
             delta_kernel: SharedKernel::new(),
             reads: true,
@@ -229,10 +217,8 @@ impl Source {
 
     fn embedding(&mut self) -> Result<Embedding, LoadError> {
         let (hidden, vocab) = (self.config.hidden_size, self.config.vocab_size);
-        let embedding = Embedding {
-            weight: self.table("model.embed_tokens", vocab, hidden)?,
-            dtype: self.backend.dtype,
-        };
+        let embedding =
+            Embedding { weight: self.table("model.embed_tokens", vocab, hidden)?, dtype: self.backend.dtype };
         self.finish_part(embedding.weight.arrays())?;
         Ok(embedding)
     }
@@ -256,11 +242,7 @@ impl Source {
             None => None,
         };
         if let Some(factors) = &factors {
-            check_shape(
-                "rope_freqs.weight",
-                &[factors.len() as i32],
-                &[config.head_dim as i32 / 2],
-            )?;
+            check_shape("rope_freqs.weight", &[factors.len() as i32], &[config.head_dim as i32 / 2])?;
         }
         Ok(Decoder {
             per_layer_embeddings: self.per_layer_embeddings()?,
@@ -412,9 +394,7 @@ impl Source {
         let packed = self.tensors.contains_key(&format!("{path}.scales"));
         let Some(packing) = quantization.filter(|_| packed) else {
             check_shape(&name, weight.shape(), &[out as i32, input as i32])?;
-            return Ok(Weight::Dense(
-                self.backend.widen(&weight.as_dtype(self.backend.dtype)?)?,
-            ));
+            return Ok(Weight::Dense(self.backend.widen(&weight.as_dtype(self.backend.dtype)?)?));
         };
         let weight = self.quantized(path, weight, packing, out, input)?;
         Ok(Weight::of_quantized(weight, &self.backend)?)
@@ -471,10 +451,7 @@ pub(crate) fn check_group_size(name: &str, packing: Packing, backend: &Backend) 
     let has_kernels = packing.mode != Mode::Affine || matches!(packing.group_size, 32 | 64 | 128);
     match has_kernels || !backend.keep_quantized {
         true => Ok(()),
-        false => Err(LoadError::GroupSize {
-            name: name.to_owned(),
-            size: packing.group_size,
-        }),
+        false => Err(LoadError::GroupSize { name: name.to_owned(), size: packing.group_size }),
     }
 }
 
@@ -486,21 +463,13 @@ fn check_shape(name: &str, got: &[i32], want: &[i32]) -> Result<(), LoadError> {
 }
 
 fn shape_error(name: &str, got: &[i32], want: &[i32]) -> LoadError {
-    LoadError::Shape {
-        name: name.to_owned(),
-        got: got.to_vec(),
-        want: want.to_vec(),
-    }
+    LoadError::Shape { name: name.to_owned(), got: got.to_vec(), want: want.to_vec() }
 }
 
 fn permuted(linear: &Linear, order: &Array) -> Result<Linear, Exception> {
     Ok(Linear {
         weight: linear.weight.take_rows(order)?,
-        bias: linear
-            .bias
-            .as_ref()
-            .map(|bias| bias.take_axis(order, 0))
-            .transpose()?,
+        bias: linear.bias.as_ref().map(|bias| bias.take_axis(order, 0)).transpose()?,
     })
 }
 
@@ -517,15 +486,8 @@ mod tests {
             (Mode::Affine, 16, false, true),
             (Mode::Nvfp4, 16, true, true),
         ] {
-            let packing = Packing {
-                mode,
-                group_size,
-                bits: 4,
-            };
-            let backend = Backend {
-                keep_quantized,
-                ..Backend::metal()
-            };
+            let packing = Packing { mode, group_size, bits: 4 };
+            let backend = Backend { keep_quantized, ..Backend::metal() };
             let checked = check_group_size("layer", packing, &backend);
             assert_eq!(checked.is_ok(), is_loaded, "{packing:?}");
         }

@@ -110,12 +110,7 @@ fn main() -> anyhow::Result<ExitCode> {
             info["protocol"] = pomona_common::protocol::control::PROTOCOL.into();
             write_line(&info.to_string())?;
         }
-        Some(Command::Greedy {
-            model,
-            tokens,
-            count,
-            chunk,
-        }) => {
+        Some(Command::Greedy { model, tokens, count, chunk }) => {
             let tokens: Vec<u32> = tokens
                 .split(',')
                 .map(|token| token.trim().parse().context("token ids are numbers"))
@@ -216,11 +211,7 @@ fn greedy(
     let model = loader::load(&folder, backend)?;
     let mut kv = model.new_slabs();
     let slot = KvSlot::shared((tokens.len() as u32 + count).next_multiple_of(256), 0);
-    kv.apply(KvOp::Resize {
-        slab: slot.slab,
-        rows: 1,
-        capacity: slot.capacity,
-    })?;
+    kv.apply(KvOp::Resize { slab: slot.slab, rows: 1, capacity: slot.capacity })?;
     let mut first_logits = Vec::new();
     let mut fed = 0;
     let prompt = tokens.len();

@@ -40,11 +40,8 @@ impl BudgetRule {
     ) -> Result<(), String> {
         let has_row = usable_context(cost, self.budget(gpu, weights + loaded).kv) > 0;
         let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
-        let taken = format!(
-            "its weights take {:.1} GiB and other models {:.1} GiB",
-            gib(weights),
-            gib(loaded)
-        );
+        let taken =
+            format!("its weights take {:.1} GiB and other models {:.1} GiB", gib(weights), gib(loaded));
         let raise = match gpu.is_some_and(|gpu| gpu.is_metal) {
             true => ", or raise the GPU's limit with `sysctl iogpu.wired_limit_mb`",
             false => "",
@@ -154,10 +151,7 @@ mod tests {
     #[test]
     fn model_refusal_suggests_a_remedy() {
         let metal = Some(gpu(20 * GIB, true));
-        let cost = RowCost {
-            state: 700 << 20,
-            ..1.into()
-        };
+        let cost = RowCost { state: 700 << 20, ..1.into() };
         let automatic = BudgetRule::Automatic { memory: 32 * GIB };
         assert_eq!(automatic.check(metal, cost, 18 * GIB, 0), Ok(()));
         let refused = automatic.check(metal, cost, 18 * GIB, 2 * GIB);

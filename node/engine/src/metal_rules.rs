@@ -35,10 +35,7 @@ fn attention_inputs(config: &DecoderConfig, starts: &[u32], len: u32) -> ([Array
 
 fn stored_arrays(config: &DecoderConfig, starts: &[u32], len: u32, quantizes_kv: bool) -> (Vec<Array>, Mask) {
     crate::device::select_for_test();
-    let backend = Backend {
-        quantizes_kv,
-        ..Backend::metal()
-    };
+    let backend = Backend { quantizes_kv, ..Backend::metal() };
     let capacity = 8448;
     let span = |(start, row): (&u32, u32)| Span {
         slot: KvSlot::shared(capacity, row),
@@ -55,12 +52,7 @@ fn stored_arrays(config: &DecoderConfig, starts: &[u32], len: u32, quantizes_kv:
         panic!("the rows attend together");
     };
     let (mut kv, slab) = (KvSlabs::of(config, &backend), group.slab);
-    kv.apply(KvOp::Resize {
-        slab,
-        rows: 3,
-        capacity,
-    })
-    .unwrap();
+    kv.apply(KvOp::Resize { slab, rows: 3, capacity }).unwrap();
     let read = |array: &Array| group.read(array, false).unwrap();
     let views: Vec<Array> = kv.layer(slab, 0).iter().map(read).collect();
     eval(&views).unwrap();
@@ -113,11 +105,7 @@ fn prefill_uses_the_causal_mask_of_the_kernel() {
 /// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head.
 #[test]
 fn short_drafts_stay_within_decode_attention() {
-    let depth = |(heads, kv_heads)| {
-        Backend::metal()
-            .draft_cost(&config(heads, kv_heads, 64))
-            .short_depth
-    };
+    let depth = |(heads, kv_heads)| Backend::metal().draft_cost(&config(heads, kv_heads, 64)).short_depth;
     let depths = [(8, 8), (24, 4), (16, 2), (64, 1)].map(depth);
     assert_eq!(depths, [7, 4, 3, 0]);
 }
@@ -138,15 +126,9 @@ fn long_drafts_copy_neither_keys_nor_values() {
 #[test]
 fn a_27b_drafts_31_tokens_at_100_000_within_the_scratch_memory_of_32_gb() {
     let (config, backend) = (config_of_27b(), Backend::metal_on(Some(4)));
-    let (cost, state) = (
-        backend.draft_cost(&config),
-        KvSlabs::of(&config, &backend).cost().state,
-    );
+    let (cost, state) = (backend.draft_cost(&config), KvSlabs::of(&config, &backend).cost().state);
     assert!(cost.pair_bytes >= 2 * 24 * 2, "scores and their softmax");
-    assert!(
-        cost.rollback_bytes >= 48 * (2 * 10_240 + 16_480) * 2,
-        "inputs of the recurrent layers"
-    );
+    assert!(cost.rollback_bytes >= 48 * (2 * 10_240 + 16_480) * 2, "inputs of the recurrent layers");
     let depth = |context, scratch| cost.within_memory(backend.prefill_cost(&config), state, context, scratch);
     assert_eq!(depth(100_000, scratch_of_27b()), 31);
     assert!((15..31).contains(&depth(260_000, scratch_of_27b())));
@@ -158,12 +140,7 @@ fn a_27b_drafts_31_tokens_at_100_000_within_the_scratch_memory_of_32_gb() {
 fn scratch_memory_counts_the_scores_of_wide_heads() {
     let pair_bytes = |dim| Backend::metal().prefill_cost(&config(16, 4, dim)).pair_bytes;
     assert_eq!([64, 128].map(pair_bytes), [0, 0]);
-    assert!(
-        [192, 256, 512]
-            .map(pair_bytes)
-            .iter()
-            .all(|bytes| *bytes >= 16 * 2)
-    );
+    assert!([192, 256, 512].map(pair_bytes).iter().all(|bytes| *bytes >= 16 * 2));
 }
 
 #[test]
@@ -206,15 +183,9 @@ fn chunks((config, scratch): (DecoderConfig, u64), generation: u32, tokens_per_s
     let cost = backend.prefill_cost(&config);
     let model: ModelName = "m".parse().unwrap();
     // Two thirds of 32 GB give the least scratch memory, but their KV budget ends before 100,000 tokens.
-    let mut scheduler = Scheduler::new(backend.knobs(EngineKnobs {
-        kv_budget_bytes: 10 << 30,
-        ..EngineKnobs::default()
-    }));
-    scheduler.add_model(
-        model.clone(),
-        KvSlabs::of(&config, &backend).cost(),
-        config.context,
-    );
+    let mut scheduler =
+        Scheduler::new(backend.knobs(EngineKnobs { kv_budget_bytes: 10 << 30, ..EngineKnobs::default() }));
+    scheduler.add_model(model.clone(), KvSlabs::of(&config, &backend).cost(), config.context);
     scheduler.set_prefill_cost(&model, cost);
     scheduler.set_scratch(scratch);
     let prompt = NewSequence {
@@ -269,11 +240,7 @@ fn a_lone_prompt_of_a_27b_keeps_chunks_of_1024_on_m5() {
 fn experts_get_chunks_of_1024_at_any_context_on_32_gb() {
     // From a base M1's speed to an M4 Max's.
     for speed in [150.0, 700.0, 1400.0] {
-        assert_eq!(
-            chunks(model_of_35b(), 4, speed),
-            [[1024, 128], [1024, 64]],
-            "{speed} tok/s"
-        );
+        assert_eq!(chunks(model_of_35b(), 4, speed), [[1024, 128], [1024, 64]], "{speed} tok/s");
     }
 }
 
@@ -281,22 +248,14 @@ fn experts_get_chunks_of_1024_at_any_context_on_32_gb() {
 #[test]
 fn attention_is_forced_only_for_prompts_of_decoders_in_16_bits() {
     let m5 = Backend::metal_on(Some(5));
-    assert_eq!(
-        [9, 32, 33].map(|len| m5.forces_step(256, len)),
-        [false, false, true]
-    );
-    let in_f32 = Backend {
-        dtype: mlx_rs::Dtype::Float32,
-        ..m5.clone()
-    };
+    assert_eq!([9, 32, 33].map(|len| m5.forces_step(256, len)), [false, false, true]);
+    let in_f32 = Backend { dtype: mlx_rs::Dtype::Float32, ..m5.clone() };
     assert!(!in_f32.forces_step(256, 1024) && !m5.untuned().forces_step(256, 1024));
 }
 
 #[test]
 fn a_setting_forces_no_variant_on_a_model_that_is_not_tuned() {
     let backend = Backend::metal_on(Some(1)).forcing(FastPath::VARIANTS).untuned();
-    let used = FastPath::VARIANTS
-        .into_iter()
-        .filter(|variant| backend.uses(*variant));
+    let used = FastPath::VARIANTS.into_iter().filter(|variant| backend.uses(*variant));
     assert_eq!(Vec::from_iter(used), [FastPath::DeltaKernel]);
 }

@@ -25,11 +25,7 @@ pub(crate) fn call(
 
 /// `a[start..stop]` in every dimension, as a view.
 pub(crate) fn slice(a: &Array, start: &[i32], stop: &[i32]) -> Result<Array, Exception> {
-    assert_eq!(
-        (start.len(), stop.len()),
-        (a.ndim(), a.ndim()),
-        "one range a dimension"
-    );
+    assert_eq!((start.len(), stop.len()), (a.ndim(), a.ndim()), "one range a dimension");
     let strides = vec![1; start.len()];
     // SAFETY: the three arrays live until the call returns and have the lengths passed with
     // them; MLX copies them.
@@ -63,11 +59,7 @@ pub(crate) fn slice_update(
     start: &[i32],
     stop: &[i32],
 ) -> Result<Array, Exception> {
-    assert_eq!(
-        (start.len(), stop.len()),
-        (a.ndim(), a.ndim()),
-        "one range a dimension"
-    );
+    assert_eq!((start.len(), stop.len()), (a.ndim(), a.ndim()), "one range a dimension");
     let strides = vec![1; start.len()];
     // SAFETY: as in `slice`.
     call(|result, stream| unsafe {

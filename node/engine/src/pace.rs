@@ -15,11 +15,7 @@ impl LayerTimings {
     /// Number of layers that take about `slice`; one before the first measurement, so that the first slice is short.
     pub fn layers(&self, model: &ModelName, tokens: usize, slice: Duration) -> usize {
         let known = self.per_layer.get(&(model.clone(), tokens.next_power_of_two()));
-        known
-            .map_or(1, |layer| {
-                (slice.as_secs_f64() / layer.as_secs_f64().max(1e-9)) as usize
-            })
-            .max(1)
+        known.map_or(1, |layer| (slice.as_secs_f64() / layer.as_secs_f64().max(1e-9)) as usize).max(1)
     }
 
     /// Learns from a slice: a moving average, of which the last slice makes a quarter.

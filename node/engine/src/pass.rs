@@ -186,10 +186,7 @@ impl Pass {
     pub fn written<'a>(&'a self, kv: &'a KvSlabs) -> impl Iterator<Item = &'a Array> {
         let slabs: BTreeSet<SlabId> = self.spans.iter().map(|span| span.slot.slab).collect();
         let deferred = self.deferred.iter().map(|write| &write.state);
-        slabs
-            .into_iter()
-            .flat_map(|slab| kv.arrays_of(slab))
-            .chain(deferred)
+        slabs.into_iter().flat_map(|slab| kv.arrays_of(slab)).chain(deferred)
     }
 
     /// Writes the new states of chunks into their rows, after the last layer. A pass that is dropped before that leaves
@@ -245,9 +242,7 @@ impl Pass {
             }
         }
         let blocks = std::mem::take(&mut self.blocks).into_iter().zip(places);
-        self.blocks = blocks
-            .filter_map(|(blocks, place)| place.map(|_| blocks))
-            .collect();
+        self.blocks = blocks.filter_map(|(blocks, place)| place.map(|_| blocks)).collect();
         self.deferred.retain(|write| places[write.feed].is_some());
         for write in &mut self.deferred {
             write.feed = places[..write.feed].iter().flatten().count();
@@ -279,10 +274,7 @@ impl Pass {
             return self.places().into_iter().flatten().collect();
         }
         let spans = self.spans.iter().zip(self.places());
-        spans
-            .filter(|(span, _)| span.wants_logits)
-            .map(|(_, kv_slot)| kv_slot.end - 1)
-            .collect()
+        spans.filter(|(span, _)| span.wants_logits).map(|(_, kv_slot)| kv_slot.end - 1).collect()
     }
 }
 

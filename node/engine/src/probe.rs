@@ -37,11 +37,7 @@ impl<'a> Probe<'a> {
     /// A row of zeros.
     pub(crate) fn new_row(decoder: &Decoder, capacity: u32) -> Result<KvSlabs, Exception> {
         let mut row = decoder.new_slabs();
-        row.apply(KvOp::Resize {
-            slab: SLAB,
-            rows: 1,
-            capacity,
-        })?;
+        row.apply(KvOp::Resize { slab: SLAB, rows: 1, capacity })?;
         timeline::wait(row.arrays_of(SLAB))?;
         Ok(row)
     }
@@ -57,11 +53,7 @@ impl<'a> Probe<'a> {
         let vocab = u64::from(self.decoder.config.vocab_size);
         let token = |position: u32| (mix(u64::from(position) + 1) % vocab) as u32;
         let mut pass = self.decoder.begin(vec![Feed {
-            slot: KvSlot {
-                slab: SLAB,
-                capacity,
-                row: 0,
-            },
+            slot: KvSlot { slab: SLAB, capacity, row: 0 },
             start,
             tokens: (start..start + len).map(token).collect(),
             wants_logits: decodes,

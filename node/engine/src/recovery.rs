@@ -135,19 +135,13 @@ mod tests {
     #[test]
     fn a_single_error_blames_nothing() {
         let (mut recovery, cause) = (Recovery::default(), Cause::Error("out of memory".into()));
-        assert_eq!(
-            [(); 2].map(|()| repair(&mut recovery, &cause)),
-            [None, Some(KERNEL)]
-        );
+        assert_eq!([(); 2].map(|()| repair(&mut recovery, &cause)), [None, Some(KERNEL)]);
     }
 
     #[test]
     fn only_paths_of_the_failed_step_are_suspects() {
         let expected = [KERNEL, FastPath::DraftAttention, FastPath::F16Products];
-        assert_eq!(
-            [1, 5, 512].map(|tokens| suspects(tokens).next()),
-            expected.map(Some)
-        );
+        assert_eq!([1, 5, 512].map(|tokens| suspects(tokens).next()), expected.map(Some));
     }
 
     #[test]
@@ -156,9 +150,7 @@ mod tests {
             let mut recovery = Recovery::default();
             for expected in [0, 1] {
                 assert_eq!(
-                    recovery
-                        .note_failure(&[1].into(), &Cause::NotFinite, Some(KERNEL))
-                        .len(),
+                    recovery.note_failure(&[1].into(), &Cause::NotFinite, Some(KERNEL)).len(),
                     expected
                 );
                 recovery.update(|_| expected == 0, |_| is_served, false);
@@ -173,10 +165,7 @@ mod tests {
         for _ in 0..MAX_RETRIES {
             repair(&mut recovery, &Cause::NotFinite);
         }
-        assert_eq!(
-            recovery.note_failure(&[1, 2].into(), &Cause::NotFinite, None),
-            [1].into()
-        );
+        assert_eq!(recovery.note_failure(&[1, 2].into(), &Cause::NotFinite, None), [1].into());
     }
 
     #[test]

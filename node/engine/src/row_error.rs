@@ -11,13 +11,10 @@ pub(crate) fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception>
     let norms = squared_norms(expected)?;
     // A row of almost nothing is measured against the others.
     let floor = 1e-6 * norms.iter().sum::<f32>() / norms.len() as f32 + f32::MIN_POSITIVE;
-    let relative = errors
-        .iter()
-        .zip(&norms)
-        .map(|(error, norm)| match error.is_nan() {
-            true => f32::INFINITY,
-            false => (error / (norm + floor)).sqrt(),
-        });
+    let relative = errors.iter().zip(&norms).map(|(error, norm)| match error.is_nan() {
+        true => f32::INFINITY,
+        false => (error / (norm + floor)).sqrt(),
+    });
     Ok(relative.fold(0.0, f32::max))
 }
 

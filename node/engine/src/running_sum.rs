@@ -15,14 +15,9 @@ pub(crate) enum Terms {
     Later,
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the input has the one layout that is safe"
-)]
+#[expect(clippy::disallowed_methods, reason = "the input has the one layout that is safe")]
 pub(crate) fn running_sum(x: &Array, axis: i32, terms: Terms) -> Result<Array, Exception> {
-    dense_along(x, axis)?
-        .cumsum(-1, terms == Terms::Later, terms == Terms::UpToOwn)?
-        .swap_axes(axis, -1)
+    dense_along(x, axis)?.cumsum(-1, terms == Terms::Later, terms == Terms::UpToOwn)?.swap_axes(axis, -1)
 }
 
 /// The array with `axis` as its last one, in the order of its memory.
@@ -69,12 +64,7 @@ mod tests {
             for heads in [1, 6, 24, 32, 48, 64] {
                 for tokens in [1, 6, 10, 16, 64] {
                     let scanned = dense_along(&decays(chunks, heads, tokens), -2).unwrap();
-                    assert_eq!(
-                        written_by_gpu(&scanned, 4),
-                        scanned.size(),
-                        "{:?}",
-                        scanned.shape()
-                    );
+                    assert_eq!(written_by_gpu(&scanned, 4), scanned.size(), "{:?}", scanned.shape());
                 }
             }
         }

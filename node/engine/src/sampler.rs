@@ -22,11 +22,8 @@ pub fn sample(
     if sampling.changes_logits() {
         apply_penalties(logits, sampling, prompt, answer);
     }
-    let chosen = if sampling.temperature == 0.0 {
-        likeliest(logits)
-    } else {
-        draw::draw(logits, sampling, position)
-    };
+    let chosen =
+        if sampling.temperature == 0.0 { likeliest(logits) } else { draw::draw(logits, sampling, position) };
     let logprob = sampling.top_logprobs.map(|top| report(logits, chosen, top));
     (chosen, logprob)
 }
@@ -87,10 +84,7 @@ fn report(logits: &[f32], chosen: u32, top: u32) -> TokenLogprob {
     order.sort_unstable_by(|a, b| logits[*b].total_cmp(&logits[*a]).then(a.cmp(b)));
     TokenLogprob {
         logprob: logprob(chosen as usize),
-        top: order
-            .into_iter()
-            .map(|token| (token as u32, logprob(token)))
-            .collect(),
+        top: order.into_iter().map(|token| (token as u32, logprob(token))).collect(),
     }
 }
 
@@ -110,31 +104,17 @@ mod tests {
 
     #[test]
     fn sampling_depends_only_on_seed_and_position() {
-        let sampling = Sampling {
-            seed: 9,
-            ..Sampling::default()
-        };
+        let sampling = Sampling { seed: 9, ..Sampling::default() };
         let first: Vec<u32> = (0..50).map(|position| sampled(&sampling, position)).collect();
         let again: Vec<u32> = (0..50).map(|position| sampled(&sampling, position)).collect();
         assert_eq!(first, again);
-        let other = Sampling {
-            seed: 10,
-            ..Sampling::default()
-        };
-        assert_ne!(
-            first,
-            (0..50)
-                .map(|position| sampled(&other, position))
-                .collect::<Vec<_>>()
-        );
+        let other = Sampling { seed: 10, ..Sampling::default() };
+        assert_ne!(first, (0..50).map(|position| sampled(&other, position)).collect::<Vec<_>>());
     }
 
     #[test]
     fn samples_follow_the_distribution() {
-        let sampling = Sampling {
-            seed: 1,
-            ..Sampling::default()
-        };
+        let sampling = Sampling { seed: 1, ..Sampling::default() };
         let mut counts = [0.0; 4];
         for position in 0..20_000 {
             counts[sampled(&sampling, position) as usize] += 1.0 / 20_000.0;
@@ -142,11 +122,7 @@ mod tests {
         let total: f64 = [1.0f64, 2.0, 3.0, 0.0].iter().map(|l| l.exp()).sum();
         for (token, logit) in [1.0f64, 2.0, 3.0, 0.0].iter().enumerate() {
             let expected = logit.exp() / total;
-            assert!(
-                (counts[token] - expected).abs() < 0.01,
-                "{token}: {} {expected}",
-                counts[token]
-            );
+            assert!((counts[token] - expected).abs() < 0.01, "{token}: {} {expected}", counts[token]);
         }
     }
 
@@ -154,31 +130,10 @@ mod tests {
     fn sampling_filters_restrict_candidates() {
         let only =
             |sampling: &Sampling| -> BTreeSet<u32> { (0..500).map(|p| sampled(sampling, p)).collect() };
-        let base = Sampling {
-            temperature: 2.0,
-            ..Sampling::default()
-        };
-        assert_eq!(
-            only(&Sampling {
-                top_k: 2,
-                ..base.clone()
-            }),
-            BTreeSet::from([1, 2])
-        );
-        assert_eq!(
-            only(&Sampling {
-                top_p: 0.5,
-                ..base.clone()
-            }),
-            BTreeSet::from([2])
-        );
-        assert_eq!(
-            only(&Sampling {
-                min_p: 0.3,
-                ..base.clone()
-            }),
-            BTreeSet::from([1, 2])
-        );
+        let base = Sampling { temperature: 2.0, ..Sampling::default() };
+        assert_eq!(only(&Sampling { top_k: 2, ..base.clone() }), BTreeSet::from([1, 2]));
+        assert_eq!(only(&Sampling { top_p: 0.5, ..base.clone() }), BTreeSet::from([2]));
+        assert_eq!(only(&Sampling { min_p: 0.3, ..base.clone() }), BTreeSet::from([1, 2]));
         assert_eq!(only(&base).len(), 4);
     }
 
@@ -188,69 +143,16 @@ mod tests {
             sample(&mut [1.0, 2.0, 3.0, 0.0], &sampling, prompt, answer, 0).0
         };
         let greedy = Sampling::greedy();
-        assert_eq!(
-            sample(
-                Sampling {
-                    repetition_penalty: 2.0,
-                    ..greedy.clone()
-                },
-                &[2],
-                &[]
-            ),
-            1
-        );
-        assert_eq!(
-            sample(
-                Sampling {
-                    presence_penalty: 1.5,
-                    ..greedy.clone()
-                },
-                &[],
-                &[2]
-            ),
-            1
-        );
-        assert_eq!(
-            sample(
-                Sampling {
-                    presence_penalty: 1.5,
-                    ..greedy.clone()
-                },
-                &[2],
-                &[]
-            ),
-            2
-        );
-        assert_eq!(
-            sample(
-                Sampling {
-                    frequency_penalty: 0.6,
-                    ..greedy.clone()
-                },
-                &[],
-                &[2, 2]
-            ),
-            1
-        );
-        assert_eq!(
-            sample(
-                Sampling {
-                    logit_bias: vec![(3, 9.0)],
-                    ..greedy
-                },
-                &[],
-                &[]
-            ),
-            3
-        );
+        assert_eq!(sample(Sampling { repetition_penalty: 2.0, ..greedy.clone() }, &[2], &[]), 1);
+        assert_eq!(sample(Sampling { presence_penalty: 1.5, ..greedy.clone() }, &[], &[2]), 1);
+        assert_eq!(sample(Sampling { presence_penalty: 1.5, ..greedy.clone() }, &[2], &[]), 2);
+        assert_eq!(sample(Sampling { frequency_penalty: 0.6, ..greedy.clone() }, &[], &[2, 2]), 1);
+        assert_eq!(sample(Sampling { logit_bias: vec![(3, 9.0)], ..greedy }, &[], &[]), 3);
     }
 
     #[test]
     fn log_probabilities_are_normalised_and_ordered() {
-        let sampling = Sampling {
-            top_logprobs: Some(4),
-            ..Sampling::greedy()
-        };
+        let sampling = Sampling { top_logprobs: Some(4), ..Sampling::greedy() };
         let (_, logprob) = sample(&mut [1.0, 2.0, 3.0, 0.0], &sampling, &[], &[], 0);
         let top = logprob.map(|l| l.top).unwrap_or_default();
         assert_eq!(top.iter().map(|t| t.0).collect::<Vec<_>>(), [2, 1, 0, 3]);

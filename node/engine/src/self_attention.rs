@@ -153,10 +153,7 @@ impl SelfAttention {
             }
             Stored::Packed(mut stored) => {
                 // Only Metal's quantised products take views.
-                for packed in stored
-                    .iter_mut()
-                    .filter(|_| !backend.offers(FastPath::QuantizedAttention))
-                {
+                for packed in stored.iter_mut().filter(|_| !backend.offers(FastPath::QuantizedAttention)) {
                     *packed = packed.map(|array| array.contiguous())?;
                 }
                 attend_draft(&self.input(group, queries, &stored), drafted, self.scale, backend)
@@ -183,9 +180,7 @@ impl SelfAttention {
         let mut extend = |part: usize| {
             let earlier = overlay.get(&(layer, part));
             if self.values == Values::Shared {
-                return earlier
-                    .cloned()
-                    .ok_or_else(|| Exception::custom("shared keys are missing"));
+                return earlier.cloned().ok_or_else(|| Exception::custom("shared keys are missing"));
             }
             let first = self.heads + part as i32 * kv_heads;
             let new = ops::slice(qkv, &[0, first, 0], &[1, first + kv_heads, dim])?.expand_dims(2)?;
@@ -280,9 +275,5 @@ impl SelfAttention {
 /// The tokens of a group in `[N, heads, width]`, and `count` of their heads.
 fn heads_of(array: &Array, group: &Group, first: i32, count: i32) -> Result<Array, Exception> {
     let end = group.first + group.rows * group.len;
-    ops::slice(
-        array,
-        &[group.first, first, 0],
-        &[end, first + count, array.dim(2)],
-    )
+    ops::slice(array, &[group.first, first, 0], &[end, first + count, array.dim(2)])
 }

@@ -78,12 +78,7 @@ impl Case {
         paths: &'static [FastPath],
         measure: impl Fn(&Backend) -> Result<f64, Exception> + 'static,
     ) -> Self {
-        Self {
-            name: name.into(),
-            size,
-            paths,
-            measure: Box::new(measure),
-        }
+        Self { name: name.into(), size, paths, measure: Box::new(measure) }
     }
 
     /// Runs it. After a failure its fast paths are switched off in turn, and the one that repairs it is named.
@@ -100,11 +95,7 @@ impl Case {
             true => backend.offers(path),
             false => backend.uses(path),
         };
-        let mut suspects = self
-            .paths
-            .iter()
-            .copied()
-            .filter(|path| !passes(&result) && takes(*path));
+        let mut suspects = self.paths.iter().copied().filter(|path| !passes(&result) && takes(*path));
         let suspect = suspects.find(|path| {
             slower.disabled.insert(*path);
             passes(&(self.measure)(&slower))
@@ -119,14 +110,7 @@ impl Case {
             Ok(_) => (None, Some("the result is not a number".to_owned())),
             Err(exception) => (None, Some(exception.what().to_owned())),
         };
-        KernelCheck {
-            name: self.name.clone(),
-            passed,
-            error,
-            tolerance,
-            wrong_path,
-            message,
-        }
+        KernelCheck { name: self.name.clone(), passed, error, tolerance, wrong_path, message }
     }
 }
 
@@ -158,18 +142,12 @@ fn cases(backend: &Backend, largest: Size) -> impl Iterator<Item = Case> + use<>
         vision::cases(),
         sampling::cases(backend),
     ];
-    tables
-        .into_iter()
-        .flatten()
-        .filter(move |case| case.size <= largest)
+    tables.into_iter().flatten().filter(move |case| case.size <= largest)
 }
 
 /// Metal's code paths on a CPU, in its precision.
 fn metal_on_cpu(cpu: &Backend) -> Backend {
-    let backend = Backend {
-        dtype: cpu.dtype,
-        ..Backend::emulated(Emulation::default())
-    };
+    let backend = Backend { dtype: cpu.dtype, ..Backend::emulated(Emulation::default()) };
     backend.without(cpu.disabled.clone())
 }
 
@@ -192,10 +170,7 @@ pub fn probe(backend: &Backend) -> Result<(), DeviceError> {
         Ok(error) => format!("a matrix product has a relative error of {error:.1e}"),
         Err(exception) => exception.what().split_whitespace().collect::<Vec<_>>().join(" "),
     };
-    Err(DeviceError {
-        backend: backend.name,
-        reason,
-    })
+    Err(DeviceError { backend: backend.name, reason })
 }
 
 /// The cases of a run in their order, each with its back end.
@@ -213,10 +188,7 @@ fn plan(backend: &Backend, is_short: bool) -> Vec<(Case, Backend)> {
         _ if !BY_FORMAT.iter().any(|block| case.name.starts_with(*block)) => 1,
         _ => 2,
     });
-    let in_f16 = Backend {
-        dtype: Dtype::Float16,
-        ..backend.clone()
-    };
+    let in_f16 = Backend { dtype: Dtype::Float16, ..backend.clone() };
     let (variant, largest, label) = match backend.is_gpu() {
         true => (in_f16, Size::Short, "f16"),
         false => (metal_on_cpu(backend), Size::Medium, "GPU code"),

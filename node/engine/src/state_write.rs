@@ -41,11 +41,7 @@ impl StateWrite {
     }
 
     pub(crate) fn apply(&self, kv: &mut KvSlabs, slot: KvSlot) -> Result<(), Exception> {
-        update(
-            array(kv, slot.slab, self.layer, self.part)?,
-            slot.row as i32,
-            &self.state,
-        )
+        update(array(kv, slot.slab, self.layer, self.part)?, slot.row as i32, &self.state)
     }
 }
 

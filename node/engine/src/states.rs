@@ -31,24 +31,12 @@ impl<'a> States<'a> {
         deferred: &'a mut Vec<StateWrite>,
         has_drafts: bool,
     ) -> Self {
-        Self {
-            kv,
-            layer,
-            deferred,
-            has_drafts,
-            overlay: None,
-            stored: None,
-            pieces: None,
-        }
+        Self { kv, layer, deferred, has_drafts, overlay: None, stored: None, pieces: None }
     }
 
     /// One of the layer's states for the rows of a group.
     pub(crate) fn read(&mut self, group: &Group, part: usize) -> Result<Array, Exception> {
-        if let Some(state) = self
-            .overlay
-            .as_ref()
-            .and_then(|overlay| overlay.get(&(self.layer, part)))
-        {
+        if let Some(state) = self.overlay.as_ref().and_then(|overlay| overlay.get(&(self.layer, part))) {
             return Ok(state.clone());
         }
         let slab = array(self.kv, group.slab, self.layer, part)?;

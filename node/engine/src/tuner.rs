@@ -138,9 +138,7 @@ impl Tuner {
         }
         self.change(model, |tuning| tuning.set_running(Some(variant)));
         self.unverified = Some((model.clone(), variant));
-        let is_default = self
-            .tuning(model)
-            .is_some_and(|tuning| tuning.is_default(variant));
+        let is_default = self.tuning(model).is_some_and(|tuning| tuning.is_default(variant));
         let (_, trial) = self.trial.get_or_insert_with(|| {
             let plan = Plan::new(variant, decoder, memory);
             (model.clone(), Trial::new(variant, plan, is_default))
@@ -196,10 +194,7 @@ impl Tuner {
 
     /// Writes the record of a model if `change` says that it has changed.
     fn change(&mut self, model: &ModelName, change: impl FnOnce(&mut Tuning) -> bool) {
-        let tuning = self
-            .shapes
-            .get(model)
-            .and_then(|shape| self.tunings.get_mut(shape));
+        let tuning = self.shapes.get(model).and_then(|shape| self.tunings.get_mut(shape));
         if tuning.is_some_and(change) {
             self.write(model);
         }
@@ -232,17 +227,9 @@ impl Tuner {
 }
 
 fn key(decoder: &Decoder) -> TuningKey {
-    let Backend {
-        dtype, quantizes_kv, ..
-    } = decoder.backend;
-    let shape = format!(
-        "{:?}|{dtype:?}|{quantizes_kv}",
-        decoder.config.with_mtp_head(false)
-    );
-    let (build, mlx) = (
-        decoder.backend.build().build,
-        device::mlx_version().unwrap_or_default(),
-    );
+    let Backend { dtype, quantizes_kv, .. } = decoder.backend;
+    let shape = format!("{:?}|{dtype:?}|{quantizes_kv}", decoder.config.with_mtp_head(false));
+    let (build, mlx) = (decoder.backend.build().build, device::mlx_version().unwrap_or_default());
     TuningKey {
         chip: decoder.backend.device_name(),
         build: format!("{build}, MLX {mlx}, kernel {}", device::system_release()),
@@ -274,10 +261,7 @@ fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
     });
     let has_wide_heads = head_widths(config).any(Backend::can_force_attention);
     let established = [
-        (
-            FastPath::DeltaKernel,
-            !matches!(delta_kernel(decoder), CheckedKernel::Absent),
-        ),
+        (FastPath::DeltaKernel, !matches!(delta_kernel(decoder), CheckedKernel::Absent)),
         (FastPath::ForcedAttention, has_wide_heads),
         (FastPath::JoinedExperts, has_joined_experts),
         (FastPath::F16Products, config.quantization.is_some()),
@@ -288,7 +272,5 @@ fn candidates(decoder: &Decoder) -> BTreeMap<FastPath, bool> {
         .into_iter()
         .chain(on_probation)
         .filter(|(variant, applies)| *applies && backend.offers(*variant));
-    offered
-        .map(|(variant, _)| (variant, backend.uses(variant)))
-        .collect()
+    offered.map(|(variant, _)| (variant, backend.uses(variant))).collect()
 }

@@ -97,9 +97,7 @@ impl Tower {
         };
         let is_whole = |tile: &Pixels| takes(tile.size) && tile.rgb.len() as u64 == 3 * tile.size.pixels();
         let Some(first) = tiles.first().filter(|_| tiles.iter().all(is_whole)) else {
-            return Err(Exception::custom(
-                "the vision tower does not take pixels of this size",
-            ));
+            return Err(Exception::custom("the vision tower does not take pixels of this size"));
         };
         let cells = self.patching.cells(first.size);
         let block_cells = self.cost.within(slice_bytes).block_cells(cells);

@@ -146,11 +146,7 @@ impl Worker {
         let wait = self.work()?;
         let wait = self.transfer_kv(wait)?;
         let wait = self.tune(wait)?;
-        Ok(if self.has_load_to_do() {
-            Duration::ZERO
-        } else {
-            wait
-        })
+        Ok(if self.has_load_to_do() { Duration::ZERO } else { wait })
     }
 
     /// Takes all waiting commands, after sleeping for at most `wait` for the first.
@@ -205,21 +201,14 @@ impl Worker {
             }
             EngineCommand::FetchKv { sequence, socket } => {
                 self.transfers.copies.expect_fetch(sequence, &socket);
-                self.transfers
-                    .restores
-                    .expect_fetch(sequence, socket, &self.sequences);
+                self.transfers.restores.expect_fetch(sequence, socket, &self.sequences);
             }
             EngineCommand::FetchStages { sequence, sockets } => {
-                self.transfers
-                    .restores
-                    .expect_stages(sequence, sockets, &self.sequences);
+                self.transfers.restores.expect_stages(sequence, sockets, &self.sequences);
             }
-            EngineCommand::ServeKv {
-                socket,
-                model,
-                weights,
-                salt,
-            } => self.transfers.serves.begin(&socket, model, weights, salt),
+            EngineCommand::ServeKv { socket, model, weights, salt } => {
+                self.transfers.serves.begin(&socket, model, weights, salt)
+            }
             EngineCommand::TuningFolder(folder) => {
                 self.tuner.folder = Some(folder.into());
                 self.reports_failed_steps = true;
@@ -237,9 +226,7 @@ impl Worker {
     fn report(&mut self) -> Result<(), Disconnected> {
         self.events.send(EngineEvent::Progress(self.progress))?;
         self.send_capacity()?;
-        let report = self
-            .answers
-            .report(&self.models, &self.sequences, &mut self.scheduler);
+        let report = self.answers.report(&self.models, &self.sequences, &mut self.scheduler);
         self.events.send(EngineEvent::Report(Box::new(report)))?;
         let percent = self.steps.times.steadiness_percent(self.clock.now());
         self.events.send(EngineEvent::Steadiness(percent))
@@ -252,14 +239,9 @@ impl Worker {
     fn accept(&mut self, id: SequenceId, request: VerifiedRequest) -> Result<(), Disconnected> {
         let (models, scheduler) = (&self.models, &mut self.scheduler);
         let accepted = match *request.task() {
-            Task::Stage(stage) => stage_intake::accept(
-                id,
-                request.into_request(),
-                stage,
-                models,
-                scheduler,
-                self.clock.now(),
-            ),
+            Task::Stage(stage) => {
+                stage_intake::accept(id, request.into_request(), stage, models, scheduler, self.clock.now())
+            }
             _ => intake::accept(id, request, models, scheduler, self.clock),
         };
         let sequence = match accepted {
@@ -271,15 +253,12 @@ impl Worker {
             self.tuner.pace.note_request(self.clock.now());
             self.release_tuner();
         }
-        self.vision
-            .features
-            .touch(&sequence.images.keys, sequence.arrived);
+        self.vision.features.touch(&sequence.images.keys, sequence.arrived);
         self.sequences.insert(id, sequence);
         self.events.send_for(id, GenerationEvent::Granted)?;
         // Its previous node may have been lost between the last token and the end.
         let now = self.clock.now();
-        self.answers
-            .end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
+        self.answers.end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
         match is_request {
             true => self.verify_after_trial(),
             false => Ok(()),
@@ -289,8 +268,7 @@ impl Worker {
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
         self.transfers.copies.cancel(id, &self.events)?;
         let now = self.clock.now();
-        self.answers
-            .cancel(id, now, &mut self.sequences, &mut self.scheduler, &self.events)
+        self.answers.cancel(id, now, &mut self.sequences, &mut self.scheduler, &self.events)
     }
 
     /// Runs one step, or one slice of one, if there is any. Returns how long to wait for commands.
@@ -331,14 +309,12 @@ impl Worker {
             self.progress += 1;
             self.leave_ended_step();
         }
-        self.steps
-            .count(step.class, matches!(outcome, Ok(Outcome::Interrupted(_))));
+        self.steps.count(step.class, matches!(outcome, Ok(Outcome::Interrupted(_))));
         let slice_time = self.clock.now() - now;
         match outcome {
             Ok(Outcome::Done(finished)) => self.finish_step(step, finished, slice_time)?,
             Ok(Outcome::Interrupted(running)) => {
-                self.steps
-                    .interrupt(step, *running, slice_time, &mut self.scheduler);
+                self.steps.interrupt(step, *running, slice_time, &mut self.scheduler);
             }
             Err(error) => {
                 let failed = self.steps.fail(step, &mut self.scheduler);
@@ -364,18 +340,11 @@ impl Worker {
             };
             if sequence.stage.is_some() && sequence.prefill_started.is_some() {
                 let (id, detail) = (admission.id, "the stage has lost its row");
-                self.sequences
-                    .fail_stage(id, detail, &mut self.scheduler, &self.events)?;
+                self.sequences.fail_stage(id, detail, &mut self.scheduler, &self.events)?;
                 continue;
             }
             sequence.note_admitted(admission, now);
-            self.transfers.begin_restore(
-                admission,
-                sequence,
-                &self.models,
-                &self.tuner,
-                &mut self.scheduler,
-            );
+            self.transfers.begin_restore(admission, sequence, &self.models, &self.tuner, &mut self.scheduler);
             self.events.send(EngineEvent::Admitted(admission.id))?;
         }
         self.apply_kv_ops()
@@ -385,9 +354,7 @@ impl Worker {
         let depths = self.scheduler.add_drafts(step);
         if self.steps.is_queued(step, &self.sequences) {
             tuning::begin_step(step, &self.models, &mut self.tuner);
-            return self
-                .steps
-                .finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
+            return self.steps.finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
         }
         self.steps.settle_queued(&mut self.sequences)?;
         self.tuner.leave_steps();
@@ -408,8 +375,7 @@ impl Worker {
     fn resume_step(&mut self, step: &Step) -> Result<Outcome, StepError> {
         self.steps.settle_queued(&mut self.sequences)?;
         tuning::begin_step(step, &self.models, &mut self.tuner);
-        self.steps
-            .resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
+        self.steps.resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
     }
 
     /// Keeps a hang between steps from being blamed on variants. A queued step has those of the step before it.
@@ -429,14 +395,7 @@ impl Worker {
         // A step shows neither the lengths of an encoding's inputs nor the layers of a stage, which decide its time.
         let has_all_layers = step.tier != Tier::Stage;
         if has_all_layers && self.models.encoder_config(&step.model).is_none() {
-            self.steps.times.note(
-                &step,
-                &finished,
-                took,
-                self.clock,
-                &mut self.scheduler,
-                &self.events,
-            )?;
+            self.steps.times.note(&step, &finished, took, self.clock, &mut self.scheduler, &self.events)?;
         }
         let (now, models) = (self.clock.now(), &mut self.models);
         if has_all_layers {
@@ -446,8 +405,7 @@ impl Worker {
         if let Some(lane) = models.lane_mut(&step.model) {
             lane.canary.note_step();
         }
-        self.steps
-            .complete(&mut step, &finished.outputs, &mut self.scheduler);
+        self.steps.complete(&mut step, &finished.outputs, &mut self.scheduler);
         self.answers.count_step(&step, took, &mut self.sequences);
         self.answers.deliver(
             &step,
@@ -460,8 +418,7 @@ impl Worker {
     }
 
     fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {
-        self.answers
-            .send_progress(now, &self.sequences, &self.scheduler, &self.events)
+        self.answers.send_progress(now, &self.sequences, &self.scheduler, &self.events)
     }
 
     /// Waits for the queued step, if there is one.

@@ -29,10 +29,7 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, end: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end
     }
 
@@ -45,10 +42,7 @@ impl Random {
 fn turn(messages: &[u32], boundaries: Vec<u32>, sampling: Sampling) -> Request {
     Request {
         max_tokens: 12,
-        hints: Hints {
-            boundaries,
-            ..Hints::default()
-        },
+        hints: Hints { boundaries, ..Hints::default() },
         ..fixtures::request(&[messages, &[91, 92, 93]].concat(), sampling)
     }
 }
@@ -78,10 +72,7 @@ fn cancel_when_admitted(engine: &mut Engine, id: u64) {
 fn tight_knobs(tiny: &str, system: usize, dtype: Dtype) -> EngineKnobs {
     let folder = ModelFolder::open(&tiny_path(tiny)).unwrap();
     let cost = KvSlabs::new(&folder.config, dtype).cost();
-    EngineKnobs {
-        kv_budget_bytes: cost.of(system as u64 + 2000) * 5 / 2,
-        ..EngineKnobs::default()
-    }
+    EngineKnobs { kv_budget_bytes: cost.of(system as u64 + 2000) * 5 / 2, ..EngineKnobs::default() }
 }
 
 fn cached_answers_equal_uncached_ones(tiny: &str, system: usize, seed: u64) {
@@ -111,11 +102,8 @@ fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
             let added = 40 + random.below(300);
             tokens.extend(random.tokens(added));
             // Without log-probabilities steps are queued ahead, and the answer ends with one in flight.
-            let sampling = Sampling {
-                seed: round,
-                top_logprobs: (round % 2 == 0).then_some(0),
-                ..Sampling::default()
-            };
+            let sampling =
+                Sampling { seed: round, top_logprobs: (round % 2 == 0).then_some(0), ..Sampling::default() };
             requests.push(Request {
                 stop_tokens: (0..12).collect(),
                 ..turn(tokens, vec![system as u32, tokens.len() as u32], sampling)
@@ -125,19 +113,12 @@ fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
         let answers = run(&mut cached, 10 * round, &requests, cancelled);
         for ((index, request), answer) in chosen.iter().zip(requests).zip(answers) {
             let id = 10 * round + *index as u64;
-            let alone = Request {
-                cache_salt: id + 1,
-                hints: Hints::default(),
-                ..request
-            };
+            let alone = Request { cache_salt: id + 1, hints: Hints::default(), ..request };
             let expected = uncached.run(id, &alone);
             assert_eq!(expected.cached, 0, "{precision}, round {round}");
             let same = precision.assert_same_answer(&alone, &answer.tokens, &expected.tokens);
             for (a, b) in answer.logprobs.iter().zip(&expected.logprobs).take(same) {
-                assert!(
-                    (a - b).abs() < precision.tolerance,
-                    "{precision}, round {round}: {a} and {b}"
-                );
+                assert!((a - b).abs() < precision.tolerance, "{precision}, round {round}: {a} and {b}");
             }
             from_cache += answer.cached as usize;
             all += alone.prompt.len();
@@ -146,10 +127,7 @@ fn converse(tiny: &str, system: usize, seed: u64, dtype: Dtype) {
             }
         }
     }
-    assert!(
-        2 * from_cache > all,
-        "{precision}: {from_cache} of {all} tokens were cached"
-    );
+    assert!(2 * from_cache > all, "{precision}: {from_cache} of {all} tokens were cached");
 }
 
 #[test]
@@ -204,11 +182,7 @@ fn answers_from_disk_equal_uncached_ones(tiny: &str) {
     };
     let greedy = |salt| turn_until(SECOND_END, salt, Sampling::greedy());
     let seeded = |salt| {
-        let sampling = Sampling {
-            seed: 5,
-            top_logprobs: Some(0),
-            ..Sampling::default()
-        };
+        let sampling = Sampling { seed: 5, top_logprobs: Some(0), ..Sampling::default() };
         turn_until(SECOND_END, salt, sampling)
     };
     let folder = tempfile::tempdir().unwrap();
@@ -219,11 +193,7 @@ fn answers_from_disk_equal_uncached_ones(tiny: &str) {
     let from_disk = |request: Request| {
         let expected = &expected[usize::from(request.sampling.top_logprobs.is_some())];
         let answer = run_after_restart(tiny, folder, &[request]).remove(0);
-        assert_eq!(
-            (&answer.tokens, answer.cached),
-            (&expected.tokens, answer.reuse.disk_tokens),
-            "{tiny}"
-        );
+        assert_eq!((&answer.tokens, answer.cached), (&expected.tokens, answer.reuse.disk_tokens), "{tiny}");
         let mut logprobs = answer.logprobs.iter().zip(&expected.logprobs);
         assert!(logprobs.all(|(a, b)| (a - b).abs() < tolerance), "{tiny}");
         answer.reuse.disk_tokens

@@ -23,10 +23,7 @@ fn request(resume: &[u32]) -> Request {
         prompt: [5, 6, 7].into(),
         resume: resume.to_vec(),
         max_tokens: TOKENS,
-        sampling: Sampling {
-            seed: 3,
-            ..Sampling::default()
-        },
+        sampling: Sampling { seed: 3, ..Sampling::default() },
         ..Request::canary(model_name())
     }
 }
@@ -44,11 +41,7 @@ fn generation_continues_after_kv_row_growth() {
         for dtype in dtypes() {
             let mut engine = Engine::start_on(tiny, EngineKnobs::default(), dtype, pipelines);
             let whole = answer(&mut engine, &[]);
-            assert_eq!(
-                (whole.tokens.len() as u32, whole.completion_tokens),
-                (TOKENS, TOKENS),
-                "{tiny}"
-            );
+            assert_eq!((whole.tokens.len() as u32, whole.completion_tokens), (TOKENS, TOKENS), "{tiny}");
             // Its end, after the rest was read in one go in a row that is large enough.
             let (begun, rest) = whole.tokens.split_at(3500);
             let resumed = answer(&mut engine, begun).tokens.split_off(begun.len());

@@ -67,39 +67,19 @@ fn a_step_copies_no_kv(model: &Decoder, kv: &mut KvSlabs, rows: u32, fed: usize)
 /// A view that is kept in place of a copy would hold its whole source.
 fn rows_take_what_the_scheduler_counts(kv: &mut KvSlabs) {
     let (cost, empty) = (kv.cost(), settled_memory());
-    let own = |id, capacity| KvSlot {
-        slab: SlabId::Own(id),
-        capacity,
-        row: 0,
-    };
+    let own = |id, capacity| KvSlot { slab: SlabId::Own(id), capacity, row: 0 };
     let (long, short) = (own(1, CAPACITY), own(2, 3000));
     resize(kv, long.slab, 1, long.capacity);
     resize(kv, short.slab, 1, short.capacity);
-    kv.apply(KvOp::Copy {
-        from: long,
-        to: short,
-        tokens: 3000,
-    })
-    .unwrap();
-    kv.apply(KvOp::SaveCheckpoint {
-        id: 1,
-        from: long,
-        position: 9000,
-    })
-    .unwrap();
+    kv.apply(KvOp::Copy { from: long, to: short, tokens: 3000 }).unwrap();
+    kv.apply(KvOp::SaveCheckpoint { id: 1, from: long, position: 9000 }).unwrap();
     resize(kv, long.slab, 1, 4096);
-    let (counted, taken) = (
-        cost.of(3000) + cost.of(4096) + cost.checkpoint(9000),
-        settled_memory() - empty,
-    );
+    let (counted, taken) = (cost.of(3000) + cost.of(4096) + cost.checkpoint(9000), settled_memory() - empty);
     // Two rows and a checkpoint.
     let arrays = 3 * kv.arrays_of(long.slab).count() as u64;
     let slack = counted / 50 + u64::from(Backend::detect().is_gpu()) * arrays * GPU_ARRAY_SLACK;
     // Whole rings and states are shared until one of their rows changes them.
-    assert!(
-        (counted / 2..=counted + slack).contains(&(taken as u64)),
-        "{taken} bytes, counted as {counted}"
-    );
+    assert!((counted / 2..=counted + slack).contains(&(taken as u64)), "{taken} bytes, counted as {counted}");
 }
 
 fn tiny_folder(tiny: &str) -> ModelFolder {
@@ -107,11 +87,7 @@ fn tiny_folder(tiny: &str) -> ModelFolder {
 }
 
 fn backend(dtype: Dtype, quantizes_kv: bool) -> Backend {
-    Backend {
-        dtype,
-        quantizes_kv,
-        ..Backend::detect()
-    }
+    Backend { dtype, quantizes_kv, ..Backend::detect() }
 }
 
 /// A byte for each number, and a scale and a bias for 64 of them.
@@ -123,10 +99,7 @@ fn rows_in_8_bits_take_less(folder: &ModelFolder) {
             resize(&mut kv, SlabId::Own(1), 1, CAPACITY);
             (settled_memory() - empty) as f64
         });
-        assert!(
-            (quantized / plain - expected).abs() < 0.01,
-            "{dtype:?}: {quantized} of {plain} bytes"
-        );
+        assert!((quantized / plain - expected).abs() < 0.01, "{dtype:?}: {quantized} of {plain} bytes");
     }
 }
 
@@ -155,11 +128,7 @@ fn weights_take_what_the_loader_counts() {
         // A GPU's allocator rounds each of these tiny arrays up.
         let least = if Backend::detect().is_on_gpu() { 0.0 } else { 0.98 };
         // Products that share a rotation each count its signs.
-        assert!(
-            (least..=1.01).contains(&share),
-            "{share} of {}",
-            folder.path.display()
-        );
+        assert!((least..=1.01).contains(&share), "{share} of {}", folder.path.display());
         drop(model);
     }
 }

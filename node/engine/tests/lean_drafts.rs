@@ -27,11 +27,7 @@ fn in_4_bits(hidden: i32) -> Weight {
         weight: ones::<u32>(&[VOCAB, hidden / 8]).unwrap(),
         scales: floats(VOCAB, hidden / 64),
         biases: Some(floats(VOCAB, hidden / 64)),
-        packing: Packing {
-            mode: Mode::Affine,
-            group_size: 64,
-            bits: 4,
-        },
+        packing: Packing { mode: Mode::Affine, group_size: 64, bits: 4 },
     })
 }
 
@@ -41,10 +37,7 @@ fn a_draft_reads_30_percent_of_the_output_layer_and_copies_none() {
     let text: Vec<u32> = (0..20_000).map(|nth| nth * 7919 % VOCAB as u32).collect();
     // An answer of common tokens keeps the drafts lean.
     let vocabulary = DraftVocabulary::after(&text, &[1; 256], VOCAB as u32).unwrap();
-    for (name, weight) in [
-        ("4 bits", in_4_bits(1024)),
-        ("dense", Weight::Dense(floats(VOCAB, 64))),
-    ] {
+    for (name, weight) in [("4 bits", in_4_bits(1024)), ("dense", Weight::Dense(floats(VOCAB, 64)))] {
         let layer = Linear { weight, bias: None };
         let x = floats(1, layer.weight.shape().1);
         eval(layer.arrays()).unwrap();
@@ -57,9 +50,6 @@ fn a_draft_reads_30_percent_of_the_output_layer_and_copies_none() {
         let rows = logits.as_slice::<f32>().iter().filter(|logit| logit.is_finite());
         let share = rows.count() as f64 / f64::from(VOCAB);
         println!("{name}: {share:.3} of the rows, {added} bytes of scratch memory");
-        assert!(
-            (0.25..=0.3).contains(&share) && added <= MAX_SCRATCH_BYTES,
-            "{name}"
-        );
+        assert!((0.25..=0.3).contains(&share) && added <= MAX_SCRATCH_BYTES, "{name}");
     }
 }

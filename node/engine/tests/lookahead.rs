@@ -44,11 +44,7 @@ fn request(tiny: &str, nth: u64, stops: &Stops) -> Request {
         Sampling::greedy()
     };
     Request {
-        class: if nth.is_multiple_of(4) {
-            Class::Batch
-        } else {
-            Class::Interactive
-        },
+        class: if nth.is_multiple_of(4) { Class::Batch } else { Class::Interactive },
         prompt: prompt[from..from + 5 + (nth * 11 % 40) as usize].into(),
         max_tokens: 1 + (nth * 13 % 48) as u32,
         stop_tokens: stops.get(&nth).copied().into_iter().collect(),
@@ -58,10 +54,7 @@ fn request(tiny: &str, nth: u64, stops: &Stops) -> Request {
 }
 
 fn with_slots(total_slots: u32) -> EngineKnobs {
-    EngineKnobs {
-        total_slots,
-        ..EngineKnobs::default()
-    }
+    EngineKnobs { total_slots, ..EngineKnobs::default() }
 }
 
 /// Runs all sequences; each that ends lets the next one start.
@@ -155,17 +148,12 @@ fn cancelled_sequence_frees_its_slot_within_a_step() {
         // Without a buffer the worker cannot run ahead of this thread, so steps can be counted.
         let mut engine = Engine::without_model(Dtype::Float32, pipelines, 0);
         engine.load(&tiny_path("plain"), with_slots(1));
-        let long = Request {
-            max_tokens: 40,
-            ..request("plain", 3, &Stops::new())
-        };
+        let long = Request { max_tokens: 40, ..request("plain", 3, &Stops::new()) };
         engine.submit(0, &long);
         let mut abandoned_tokens = 0;
         loop {
-            let EngineEvent::Sequence {
-                sequence,
-                event: GenerationEvent::Chunk(chunk),
-            } = engine.next_event()
+            let EngineEvent::Sequence { sequence, event: GenerationEvent::Chunk(chunk) } =
+                engine.next_event()
             else {
                 continue;
             };
@@ -183,10 +171,7 @@ fn cancelled_sequence_frees_its_slot_within_a_step() {
 }
 
 fn count_ends(answers: &Answers, reason: FinishReason) -> usize {
-    answers
-        .values()
-        .filter(|answer| answer.finish_reason == Some(reason))
-        .count()
+    answers.values().filter(|answer| answer.finish_reason == Some(reason)).count()
 }
 
 fn compare_with_unpipelined(tiny: &str, dtype: Dtype) {

@@ -73,9 +73,7 @@ fn tiny_models_like_cuda() -> impl Iterator<Item = Tiny> {
 }
 
 fn tiny_models() -> Vec<Tiny> {
-    tiny_folders()
-        .flat_map(|folder| Tiny::in_each_type(&folder))
-        .collect()
+    tiny_folders().flat_map(|folder| Tiny::in_each_type(&folder)).collect()
 }
 
 fn name_of(folder: &ModelFolder) -> String {
@@ -120,18 +118,10 @@ impl Tiny {
         // GPUs have one attention kernel for up to 8 tokens, and one for more.
         for chunk in [1, 9] {
             let [got, want] = [self, &exact].map(|tiny| logits_by_chunk(&tiny.model, &tiny.prompt, chunk));
-            let mut errors: Vec<f32> = got
-                .iter()
-                .zip(&want)
-                .map(|(a, b)| largest_difference(a, b))
-                .collect();
+            let mut errors: Vec<f32> = got.iter().zip(&want).map(|(a, b)| largest_difference(a, b)).collect();
             errors.sort_by(f32::total_cmp);
             let (median, bound) = (errors[errors.len() / 2], self.precision.median_tolerance());
-            assert!(
-                median < bound,
-                "{}, chunks of {chunk}: a median of {median}",
-                self.precision
-            );
+            assert!(median < bound, "{}, chunks of {chunk}: a median of {median}", self.precision);
         }
     }
 
@@ -164,12 +154,7 @@ fn logits_match_mlx_lm_for_any_chunking() {
             for (i, tokens) in tiny.prompt.chunks(chunk).enumerate() {
                 let start = (i * chunk) as u32;
                 let wants_logits = start as usize + tokens.len() == tiny.prompt.len();
-                let feed = Feed {
-                    slot: slot(0),
-                    start,
-                    tokens: tokens.to_vec(),
-                    wants_logits,
-                };
+                let feed = Feed { slot: slot(0), start, tokens: tokens.to_vec(), wants_logits };
                 if let Some(logits) = tiny.model.step(vec![feed], &mut kv).unwrap() {
                     logits.eval().unwrap();
                     last = logits.as_slice::<f32>().to_vec();
@@ -192,10 +177,7 @@ fn sliding_windows_store_only_their_last_tokens() {
                 window.room = 64;
             }
         }
-        for tiny in Tiny::in_each_type(&folder)
-            .into_iter()
-            .chain([Tiny::load(&folder, &like_cuda())])
-        {
+        for tiny in Tiny::in_each_type(&folder).into_iter().chain([Tiny::load(&folder, &like_cuda())]) {
             for chunk in [1, 7, 48] {
                 let mut kv = tiny.model.new_slabs();
                 // Two rows at different positions, so that they are written and seen together as well.
@@ -234,12 +216,7 @@ fn ragged_batch_logits_match_single_row() {
         resize(&mut kv, 6);
         for (row, len) in lengths.iter().enumerate() {
             let tokens = tiny.prompt[..*len].to_vec();
-            let feed = Feed {
-                slot: slot(row as u32),
-                start: 0,
-                tokens,
-                wants_logits: false,
-            };
+            let feed = Feed { slot: slot(row as u32), start: 0, tokens, wants_logits: false };
             assert!(tiny.model.step(vec![feed], &mut kv).unwrap().is_none());
         }
         let mut feeds: Vec<Feed> = lengths
@@ -252,12 +229,7 @@ fn ragged_batch_logits_match_single_row() {
                 wants_logits: true,
             })
             .collect();
-        feeds.push(Feed {
-            slot: slot(5),
-            start: 0,
-            tokens: tiny.prompt.clone(),
-            wants_logits: true,
-        });
+        feeds.push(Feed { slot: slot(5), start: 0, tokens: tiny.prompt.clone(), wants_logits: true });
         let together = tiny.model.step(feeds, &mut kv).unwrap().unwrap();
         together.eval().unwrap();
         let vocab = tiny.logits.len();
@@ -267,12 +239,7 @@ fn ragged_batch_logits_match_single_row() {
             let mut alone = tiny.model.new_slabs();
             resize(&mut alone, 1);
             let tokens = tiny.prompt[..=*len].to_vec();
-            let feed = Feed {
-                slot: slot(0),
-                start: 0,
-                tokens,
-                wants_logits: true,
-            };
+            let feed = Feed { slot: slot(0), start: 0, tokens, wants_logits: true };
             let logits = tiny.model.step(vec![feed], &mut alone).unwrap().unwrap();
             logits.eval().unwrap();
             tiny.assert_close(rows[row], logits.as_slice(), &format!("row {row}"));
@@ -295,9 +262,7 @@ fn paused_forward_pass_matches_uninterrupted_logits() {
         let mut kv = tiny.model.new_slabs();
         resize(&mut kv, 3);
         for (row, len) in [(0, 50), (2, 17)] {
-            model
-                .step(vec![feed(row, 0, &prompt[..len], false)], &mut kv)
-                .unwrap();
+            model.step(vec![feed(row, 0, &prompt[..len], false)], &mut kv).unwrap();
         }
         let feeds = vec![
             feed(0, 50, &prompt[50..51], true),
@@ -310,17 +275,10 @@ fn paused_forward_pass_matches_uninterrupted_logits() {
         eval([pass.x()]).unwrap();
 
         // The first sequence ends; the last row fills its place, another sequence takes the last.
-        kv.apply(KvOp::Copy {
-            from: slot(2),
-            to: slot(0),
-            tokens: CAPACITY,
-        })
-        .unwrap();
+        kv.apply(KvOp::Copy { from: slot(2), to: slot(0), tokens: CAPACITY }).unwrap();
         resize(&mut kv, 2);
         resize(&mut kv, 5);
-        model
-            .step(vec![feed(2, 0, &prompt[..40], false)], &mut kv)
-            .unwrap();
+        model.step(vec![feed(2, 0, &prompt[..40], false)], &mut kv).unwrap();
         let places = [None, Some(slot(1)), Some(slot(0))];
         pass.relocate(&places, &tiny.backend).unwrap();
 
@@ -332,9 +290,7 @@ fn paused_forward_pass_matches_uninterrupted_logits() {
         tiny.assert_close(rows[0], &tiny.logits, "first row");
         let mut alone = tiny.model.new_slabs();
         resize(&mut alone, 1);
-        let logits = model
-            .step(vec![feed(0, 0, &prompt[..18], true)], &mut alone)
-            .unwrap();
+        let logits = model.step(vec![feed(0, 0, &prompt[..18], true)], &mut alone).unwrap();
         let logits = logits.unwrap();
         logits.eval().unwrap();
         tiny.assert_close(rows[1], logits.as_slice(), "second row");
@@ -346,11 +302,7 @@ fn paused_forward_pass_matches_uninterrupted_logits() {
 fn lm_head_is_used_when_present() {
     let source = tiny_path("untied_biased");
     let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        source.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
+    std::fs::copy(source.join("model.safetensors"), folder.path().join("model.safetensors")).unwrap();
     let mut config: serde_json::Value =
         serde_json::from_slice(&std::fs::read(source.join("config.json")).unwrap()).unwrap();
     let removed = config.as_object_mut().unwrap().remove("tie_word_embeddings");
@@ -360,12 +312,7 @@ fn lm_head_is_used_when_present() {
     let model = loader::load(&ModelFolder::open(folder.path()).unwrap(), &tiny.backend).unwrap();
     let mut kv = model.new_slabs();
     resize(&mut kv, 1);
-    let feed = Feed {
-        slot: slot(0),
-        start: 0,
-        tokens: tiny.prompt.clone(),
-        wants_logits: true,
-    };
+    let feed = Feed { slot: slot(0), start: 0, tokens: tiny.prompt.clone(), wants_logits: true };
     let logits = model.step(vec![feed], &mut kv).unwrap().unwrap();
     logits.eval().unwrap();
     tiny.assert_close(logits.as_slice(), &tiny.logits, "without the setting");
@@ -384,10 +331,7 @@ fn shape_mismatch_names_the_tensor() {
     std::fs::write(folder.path().join("config.json"), wider).unwrap();
     let folder = ModelFolder::open(folder.path()).unwrap();
     let refused = loader::load(&folder, &Backend::detect()).unwrap_err().to_string();
-    assert!(
-        refused.contains("gate_proj.weight") && refused.contains("[128, 64]"),
-        "{refused}"
-    );
+    assert!(refused.contains("gate_proj.weight") && refused.contains("[128, 64]"), "{refused}");
 }
 
 #[test]
@@ -399,12 +343,7 @@ fn a_missing_expert_is_named() {
     let missing = "model.layers.1.mlp.experts.2.up_proj";
     tensors.remove(&format!("{missing}.weight")).unwrap();
     mlx_rs::Array::save_safetensors(&tensors, None, folder.path().join("model.safetensors")).unwrap();
-    let load = || {
-        anyhow::Ok(loader::load(
-            &ModelFolder::open(folder.path())?,
-            &Backend::detect(),
-        )?)
-    };
+    let load = || anyhow::Ok(loader::load(&ModelFolder::open(folder.path())?, &Backend::detect())?);
     let refused = format!("{:#}", load().unwrap_err());
     assert!(refused.contains(missing), "{refused}");
 }
@@ -425,49 +364,20 @@ fn kv_rows_survive_growth_moves_and_restoring() {
         let (head, tail) = tiny.prompt.split_at(split);
         tiny.model.step(vec![feed(0, 0, head)], &mut kv).unwrap();
         resize(&mut kv, 3);
-        let (own, tokens) = (
-            KvSlot {
-                slab: SlabId::Own(1),
-                capacity: 128,
-                row: 0,
-            },
-            split as u32,
-        );
-        let resize_own = |capacity| KvOp::Resize {
-            slab: own.slab,
-            rows: 1,
-            capacity,
-        };
+        let (own, tokens) = (KvSlot { slab: SlabId::Own(1), capacity: 128, row: 0 }, split as u32);
+        let resize_own = |capacity| KvOp::Resize { slab: own.slab, rows: 1, capacity };
         for op in [
-            KvOp::Copy {
-                from: slot(0),
-                to: slot(2),
-                tokens,
-            },
+            KvOp::Copy { from: slot(0), to: slot(2), tokens },
             resize_own(128),
-            KvOp::Copy {
-                from: slot(2),
-                to: own,
-                tokens,
-            },
+            KvOp::Copy { from: slot(2), to: own, tokens },
             resize_own(512),
             resize_own(128),
-            KvOp::Copy {
-                from: own,
-                to: slot(1),
-                tokens,
-            },
-            KvOp::SaveCheckpoint {
-                id: 1,
-                from: slot(0),
-                position: tokens,
-            },
+            KvOp::Copy { from: own, to: slot(1), tokens },
+            KvOp::SaveCheckpoint { id: 1, from: slot(0), position: tokens },
         ] {
             kv.apply(op).unwrap();
         }
-        tiny.model
-            .step(vec![feed(0, split, &head[..30])], &mut kv)
-            .unwrap();
+        tiny.model.step(vec![feed(0, split, &head[..30])], &mut kv).unwrap();
         kv.apply(KvOp::RestoreCheckpoint { id: 1, to: slot(0) }).unwrap();
         for row in 0..3 {
             let logits = tiny.model.step(vec![feed(row, split, tail)], &mut kv).unwrap();

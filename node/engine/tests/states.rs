@@ -36,16 +36,9 @@ fn request(id: u64, cache_salt: u64, longer: u64) -> Request {
     let token = |at: u64| ((at * at * (conversation + 3) + 7 * at) % 90) as u32;
     let mut prompt: Vec<u32> = (0..len).map(token).collect();
     prompt.extend([90 + turn as u32; ANSWER_START]);
-    let sampling = Sampling {
-        seed: id,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { seed: id, ..Sampling::default() };
     Request {
-        class: if id.is_multiple_of(2) {
-            Class::Interactive
-        } else {
-            Class::Batch
-        },
+        class: if id.is_multiple_of(2) { Class::Interactive } else { Class::Batch },
         max_tokens: TOKENS,
         cache_salt,
         ..fixtures::request(&prompt, sampling)
@@ -71,10 +64,7 @@ fn run(engine: &mut Engine, ids: &[u64], longer: u64, cache_salt: u64, answers: 
 
 fn every_answer_is_that_of_its_prompt_alone(tiny: &str, longer: u64, dtype: Dtype) {
     // Four are reserved for interactive requests.
-    let knobs = EngineKnobs {
-        total_slots: 6,
-        ..EngineKnobs::default()
-    };
+    let knobs = EngineKnobs { total_slots: 6, ..EngineKnobs::default() };
     let mut engine = Engine::start(tiny, knobs, dtype);
     let precision = Precision::of(tiny, dtype);
     let mut alone = Answers::new();
@@ -93,10 +83,7 @@ fn every_answer_is_that_of_its_prompt_alone(tiny: &str, longer: u64, dtype: Dtyp
         precision.assert_same_answer(&request(*id, 1, longer), &answer.tokens, &expected.tokens);
         found += u64::from(u64::from(answer.cached) > 250 * longer && *id >= CONVERSATIONS);
     }
-    assert!(
-        found >= CONVERSATIONS * (TURNS - 1) / 2,
-        "{found} turns went on from the last one"
-    );
+    assert!(found >= CONVERSATIONS * (TURNS - 1) / 2, "{found} turns went on from the last one");
 }
 
 #[test]
@@ -141,10 +128,7 @@ fn migrated_generation_is_token_exact() {
 
 fn answer_on_new_engine(tiny: &str, resume: &[u32], dtype: Dtype) -> (Request, Vec<u32>) {
     let mut engine = Engine::start(tiny, EngineKnobs::default(), dtype);
-    let request = Request {
-        resume: resume.to_vec(),
-        ..request(0, 0, 1)
-    };
+    let request = Request { resume: resume.to_vec(), ..request(0, 0, 1) };
     let rest = engine.run(0, &request).tokens.split_off(resume.len());
     (request, rest)
 }
@@ -152,12 +136,5 @@ fn answer_on_new_engine(tiny: &str, resume: &[u32], dtype: Dtype) -> (Request, V
 #[test]
 #[should_panic(expected = "engine.kv_budget_mib is too small for one sequence")]
 fn a_model_without_room_for_one_sequence_is_not_loaded() {
-    Engine::start(
-        "qwen3_5",
-        EngineKnobs {
-            kv_budget_bytes: 1000,
-            ..EngineKnobs::default()
-        },
-        Dtype::Float32,
-    );
+    Engine::start("qwen3_5", EngineKnobs { kv_budget_bytes: 1000, ..EngineKnobs::default() }, Dtype::Float32);
 }

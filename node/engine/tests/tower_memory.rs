@@ -56,10 +56,7 @@ fn a_streamed_tower_never_holds_half_of_its_weights() {
     let (backend, deep) = (backend(), deepened(128));
     let folder = VisionFolder::open(deep.path()).unwrap().unwrap();
     let source = TowerSource::open(folder.clone()).unwrap();
-    let size = ImageSize {
-        width: 256,
-        height: 256,
-    };
+    let size = ImageSize { width: 256, height: 256 };
     let rgb = (0..3 * size.pixels()).map(|at| (at % 251) as u8).collect();
     let before = active_memory().unwrap();
     reset_peak_memory().unwrap();
@@ -81,10 +78,7 @@ fn a_screenshot_of_2048_tokens_stays_within_its_scratch_memory() {
     let _counter = COUNTER.lock().unwrap_or_else(PoisonError::into_inner);
     let (backend, folder) = (backend(), VisionFolder::open(&fixture()).unwrap().unwrap());
     let tower = Tower::load(&folder, &backend).unwrap();
-    let size = ImageSize {
-        width: 2048,
-        height: 1024,
-    };
+    let size = ImageSize { width: 2048, height: 1024 };
     let rgb = (0..3 * size.pixels()).map(|at| (at % 251) as u8).collect();
     let before = active_memory().unwrap();
     reset_peak_memory().unwrap();
@@ -93,8 +87,5 @@ fn a_screenshot_of_2048_tokens_stays_within_its_scratch_memory() {
     let scratch = TowerCost::of(&folder, &backend).scratch_bytes(size);
     assert_eq!(features.rows.dim(0), 2048);
     // The scores of 8,192 patches in two heads would alone take 256 MiB in bf16.
-    assert!(
-        added <= scratch && scratch < 256 << 20,
-        "{added} bytes, counted as {scratch}"
-    );
+    assert!(added <= scratch && scratch < 256 << 20, "{added} bytes, counted as {scratch}");
 }

@@ -106,10 +106,7 @@ impl Model {
         let vision = VisionFolder::open(&folder.path).unwrap().unwrap();
         let error = read_json(&folder.path.join("bf16_error.json"));
         Self {
-            name: format!(
-                "{} in {dtype:?}",
-                folder.path.file_name().unwrap().to_string_lossy()
-            ),
+            name: format!("{} in {dtype:?}", folder.path.file_name().unwrap().to_string_lossy()),
             tower: Tower::load(&vision, &backend.of_model(folder)).unwrap(),
             decoder: loader::load(folder, &backend).unwrap(),
             tolerance: match dtype {
@@ -133,11 +130,7 @@ impl Model {
             tiles.extend(prepare(&read("global.png"), &self.spec, own_global.size).unwrap());
         }
         tiles.iter_mut().for_each(edit);
-        let picture = Picture {
-            file: file.into(),
-            size,
-            features: self.tower.encode(tiles).unwrap(),
-        };
+        let picture = Picture { file: file.into(), size, features: self.tower.encode(tiles).unwrap() };
         (format!("{stem}.png"), picture)
     }
 
@@ -151,18 +144,11 @@ impl Model {
         let tokens = |key: &str| serde_json::from_value::<Vec<u32>>(golden[key].clone()).unwrap();
         let logits = |key: &str| serde_json::from_value::<Vec<f32>>(golden[key].clone()).unwrap();
         let messages = golden["messages"].as_array().unwrap().iter();
-        let parts = messages
-            .filter_map(|message| message["content"].as_array())
-            .flatten();
-        let shown: Vec<&Picture> = parts
-            .filter_map(|part| part["name"].as_str())
-            .map(|file| &pictures[file])
-            .collect();
+        let parts = messages.filter_map(|message| message["content"].as_array()).flatten();
+        let shown: Vec<&Picture> =
+            parts.filter_map(|part| part["name"].as_str()).map(|file| &pictures[file]).collect();
         let (mut prompt, answer) = (tokens("prompt"), tokens("greedy"));
-        let images: Vec<PromptImage> = shown
-            .iter()
-            .map(|picture| self.place(picture, &mut prompt))
-            .collect();
+        let images: Vec<PromptImage> = shown.iter().map(|picture| self.place(picture, &mut prompt)).collect();
         let tokens = [&prompt[..], &answer[..answer.len() - 1]].concat();
         Case {
             name,
@@ -179,11 +165,7 @@ impl Model {
 
     /// Gives a picture's ids to the first placeholders that are left.
     fn place(&self, picture: &Picture, prompt: &mut [u32]) -> PromptImage {
-        let ids = image_ids(
-            &digest(&picture.file),
-            picture.size,
-            self.spec.tokens(picture.size),
-        );
+        let ids = image_ids(&digest(&picture.file), picture.size, self.spec.tokens(picture.size));
         let placeholders = (0..prompt.len()).filter(|index| prompt[*index] == self.spec.image_token);
         let indexes: Vec<usize> = placeholders.take(ids.len()).collect();
         for (index, id) in indexes.iter().zip(&ids) {
@@ -201,11 +183,8 @@ impl Model {
     /// Runs cases side by side. Returns each one's differences from transformers, after its prompt and its answer.
     fn errors(&self, rows: &[(&Case, Steps)]) -> Vec<Vec<f32>> {
         let mut kv = self.decoder.new_slabs();
-        let resize = KvOp::Resize {
-            slab: SlabId::Shared(CAPACITY),
-            rows: rows.len() as u32,
-            capacity: CAPACITY,
-        };
+        let resize =
+            KvOp::Resize { slab: SlabId::Shared(CAPACITY), rows: rows.len() as u32, capacity: CAPACITY };
         kv.apply(resize).unwrap();
         let mut errors = vec![Vec::new(); rows.len()];
         for pass in 0..rows.iter().map(|(_, steps)| steps.len()).max().unwrap() {
@@ -218,10 +197,7 @@ impl Model {
             }
             let logits = self.step(feeds, &mut kv);
             for (nth, (row, want)) in wanted.into_iter().enumerate() {
-                errors[row].push(largest_difference(
-                    &logits[nth * want.len()..][..want.len()],
-                    want,
-                ));
+                errors[row].push(largest_difference(&logits[nth * want.len()..][..want.len()], want));
             }
         }
         assert!(errors.iter().all(|errors| errors.len() == 2));
@@ -245,16 +221,10 @@ impl Model {
     /// Describes the rows that differ from transformers.
     fn mismatches(&self, rows: &[(&Case, Steps)]) -> Vec<String> {
         let is_close = |errors: &[f32]| errors.iter().all(|error| *error < self.tolerance);
-        let wrong = rows
-            .iter()
-            .zip(self.errors(rows))
-            .filter(|(_, errors)| !is_close(errors));
+        let wrong = rows.iter().zip(self.errors(rows)).filter(|(_, errors)| !is_close(errors));
         wrong
             .map(|((case, _), errors)| {
-                format!(
-                    "{}, {}: {errors:?} is beyond {}",
-                    self.name, case.name, self.tolerance
-                )
+                format!("{}, {}: {errors:?} is beyond {}", self.name, case.name, self.tolerance)
             })
             .collect()
     }
@@ -266,10 +236,7 @@ impl Case {
         let (mut steps, mut start) = (Vec::new(), 0);
         while start < self.prompt_len {
             let end = (start + lengths[steps.len() % lengths.len()]).min(self.prompt_len);
-            let split = self
-                .layout
-                .unsplittable()
-                .find(|image| image.start < end && end < image.end);
+            let split = self.layout.unsplittable().find(|image| image.start < end && end < image.end);
             let end = match split {
                 Some(image) if start < image.start => image.start,
                 Some(image) => image.end,
@@ -290,14 +257,9 @@ impl Case {
             wants_logits: self.logits.contains_key(&tokens.end),
         };
         let overlapping = self.features[self.layout.images_in(tokens)].iter();
-        let features = overlapping.map(|features| ImageFeatures {
-            rows: &features.rows,
-            deepstack: &features.deepstack,
-        });
-        let images = FeedImages {
-            layout: &self.layout,
-            features: features.collect(),
-        };
+        let features = overlapping
+            .map(|features| ImageFeatures { rows: &features.rows, deepstack: &features.deepstack });
+        let images = FeedImages { layout: &self.layout, features: features.collect() };
         (feed, images)
     }
 }

@@ -78,10 +78,7 @@ impl KillTally {
 
     /// Reads the counters for a process of another program.
     pub fn of_program(pid: u32) -> Self {
-        Self {
-            name: system::name(pid),
-            ..Self::of(pid)
-        }
+        Self { name: system::name(pid), ..Self::of(pid) }
     }
 
     pub fn pid(&self) -> u32 {
@@ -131,16 +128,8 @@ impl KillTally {
     /// Reads the counters again; unchanged if the process is gone.
     pub fn again(&self) -> Self {
         let root = Path::new("/");
-        let now = Self {
-            group: group(root, self.pid),
-            system: system_kills(root),
-            ..self.clone()
-        };
-        if system::lives(self.pid) {
-            now
-        } else {
-            self.clone()
-        }
+        let now = Self { group: group(root, self.pid), system: system_kills(root), ..self.clone() };
+        if system::lives(self.pid) { now } else { self.clone() }
     }
 
     /// What macOS reports since `began` say of the process, if the system ended it.
@@ -236,10 +225,7 @@ mod tests {
                     "sys/fs/cgroup/system.slice/pomona.service/memory.events",
                     "low 0\nhigh 0\nmax 12\noom 3\noom_kill 2\noom_group_kill 0\n",
                 ),
-                (
-                    "sys/fs/cgroup/system.slice/pomona.service/memory.max",
-                    "600000000\n",
-                ),
+                ("sys/fs/cgroup/system.slice/pomona.service/memory.max", "600000000\n"),
             ],
         )?;
         let first = tree(
@@ -249,18 +235,11 @@ mod tests {
                     "sys/fs/cgroup/memory/docker/ab/memory.oom_control",
                     "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n",
                 ),
-                (
-                    "sys/fs/cgroup/memory/docker/ab/memory.limit_in_bytes",
-                    "9223372036854771712\n",
-                ),
+                ("sys/fs/cgroup/memory/docker/ab/memory.limit_in_bytes", "9223372036854771712\n"),
             ],
         )?;
         for (root, file, limit) in [
-            (
-                &second,
-                "sys/fs/cgroup/system.slice/pomona.service/memory.events",
-                Some(600_000_000),
-            ),
+            (&second, "sys/fs/cgroup/system.slice/pomona.service/memory.events", Some(600_000_000)),
             (&first, "sys/fs/cgroup/memory/docker/ab/memory.oom_control", None),
         ] {
             let tally = KillTally::below(root.path(), 7);
@@ -291,10 +270,7 @@ mod tests {
 
     #[test]
     fn container_uses_the_mounted_cgroup() -> std::io::Result<()> {
-        let root = tree(
-            "0::/../outside\n",
-            &[("sys/fs/cgroup/memory.events", "oom_kill 0\n")],
-        )?;
+        let root = tree("0::/../outside\n", &[("sys/fs/cgroup/memory.events", "oom_kill 0\n")])?;
         let tally = KillTally::below(root.path(), 7);
         assert_eq!(tally.group.map(|group| group.kills), Some(0));
         Ok(())

@@ -66,11 +66,8 @@ impl Probe {
     /// Takes one reading, with the memory of the engine's processes. Takes well under a millisecond of processor time,
     /// and some milliseconds every ten seconds where child processes count.
     pub fn sample(&mut self, engine: Option<ProcessScope>) -> MachineReport {
-        let mut report = MachineReport {
-            chip: self.chip.clone(),
-            os: self.os.clone(),
-            ..MachineReport::default()
-        };
+        let mut report =
+            MachineReport { chip: self.chip.clone(), os: self.os.clone(), ..MachineReport::default() };
         if let Some(system) = &mut self.system {
             system.refresh_memory();
             let bytes = |n: u64| Reading::Measured(Bytes(n));
@@ -106,10 +103,7 @@ impl Probe {
         let rails = report.conditions.rails.iter();
         let rails = rails.map(|rail| format!("{} {:.1} W", rail.name, rail.power.get()));
         let mut raw = self.sensors.raw_values();
-        raw.insert(
-            "power",
-            (system::POWER_SOURCE, rails.collect::<Vec<_>>().join(", ")),
-        );
+        raw.insert("power", (system::POWER_SOURCE, rails.collect::<Vec<_>>().join(", ")));
         raw.insert("rss", ("sysinfo", String::new()));
         raw.insert("open_files", ("getrlimit", String::new()));
         sensor::list(&report, &extra, &raw)
@@ -149,11 +143,7 @@ pub fn usable_memory() -> Option<u64> {
     let kinds = RefreshKind::nothing().with_memory(MemoryRefreshKind::everything());
     let system = System::new_with_specifics(kinds).ok()?;
     let total = Some(system.total_memory()).filter(|total| *total > 0)?;
-    Some(
-        system
-            .cgroup_limits()
-            .map_or(total, |limits| limits.total_memory.min(total)),
-    )
+    Some(system.cgroup_limits().map_or(total, |limits| limits.total_memory.min(total)))
 }
 
 /// The name of this machine, for people; `node` when it has none.
@@ -219,13 +209,7 @@ mod tests {
     fn probe_reports_host_and_process_memory() {
         let report = Probe::new(true, None).sample(None);
         assert!(report.memory_total.value().is_some_and(|bytes| bytes.get() > 0));
-        assert!(
-            report
-                .agent
-                .rss
-                .value()
-                .is_some_and(|bytes| bytes.get() > 100_000)
-        );
+        assert!(report.agent.rss.value().is_some_and(|bytes| bytes.get() > 100_000));
         assert_eq!(report.engine.rss, Reading::Unavailable);
     }
 
@@ -236,10 +220,7 @@ mod tests {
         let available = sensors.iter().find(|sensor| sensor.name == "memory_available");
         assert!(available.is_some_and(|sensor| sensor.raw.is_some() && sensor.value.is_some()));
         for name in probe.sensors.raw_values().keys() {
-            assert!(
-                sensors.iter().any(|sensor| sensor.name == *name),
-                "{name} is no sensor"
-            );
+            assert!(sensors.iter().any(|sensor| sensor.name == *name), "{name} is no sensor");
         }
     }
 

@@ -34,11 +34,7 @@ struct Counter {
 
 impl Sensors {
     pub(crate) fn new(power: bool) -> Self {
-        let counters = if power {
-            counters(Path::new("/sys/class/powercap"))
-        } else {
-            Vec::new()
-        };
+        let counters = if power { counters(Path::new("/sys/class/powercap")) } else { Vec::new() };
         Self { counters, last: None }
     }
 
@@ -61,10 +57,7 @@ impl Sensors {
             if counter.whole {
                 total = Some(total.unwrap_or(0.0) + watts);
             }
-            rails.push(Rail {
-                name: counter.name.clone(),
-                power: Watts(watts),
-            });
+            rails.push(Rail { name: counter.name.clone(), power: Watts(watts) });
         }
         match total {
             Some(watts) => (Reading::Measured(Watts(watts)), "rapl".to_owned(), rails),
@@ -106,20 +99,14 @@ impl Sensors {
         let average = text
             .lines()
             .find(|line| line.starts_with("some"))
-            .and_then(|line| {
-                line.split_whitespace()
-                    .find_map(|field| field.strip_prefix("avg10="))
-            })
+            .and_then(|line| line.split_whitespace().find_map(|field| field.strip_prefix("avg10=")))
             .and_then(|number| number.parse().ok());
         Reading::measured(average.map(Percent))
     }
 
     pub(crate) fn raw_values(&self) -> RawValues {
         let lines = |path: &'static str, keys: &[&str]| {
-            (
-                path,
-                lines_with(&fs::read_to_string(path).unwrap_or_default(), keys),
-            )
+            (path, lines_with(&fs::read_to_string(path).unwrap_or_default(), keys))
         };
         let folder = |path: &'static str| (path, String::new());
         RawValues::from([
@@ -189,12 +176,7 @@ fn counters(root: &Path) -> Vec<Counter> {
                 "" => zone,
                 name => name.to_owned(),
             };
-            Some(Counter {
-                name,
-                whole,
-                path,
-                last: None,
-            })
+            Some(Counter { name, whole, path, last: None })
         })
         .collect();
     counters.sort_by(|a, b| a.path.cmp(&b.path));
@@ -242,11 +224,7 @@ fn zone_state(zone: &Path) -> Option<Thermal> {
         };
         // A limit of zero or below is one that the firmware left open.
         if limit > 0 {
-            let here = if temperature >= limit {
-                reached
-            } else {
-                Thermal::Nominal
-            };
+            let here = if temperature >= limit { reached } else { Thermal::Nominal };
             state = state.max(Some(here));
         }
     }
@@ -261,10 +239,7 @@ pub(crate) fn footprint(_pid: u32) -> Reading<Bytes> {
 pub(crate) fn lives(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
     // It may be another user's.
-    program.map_or_else(
-        |error| error.kind() == std::io::ErrorKind::PermissionDenied,
-        |_| true,
-    )
+    program.map_or_else(|error| error.kind() == std::io::ErrorKind::PermissionDenied, |_| true)
 }
 
 /// What a process is called, in 15 letters.
@@ -296,9 +271,7 @@ pub(crate) fn boot_session() -> String {
 
 /// Returns the release of the kernel.
 pub(crate) fn os_build() -> String {
-    fs::read_to_string("/proc/sys/kernel/osrelease")
-        .map(|text| text.trim().to_owned())
-        .unwrap_or_default()
+    fs::read_to_string("/proc/sys/kernel/osrelease").map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
 /// By the socket's inode, which `/proc/net/tcp` and the process's own descriptors both name.
@@ -338,12 +311,7 @@ mod tests {
         assert_eq!(super::listener(port), Some(std::process::id()));
         drop(listener);
         assert_eq!(super::listener(port), None);
-        for odd in [
-            "",
-            "sl",
-            "0: zz:zz 0 0A",
-            "0: 0100007F:1F90 00000000:0000 01 0 0 0 0 0 7",
-        ] {
+        for odd in ["", "sl", "0: zz:zz 0 0A", "0: 0100007F:1F90 00000000:0000 01 0 0 0 0 0 7"] {
             assert_eq!(super::listening_inode(odd, 8080), None);
         }
         Ok(())
@@ -373,11 +341,7 @@ mod tests {
     fn battery_power_is_detected() -> std::io::Result<()> {
         let root = tempfile::tempdir()?;
         assert_eq!(supplies(root.path()), (None, None));
-        let battery = [
-            ("type", "Battery\n"),
-            ("capacity", "64\n"),
-            ("status", "Discharging\n"),
-        ];
+        let battery = [("type", "Battery\n"), ("capacity", "64\n"), ("status", "Discharging\n")];
         write(&root.path().join("BAT0"), &battery)?;
         let mouse = [("type", "Battery\n"), ("scope", "Device\n"), ("capacity", "3\n")];
         write(&root.path().join("hidpp"), &mouse)?;
@@ -390,30 +354,18 @@ mod tests {
     #[test]
     fn power_is_read_per_rail_and_packages_are_summed() -> std::io::Result<()> {
         let root = tempfile::tempdir()?;
-        for (zone, name) in [
-            ("intel-rapl:0", "package-0"),
-            ("intel-rapl:0:0", "core"),
-            ("intel-rapl:1", "package-1"),
-        ] {
-            write(
-                &root.path().join(zone),
-                &[("name", name), ("energy_uj", "1000000")],
-            )?;
+        for (zone, name) in
+            [("intel-rapl:0", "package-0"), ("intel-rapl:0:0", "core"), ("intel-rapl:1", "package-1")]
+        {
+            write(&root.path().join(zone), &[("name", name), ("energy_uj", "1000000")])?;
         }
-        let mut sensors = Sensors {
-            counters: counters(root.path()),
-            last: None,
-        };
+        let mut sensors = Sensors { counters: counters(root.path()), last: None };
         assert_eq!(sensors.power().0, Reading::Unavailable, "one reading is no power");
         for zone in ["intel-rapl:0", "intel-rapl:0:0", "intel-rapl:1"] {
             fs::write(root.path().join(zone).join("energy_uj"), "2000000")?;
         }
         let (power, source, rails) = sensors.power();
-        let sum: f32 = rails
-            .iter()
-            .filter(|rail| rail.name != "core")
-            .map(|rail| rail.power.get())
-            .sum();
+        let sum: f32 = rails.iter().filter(|rail| rail.name != "core").map(|rail| rail.power.get()).sum();
         assert!(matches!(power, Reading::Measured(watts) if watts.get() > 0.0 && watts.get() == sum));
         assert_eq!((source.as_str(), rails.len()), ("rapl", 3));
         Ok(())
@@ -431,11 +383,7 @@ mod tests {
         assert_eq!(at("45000")?, Some(Thermal::Nominal));
         assert_eq!(at("85000")?, Some(Thermal::Serious));
         assert_eq!(at("101000")?, Some(Thermal::Critical));
-        assert_eq!(
-            zone(&[("temp", "45000")])?,
-            None,
-            "without trip points nothing is known"
-        );
+        assert_eq!(zone(&[("temp", "45000")])?, None, "without trip points nothing is known");
         Ok(())
     }
 }

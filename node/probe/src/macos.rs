@@ -52,11 +52,7 @@ impl Sensors {
             let weak = Arc::downgrade(&latest);
             std::thread::spawn(move || sample_power(&weak));
         }
-        let tools = Arc::new(Mutex::new((
-            Instant::now(),
-            Conditions::default(),
-            RawValues::new(),
-        )));
+        let tools = Arc::new(Mutex::new((Instant::now(), Conditions::default(), RawValues::new())));
         let weak = Arc::downgrade(&tools);
         std::thread::spawn(move || poll_tools(&weak));
         Self {
@@ -71,11 +67,7 @@ impl Sensors {
     /// Watts of the whole system with the source, and by rail.
     pub(crate) fn power(&mut self) -> (Reading<Watts>, String, Vec<Rail>) {
         match self.latest_power() {
-            Some(power) => (
-                Reading::Measured(Watts(power.watts)),
-                POWER_SOURCE.to_owned(),
-                power.rails,
-            ),
+            Some(power) => (Reading::Measured(Watts(power.watts)), POWER_SOURCE.to_owned(), power.rails),
             None => (Reading::Unavailable, String::new(), Vec::new()),
         }
     }
@@ -113,10 +105,7 @@ impl Sensors {
     }
 
     pub(crate) fn raw_values(&self) -> RawValues {
-        let (level, pageable) = (
-            sysctl_number(PRESSURE_LEVEL),
-            sysctl_number(c"kern.memorystatus_level"),
-        );
+        let (level, pageable) = (sysctl_number(PRESSURE_LEVEL), sysctl_number(c"kern.memorystatus_level"));
         let pressure = format!("vm_pressure_level {level:?}, memorystatus_level {pageable:?}");
         let pages = self.pages().map(|pages| format!("{pages:?}")).unwrap_or_default();
         let thermal = thermal_level().map(|level| level.to_string()).unwrap_or_default();
@@ -128,13 +117,7 @@ impl Sensors {
             ("memory_total", ("hw.memsize", String::new())),
             ("memory_available", ("host_statistics64", pages)),
             ("compressed", ("host_statistics64", String::new())),
-            (
-                "swap_used",
-                (
-                    "vm.swapusage",
-                    output("/usr/sbin/sysctl", &["-n", "vm.swapusage"]),
-                ),
-            ),
+            ("swap_used", ("vm.swapusage", output("/usr/sbin/sysctl", &["-n", "vm.swapusage"]))),
             ("swapped_out", ("host_statistics64", String::new())),
             ("footprint", ("proc_pid_rusage", String::new())),
             ("listen_backlog", ("kern.ipc.somaxconn", String::new())),
@@ -186,15 +169,8 @@ fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
         let failed = metrics.is_none();
         *latest.lock() = metrics.and_then(|metrics| {
             // The whole system where the machine has that sensor, else the chip.
-            let watts = if metrics.sys_power > 0.0 {
-                metrics.sys_power
-            } else {
-                metrics.all_power
-            };
-            let rail = |name: &str, power| Rail {
-                name: name.to_owned(),
-                power: Watts(power),
-            };
+            let watts = if metrics.sys_power > 0.0 { metrics.sys_power } else { metrics.all_power };
+            let rail = |name: &str, power| Rail { name: name.to_owned(), power: Watts(power) };
             let power = Power {
                 read: Instant::now(),
                 watts,
@@ -235,10 +211,7 @@ fn poll_tools(latest: &Weak<Mutex<(Instant, Conditions, RawValues)>>) {
 
 fn output(program: &str, arguments: &[&str]) -> String {
     let output = std::process::Command::new(program).args(arguments).output();
-    output.map_or_else(
-        |_| String::new(),
-        |output| String::from_utf8_lossy(&output.stdout).into_owned(),
-    )
+    output.map_or_else(|_| String::new(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Whether a process exists, of any user; zombies do not count.
@@ -353,10 +326,7 @@ fn sysctl_number(name: &CStr) -> Option<u32> {
 fn sysctl_text(name: &CStr) -> String {
     let bytes = sysctl(name, 64).unwrap_or_default();
     let text = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
-    CString::new(text)
-        .ok()
-        .and_then(|text| text.into_string().ok())
-        .unwrap_or_default()
+    CString::new(text).ok().and_then(|text| text.into_string().ok()).unwrap_or_default()
 }
 
 fn sysctl(name: &CStr, capacity: usize) -> Option<Vec<u8>> {
@@ -364,13 +334,7 @@ fn sysctl(name: &CStr, capacity: usize) -> Option<Vec<u8>> {
     let mut len = buffer.len();
     // SAFETY: the name ends in NUL, `len` is the buffer's size and is updated to what was written.
     let status = unsafe {
-        libc::sysctlbyname(
-            name.as_ptr(),
-            buffer.as_mut_ptr().cast(),
-            &raw mut len,
-            std::ptr::null_mut(),
-            0,
-        )
+        libc::sysctlbyname(name.as_ptr(), buffer.as_mut_ptr().cast(), &raw mut len, std::ptr::null_mut(), 0)
     };
     buffer.truncate(len);
     (status == 0).then_some(buffer)

@@ -46,9 +46,7 @@ pub(crate) fn microphone(text: &str) -> Option<bool> {
 /// name on each generation of chips, its properties do not. Nothing on a Mac without such a camera.
 pub(crate) fn camera(text: &str) -> Option<bool> {
     let is_its = |line: &&str| {
-        ["\"FrontCameraStreaming\"", "\"FrontCameraActive\""]
-            .iter()
-            .any(|key| line.contains(key))
+        ["\"FrontCameraStreaming\"", "\"FrontCameraActive\""].iter().any(|key| line.contains(key))
     };
     let mut values = text.lines().filter(is_its).peekable();
     values.peek()?;
@@ -85,15 +83,9 @@ mod tests {
     fn pmset_output_parses() {
         let on_battery = "Now drawing from 'Battery Power'\n -InternalBattery-0 (id=1234)\t87%; discharging; 4:12 remaining present: true\n";
         assert_eq!(battery(on_battery), (Some(Supply::Battery), Some(87.0)));
-        assert_eq!(
-            battery("Now drawing from 'AC Power'\n"),
-            (Some(Supply::Mains), None)
-        );
+        assert_eq!(battery("Now drawing from 'AC Power'\n"), (Some(Supply::Mains), None));
         assert_eq!(battery(""), (None, None));
-        assert_eq!(
-            low_power(" womp                 1\n lowpowermode         1\n"),
-            Some(true)
-        );
+        assert_eq!(low_power(" womp                 1\n lowpowermode         1\n"), Some(true));
         assert_eq!(low_power(" lowpowermode         0\n"), Some(false));
         assert_eq!(low_power(" womp 1\n powermode            1\n"), Some(true));
         assert_eq!(low_power(" powermode            2\n"), Some(false));
@@ -114,20 +106,14 @@ mod tests {
     fn camera_alone_counts_as_capture() {
         let recording = microphone("Resources: audio-in BuiltInMicrophoneDevice");
         let silent = microphone("Resources: audio-out BuiltInSpeakerDevice");
-        assert_eq!(
-            (recording, silent, microphone("")),
-            (Some(true), Some(false), None)
-        );
+        assert_eq!((recording, silent, microphone("")), (Some(true), Some(false), None));
         let built_in = |active: &str, streaming: &str| {
             camera(&format!(
                 "+-o AppleH16CamIn  <class AppleH16CamIn, id 0x1000003a1, registered, matched, active>\n    {{\n      \"FrontCameraActive\" = {active}\n      \"FrontCameraStreaming\" = {streaming}\n      \"SensorType\" = Yes\n    }}\n"
             ))
         };
         let (off, on) = (built_in("No", "No"), built_in("No", "Yes"));
-        assert_eq!(
-            (off, on, built_in("Yes", "No")),
-            (Some(false), Some(true), Some(true))
-        );
+        assert_eq!((off, on, built_in("Yes", "No")), (Some(false), Some(true), Some(true)));
         assert_eq!(camera(""), None);
 
         assert_eq!(capture(silent, on, false), Some(true));

@@ -80,10 +80,7 @@ fn process_tree(system: &mut System, first: Pid) -> Vec<Pid> {
     let mut next = 0;
     while let Some(parent) = process_tree.get(next).copied() {
         next += 1;
-        let children = system
-            .processes()
-            .iter()
-            .filter(|(_, one)| one.parent() == Some(parent));
+        let children = system.processes().iter().filter(|(_, one)| one.parent() == Some(parent));
         let room = MAX_PROCESSES - process_tree.len();
         process_tree.extend(children.map(|(pid, _)| *pid).take(room));
     }

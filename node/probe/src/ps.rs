@@ -31,41 +31,29 @@ pub(crate) const BUILDERS: ProcessGroup = ProcessGroup {
 };
 
 /// Processes in which VideoToolbox encodes or decodes.
-pub(crate) const CODECS: ProcessGroup = ProcessGroup {
-    names: &["VTDecoderXPCService", "VTEncoderXPCService"],
-    busy_percent: 10.0,
-};
+pub(crate) const CODECS: ProcessGroup =
+    ProcessGroup { names: &["VTDecoderXPCService", "VTEncoderXPCService"], busy_percent: 10.0 };
 
 /// The driver of external cameras, which sleeps while they are off.
-pub(crate) const EXTERNAL_CAMERAS: ProcessGroup = ProcessGroup {
-    names: &["UVCAssistant"],
-    busy_percent: 1.0,
-};
+pub(crate) const EXTERNAL_CAMERAS: ProcessGroup =
+    ProcessGroup { names: &["UVCAssistant"], busy_percent: 1.0 };
 
 impl ProcessGroup {
     /// Whether one of its processes is at work; `None` if `ps` listed nothing.
     pub(crate) fn is_busy(&self, listing: &str) -> Option<bool> {
         rows(listing).next()?;
-        Some(
-            self.members(listing)
-                .any(|(percent, _)| percent > self.busy_percent),
-        )
+        Some(self.members(listing).any(|(percent, _)| percent > self.busy_percent))
     }
 
     /// Its processes with their CPU percent, and no others.
     pub(crate) fn describe(&self, listing: &str) -> String {
-        let members = self
-            .members(listing)
-            .map(|(percent, name)| format!("{name} {percent} %"));
+        let members = self.members(listing).map(|(percent, name)| format!("{name} {percent} %"));
         members.collect::<Vec<_>>().join("\n")
     }
 
     fn members<'a>(&self, listing: &'a str) -> impl Iterator<Item = (f32, &'a str)> {
         rows(listing).filter(|(_, name)| {
-            let mut kept = self
-                .names
-                .iter()
-                .map(|known| known.get(..NAME_BYTES).unwrap_or(known));
+            let mut kept = self.names.iter().map(|known| known.get(..NAME_BYTES).unwrap_or(known));
             kept.any(|known| name.starts_with(known))
         })
     }

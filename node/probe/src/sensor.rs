@@ -37,10 +37,7 @@ pub(crate) fn list(report: &MachineReport, extra: &Extra, raw: &RawValues) -> Ve
     let bytes = |reading: Reading<Bytes>| text(reading, |bytes| format!("{} MiB", bytes.get() >> 20));
     let percent = |reading: Reading<Percent>| text(reading, |percent| format!("{:.0} %", percent.get()));
     let values = [
-        (
-            "power",
-            text(report.power, |watts| format!("{:.1} W", watts.get())),
-        ),
+        ("power", text(report.power, |watts| format!("{:.1} W", watts.get()))),
         ("gpu", percent(conditions.gpu)),
         ("thermal", plain(report.thermal)),
         ("pressure", percent(report.pressure)),
@@ -63,9 +60,7 @@ pub(crate) fn list(report: &MachineReport, extra: &Extra, raw: &RawValues) -> Ve
         ("open_files", plain(Reading::measured(extra.open_files))),
     ];
     let sensor = |(name, value): (&'static str, Option<String>)| {
-        let (source, raw) = raw
-            .get(name)
-            .map_or(("", ""), |(source, raw)| (*source, raw.trim()));
+        let (source, raw) = raw.get(name).map_or(("", ""), |(source, raw)| (*source, raw.trim()));
         Sensor {
             name,
             source,
@@ -90,9 +85,7 @@ fn plain<T: Display>(reading: Reading<T>) -> Option<String> {
 
 /// The lines of `text` that contain one of `keys`, with single spaces.
 pub(crate) fn lines_with(text: &str, keys: &[&str]) -> String {
-    let lines = text
-        .lines()
-        .filter(|line| keys.iter().any(|key| line.contains(key)));
+    let lines = text.lines().filter(|line| keys.iter().any(|key| line.contains(key)));
     let lines = lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -108,11 +101,7 @@ mod tests {
             swap_used: Reading::Scripted(Bytes(3 << 20)),
             ..MachineReport::default()
         };
-        let extra = Extra {
-            swapped_out: Reading::Unavailable,
-            listen_backlog: Some(128),
-            open_files: None,
-        };
+        let extra = Extra { swapped_out: Reading::Unavailable, listen_backlog: Some(128), open_files: None };
         let raw = RawValues::from([
             ("pressure", ("sysctl", "2\n".to_owned())),
             ("idle", ("ioreg", "x".repeat(10 * MAX_RAW_CHARS))),
@@ -132,9 +121,6 @@ mod tests {
     #[test]
     fn only_the_relevant_lines_are_kept() {
         let text = "MemTotal:     8 kB\nMemFree: 1 kB\nSwapFree:\t2 kB\n";
-        assert_eq!(
-            lines_with(text, &["MemTotal", "Swap"]),
-            "MemTotal: 8 kB\nSwapFree: 2 kB"
-        );
+        assert_eq!(lines_with(text, &["MemTotal", "Swap"]), "MemTotal: 8 kB\nSwapFree: 2 kB");
     }
 }

@@ -50,35 +50,14 @@ impl ToolOutput {
         ];
         let session_fields = self.root.replace([',', '{', '}'], "\n");
         RawValues::from([
-            (
-                "supply",
-                ("pmset -g batt", lines_with(&self.battery, &["drawing from"])),
-            ),
-            (
-                "battery",
-                ("pmset -g batt", lines_with(&self.battery, &["InternalBattery"])),
-            ),
-            (
-                "low_power",
-                ("pmset -g", lines_with(&self.settings, &["powermode"])),
-            ),
+            ("supply", ("pmset -g batt", lines_with(&self.battery, &["drawing from"]))),
+            ("battery", ("pmset -g batt", lines_with(&self.battery, &["InternalBattery"]))),
+            ("low_power", ("pmset -g", lines_with(&self.settings, &["powermode"]))),
             ("indexing", ("ps", ps::BUILDERS.describe(&self.processes))),
             ("video", ("ps", ps::CODECS.describe(&self.processes))),
             ("capture", ("pmset -g assertions, ioreg, ps", capture.join("\n"))),
-            (
-                "locked",
-                (
-                    "ioreg -n Root",
-                    lines_with(&session_fields, &["ScreenIsLocked", "OnConsoleKey"]),
-                ),
-            ),
-            (
-                "idle",
-                (
-                    "ioreg -c IOHIDSystem",
-                    lines_with(&self.input, &["\"HIDIdleTime\""]),
-                ),
-            ),
+            ("locked", ("ioreg -n Root", lines_with(&session_fields, &["ScreenIsLocked", "OnConsoleKey"]))),
+            ("idle", ("ioreg -c IOHIDSystem", lines_with(&self.input, &["\"HIDIdleTime\""]))),
         ])
     }
 }
@@ -108,10 +87,7 @@ mod tests {
     #[test]
     fn raw_values_omit_user_names() {
         let raw = format!("{:?}", busy_mac().raw_values());
-        assert!(
-            raw.contains("rustc 90 %") && raw.contains("ScreenIsLocked"),
-            "{raw}"
-        );
+        assert!(raw.contains("rustc 90 %") && raw.contains("ScreenIsLocked"), "{raw}");
         assert!(!raw.contains("ada"), "{raw}");
     }
 }

@@ -92,10 +92,7 @@ mod tests {
     fn a_large_wired_model_with_a_full_kv_cache_is_no_pressure() {
         // 54 of 64 GiB are wired; with the compressor, 87 % are not pageable.
         let percent = pressure(1, Some(gib(5, 2, 1, 2))).map(Percent::get);
-        assert!(
-            percent.is_some_and(|percent| (percent - 28.0).abs() < 0.01),
-            "{percent:?}"
-        );
+        assert!(percent.is_some_and(|percent| (percent - 28.0).abs() < 0.01), "{percent:?}");
     }
 
     #[test]
@@ -121,24 +118,15 @@ mod tests {
     fn memory_of_other_programs_is_not_available() {
         let full_laptop = gib(22, 2, 1, 3);
         assert_eq!(full_laptop.available(), Bytes(3 << 30));
-        let with_purgeable = Pages {
-            purgeable: PAGES_PER_GIB,
-            ..full_laptop
-        };
+        let with_purgeable = Pages { purgeable: PAGES_PER_GIB, ..full_laptop };
         assert_eq!(with_purgeable.available(), Bytes(4 << 30));
-        let read_ahead = Pages {
-            speculative: PAGES_PER_GIB,
-            ..full_laptop
-        };
+        let read_ahead = Pages { speculative: PAGES_PER_GIB, ..full_laptop };
         assert_eq!(read_ahead.available(), Bytes(2 << 30), "counted once");
     }
 
     #[test]
     fn the_compressor_and_swap_count_in_pages() {
-        let pages = Pages {
-            swapouts: 3,
-            ..gib(1, 1, 1, 2)
-        };
+        let pages = Pages { swapouts: 3, ..gib(1, 1, 1, 2) };
         assert_eq!(pages.compressed(), Bytes(2 << 30));
         assert_eq!(pages.swapped_out(), Bytes(3 << 14));
     }

@@ -86,15 +86,8 @@ mod tests {
             (Task::WarmUp { max_tokens: 100 }, false, FollowUp::Certain),
             (Task::Canary, false, FollowUp::Never),
         ] {
-            let request = Request {
-                task,
-                ..Request::new("m".parse().unwrap())
-            };
-            let expected = Caching {
-                computes_whole_prompt,
-                follow_up,
-                ..Caching::default()
-            };
+            let request = Request { task, ..Request::new("m".parse().unwrap()) };
+            let expected = Caching { computes_whole_prompt, follow_up, ..Caching::default() };
             assert_eq!(Caching::of(&request), expected, "{}", request.task.name());
         }
     }

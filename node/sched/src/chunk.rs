@@ -29,9 +29,7 @@ pub(crate) struct ChunkSizes {
 impl ChunkSizes {
     /// Learns from the time of one layer, if all of these rows are prompts.
     pub(crate) fn note(&mut self, rows: &[RowWork], layer: Duration) {
-        let weighed = rows
-            .iter()
-            .map(|row| f64::from(row.len) * self.cost.relative(row.start + row.len));
+        let weighed = rows.iter().map(|row| f64::from(row.len) * self.cost.relative(row.start + row.len));
         let tokens: f64 = weighed.sum();
         if tokens > 0.0 && rows.iter().all(|row| row.len >= MIN_CHUNK_TOKENS) {
             let seen = layer.as_secs_f64() / tokens;
@@ -41,9 +39,7 @@ impl ChunkSizes {
 
     /// Expected time to prefill these positions with a model of so many layers.
     pub(crate) fn prefill_time(&self, positions: Range<u32>, layers: usize) -> Duration {
-        let token = self
-            .seconds
-            .map_or(1.0 / ASSUMED_PREFILL_RATE, |layer| layer * layers as f64);
+        let token = self.seconds.map_or(1.0 / ASSUMED_PREFILL_RATE, |layer| layer * layers as f64);
         let relative = self.cost.relative(positions.start.midpoint(positions.end));
         Duration::from_secs_f64(token * relative * positions.len() as f64)
     }
@@ -53,11 +49,7 @@ impl ChunkSizes {
         let Some(seconds) = self.seconds else {
             return u32::MAX;
         };
-        let least = if class == Class::Interactive {
-            MIN_INTERACTIVE_TOKENS
-        } else {
-            0.0
-        };
+        let least = if class == Class::Interactive { MIN_INTERACTIVE_TOKENS } else { 0.0 };
         let tokens = (time.as_secs_f64() / seconds.max(1e-12)).max(least);
         round_down((tokens / self.cost.relative(context)) as u64)
     }
@@ -100,10 +92,7 @@ mod tests {
         let seconds = |sizes: &ChunkSizes, positions| sizes.prefill_time(positions, 10).as_secs_f64().round();
         assert_eq!(seconds(&sizes, 0..6000), 80.0);
         sizes.seconds = Some(1e-4);
-        assert_eq!(
-            [0..6000, 6000..12_000].map(|at| seconds(&sizes, at)),
-            [24.0, 60.0]
-        );
+        assert_eq!([0..6000, 6000..12_000].map(|at| seconds(&sizes, at)), [24.0, 60.0]);
     }
 
     /// Qwen3.5-27B on Metal: 24 heads of 256, whose scores are whole matrices.

@@ -22,12 +22,7 @@ pub struct DraftCost {
 
 impl Default for DraftCost {
     fn default() -> Self {
-        Self {
-            short_depth: SHORT_DEPTH,
-            pair_bytes: 0,
-            rollback_bytes: 0,
-            logit_bytes: 0,
-        }
+        Self { short_depth: SHORT_DEPTH, pair_bytes: 0, rollback_bytes: 0, logit_bytes: 0 }
     }
 }
 
@@ -58,26 +53,14 @@ mod tests {
         let (free, prefill) = (DraftCost::default(), PrefillCost::default());
         let depth = |cost: DraftCost, prefill, state| cost.within_memory(prefill, state, 969, 40_000);
         assert_eq!(depth(free, prefill, 0), MAX_DEPTH);
-        let scores = DraftCost {
-            pair_bytes: 1,
-            ..free
-        };
+        let scores = DraftCost { pair_bytes: 1, ..free };
         assert_eq!(depth(scores, prefill, 0), 19);
         assert_eq!(depth(scores, prefill, 20_000), 9);
-        let logits = DraftCost {
-            logit_bytes: 3000,
-            ..scores
-        };
+        let logits = DraftCost { logit_bytes: 3000, ..scores };
         assert_eq!(depth(logits, prefill, 0), 9);
-        let rollback = DraftCost {
-            rollback_bytes: 500,
-            ..scores
-        };
+        let rollback = DraftCost { rollback_bytes: 500, ..scores };
         assert_eq!(depth(rollback, prefill, 0), 15);
-        let in_8_bits = PrefillCost {
-            context_bytes: 100,
-            ..prefill
-        };
+        let in_8_bits = PrefillCost { context_bytes: 100, ..prefill };
         assert_eq!(depth(scores, in_8_bits, 0), 9);
         assert_eq!(depth(scores, prefill, 50_000), SHORT_DEPTH);
     }

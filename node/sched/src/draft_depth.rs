@@ -114,10 +114,7 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn new(rows: usize, context: u64) -> Self {
-        Self {
-            rows,
-            context_log2: context.max(SHORT_CONTEXT).ilog2(),
-        }
+        Self { rows, context_log2: context.max(SHORT_CONTEXT).ilog2() }
     }
 }
 
@@ -176,10 +173,7 @@ pub(crate) struct DepthChooser {
 
 impl DepthChooser {
     pub(crate) fn new(depth: DraftDepth) -> Self {
-        let credit = |source: Source| Credit {
-            steps: source.rules().base_credit,
-            is_exhausted: false,
-        };
+        let credit = |source: Source| Credit { steps: source.rules().base_credit, is_exhausted: false };
         Self {
             depth,
             has_drafter: false,
@@ -205,24 +199,12 @@ impl DepthChooser {
             let charged = self.charged_seconds(load, drafting, drafts.drafted, of_model, plain);
             1.0 + drafts.accepted / load.rows as f64 - charged / plain
         });
-        for (source, credit) in [Source::Lookup, Source::Drafter]
-            .into_iter()
-            .zip(&mut self.credits)
-        {
+        for (source, credit) in [Source::Lookup, Source::Drafter].into_iter().zip(&mut self.credits) {
             let rules = source.rules();
-            let own = if drafting.source == Some(source) {
-                saved
-            } else {
-                0.0
-            };
+            let own = if drafting.source == Some(source) { saved } else { 0.0 };
             let share = (rules.base_credit - credit.steps).clamp(0.0, LOSS_SHARE);
             credit.steps = (credit.steps + share + own).clamp(-MAX_DEBT_STEPS, MAX_SAVED_STEPS);
-            credit.is_exhausted = credit.steps
-                < if credit.is_exhausted {
-                    rules.resume_credit
-                } else {
-                    0.0
-                };
+            credit.is_exhausted = credit.steps < if credit.is_exhausted { rules.resume_credit } else { 0.0 };
         }
         // A step that waited for drafts in vain is slower than a plain one.
         if drafts.drafted > 0 || drafting.source.is_none() {
@@ -263,11 +245,7 @@ impl DepthChooser {
 
     fn acceptance(&self) -> f64 {
         let (chance, step) = self.acceptance;
-        if self.is_recent(step) {
-            chance
-        } else {
-            ASSUMED_ACCEPTANCE
-        }
+        if self.is_recent(step) { chance } else { ASSUMED_ACCEPTANCE }
     }
 
     /// Expected number of accepted tokens, of `depth` from the drafter.
@@ -334,16 +312,10 @@ impl DepthChooser {
         let (rules, plain) = (source.rules(), self.seconds(load, Work::Step(0))?);
         let each_draft = match source {
             Source::Lookup => 0.0,
-            Source::Drafter => self
-                .seconds(load, Work::Draft)
-                .unwrap_or(ASSUMED_DRAFTING_SHARE * plain),
+            Source::Drafter => self.seconds(load, Work::Draft).unwrap_or(ASSUMED_DRAFTING_SHARE * plain),
         };
         let mut best: Option<Plan> = None;
-        let depths = rules
-            .depths
-            .iter()
-            .copied()
-            .chain([self.depth.cost().short_depth]);
+        let depths = rules.depths.iter().copied().chain([self.depth.cost().short_depth]);
         for depth in depths.map(|depth| most.min(depth)) {
             let Drafts { drafted, accepted } = forecast(depth);
             let seconds = self.step_seconds(load, drafted)? + f64::from(drafted) * each_draft;
@@ -380,10 +352,7 @@ mod tests {
         let step = |_| {
             let plan = chooser.choose(load, Source::Lookup, limit, forecast);
             let depth = plan.map_or(0, |plan| plan.depth);
-            let drafting = Drafting {
-                source: plan.map(|plan| plan.source),
-                ..Drafting::default()
-            };
+            let drafting = Drafting { source: plan.map(|plan| plan.source), ..Drafting::default() };
             chooser.note(load, drafting, forecast(depth), Duration::from_millis(ms(depth)));
             depth
         };
@@ -402,10 +371,7 @@ mod tests {
 
     #[test]
     fn the_short_depth_wins_where_longer_drafts_are_slow() {
-        let cost = DraftCost {
-            short_depth: 4,
-            ..DraftCost::default()
-        };
+        let cost = DraftCost { short_depth: 4, ..DraftCost::default() };
         let ms = |depth: u32| if depth > 4 { 350 } else { 50 };
         assert_eq!(depths_on(cost, 31, 0.9, 20, ms)[19], 4);
     }
@@ -422,11 +388,7 @@ mod tests {
     fn a_slow_first_step_of_a_width_costs_neither_its_time_nor_credit() {
         let is_first = std::cell::Cell::new(true);
         let ms = |depth: u32| {
-            if depth == 7 && is_first.replace(false) {
-                5000
-            } else {
-                50
-            }
+            if depth == 7 && is_first.replace(false) { 5000 } else { 50 }
         };
         assert_eq!(depths(7, 0.9, 10, ms)[2..], [7; 8]);
     }

@@ -92,9 +92,7 @@ impl DraftVocabulary {
 /// Whether a text, the latest token first, is in a language of the tail.
 fn is_in_tail(tokens: impl Iterator<Item = u32>, count: usize) -> bool {
     let tail = TAIL_PAGE..count - SPECIAL_PAGES;
-    let pages = tokens
-        .take(RECENT_TOKENS)
-        .map(|token| (token / PAGE_TOKENS) as usize);
+    let pages = tokens.take(RECENT_TOKENS).map(|token| (token / PAGE_TOKENS) as usize);
     pages.filter(|page| tail.contains(page)).count() >= MIN_TAIL_TOKENS
 }
 
@@ -108,11 +106,7 @@ fn used_pages(tokens: impl Iterator<Item = u32>, count: usize) -> Vec<UsedPage> 
         }
         uses[page] += 1;
     }
-    let used = |(page, age): (usize, usize)| UsedPage {
-        page,
-        age,
-        uses: uses[page],
-    };
+    let used = |(page, age): (usize, usize)| UsedPage { page, age, uses: uses[page] };
     last_uses.into_iter().map(used).collect()
 }
 

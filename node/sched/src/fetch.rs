@@ -79,12 +79,7 @@ pub struct StageDeadline {
 
 impl StageDeadline {
     pub fn new(lacking: Range<u32>, now: Duration) -> Self {
-        Self {
-            began: now,
-            at: None,
-            arrived: lacking.start,
-            end: lacking.end,
-        }
+        Self { began: now, at: None, arrived: lacking.start, end: lacking.end }
     }
 
     /// Notes the block that ends at `arrived`. A prefill would start at `reached`.
@@ -106,8 +101,7 @@ impl StageDeadline {
 
     fn due(&self, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
         // Stages start at the first token, whatever the row has.
-        self.at
-            .unwrap_or_else(|| self.began + self.max_wait(0, prefill_time))
+        self.at.unwrap_or_else(|| self.began + self.max_wait(0, prefill_time))
     }
 
     fn max_wait(&self, from: u32, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
@@ -122,10 +116,7 @@ mod tests {
     #[test]
     fn stages_send_tails_at_checkpoints_and_every_8192_tokens() {
         let checkpoints = [19_990, 300, 16_384, 9000, 20_000];
-        assert_eq!(
-            stage_ends(300..20_000, true, &checkpoints),
-            [8192, 9000, 16_384, 19_990, 20_000]
-        );
+        assert_eq!(stage_ends(300..20_000, true, &checkpoints), [8192, 9000, 16_384, 19_990, 20_000]);
         assert_eq!(stage_ends(300..20_000, false, &checkpoints), [20_000]);
     }
 
@@ -168,10 +159,7 @@ mod tests {
     #[test]
     fn slow_or_stalled_stages_are_given_up() {
         assert_eq!(given_up_at(0, |_| 8), Some(10));
-        assert_eq!(
-            given_up_at(0, |block| if block == 100 { 50 } else { 1 }),
-            Some(100)
-        );
+        assert_eq!(given_up_at(0, |block| if block == 100 { 50 } else { 1 }), Some(100));
     }
 
     /// 3.4 GB instead of 223 s of prefill: 50,000 tokens of a 27B model.
@@ -189,16 +177,10 @@ mod tests {
     #[test]
     fn a_fetch_continues_while_it_beats_prefill() {
         let continues = |(seconds, rate)| after(seconds, rate).should_continue();
-        assert_eq!(
-            [(5, 110), (5, 16), (5, 14), (5, 0)].map(continues),
-            [true, true, false, false]
-        );
+        assert_eq!([(5, 110), (5, 16), (5, 14), (5, 0)].map(continues), [true, true, false, false]);
         // The rate is not known yet; and little is left.
         assert_eq!([(2, 0), (300, 10)].map(continues), [true, true]);
-        let shared = FetchProgress {
-            fetches: 2,
-            ..after(5, 14)
-        };
+        let shared = FetchProgress { fetches: 2, ..after(5, 14) };
         assert!(shared.should_continue());
     }
 
@@ -213,14 +195,8 @@ mod tests {
             };
             progress.should_continue()
         };
-        assert_eq!(
-            [9, 10].map(|silence| continues(Some(1), silence, 223)),
-            [true, false]
-        );
-        assert_eq!(
-            [9, 10].map(|silence| continues(None, silence, 223)),
-            [true, false]
-        );
+        assert_eq!([9, 10].map(|silence| continues(Some(1), silence, 223)), [true, false]);
+        assert_eq!([9, 10].map(|silence| continues(None, silence, 223)), [true, false]);
         assert_eq!([4, 5].map(|silence| continues(None, silence, 1)), [true, false]);
     }
 }

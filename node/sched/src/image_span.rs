@@ -19,20 +19,14 @@ impl ImageSpan {
         let is_id = |at: &u32| prompt.get(*at as usize).is_some_and(|token| is_image_id(*token));
         let mut ids = (image.start..image.end.min(prompt.len() as u32)).filter(is_id);
         let last_needed = ids.nth(MIN_IMAGE_TOKENS as usize - 1);
-        Self {
-            start: image.start,
-            end: image.end,
-            unsplit_end: last_needed.map_or(image.end, |at| at + 1),
-        }
+        Self { start: image.start, end: image.end, unsplit_end: last_needed.map_or(image.end, |at| at + 1) }
     }
 }
 
 /// The image that forbids an end at `position`, of these ascending ones.
 pub(crate) fn split_by(images: &[ImageSpan], position: u32) -> Option<&ImageSpan> {
     let begun = images.partition_point(|image| image.start < position);
-    images[..begun]
-        .last()
-        .filter(|image| position < image.unsplit_end)
+    images[..begun].last().filter(|image| position < image.unsplit_end)
 }
 
 /// The last position up to `position` at which KV may end.

@@ -51,12 +51,7 @@ impl RowSize {
     /// That of a stage whose layers have this cost. It never grows.
     pub(crate) fn of_stage(cost: RowCost, tokens: u32) -> Self {
         let capacity = tokens.next_multiple_of(CAPACITY_STEP);
-        Self {
-            capacity,
-            bytes: cost.of(capacity.into()),
-            is_own: true,
-            reserve: 0,
-        }
+        Self { capacity, bytes: cost.of(capacity.into()), is_own: true, reserve: 0 }
     }
 }
 
@@ -146,14 +141,7 @@ impl KvCache {
 
     pub(crate) fn add_model(&mut self, model: ModelName, cost: RowCost) {
         let (longest, history) = (usable_context(cost, self.total), VecDeque::new());
-        self.models.insert(
-            model,
-            Model {
-                cost,
-                longest,
-                history,
-            },
-        );
+        self.models.insert(model, Model { cost, longest, history });
     }
 
     /// Forgets a model with all its rows.
@@ -205,12 +193,8 @@ impl KvCache {
     /// Size of a row for this many tokens, which are within the usable context, beside a reserve of this size.
     pub(crate) fn size_for(&self, model: &ModelName, tokens: u32, reserve: u64) -> RowSize {
         let cost = self.cost(model);
-        let size = |capacity: u32, is_own| RowSize {
-            capacity,
-            bytes: cost.of(capacity.into()),
-            is_own,
-            reserve: 0,
-        };
+        let size =
+            |capacity: u32, is_own| RowSize { capacity, bytes: cost.of(capacity.into()), is_own, reserve: 0 };
         if tokens > MAX_SHARED_CAPACITY {
             let longest = self.longest(model).max(tokens);
             return size(tokens.next_multiple_of(LONG_CAPACITY_STEP).min(longest), true);

@@ -33,11 +33,7 @@ pub struct KvSlot {
 impl KvSlot {
     /// A row of the shared slab with this capacity.
     pub const fn shared(capacity: u32, row: u32) -> Self {
-        Self {
-            slab: SlabId::Shared(capacity),
-            capacity,
-            row,
-        }
+        Self { slab: SlabId::Shared(capacity), capacity, row }
     }
 }
 
@@ -120,12 +116,7 @@ impl KvPool {
         self.push(&key.0, KvOp::Resize { slab, rows, capacity });
         if rows > 0 {
             let used = old.map_or_else(Vec::new, |old| old.used);
-            let slab = Slab {
-                rows,
-                capacity,
-                row_bytes,
-                used,
-            };
+            let slab = Slab { rows, capacity, row_bytes, used };
             self.slabs.insert(key, slab);
         }
     }
@@ -137,11 +128,7 @@ impl KvPool {
             unreachable!("the slab was given a free row");
         };
         slab.used.push(row);
-        KvSlot {
-            slab: id,
-            capacity: slab.capacity,
-            row: slab.used.len() as u32 - 1,
-        }
+        KvSlot { slab: id, capacity: slab.capacity, row: slab.used.len() as u32 - 1 }
     }
 
     /// Counts a row of its own that the engine allocates apart from the model's slabs.
@@ -257,11 +244,7 @@ mod tests {
     fn last_row_is_moved_into_a_freed_slot() {
         let (model, mut pool) = pool_of(4, 3);
         assert_eq!(pool.vacate(&model, KvSlot::shared(256, 0)), Some(2));
-        let copy = KvOp::Copy {
-            from: KvSlot::shared(256, 2),
-            to: KvSlot::shared(256, 0),
-            tokens: 256,
-        };
+        let copy = KvOp::Copy { from: KvSlot::shared(256, 2), to: KvSlot::shared(256, 0), tokens: 256 };
         assert_eq!(pool.drain_ops(), [(model.clone(), copy)]);
         assert_eq!(pool.vacate(&model, KvSlot::shared(256, 1)), None);
     }

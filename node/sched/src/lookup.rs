@@ -75,10 +75,7 @@ impl Lookup {
             let (continues, kind) = (tokens.last() == tokens.get(next), kind_of(len));
             let chance = &mut self.chances[kind];
             *chance += (f64::from(u8::from(continues)) - *chance) / f64::from(CHANCE_MEMORY << kind);
-            self.current = continues.then_some(Match {
-                next: next + 1,
-                len: len + 1,
-            });
+            self.current = continues.then_some(Match { next: next + 1, len: len + 1 });
         }
         // Where two of the new n-grams share a slot, the second finds the end of the text there.
         for next in self.index(tokens).into_iter().filter(|next| *next < tokens.len()) {

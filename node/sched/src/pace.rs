@@ -20,11 +20,7 @@ pub(crate) struct DutyCycle {
 
 impl Default for DutyCycle {
     fn default() -> Self {
-        Self {
-            percent: 100,
-            turn: None,
-            ended: Default::default(),
-        }
+        Self { percent: 100, turn: None, ended: Default::default() }
     }
 }
 
@@ -78,9 +74,7 @@ mod tests {
 
     fn scheduler(percent: u32) -> Result<Scheduler, TestCaseError> {
         let mut scheduler = Scheduler::new(EngineKnobs::default());
-        let model = "m"
-            .parse()
-            .map_err(|error| TestCaseError::fail(format!("{error}")))?;
+        let model = "m".parse().map_err(|error| TestCaseError::fail(format!("{error}")))?;
         scheduler.add_model(model, 1, 8192);
         scheduler.set_pace(percent);
         Ok(scheduler)
@@ -89,9 +83,7 @@ mod tests {
     fn submit(scheduler: &mut Scheduler, id: u64, class: Class, now: Duration) -> Result<(), TestCaseError> {
         let new = NewSequence {
             id,
-            model: "m"
-                .parse()
-                .map_err(|error| TestCaseError::fail(format!("{error}")))?,
+            model: "m".parse().map_err(|error| TestCaseError::fail(format!("{error}")))?,
             class,
             tokens: vec![0; 300],
             max_new: 4000,
@@ -99,9 +91,7 @@ mod tests {
             begun: false,
             caching: crate::Caching::default(),
         };
-        scheduler
-            .submit(new, now)
-            .map_err(|refusal| TestCaseError::fail(refusal.to_string()))
+        scheduler.submit(new, now).map_err(|refusal| TestCaseError::fail(refusal.to_string()))
     }
 
     proptest! {

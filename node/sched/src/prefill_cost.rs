@@ -74,9 +74,7 @@ impl PrefillCost {
         let keys = u64::from(context) + u64::from(tokens);
         let of_tokens = u64::from(tokens) * (self.token_bytes - self.recurrent_bytes);
         let spare = (scratch / 2 - self.dequantized_bytes(keys, scratch)).saturating_sub(of_tokens);
-        spare
-            .checked_div(self.pair_bytes * keys)
-            .map_or(u32::MAX, round_down)
+        spare.checked_div(self.pair_bytes * keys).map_or(u32::MAX, round_down)
     }
 
     /// Time of a token with this context, in tokens without context.

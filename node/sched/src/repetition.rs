@@ -23,11 +23,7 @@ impl Default for LoopGuard {
 
 impl LoopGuard {
     fn new(threshold: usize, max_cycle: usize) -> Self {
-        Self {
-            threshold,
-            runs: vec![0; max_cycle],
-            seen: 0,
-        }
+        Self { threshold, runs: vec![0; max_cycle], seen: 0 }
     }
 
     /// Returns the length of the shortest cycle in which `answer` ends. It has to extend the answer of the last call.
@@ -42,10 +38,7 @@ impl LoopGuard {
             }
         }
         self.seen = answer.len();
-        let index = self
-            .runs
-            .iter()
-            .rposition(|run| *run as usize >= self.threshold)?;
+        let index = self.runs.iter().rposition(|run| *run as usize >= self.threshold)?;
         Some((max_cycle - index) as u32)
     }
 }

@@ -27,11 +27,7 @@ pub struct WindowCost {
 
 impl From<u64> for RowCost {
     fn from(token: u64) -> Self {
-        Self {
-            token,
-            state: 0,
-            window: None,
-        }
+        Self { token, state: 0, window: None }
     }
 }
 
@@ -84,21 +80,11 @@ mod tests {
 
     #[test]
     fn states_and_windows_have_a_bounded_size() {
-        let cost = RowCost {
-            token: 1,
-            state: 700,
-            window: Some(WindowCost {
-                token: 10,
-                room: 300,
-                tokens: 100,
-            }),
-        };
+        let cost =
+            RowCost { token: 1, state: 700, window: Some(WindowCost { token: 10, room: 300, tokens: 100 }) };
         assert_eq!([256, 1024].map(|tokens| cost.of(tokens)), [3516, 4724]);
         assert_eq!([50, 1024].map(|at| cost.checkpoint(at)), [1200, 1700]);
-        assert_eq!(
-            [3515, 3516, 4723, 4724].map(|bytes| cost.longest(bytes)),
-            [0, 256, 768, 1024]
-        );
+        assert_eq!([3515, 3516, 4723, 4724].map(|bytes| cost.longest(bytes)), [0, 256, 768, 1024]);
         assert_eq!(cost.step(), 200);
     }
 }

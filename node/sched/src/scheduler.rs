@@ -230,10 +230,7 @@ impl Scheduler {
         let waiting: usize = ahead.iter().map(BTreeSet::len).sum();
         // A sequence that was started elsewhere has waited there.
         let queue = match new.begun {
-            true => QueueBound {
-                capacity: limits::QUEUE.capacity,
-                wait: new.class.max_wait(),
-            },
+            true => QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() },
             false => self.queues[new.class],
         };
         // Sequences that find a free slot do not wait.
@@ -244,9 +241,7 @@ impl Scheduler {
                 retry_after_s: self.turnover[new.class].seconds_for(1, now),
             });
         }
-        let cached = self
-            .cache
-            .expect(new.caching.prompt(&new.model, &new.tokens), now);
+        let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
         let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
         self.note_arrival();
         if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off() {
@@ -319,11 +314,7 @@ impl Scheduler {
         sequence.is_restoring = false;
         let mut interrupted = None;
         for step in self.parked.values_mut() {
-            interrupted = step
-                .rows
-                .extract_if(.., |work| work.id == id)
-                .last()
-                .or(interrupted);
+            interrupted = step.rows.extract_if(.., |work| work.id == id).last().or(interrupted);
         }
         self.parked.retain(|_, step| !step.rows.is_empty());
         if std::mem::take(&mut sequence.is_ahead) {
@@ -433,10 +424,7 @@ impl Scheduler {
     /// Parks a step between two slices, so that more urgent work can pass. [`Decision::Resume`] offers it again, at
     /// once when there is none.
     pub fn interrupt(&mut self, step: Step) {
-        assert!(
-            step.is_interruptible(),
-            "steps of the most urgent tier run in one go"
-        );
+        assert!(step.is_interruptible(), "steps of the most urgent tier run in one go");
         self.parked.insert(step.tier, step);
     }
 
@@ -455,25 +443,18 @@ impl Scheduler {
         let sits_out = |id: &SequenceId, sequence: &Sequence| {
             sequence.model == step.model && !step.rows.iter().any(|row| row.id == *id)
         };
-        step.paused = self
-            .running()
-            .filter(|(id, sequence)| sits_out(id, sequence))
-            .map(|(id, _)| *id)
-            .collect();
+        step.paused =
+            self.running().filter(|(id, sequence)| sits_out(id, sequence)).map(|(id, _)| *id).collect();
         Some(step)
     }
 
     /// Whether a sequence is in an interrupted step: some layers have read more of it than others.
     pub fn is_parked(&self, id: SequenceId) -> bool {
-        self.parked
-            .values()
-            .any(|step| step.rows.iter().any(|row| row.id == id))
+        self.parked.values().any(|step| step.rows.iter().any(|row| row.id == id))
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
-        self.sequences
-            .iter()
-            .filter(|(_, sequence)| sequence.is_running())
+        self.sequences.iter().filter(|(_, sequence)| sequence.is_running())
     }
 
     /// Ends the sequences that have waited for too long, and returns them.
@@ -503,9 +484,6 @@ impl Scheduler {
     /// Takes the counters of a class; windows are handed out once.
     pub fn take_stats(&mut self, class: Class) -> ClassStats {
         let stats = &mut self.stats[class];
-        ClassStats {
-            batches: stats.batches,
-            windows: std::mem::take(&mut stats.windows),
-        }
+        ClassStats { batches: stats.batches, windows: std::mem::take(&mut stats.windows) }
     }
 }

@@ -180,9 +180,7 @@ impl Sequence {
         }
         let mut missing = self.caching.images.iter().skip(self.ready_images);
         let awaited = missing.find(|image| image.end > done);
-        awaited
-            .map_or(self.known(), |image| image.start)
-            .saturating_sub(done)
+        awaited.map_or(self.known(), |image| image.start).saturating_sub(done)
     }
 
     /// Whether it is in a slot, and has images to prefill.

@@ -51,18 +51,14 @@ impl SpeedMeter {
             [] => {}
             // How many looked-up drafts are right depends on the text, not on the machine.
             [row] if row.len == 1 && row.emits && step.drafting.source != Some(Source::Lookup) => {
-                let average = if row.start < LONG_CONTEXT {
-                    &mut self.short_contexts
-                } else {
-                    &mut self.long_contexts
-                };
+                let average =
+                    if row.start < LONG_CONTEXT { &mut self.short_contexts } else { &mut self.long_contexts };
                 let seconds = took.saturating_sub(step.drafting.catch_up).as_secs_f64();
                 average.note(seconds, 1.0 + accepted as f64, now);
             }
             rows if rows.iter().all(|row| row.len >= MIN_CHUNK_TOKENS) => {
-                let weighed = rows
-                    .iter()
-                    .map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2));
+                let weighed =
+                    rows.iter().map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2));
                 let (seconds, tokens) = (took.as_secs_f64(), weighed.sum::<f64>());
                 if tokens >= LONG_CHUNK_TOKENS {
                     self.long_chunks.note(seconds, tokens, now);
@@ -79,11 +75,7 @@ impl SpeedMeter {
         let (short, long) = (self.short_contexts.rate(now), self.long_contexts.rate(now));
         // A machine that serves only agents may have its last short context from days ago.
         let is_outdated = self.long_contexts.last > self.short_contexts.last + STALE_AFTER;
-        let decode = if is_outdated {
-            long.or(short)
-        } else {
-            short.or(long)
-        };
+        let decode = if is_outdated { long.or(short) } else { short.or(long) };
         let nanoseconds = |seconds: f64| (seconds * 1e9).round() as u64;
         ModelSpeed {
             prefill_ns_per_token: prefill.map(nanoseconds),
@@ -116,11 +108,8 @@ impl Average {
         if self.is_stale(now) || beats_first {
             self.forget(tokens, now);
         }
-        let limit = if self.tokens > 0.0 {
-            STALL_FACTOR * tokens * self.seconds / self.tokens
-        } else {
-            seconds
-        };
+        let limit =
+            if self.tokens > 0.0 { STALL_FACTOR * tokens * self.seconds / self.tokens } else { seconds };
         self.seconds += seconds.min(limit);
         self.tokens += tokens;
         self.samples = self.samples.saturating_add(1);
@@ -174,8 +163,7 @@ mod tests {
             let took = Duration::from_millis(ms);
             for _ in 0..times {
                 self.now += took;
-                self.meter
-                    .note(step, PrefillCost::default(), took, accepted, self.now);
+                self.meter.note(step, PrefillCost::default(), took, accepted, self.now);
             }
         }
 

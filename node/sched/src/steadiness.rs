@@ -124,11 +124,7 @@ impl Steadiness {
                 bucket.usual += usual;
                 bucket.took += seconds;
             }
-            _ => self.buckets.push_back(Bucket {
-                began: now,
-                usual,
-                took: seconds,
-            }),
+            _ => self.buckets.push_back(Bucket { began: now, usual, took: seconds }),
         }
         self.forget_old(now);
     }
@@ -150,10 +146,7 @@ impl Steadiness {
     /// context slows them by no larger factor than it grows itself.
     fn upper_bound(&self, kind: &StepKind) -> f64 {
         let known = |context: u32, times: f64| {
-            let next = StepKind {
-                context,
-                ..kind.clone()
-            };
+            let next = StepKind { context, ..kind.clone() };
             match self.kinds.get(&next) {
                 Some((Baseline::Known(usual), _)) => times * usual,
                 Some((Baseline::Learning(_), _)) | None => f64::INFINITY,
@@ -231,10 +224,7 @@ mod tests {
         let speed = run(&mut steady, &eight, 40, 60, &mut now);
         assert!(speed.is_some_and(|percent| percent > 85), "{speed:?}");
         let speed = run(&mut steady, &four, 34, 60, &mut now);
-        assert!(
-            speed.is_some_and(|percent| (50..65).contains(&percent)),
-            "{speed:?}"
-        );
+        assert!(speed.is_some_and(|percent| (50..65).contains(&percent)), "{speed:?}");
         let speed = run(&mut steady, &four, 34, 3600, &mut now);
         assert!(speed.is_some_and(|percent| percent > 80), "{speed:?}");
         // A slowdown also shows while answers grow.

@@ -26,14 +26,8 @@ pub enum Tier {
 
 impl Tier {
     pub(crate) const COUNT: usize = 6;
-    pub(crate) const ALL: [Self; Self::COUNT] = [
-        Self::Interactive,
-        Self::Unmarked,
-        Self::LongPrompts,
-        Self::Stage,
-        Self::Background,
-        Self::Batch,
-    ];
+    pub(crate) const ALL: [Self; Self::COUNT] =
+        [Self::Interactive, Self::Unmarked, Self::LongPrompts, Self::Stage, Self::Background, Self::Batch];
 
     /// `chunk` is how many tokens of the sequence's prompt one step may read: half of that may run beside answers in one
     /// go, so that two such prompts fit a step. On GPUs chunks are longer, but answers stand still for no longer prompts.

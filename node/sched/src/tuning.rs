@@ -127,26 +127,19 @@ impl Tuning {
     pub fn open(stored: Option<TuningRecord>, key: TuningKey, candidates: BTreeMap<FastPath, bool>) -> Self {
         let same_chip = stored.iter().filter(|record| record.key.chip == key.chip);
         let verdicts = same_chip.flat_map(|record| record.verdicts.clone());
-        let stalls: BTreeMap<FastPath, Verdict> = verdicts
-            .filter(|(_, verdict)| matches!(verdict, Verdict::Stalled { .. }))
-            .collect();
-        let record = stored
-            .filter(|record| record.key == key)
-            .unwrap_or_else(|| TuningRecord {
-                key,
-                models: BTreeSet::new(),
-                in_use: BTreeSet::new(),
-                pending: BTreeSet::new(),
-                verdicts: stalls,
-                running: None,
-                crashes: BTreeMap::new(),
-                step_times: BTreeMap::new(),
-            });
-        let mut tuning = Self {
-            record,
-            candidates,
-            forced: BTreeSet::new(),
-        };
+        let stalls: BTreeMap<FastPath, Verdict> =
+            verdicts.filter(|(_, verdict)| matches!(verdict, Verdict::Stalled { .. })).collect();
+        let record = stored.filter(|record| record.key == key).unwrap_or_else(|| TuningRecord {
+            key,
+            models: BTreeSet::new(),
+            in_use: BTreeSet::new(),
+            pending: BTreeSet::new(),
+            verdicts: stalls,
+            running: None,
+            crashes: BTreeMap::new(),
+            step_times: BTreeMap::new(),
+        });
+        let mut tuning = Self { record, candidates, forced: BTreeSet::new() };
         if let Some(variant) = tuning.record.running {
             tuning.note_failure(variant, Verdict::Crashed);
         }
@@ -171,9 +164,7 @@ impl Tuning {
     pub fn due(&self) -> impl Iterator<Item = FastPath> {
         let pending = &self.record.pending;
         let has_rival = pending.contains(&FastPath::FoldedAttention);
-        let variants = TRIAL_ORDER
-            .into_iter()
-            .filter(|variant| pending.contains(variant));
+        let variants = TRIAL_ORDER.into_iter().filter(|variant| pending.contains(variant));
         variants.filter(move |variant| *variant != FastPath::AttentionKernel || !has_rival)
     }
 
@@ -220,12 +211,7 @@ impl Tuning {
     }
 
     fn update(&mut self) {
-        let TuningRecord {
-            in_use,
-            pending,
-            verdicts,
-            ..
-        } = &mut self.record;
+        let TuningRecord { in_use, pending, verdicts, .. } = &mut self.record;
         let variants = self.candidates.keys().copied();
         *pending = variants
             .clone()
@@ -254,11 +240,7 @@ mod tests {
     const WIN: Verdict = Verdict::Faster { speed: 1.2 };
 
     fn open(stored: Option<&Tuning>, chip: &str) -> Tuning {
-        let key = TuningKey {
-            chip: chip.into(),
-            build: "build".into(),
-            shape: "shape".into(),
-        };
+        let key = TuningKey { chip: chip.into(), build: "build".into(), shape: "shape".into() };
         let stored = stored.map(|tuning| tuning.record.clone());
         Tuning::open(stored, key, [(KERNEL, true), (FORCED, false)].into())
     }
@@ -277,10 +259,7 @@ mod tests {
 
     #[test]
     fn sessions_last_a_minute_and_resume_after_a_rest() {
-        assert_eq!(
-            running_seconds(400, |_, _| {}),
-            Vec::from_iter((5..65).chain(305..365))
-        );
+        assert_eq!(running_seconds(400, |_, _| {}), Vec::from_iter((5..65).chain(305..365)));
     }
 
     #[test]
@@ -290,10 +269,7 @@ mod tests {
                 pace.note_request(now);
             }
         };
-        assert_eq!(
-            running_seconds(100, request),
-            Vec::from_iter((5..10).chain(70..100))
-        );
+        assert_eq!(running_seconds(100, request), Vec::from_iter((5..10).chain(70..100)));
         let power =
             |pace: &mut TuningPace, now: Duration| pace.allow(!(10..20).contains(&now.as_secs()), now);
         assert_eq!(running_seconds(50, power), Vec::from_iter((5..10).chain(30..50)));
@@ -302,16 +278,10 @@ mod tests {
 
     #[test]
     fn the_median_time_of_a_turn_decides() {
-        let samples = |weight: f64, with: [f64; 3]| Samples {
-            weight,
-            without: vec![1.0; 3],
-            with: with.into(),
-        };
+        let samples =
+            |weight: f64, with: [f64; 3]| Samples { weight, without: vec![1.0; 3], with: with.into() };
         let wins = |kinds: &[Samples], is_default| matches!(judge(kinds, is_default), Verdict::Faster { .. });
-        assert_eq!(
-            judge(&[samples(1.0, [9.0, 0.5, 0.5])], false),
-            Verdict::Faster { speed: 2.0 }
-        );
+        assert_eq!(judge(&[samples(1.0, [9.0, 0.5, 0.5])], false), Verdict::Faster { speed: 2.0 });
         assert!(!wins(&[samples(1.0, [0.5; 3]), samples(9.0, [1.2; 3])], true));
         assert!(wins(&[samples(1.0, [1.01; 3])], true) && !wins(&[samples(1.0, [0.99; 3])], false));
     }
@@ -328,19 +298,13 @@ mod tests {
     }
 
     fn on_probation(stored: Option<&Tuning>, chip: &str, build: &str) -> Tuning {
-        let key = TuningKey {
-            chip: chip.into(),
-            build: build.into(),
-            shape: "shape".into(),
-        };
+        let key = TuningKey { chip: chip.into(), build: build.into(), shape: "shape".into() };
         let candidates = FastPath::ON_PROBATION.map(|variant| (variant, false));
         Tuning::open(stored.map(|tuning| tuning.record.clone()), key, candidates.into())
     }
 
     fn stalled() -> Verdict {
-        Verdict::Stalled {
-            reason: "slow".into(),
-        }
+        Verdict::Stalled { reason: "slow".into() }
     }
 
     #[test]
@@ -359,10 +323,7 @@ mod tests {
     #[test]
     fn the_short_trial_of_the_product_kernel_precedes_those_of_attention() {
         assert_eq!(BTreeSet::from(TRIAL_ORDER), FastPath::VARIANTS.into());
-        assert_eq!(
-            Vec::from_iter(on_probation(None, "M4", "1").due()),
-            [PRODUCT, FOLDED]
-        );
+        assert_eq!(Vec::from_iter(on_probation(None, "M4", "1").due()), [PRODUCT, FOLDED]);
     }
 
     #[test]
@@ -396,10 +357,7 @@ mod tests {
         }
         assert!(tuning.record.note_lost_step(&variants, false).is_empty());
         assert_eq!(tuning.record.note_lost_step(&variants, false), [TILED, PRODUCT]);
-        assert_eq!(
-            on_probation(Some(&tuning), "M4", "1").record.in_use,
-            [FOLDED].into()
-        );
+        assert_eq!(on_probation(Some(&tuning), "M4", "1").record.in_use, [FOLDED].into());
         assert_eq!(tuning.record.note_lost_step(&[FOLDED], true), [FOLDED]);
     }
 

@@ -1,11 +1,6 @@
 //! The share of real texts' tokens that lean drafts can name, with Qwen3.5's vocabulary of 248,320. Each step is scored
 //! by the pages that were chosen from the tokens before it.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "a test")]
 
 use std::fs;
 use std::path::PathBuf;
@@ -48,10 +43,7 @@ fn tokenizer() -> CoreBPE {
 fn prose(book: &str) -> String {
     let sysroot = Command::new("rustc").args(["--print", "sysroot"]).output();
     let sysroot = String::from_utf8(sysroot.unwrap().stdout).unwrap();
-    let page = fs::read_to_string(format!(
-        "{}/share/doc/rust/html/{book}/print.html",
-        sysroot.trim()
-    ));
+    let page = fs::read_to_string(format!("{}/share/doc/rust/html/{book}/print.html", sysroot.trim()));
     let page = page.expect("Rust's books: `rustup component add rust-docs`");
     let mut text = String::new();
     for rest in page.split("<p>").skip(1) {
@@ -61,9 +53,7 @@ fn prose(book: &str) -> String {
         }
         text.push('\n');
     }
-    text.replace("&lt;", "<")
-        .replace("&gt;", ">")
-        .replace("&amp;", "&")
+    text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&")
 }
 
 /// Percent of the tokens of `answer` that drafts can name, and percent of its steps that are lean.
@@ -76,10 +66,7 @@ fn coverage(prompt: &[u32], answer: &[u32]) -> (f64, f64) {
         lean += usize::from(vocabulary.is_some());
     }
     let percent = |part: usize, all: usize| 100.0 * part as f64 / all as f64;
-    (
-        percent(covered, answer.len()),
-        percent(lean, answer.len().div_ceil(STEP_TOKENS)),
-    )
+    (percent(covered, answer.len()), percent(lean, answer.len().div_ceil(STEP_TOKENS)))
 }
 
 #[test]
@@ -95,11 +82,9 @@ fn lean_drafts_cover_98_percent_of_english_chinese_and_code() {
         chinese.iter().filter(is_rare).count() > TEXT_TOKENS / 2,
         "the first rows alone would cover this text"
     );
-    for (name, text, other) in [
-        ("English", &english, &chinese),
-        ("Chinese", &chinese, &english),
-        ("code", &code, &chinese),
-    ] {
+    for (name, text, other) in
+        [("English", &english, &chinese), ("Chinese", &chinese, &english), ("code", &code, &chinese)]
+    {
         for prompt in [&other[..0], &other[..PROMPT_TOKENS]] {
             let (covered, lean) = coverage(prompt, text);
             let before = prompt.len();

@@ -27,11 +27,7 @@ enum Event {
 }
 
 fn class() -> impl Strategy<Value = Class> {
-    prop_oneof![
-        Just(Class::Interactive),
-        Just(Class::Background),
-        Just(Class::Batch)
-    ]
+    prop_oneof![Just(Class::Interactive), Just(Class::Background), Just(Class::Batch)]
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -50,10 +46,7 @@ fn event() -> impl Strategy<Value = Event> {
 fn knobs() -> impl Strategy<Value = EngineKnobs> {
     (1..12u32, 1..6u32, 0..3u32, 1..200u32, 1..=100u32, 1..30u64).prop_map(
         |(total, batch, reserved, chunk, share, kv)| {
-            let mut knobs = EngineKnobs {
-                total_slots: total + reserved,
-                ..EngineKnobs::default()
-            };
+            let mut knobs = EngineKnobs { total_slots: total + reserved, ..EngineKnobs::default() };
             knobs.kv_budget_bytes = kv * 512;
             knobs.interactive.reserved_slots = reserved;
             knobs.interactive.max_slots = reserved.max(4);
@@ -89,20 +82,13 @@ fn sequence(id: SequenceId, class: Class) -> NewSequence {
 }
 
 fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<SequenceId> {
-    scheduler
-        .admit(now)
-        .iter()
-        .map(|admission| admission.id)
-        .collect()
+    scheduler.admit(now).iter().map(|admission| admission.id).collect()
 }
 
 /// Caches `len` tokens that are all `token`, by answering such a prompt.
 fn cache(scheduler: &mut Scheduler, token: SequenceId, len: u32) {
     let id = 1000 + token;
-    let new = NewSequence {
-        id,
-        ..request(token, Class::Interactive, len, 1)
-    };
+    let new = NewSequence { id, ..request(token, Class::Interactive, len, 1) };
     scheduler.submit(new, Duration::ZERO).unwrap();
     scheduler.admit(Duration::ZERO);
     while scheduler.left(id) > 0 {
@@ -144,14 +130,7 @@ impl World {
     fn new(knobs: EngineKnobs) -> Self {
         let mut scheduler = Scheduler::new(knobs.clone());
         scheduler.add_model(name(0), 1, 8192);
-        scheduler.add_model(
-            name(1),
-            pomona_sched::RowCost {
-                state: 64,
-                ..1.into()
-            },
-            1024,
-        );
+        scheduler.add_model(name(1), pomona_sched::RowCost { state: 64, ..1.into() }, 1024);
         Self {
             knobs,
             scheduler,
@@ -168,12 +147,7 @@ impl World {
 
     fn apply(&mut self, event: &Event) {
         match event {
-            Event::Submit {
-                model,
-                class,
-                prompt,
-                max_new,
-            } => {
+            Event::Submit { model, class, prompt, max_new } => {
                 let id = self.next;
                 self.next += 1;
                 let new = NewSequence {
@@ -193,10 +167,7 @@ impl World {
                     let id = *id;
                     self.scheduler.end(id);
                     self.forget(id);
-                    assert!(
-                        self.scheduler.kv_slot(id).is_none(),
-                        "a cancelled sequence keeps its row"
-                    );
+                    assert!(self.scheduler.kv_slot(id).is_none(), "a cancelled sequence keeps its row");
                 }
             }
             Event::Shed(shedding) => self.shed_work(*shedding),
@@ -223,10 +194,7 @@ impl World {
         let keeps_none = knobs.batch.is_paused() && knobs.batch.max_slots == 0;
         self.scheduler.set_knobs(knobs);
         let batch = self.scheduler.sequence_counts(Some(Class::Batch), None).running;
-        assert!(
-            batch <= self.scheduler.knobs().batch.max_slots,
-            "more than its slots"
-        );
+        assert!(batch <= self.scheduler.knobs().batch.max_slots, "more than its slots");
         if keeps_none {
             let all = self.scheduler.sequence_counts(None, None).running;
             assert!(
@@ -235,10 +203,7 @@ impl World {
             );
             let batch = self.log.iter().filter(|(_, class)| *class == Class::Batch);
             for (id, _) in batch {
-                assert!(
-                    self.scheduler.kv_slot(*id).is_none(),
-                    "its KV cache is not given back"
-                );
+                assert!(self.scheduler.kv_slot(*id).is_none(), "its KV cache is not given back");
             }
         }
     }
@@ -296,16 +261,11 @@ impl World {
         self.decisions += 1;
         self.check_waits(&step);
         for row in &step.rows {
-            assert_eq!(
-                self.scheduler.kv_slot(row.id),
-                Some(row.kv_slot),
-                "rows are where they are"
-            );
+            assert_eq!(self.scheduler.kv_slot(row.id), Some(row.kv_slot), "rows are where they are");
         }
         // Slices end at odd places, but end.
         if step.is_interruptible() && self.decisions % 7 < 4 {
-            self.interrupted
-                .insert(step.tier, step.rows.iter().map(|row| row.id).collect());
+            self.interrupted.insert(step.tier, step.rows.iter().map(|row| row.id).collect());
             self.scheduler.interrupt(step);
         } else {
             self.complete(&step);
@@ -633,9 +593,7 @@ fn batch_window_delays_the_first_request_and_admits_later_ones() {
     let mut scheduler = Scheduler::new(EngineKnobs::default());
     scheduler.add_model(name(0), 1, 4096);
     let submit = |scheduler: &mut Scheduler, id, at| {
-        scheduler
-            .submit(sequence(id, Class::Batch), Duration::from_millis(at))
-            .unwrap();
+        scheduler.submit(sequence(id, Class::Batch), Duration::from_millis(at)).unwrap();
     };
     submit(&mut scheduler, 1, 0);
     assert!(scheduler.admit(Duration::from_millis(10)).is_empty());
@@ -650,38 +608,27 @@ fn a_full_window_closes_at_once() {
     let mut scheduler = Scheduler::new(EngineKnobs::default());
     scheduler.add_model(name(0), 1, 4096);
     for id in 0..10 {
-        scheduler
-            .submit(sequence(id, Class::Batch), Duration::ZERO)
-            .unwrap();
+        scheduler.submit(sequence(id, Class::Batch), Duration::ZERO).unwrap();
     }
     assert_eq!(admit(&mut scheduler, Duration::from_millis(1)).len(), 10);
 }
 
 #[test]
 fn batch_is_preempted_when_slots_are_full() {
-    let mut knobs = EngineKnobs {
-        total_slots: 2,
-        ..EngineKnobs::default()
-    };
+    let mut knobs = EngineKnobs { total_slots: 2, ..EngineKnobs::default() };
     knobs.interactive.reserved_slots = 0;
     knobs.batch.window_ms = 0;
     let mut scheduler = Scheduler::new(knobs);
     scheduler.add_model(name(0), 1, 4096);
     for (id, class) in [(1, Class::Batch), (2, Class::Batch), (3, Class::Interactive)] {
-        let new = NewSequence {
-            max_new: 5,
-            ..sequence(id, class)
-        };
+        let new = NewSequence { max_new: 5, ..sequence(id, class) };
         scheduler.submit(new, Duration::ZERO).unwrap();
         scheduler.admit(Duration::ZERO);
     }
     assert!(scheduler.kv_slot(3).is_some());
     assert_eq!(
         scheduler.sequence_counts(Some(Class::Batch), None),
-        SequenceCounts {
-            waiting: 1,
-            running: 1
-        }
+        SequenceCounts { waiting: 1, running: 1 }
     );
 }
 
@@ -708,10 +655,7 @@ fn unmarked_answers_yield_to_an_active_editor_and_share_its_steps() {
         let new = sequence(id, Class::Interactive);
         scheduler.submit(new, Duration::from_secs(seconds)).unwrap();
     };
-    let agent = NewSequence {
-        is_unmarked: true,
-        ..sequence(1, Class::Interactive)
-    };
+    let agent = NewSequence { is_unmarked: true, ..sequence(1, Class::Interactive) };
     scheduler.submit(agent, Duration::ZERO).unwrap();
     assert_eq!(run(&mut scheduler, 0), (vec![1], false));
     keystroke(&mut scheduler, 2, 1);
@@ -739,10 +683,7 @@ fn resumed_generation_has_priority_and_is_never_rejected() {
     scheduler.add_model(name(0), 1, 4096);
     let at = Duration::from_secs;
     for (id, begun) in [(1, false), (2, false), (3, true)] {
-        let new = NewSequence {
-            begun,
-            ..sequence(id, Class::Interactive)
-        };
+        let new = NewSequence { begun, ..sequence(id, Class::Interactive) };
         scheduler.submit(new, at(id)).unwrap();
         scheduler.admit(at(id));
     }
@@ -755,10 +696,7 @@ fn resumed_generation_has_priority_and_is_never_rejected() {
 /// overtaken by one that arrives more than a quarter of that later.
 #[test]
 fn cached_prompts_never_overtake_resumed_or_urgent_requests() {
-    let mut knobs = EngineKnobs {
-        total_slots: 1,
-        ..EngineKnobs::default()
-    };
+    let mut knobs = EngineKnobs { total_slots: 1, ..EngineKnobs::default() };
     for one in [&mut knobs.interactive, &mut knobs.background, &mut knobs.batch] {
         (one.max_slots, one.reserved_slots, one.window_ms) = (1, 0, 0);
     }
@@ -770,10 +708,7 @@ fn cached_prompts_never_overtake_resumed_or_urgent_requests() {
     // The engine has just started: queue keys are near zero.
     let at = |seconds: u64| Duration::from_secs(10 + seconds);
     let submit = |scheduler: &mut Scheduler, id: u64, class, begun, seconds| {
-        let new = NewSequence {
-            begun,
-            ..request(id, class, 500, 50)
-        };
+        let new = NewSequence { begun, ..request(id, class, 500, 50) };
         scheduler.submit(new, at(seconds)).unwrap();
     };
     submit(&mut scheduler, 1, Class::Batch, false, 0);
@@ -813,12 +748,7 @@ fn queue_admission_follows_the_slo() {
         submit(&mut scheduler, id, Class::Batch).unwrap();
     }
     let refused = submit(&mut scheduler, 4, Class::Batch);
-    let full = |retry_after_s| {
-        Err(Refusal::QueueFull {
-            capacity: 2,
-            retry_after_s,
-        })
-    };
+    let full = |retry_after_s| Err(Refusal::QueueFull { capacity: 2, retry_after_s });
     assert_eq!(refused, full(5));
     submit(&mut scheduler, 5, Class::Interactive).unwrap();
     assert_eq!(admit(&mut scheduler, Duration::from_secs(1)), [5, 1]);
@@ -832,10 +762,7 @@ fn queue_admission_follows_the_slo() {
     scheduler.set_knobs(knobs);
     assert_eq!(
         scheduler.sequence_counts(Some(Class::Batch), None),
-        SequenceCounts {
-            waiting: 1,
-            running: 0
-        }
+        SequenceCounts { waiting: 1, running: 0 }
     );
     assert_eq!(scheduler.expire(Duration::from_secs(60)), []);
     // A class that stands still has no slots to enter.
@@ -849,19 +776,14 @@ fn queue_admission_follows_the_slo() {
 /// Interactive goes before background, and that before batch, in whatever order they arrived.
 #[test]
 fn classes_are_admitted_by_priority() {
-    let mut knobs = EngineKnobs {
-        total_slots: 1,
-        ..EngineKnobs::default()
-    };
+    let mut knobs = EngineKnobs { total_slots: 1, ..EngineKnobs::default() };
     for class in [&mut knobs.interactive, &mut knobs.background, &mut knobs.batch] {
         class.reserved_slots = 0;
     }
     let mut scheduler = Scheduler::new(knobs);
     scheduler.add_model(name(0), 1, 4096);
     for (id, class) in [(1, Class::Batch), (2, Class::Background), (3, Class::Interactive)] {
-        scheduler
-            .submit(sequence(id, class), Duration::from_millis(id))
-            .unwrap();
+        scheduler.submit(sequence(id, class), Duration::from_millis(id)).unwrap();
     }
     let mut entered = Vec::new();
     for second in 1..=3 {

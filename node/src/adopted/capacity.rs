@@ -65,18 +65,11 @@ fn find<'a>(list: &'a Value, field: &str, model: &str) -> Option<&'a Value> {
 }
 
 fn with_context(context: &Value, slots: &Value) -> Option<Capacity> {
-    Some(Capacity {
-        context: Some(count(context)?),
-        slots: count(slots),
-        is_ollama: false,
-    })
+    Some(Capacity { context: Some(count(context)?), slots: count(slots), is_ollama: false })
 }
 
 fn of_llama_server(props: &Value, _model: &str) -> Option<Capacity> {
-    with_context(
-        &props["default_generation_settings"]["n_ctx"],
-        &props["total_slots"],
-    )
+    with_context(&props["default_generation_settings"]["n_ctx"], &props["total_slots"])
 }
 
 /// Ollama does not report its slots.
@@ -91,17 +84,11 @@ fn of_ollama(running: &Value, model: &str) -> Option<Capacity> {
 fn of_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
     let mut models = listed["models"].as_array()?.iter();
     let instance = models.find_map(|one| find(&one["loaded_instances"], "id", model))?;
-    with_context(
-        &instance["config"]["context_length"],
-        &instance["config"]["parallel"],
-    )
+    with_context(&instance["config"]["context_length"], &instance["config"]["parallel"])
 }
 
 fn of_older_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
-    with_context(
-        &find(&listed["data"], "id", model)?["loaded_context_length"],
-        &Value::Null,
-    )
+    with_context(&find(&listed["data"], "id", model)?["loaded_context_length"], &Value::Null)
 }
 
 /// vLLM's field, or llama-server's.

@@ -268,10 +268,7 @@ impl Adapter {
     /// Starts what has a slot, the most urgent class first.
     fn start_queued(&mut self) {
         loop {
-            let running = self
-                .running
-                .values()
-                .map(|one| (&one.job.request.model, one.job.request.class));
+            let running = self.running.values().map(|one| (&one.job.request.model, one.job.request.class));
             let running: Vec<(ModelName, Class)> =
                 running.map(|(model, class)| (model.clone(), class)).collect();
             let servers = &self.servers;
@@ -286,11 +283,7 @@ impl Adapter {
                 continue;
             };
             let answer = server.answer(sequence, job.text.clone(), self.updates.clone());
-            let running = Running {
-                task: self.tasks.spawn(answer),
-                began: Instant::now(),
-                job,
-            };
+            let running = Running { task: self.tasks.spawn(answer), began: Instant::now(), job };
             self.running.insert(sequence, running);
         }
     }
@@ -375,11 +368,7 @@ impl Adapter {
                     self.report_server_pid().await?;
                     self.send(&EngineEvent::Unloaded(model.clone())).await?;
                 }
-                if is_changed {
-                    self.not_loaded(model, why).await
-                } else {
-                    Ok(())
-                }
+                if is_changed { self.not_loaded(model, why).await } else { Ok(()) }
             }
         }
     }
@@ -432,8 +421,7 @@ impl Adapter {
                 detail: "no slot of the adopted server became free in time".into(),
                 retry_after_s: self.comes_in(&request, waiting + 1),
             };
-            self.send_event(sequence, GenerationEvent::Failed(failure))
-                .await?;
+            self.send_event(sequence, GenerationEvent::Failed(failure)).await?;
         }
         Ok(())
     }
@@ -442,9 +430,7 @@ impl Adapter {
     fn comes_in(&self, request: &Request, places: usize) -> u32 {
         let turnover = self.turnover.get(&(request.model.clone(), request.class));
         let unknown = Turnover::default();
-        turnover
-            .unwrap_or(&unknown)
-            .seconds_for(places, self.began.elapsed())
+        turnover.unwrap_or(&unknown).seconds_for(places, self.began.elapsed())
     }
 
     async fn end_all_of(&mut self, model: &ModelName, detail: &str) -> Result<(), WireError> {
@@ -460,12 +446,8 @@ impl Adapter {
         }
         ended.extend(running);
         for sequence in ended {
-            let failure = Failure::ModelNotLoaded {
-                model: model.to_string(),
-                detail: detail.to_owned(),
-            };
-            self.send_event(sequence, GenerationEvent::Failed(failure))
-                .await?;
+            let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() };
+            self.send_event(sequence, GenerationEvent::Failed(failure)).await?;
         }
         Ok(())
     }

@@ -122,11 +122,7 @@ mod tests {
                 FillSupport::Infill,
                 Some(json!({ "input_prefix": "a\nb", "input_suffix": "c", "max_tokens": 5 })),
             ),
-            (
-                &editor,
-                FillSupport::Suffix,
-                Some(json!({ "prompt": "x\n\na\nb", "suffix": "\n" })),
-            ),
+            (&editor, FillSupport::Suffix, Some(json!({ "prompt": "x\n\na\nb", "suffix": "\n" }))),
             (
                 &editor,
                 FillSupport::Infill,
@@ -134,11 +130,7 @@ mod tests {
                     json!({ "input_prefix": "a\n", "prompt": "b", "input_suffix": "", "input_extra": files }),
                 ),
             ),
-            (
-                &json!({ "messages": [{ "suffix": 1 }] }),
-                FillSupport::Suffix,
-                None,
-            ),
+            (&json!({ "messages": [{ "suffix": 1 }] }), FillSupport::Suffix, None),
         ] {
             assert_eq!(translated(body, support), expected, "{support:?}: {body}");
         }

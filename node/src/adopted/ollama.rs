@@ -14,11 +14,7 @@ const DEFAULT_PORT: u16 = 11434;
 /// Finds a model in a server's list, where Ollama's have a tag.
 pub fn find<'a>(listed: &'a [String], wanted: &str) -> Option<&'a String> {
     let exact = listed.iter().find(|one| *one == wanted);
-    exact.or_else(|| {
-        listed
-            .iter()
-            .find(|one| one.strip_suffix(DEFAULT_TAG) == Some(wanted))
-    })
+    exact.or_else(|| listed.iter().find(|one| one.strip_suffix(DEFAULT_TAG) == Some(wanted)))
 }
 
 /// Derives the cluster's name, which has no tag or registry: `smollm2:135m` becomes `smollm2-135m`.
@@ -60,10 +56,7 @@ pub(super) async fn check_fit(
     let Some((path, body)) = trial(ask, model) else {
         return Ok(());
     };
-    match client
-        .post_at(&below_root(client, path), &body, ask.prompt_tokens)
-        .await
-    {
+    match client.post_at(&below_root(client, path), &body, ask.prompt_tokens).await {
         Err(error) if error.is_context_exceeded() || matches!(error, UpstreamError::Silent(_)) => Err(error),
         // The request itself meets any other fault.
         Ok(_) | Err(_) => Ok(()),
@@ -72,15 +65,10 @@ pub(super) async fn check_fit(
 
 /// Path and body of the prompt in Ollama's own API; `None` for embeddings. Images are left out.
 fn trial(ask: &TextRequest, model: &str) -> Option<(&'static str, Value)> {
-    let sent = ask
-        .body
-        .as_deref()
-        .and_then(|body| serde_json::from_str(body).ok());
+    let sent = ask.body.as_deref().and_then(|body| serde_json::from_str(body).ok());
     let sent: Value = sent.unwrap_or_else(|| match &ask.prompt {
         TextPrompt::Chat(messages) => {
-            let messages = messages
-                .iter()
-                .map(|(role, content)| json!({"role": role, "content": content}));
+            let messages = messages.iter().map(|(role, content)| json!({"role": role, "content": content}));
             json!({"messages": messages.collect::<Value>()})
         }
         TextPrompt::Text(prompt) => json!({"prompt": prompt}),
@@ -102,16 +90,12 @@ fn native_message(message: &Value) -> Value {
         Value::Array(parts) => parts.iter().filter_map(|part| part["text"].as_str()).collect(),
         text => text.as_str().unwrap_or_default().to_owned(),
     };
-    let calls = message["tool_calls"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|call| {
-            let text = call["function"]["arguments"].as_str().unwrap_or_default();
-            let arguments = serde_json::from_str(text).ok().filter(Value::is_object);
-            let arguments = arguments.unwrap_or_else(|| json!({"arguments": text}));
-            json!({"id": call["id"], "function": {"name": call["function"]["name"], "arguments": arguments}})
-        });
+    let calls = message["tool_calls"].as_array().into_iter().flatten().map(|call| {
+        let text = call["function"]["arguments"].as_str().unwrap_or_default();
+        let arguments = serde_json::from_str(text).ok().filter(Value::is_object);
+        let arguments = arguments.unwrap_or_else(|| json!({"arguments": text}));
+        json!({"id": call["id"], "function": {"name": call["function"]["name"], "arguments": arguments}})
+    });
     json!({
         "role": message["role"], "content": content, "thinking": message["reasoning"],
         "tool_calls": calls.collect::<Value>(), "tool_call_id": message["tool_call_id"],
@@ -167,21 +151,11 @@ mod tests {
             {"role": "user", "content": [{"type": "text", "text": "Read a"}, {"type": "image_url"}]},
             {"role": "assistant", "content": null, "tool_calls": [call]},
         ]);
-        ask.body = Some(
-            json!({"messages": messages, "tools": [{"type": "function"}]})
-                .to_string()
-                .into(),
-        );
+        ask.body = Some(json!({"messages": messages, "tools": [{"type": "function"}]}).to_string().into());
         let (path, body) = trial(&ask, "m:latest").unwrap();
-        assert_eq!(
-            (path, &body["tools"][0]["type"]),
-            ("/api/chat", &json!("function"))
-        );
+        assert_eq!((path, &body["tools"][0]["type"]), ("/api/chat", &json!("function")));
         assert_eq!(body["messages"][0]["content"], "Read a");
-        assert_eq!(
-            body["messages"][1]["tool_calls"][0]["function"]["arguments"]["path"],
-            "a"
-        );
+        assert_eq!(body["messages"][1]["tool_calls"][0]["function"]["arguments"]["path"], "a");
         ask.body = Some("{\"input\":[\"a\"]}".into());
         assert_eq!(trial(&ask, "m:latest"), None);
     }

@@ -88,11 +88,7 @@ pub async fn load_model(client: &Client, name: ModelName, there: &str) -> Result
     };
     let may_be_encoder = matches!(
         error,
-        UpstreamError::Garbage(_)
-            | UpstreamError::Refused {
-                status: 400 | 404 | 422 | 500 | 501,
-                ..
-            }
+        UpstreamError::Garbage(_) | UpstreamError::Refused { status: 400 | 404 | 422 | 500 | 501, .. }
     );
     if may_be_encoder {
         for body in [r#"{"input":"Hi"}"#, r#"{"query":"Hi","documents":["Hi"]}"#] {
@@ -115,12 +111,8 @@ async fn read_answer(client: &Client, ask: &TextRequest, there: &str) -> Result<
 pub async fn detect(known: &[(u16, &'static str)]) -> Vec<Found> {
     let mut found = Vec::new();
     for (port, who) in known {
-        let address = ServerAddress {
-            tls: false,
-            host: "127.0.0.1".to_owned(),
-            port: *port,
-            base: "/v1".to_owned(),
-        };
+        let address =
+            ServerAddress { tls: false, host: "127.0.0.1".to_owned(), port: *port, base: "/v1".to_owned() };
         let url = address.to_string();
         let Ok(client) = client(address, None, ProgressTimeouts::default()) else {
             continue;
@@ -153,11 +145,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_503_of_the_health_route_is_unhealthy() -> std::io::Result<()> {
-        for (status, body, expected) in [
-            (503, r#"{"status": "unavailable"}"#, true),
-            (200, "ok", false),
-            (404, "Not Found", false),
-        ] {
+        for (status, body, expected) in
+            [(503, r#"{"status": "unavailable"}"#, true), (200, "ok", false), (404, "Not Found", false)]
+        {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             let address = ServerAddress {
                 tls: false,
@@ -183,11 +173,7 @@ mod tests {
             .iter()
             .map(|listener| listener.local_addr().map(|address| address.port()))
             .collect::<std::io::Result<_>>()?;
-        let known = [
-            (ports[0], "nobody"),
-            (ports[1], "a page"),
-            (ports[2], "LM Studio"),
-        ];
+        let known = [(ports[0], "nobody"), (ports[1], "a page"), (ports[2], "LM Studio")];
         let server = listeners.pop();
         let page = listeners.pop();
         // The first port is closed now.
@@ -197,11 +183,8 @@ mod tests {
         };
         let models =
             r#"{"object": "list", "data": [{"id": "qwen"}, {"id": "llama"}, {"object": "nothing"}]}"#;
-        let (found, page, asked) = tokio::join!(
-            detect(&known),
-            answers(page, 200, "<html></html>"),
-            answers(server, 200, models)
-        );
+        let (found, page, asked) =
+            tokio::join!(detect(&known), answers(page, 200, "<html></html>"), answers(server, 200, models));
         page?;
         assert!(asked?.starts_with("GET /v1/models HTTP/1.1"));
         let expected = Found {

@@ -60,10 +60,7 @@ impl Keeper {
 
     fn scopes(&self, now_s: u64) -> BTreeSet<u64> {
         self.keys.read(|known| {
-            let host = CacheHost {
-                role: known.role,
-                ..self.host
-            };
+            let host = CacheHost { role: known.role, ..self.host };
             host.scopes(known.records(), now_s)
         })
     }
@@ -198,10 +195,7 @@ mod tests {
         stopped.cancel();
         keys.clone().run(stopped).await;
         let saved = Keys::open(&folder, Access::new(false, 1), Some(ClusterId::from_bits(1)))?;
-        assert_eq!(
-            Keeper::new(&config, true, saved).scopes(0),
-            BTreeSet::from([0, 7])
-        );
+        assert_eq!(Keeper::new(&config, true, saved).scopes(0), BTreeSet::from([0, 7]));
 
         list(2, Vec::new(), MachineRole::Laptop);
         expect_scopes(&mut settings, &[0]).await;

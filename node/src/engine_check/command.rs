@@ -56,9 +56,7 @@ impl EngineFault {
         let of_loader = |line: &str| {
             let mut messages = LOADER_MESSAGES.into_iter();
             let detail = messages.find_map(|message| Some(line.split_once(message)?.1));
-            detail
-                .or(line.contains("not found (required by").then_some(line))
-                .map(cut)
+            detail.or(line.contains("not found (required by").then_some(line)).map(cut)
         };
         if let Some(detail) = stderr.lines().find_map(of_loader) {
             return Self::Library { detail };
@@ -170,23 +168,16 @@ async fn ask<T: DeserializeOwned>(
 ) -> Result<T, EngineFault> {
     // A backtrace would follow the message.
     command.env("RUST_LIB_BACKTRACE", "0");
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let cannot_run = |error: std::io::Error| EngineFault::Spawn(error.to_string());
     let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
     let answer = read_answer(child.stdout.take(), on_progress);
     let both = async move { tokio::join!(answer, child.wait_with_output()) };
-    let (answer, output) = tokio::time::timeout(timeout, Box::pin(both))
-        .await
-        .map_err(|_| EngineFault::Timeout(timeout))?;
+    let (answer, output) =
+        tokio::time::timeout(timeout, Box::pin(both)).await.map_err(|_| EngineFault::Timeout(timeout))?;
     let output = output.map_err(cannot_run)?;
     if !output.status.success() {
-        return Err(EngineFault::of(
-            output.status,
-            &String::from_utf8_lossy(&output.stderr),
-        ));
+        return Err(EngineFault::of(output.status, &String::from_utf8_lossy(&output.stderr)));
     }
     serde_json::from_str(&answer).map_err(|_| EngineFault::Unsupported)
 }
@@ -233,20 +224,10 @@ mod tests {
                 true,
                 "cannot load a library",
             ),
-            (
-                exited(1),
-                "INFO start\nError: no metallib\n\n",
-                true,
-                "no metallib",
-            ),
+            (exited(1), "INFO start\nError: no metallib\n\n", true, "no metallib"),
             (signalled(11), "", false, "crashed (signal 11)"),
             (exited(101), "panicked", false, "101, panicked"),
-            (
-                exited(2),
-                "error: unrecognized subcommand",
-                false,
-                "another version",
-            ),
+            (exited(2), "error: unrecognized subcommand", false, "another version"),
         ] {
             let fault = EngineFault::of(status, stderr);
             let sentence = fault.to_string();

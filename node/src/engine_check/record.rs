@@ -52,10 +52,7 @@ impl Identity {
     pub(super) fn of(program: &Path, engine: &EngineInfo) -> Self {
         Self {
             // The limit is a setting of the system, and changes no arithmetic.
-            engine: EngineInfo {
-                gpu_limit: None,
-                ..engine.clone()
-            },
+            engine: EngineInfo { gpu_limit: None, ..engine.clone() },
             system: system(),
             files: stamps(program, engine),
             disabled_by_user: disabled_by_user(),
@@ -79,11 +76,7 @@ fn stamps(program: &Path, engine: &EngineInfo) -> BTreeMap<String, FileStamp> {
         Some((path.to_string_lossy().into_owned(), stamp))
     };
     let program = fs::canonicalize(program);
-    of_mlx
-        .map(|entry| entry.path())
-        .chain(program)
-        .filter_map(stamp)
-        .collect()
+    of_mlx.map(|entry| entry.path()).chain(program).filter_map(stamp).collect()
 }
 
 impl Record {

@@ -27,10 +27,9 @@ impl Ingress {
         let model = &request.model;
         match self.supervisor.load_alone(model.clone()).await {
             Ok(()) => Ok(true),
-            Err(why) => Err(not_loaded(
-                model,
-                &format!("{why}, and no majority of the coordinators is reachable"),
-            )),
+            Err(why) => {
+                Err(not_loaded(model, &format!("{why}, and no majority of the coordinators is reachable")))
+            }
         }
     }
 

@@ -13,10 +13,7 @@ pub(super) struct KvSources {
 
 impl KvSources {
     pub(super) fn new() -> Self {
-        Self {
-            affinity: Mutex::default(),
-            began: Instant::now(),
-        }
+        Self { affinity: Mutex::default(), began: Instant::now() }
     }
 
     /// Records that a node has taken a request.
@@ -41,10 +38,7 @@ impl KvSources {
             return 0;
         }
         let hashes = PrefixHashes::of(request);
-        let hits = self
-            .affinity
-            .lock()
-            .hits(request.class, &hashes, self.began.elapsed());
+        let hits = self.affinity.lock().hits(request.class, &hashes, self.began.elapsed());
         hits.get(&node).map_or(0, |hit| hit.tokens)
     }
 }
@@ -57,10 +51,7 @@ mod tests {
     fn kv_follows_a_conversation_to_the_rack_and_back() -> Result<(), pomona_common::id::IdError> {
         let [laptop, rack] = [1, 2].map(NodeId::from_bits);
         let short = Request::new("m".parse()?);
-        let turn = |tokens: u32| Request {
-            prompt: (0..tokens).collect(),
-            ..short.clone()
-        };
+        let turn = |tokens: u32| Request { prompt: (0..tokens).collect(), ..short.clone() };
         let sources = KvSources::new();
         assert_eq!(sources.best(&turn(8000), Some(laptop)), None);
         sources.note(&turn(8000), laptop);
@@ -70,10 +61,7 @@ mod tests {
         assert_eq!(sources.best(&turn(12_000), None), Some(rack));
         assert_eq!(sources.best(&turn(12_000), Some(laptop)), Some(rack));
         let [here, there] = [laptop, rack].map(|node| sources.tokens_at(&turn(12_000), node));
-        assert!(
-            (7000..=8000).contains(&here) && (8001..=9000).contains(&there),
-            "{here}, {there}"
-        );
+        assert!((7000..=8000).contains(&here) && (8001..=9000).contains(&there), "{here}, {there}");
         Ok(())
     }
 }

@@ -53,12 +53,7 @@ impl Ingress {
 
     /// An outdated chat model answers until the new version is here. Vectors of two versions must not mix.
     fn prefers_own(&self, own: &ModelRecord, listed: &ModelRecord) -> bool {
-        let is_loaded = || {
-            self.supervisor
-                .view()
-                .borrow()
-                .has_loaded(&own.name, &own.digests)
-        };
+        let is_loaded = || self.supervisor.view().borrow().has_loaded(&own.name, &own.digests);
         own.digests == listed.digests || (own.task().is_chat() && listed.task().is_chat() && is_loaded())
     }
 
@@ -75,18 +70,15 @@ impl Ingress {
     pub(super) fn check_digests(&self, request: &Request) -> Result<(), Failure> {
         let Request { model, digests, .. } = request;
         // Read before the store: a promotion ends the test's outcome.
-        let has_passed = matches!(
-            self.supervisor.view().borrow().test_loads.get(model),
-            Some((_, TestLoad::Passed))
-        );
+        let has_passed =
+            matches!(self.supervisor.view().borrow().test_loads.get(model), Some((_, TestLoad::Passed)));
         let stored = self.store.versions().borrow().clone();
         let Some(versions) = stored.get(model) else {
             return Err(not_loaded(model, "it is not in this node's store"));
         };
         let next = versions.next.iter().filter(|_| has_passed);
-        let is_stored = next
-            .chain(&versions.current)
-            .any(|version| version.record.digests.loads_like(digests));
+        let is_stored =
+            next.chain(&versions.current).any(|version| version.record.digests.loads_like(digests));
         match is_stored || self.supervisor.view().borrow().has_loaded(model, digests) {
             true => Ok(()),
             false => Err(not_loaded(model, "this node stores another version of it")),

@@ -31,10 +31,7 @@ impl Refusals {
             return;
         }
         self.has_verdict |= target != IngressTarget::Here && !is_unplanned(&failure);
-        let is_full = matches!(
-            failure,
-            Failure::Overloaded { .. } | Failure::ContextExceeded { .. }
-        );
+        let is_full = matches!(failure, Failure::Overloaded { .. } | Failure::ContextExceeded { .. });
         if (is_full || seek.is_optional()) && target != IngressTarget::Here {
             self.note_search(seek);
         }
@@ -95,14 +92,8 @@ mod tests {
     #[test]
     fn a_small_local_context_is_not_reported_while_the_coordinator_is_lost() {
         let (lost, small) = ((Coordinator(1), Failure::NodeLost), (Here, exceeded(100)));
-        assert_eq!(
-            after(&[(Here, exceeded(100))]).into_failure(),
-            Some(exceeded(100))
-        );
-        assert_eq!(
-            after(&[lost.clone(), small.clone()]).into_failure(),
-            Some(Failure::NodeLost)
-        );
+        assert_eq!(after(&[(Here, exceeded(100))]).into_failure(), Some(exceeded(100)));
+        assert_eq!(after(&[lost.clone(), small.clone()]).into_failure(), Some(Failure::NodeLost));
         let confirmed = [lost, (Coordinator(2), exceeded(800)), small];
         assert_eq!(after(&confirmed).into_failure(), Some(exceeded(800)));
     }
@@ -110,11 +101,7 @@ mod tests {
     #[test]
     fn only_a_coordinator_with_a_majority_gives_a_verdict() {
         let minority = (Coordinator(1), pomona_dispatch::unplanned(&"m".parse().unwrap()));
-        let undecided = [
-            minority.clone(),
-            (Coordinator(2), Failure::NodeLost),
-            (Here, exceeded(100)),
-        ];
+        let undecided = [minority.clone(), (Coordinator(2), Failure::NodeLost), (Here, exceeded(100))];
         assert!(after(&undecided).lack_verdict());
         assert!(!after(&[(Coordinator(2), exceeded(100)), minority]).lack_verdict());
     }

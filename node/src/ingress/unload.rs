@@ -19,12 +19,7 @@ impl Ingress {
         if !self.supervisor.view().borrow().wanted.contains(model) {
             return Ok(());
         }
-        let is_kept = self
-            .instructions
-            .borrow()
-            .kept
-            .as_ref()
-            .map(|kept| kept.contains(model));
+        let is_kept = self.instructions.borrow().kept.as_ref().map(|kept| kept.contains(model));
         let why = match is_kept {
             Some(false) => {
                 // First, because the planner does not see an answer that has just begun. It also needs no majority.

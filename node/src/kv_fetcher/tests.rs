@@ -21,11 +21,7 @@ use crate::weights::WeightsServer;
 const SOURCE: NodeId = NodeId::from_bits(1);
 const TARGET: NodeId = NodeId::from_bits(2);
 const OTHER: NodeId = NodeId::from_bits(3);
-const TICKET: KvTicket = KvTicket {
-    nonce: u128::MAX,
-    source: SOURCE,
-    target: TARGET,
-};
+const TICKET: KvTicket = KvTicket { nonce: u128::MAX, source: SOURCE, target: TARGET };
 /// More than the windows and buffers of all hops hold.
 const KV_BYTES: usize = 6 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -126,19 +122,14 @@ impl Cluster {
         let (mut send, mut receive) = bounded(self.control.accept()).await.unwrap();
         let asked = bounded(receive.next::<StreamRequest>()).await.unwrap();
         assert_eq!(asked, Some(StreamRequest::PermitKv(Box::new(request()))));
-        send.send_bytes(&serde_json::to_vec(verdict).unwrap())
-            .await
-            .unwrap();
+        send.send_bytes(&serde_json::to_vec(verdict).unwrap()).await.unwrap();
         send.finish();
         (engine, guard)
     }
 
     fn grant(&self, address: SocketAddr) -> KvVerdict {
         self.kv_server.add_permit(permit());
-        KvVerdict::Granted {
-            ticket: TICKET,
-            address: Some(address),
-        }
+        KvVerdict::Granted { ticket: TICKET, address: Some(address) }
     }
 
     /// Starts a transfer at the source's own port. Returns the ends of the target's and the source's engine.
@@ -151,13 +142,7 @@ impl Cluster {
     /// Connects as the source's engine, and reads what the target's has written.
     async fn source_engine(&mut self) -> UnixStream {
         let pending = bounded(self.source.serves.recv()).await.unwrap();
-        let Some(EngineCommand::ServeKv {
-            socket,
-            model,
-            weights,
-            salt,
-        }) = self.source.serve(pending)
-        else {
+        let Some(EngineCommand::ServeKv { socket, model, weights, salt }) = self.source.serve(pending) else {
             panic!("no command for the engine");
         };
         assert_eq!((model.as_str(), weights.as_str(), salt), ("org/a", "digest", 77));
@@ -172,8 +157,7 @@ impl Cluster {
     async fn start_relay(&mut self) {
         let (session, source) = connect(&self.authority, SOURCE, &self.coordinator, Purpose::Give).await;
         let (server, coordinator) = (self.weights_server.clone(), self.coordinator.clone());
-        self.tasks
-            .spawn(async move { server.serve_through(&session).await });
+        self.tasks.spawn(async move { server.serve_through(&session).await });
         self.tasks.spawn(async move {
             let target = accept(&coordinator).await;
             let (to_target, from_target) = target.accept().await.unwrap();
@@ -185,10 +169,7 @@ impl Cluster {
 }
 
 fn permit() -> KvPermit {
-    KvPermit {
-        ticket: TICKET,
-        request: request(),
-    }
+    KvPermit { ticket: TICKET, request: request() }
 }
 
 /// Returns the node's end of a session, and the server's.
@@ -259,10 +240,8 @@ async fn another_member_at_the_sources_address_is_not_asked_for_kv() {
 #[tokio::test]
 async fn a_refused_or_unannounced_kv_transfer_never_reaches_the_sources_engine() {
     let mut cluster = Cluster::start(TIMEOUT).await;
-    let unannounced = KvVerdict::Granted {
-        ticket: TICKET,
-        address: cluster.source_port.local_address().ok(),
-    };
+    let unannounced =
+        KvVerdict::Granted { ticket: TICKET, address: cluster.source_port.local_address().ok() };
     for verdict in [KvVerdict::Refused("no".into()), unannounced] {
         let (mut target, _guard) = cluster.fetch(&verdict).await;
         assert!(rest(&mut target).await.is_empty(), "{verdict:?}");

@@ -6,11 +6,7 @@ pub(super) const REFUSAL: &str = "it is a LoRA adapter, not a whole model: merge
 pub(super) fn is_adapter_file(name: &str) -> bool {
     // mlx-lm numbers its checkpoints: `0000100_adapters.safetensors`.
     let is_of_mlx_lm = name.ends_with("adapters.safetensors") && !name.contains('/');
-    is_of_mlx_lm
-        || matches!(
-            name,
-            "adapter_config.json" | "adapter_model.safetensors" | "adapter_model.bin"
-        )
+    is_of_mlx_lm || matches!(name, "adapter_config.json" | "adapter_model.safetensors" | "adapter_model.bin")
 }
 
 pub(super) fn warn_left_out() {

@@ -37,14 +37,12 @@ impl Failure {
     fn of(error: &ureq::Error, route: Option<&NamedProxy>) -> Self {
         let (problem, advice) = match route {
             None => (error.to_string(), CHECK_NETWORK),
-            Some(named) if named.is_socks() => (
-                format!("{error}, without {named}"),
-                "SOCKS is not supported, so name an HTTP proxy there",
-            ),
-            Some(named) => (
-                format!("{error}, through {named}"),
-                "check that proxy or list the host in NO_PROXY",
-            ),
+            Some(named) if named.is_socks() => {
+                (format!("{error}, without {named}"), "SOCKS is not supported, so name an HTTP proxy there")
+            }
+            Some(named) => {
+                (format!("{error}, through {named}"), "check that proxy or list the host in NO_PROXY")
+            }
         };
         // rustls's error arrives wrapped in several ways.
         let (advice, kind) = match error {
@@ -55,11 +53,7 @@ impl Failure {
             ureq::Error::Timeout(_) => (advice, FailureKind::Timeout),
             _ => (advice, FailureKind::Other),
         };
-        Self {
-            problem,
-            advice,
-            kind,
-        }
+        Self { problem, advice, kind }
     }
 }
 
@@ -177,10 +171,7 @@ impl Agent {
             config.build().into()
         };
         let mut pools = self.pools.borrow_mut();
-        Ok(pools
-            .entry(route.map(|named| named.variable))
-            .or_insert_with(build)
-            .clone())
+        Ok(pools.entry(route.map(|named| named.variable)).or_insert_with(build).clone())
     }
 }
 
@@ -208,11 +199,7 @@ fn trusted_roots(file: Option<&str>) -> RootCerts {
     if roots.is_empty() {
         tracing::warn!(?path, "SSL_CERT_FILE has no readable certificate, and is ignored");
     }
-    roots.extend(
-        TLS_SERVER_ROOT_CERTS
-            .iter()
-            .map(|root| Certificate::from_der(root)),
-    );
+    roots.extend(TLS_SERVER_ROOT_CERTS.iter().map(|root| Certificate::from_der(root)));
     roots.into()
 }
 

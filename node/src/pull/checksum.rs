@@ -41,11 +41,7 @@ impl Checksum {
             return Ok(());
         }
         Err(PullError::Damaged {
-            file: path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned(),
+            file: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             problem: format!("its {kind} is {found}, expected {}", self.as_str()),
         })
     }

@@ -66,12 +66,7 @@ fn transient(problem: impl ToString) -> AttemptError {
 }
 
 fn transient_with(problem: String, advice: &'static str) -> AttemptError {
-    AttemptError::Transient {
-        problem,
-        advice,
-        requested_delay: None,
-        has_advanced: false,
-    }
+    AttemptError::Transient { problem, advice, requested_delay: None, has_advanced: false }
 }
 
 pub(super) fn length(path: &Path) -> u64 {
@@ -134,10 +129,7 @@ impl Downloads {
             let (_, size) = header(&response, "content-range")?.rsplit_once('/')?;
             return size.parse().ok();
         }
-        response
-            .body()
-            .content_length()
-            .filter(|_| response.status() == 200)
+        response.body().content_length().filter(|_| response.status() == 200)
     }
 
     /// The tensors' names in a safetensors file; `None` if it has no header.
@@ -174,10 +166,7 @@ impl Downloads {
         let was_begun = length(&path) > 0;
         let mut attempt = || {
             self.fetch_start(file, folder, u64::MAX, progress)?;
-            let verdict = file
-                .checksum
-                .as_ref()
-                .map_or(Ok(()), |checksum| checksum.verify(&path));
+            let verdict = file.checksum.as_ref().map_or(Ok(()), |checksum| checksum.verify(&path));
             verdict.inspect_err(|_| drop(fs::remove_file(&path)))
         };
         match attempt() {
@@ -218,12 +207,7 @@ impl Downloads {
             let (problem, advice, requested_delay) = match attempt() {
                 Ok(value) => return Ok(value),
                 Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::Transient {
-                    problem,
-                    advice,
-                    requested_delay,
-                    has_advanced,
-                }) => {
+                Err(AttemptError::Transient { problem, advice, requested_delay, has_advanced }) => {
                     if has_advanced {
                         backoff = Backoff::default();
                     }
@@ -231,10 +215,7 @@ impl Downloads {
                 }
             };
             let is_offline = !self.has_answered.get() && backoff.failures + 1 >= Retries::BRIEF.attempts;
-            match backoff
-                .next(self.retries, requested_delay)
-                .filter(|_| !is_offline)
-            {
+            match backoff.next(self.retries, requested_delay).filter(|_| !is_offline) {
                 Some(delay) => {
                     if delay >= Duration::from_secs(1) {
                         tracing::warn!(
@@ -304,9 +285,7 @@ impl Downloads {
             .truncate(!is_resumed)
             .open(path)
             .map_err(disk_error)?;
-        let total = file
-            .size
-            .or_else(|| response.body().content_length()?.checked_add(done));
+        let total = file.size.or_else(|| response.body().content_length()?.checked_add(done));
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 18];
         while done < wanted.end {
@@ -322,11 +301,7 @@ impl Downloads {
                 return Err(AttemptError::Permanent(PullError::at(&file.url, problem)));
             }
             out.write_all(&buffer[..n]).map_err(disk_error)?;
-            progress(Progress {
-                file: file.name.clone(),
-                done,
-                total: total.unwrap_or(0),
-            });
+            progress(Progress { file: file.name.clone(), done, total: total.unwrap_or(0) });
         }
         Ok(done)
     }
@@ -389,9 +364,5 @@ impl Downloads {
 
 fn unreachable(url: &str, problem: String, advice: &'static str) -> PullError {
     let origin = url::Url::parse(url).map(|url| url.origin().ascii_serialization());
-    PullError::Unreachable {
-        server: origin.unwrap_or_else(|_| without_secrets(url)),
-        problem,
-        advice,
-    }
+    PullError::Unreachable { server: origin.unwrap_or_else(|_| without_secrets(url)), problem, advice }
 }

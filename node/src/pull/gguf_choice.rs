@@ -38,10 +38,7 @@ pub(super) fn select<'a>(paths: &[&'a str], choice: Option<&GgufChoice>) -> Resu
             "choose one of its GGUF files, as OWNER/MODEL:QUANTISATION or by the file's URL: {}",
             listed(all.iter())
         )),
-        _ => Err(format!(
-            "several files match, pull one by its URL: {}",
-            listed(found.into_iter())
-        )),
+        _ => Err(format!("several files match, pull one by its URL: {}", listed(found.into_iter()))),
     }
 }
 
@@ -69,10 +66,7 @@ fn models<'a>(paths: &[&'a str]) -> Vec<Vec<&'a str>> {
     for path in paths.iter().copied().filter(|path| is_gguf(path)) {
         let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
         if !is_sidecar(stem(name)) {
-            models
-                .entry((folder, stem(name), part(name).is_some()))
-                .or_default()
-                .push(path);
+            models.entry((folder, stem(name), part(name).is_some())).or_default().push(path);
         }
     }
     models.into_values().collect()
@@ -109,10 +103,7 @@ fn complete<'a>(parts: &[&'a str]) -> Result<Vec<&'a str>, String> {
     let mut parts = parts.to_vec();
     parts.sort_unstable();
     let count = format!("-of-{:05}.", parts.len());
-    match parts
-        .iter()
-        .find(|path| part(path).is_some() && !path.contains(&count))
-    {
+    match parts.iter().find(|path| part(path).is_some() && !path.contains(&count)) {
         Some(path) => Err(format!("other parts of `{path}` are missing")),
         None => Ok(parts),
     }
@@ -163,20 +154,14 @@ mod tests {
         assert_eq!(tagged(&FILES, "Q5_0").unwrap(), ["m.q5_0.gguf"]);
         assert_eq!(tagged(&FILES, "Q8_0").unwrap(), split);
         for path in ["Q8_0", FILES[11]] {
-            assert_eq!(
-                select(&FILES, Some(&GgufChoice::Path(path.into()))).unwrap(),
-                split
-            );
+            assert_eq!(select(&FILES, Some(&GgufChoice::Path(path.into()))).unwrap(), split);
         }
     }
 
     #[test]
     fn near_or_ambiguous_match_is_rejected() {
         for tag in ["F16", "Q6_K", "Q4"] {
-            assert!(
-                tagged(&FILES, tag).unwrap_err().contains("m-BF16.gguf, "),
-                "{tag}"
-            );
+            assert!(tagged(&FILES, tag).unwrap_err().contains("m-BF16.gguf, "), "{tag}");
         }
         assert!(tagged(&FILES, "Q4_1").unwrap_err().contains("missing"));
         let sizes = ["7b-Q4_0.gguf", "13b-Q4_0.gguf"];

@@ -24,18 +24,8 @@ pub(super) const JSON: &str = "application/json";
 const PAGE_FILES: usize = 1000;
 const MAX_PAGES: usize = 100;
 /// The fields of a summary or a tree that are read.
-const LISTED_FIELDS: [&str; 10] = [
-    "sha",
-    "siblings",
-    "rfilename",
-    "path",
-    "type",
-    "size",
-    "lfs",
-    "sha256",
-    "oid",
-    "blobId",
-];
+const LISTED_FIELDS: [&str; 10] =
+    ["sha", "siblings", "rfilename", "path", "type", "size", "lfs", "sha256", "oid", "blobId"];
 /// Snapshots of a model in the hub's cache that are searched for a file.
 const MAX_SNAPSHOTS: usize = 16;
 pub(super) const GATED: &str =
@@ -133,24 +123,16 @@ impl Hub {
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         // A login is for the public hub: a mirror gets only a token that the operator names.
         let login = in_home("token").filter(|_| endpoint == PUBLIC_HUB);
-        let token = text("HF_TOKEN")
-            .or_else(|| text("HUGGING_FACE_HUB_TOKEN"))
-            .or_else(|| {
-                let opt_out = text("HF_HUB_DISABLE_IMPLICIT_TOKEN")
-                    .unwrap_or_default()
-                    .to_ascii_lowercase();
-                let file = path("HF_TOKEN_PATH").or(login);
-                fs::read_to_string(file.filter(|_| !matches!(opt_out.as_str(), "1" | "true" | "yes" | "on"))?)
-                    .ok()
-            });
+        let token = text("HF_TOKEN").or_else(|| text("HUGGING_FACE_HUB_TOKEN")).or_else(|| {
+            let opt_out = text("HF_HUB_DISABLE_IMPLICIT_TOKEN").unwrap_or_default().to_ascii_lowercase();
+            let file = path("HF_TOKEN_PATH").or(login);
+            fs::read_to_string(file.filter(|_| !matches!(opt_out.as_str(), "1" | "true" | "yes" | "on"))?)
+                .ok()
+        });
         Self {
             endpoint,
-            token: token
-                .map(|token| token.trim().to_owned())
-                .filter(|token| !token.is_empty()),
-            cache: path("HF_HUB_CACHE")
-                .or_else(|| path("HUGGINGFACE_HUB_CACHE"))
-                .or_else(|| in_home("hub")),
+            token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
+            cache: path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE")).or_else(|| in_home("hub")),
             retries: Retries::PATIENT,
             range_bytes: super::RANGE_BYTES,
         }
@@ -163,12 +145,7 @@ impl Hub {
     pub fn snapshot(&self, source: &HubSource) -> Result<Snapshot, PullError> {
         let (listing, mut files) = self.model_files(source)?;
         let has_safetensors = files.iter().any(|file| is_safetensors(&file.remote.name));
-        if has_safetensors
-            && listing
-                .entries
-                .iter()
-                .any(|entry| adapter::is_adapter_file(&entry.path))
-        {
+        if has_safetensors && listing.entries.iter().any(|entry| adapter::is_adapter_file(&entry.path)) {
             adapter::warn_left_out();
         }
         drop_leftovers(&listing.downloads, &mut files)?;
@@ -185,15 +162,10 @@ impl Hub {
         let mut listing = self.listing(source)?;
         let all = std::mem::take(&mut listing.entries);
         let paths: Vec<&str> = all.iter().map(|entry| entry.path.as_str()).collect();
-        let selected = selection::select(&paths, source).map_err(|problem| PullError::Damaged {
-            file: source.repository.to_string(),
-            problem,
-        })?;
+        let selected = selection::select(&paths, source)
+            .map_err(|problem| PullError::Damaged { file: source.repository.to_string(), problem })?;
         let below_root = |entry: &Entry| {
-            Some(Entry {
-                path: entry.path.strip_prefix(&selected.root)?.to_owned(),
-                ..entry.clone()
-            })
+            Some(Entry { path: entry.path.strip_prefix(&selected.root)?.to_owned(), ..entry.clone() })
         };
         listing.entries = all.iter().filter_map(below_root).collect();
         listing.root = selected.root;
@@ -217,21 +189,12 @@ impl Hub {
         if !is_complete && let Some(tree) = self.tree(&downloads, &repository, &revision)? {
             entries = tree;
         }
-        Ok(Listing {
-            repository,
-            revision,
-            root: String::new(),
-            downloads,
-            entries,
-        })
+        Ok(Listing { repository, revision, root: String::new(), downloads, entries })
     }
 
     pub(super) fn file(&self, listing: &Listing, entry: &Entry) -> Result<HubFile, PullError> {
         let repository = &listing.repository;
-        let path = repository
-            .as_str()
-            .split('/')
-            .chain(["resolve", &listing.revision]);
+        let path = repository.as_str().split('/').chain(["resolve", &listing.revision]);
         let in_repository = format!("{}{}", listing.root, entry.path);
         let url: String = self.url(path.chain(in_repository.split('/')))?.into();
         Ok(HubFile {
@@ -293,43 +256,26 @@ impl Hub {
                     ));
                 }
             };
-            entries.extend(
-                listed
-                    .iter()
-                    .filter(|file| file["type"] != "directory")
-                    .filter_map(entry),
-            );
+            entries.extend(listed.iter().filter(|file| file["type"] != "directory").filter_map(entry));
             // Only the link's query is used: mirrors pass on links to the public hub, which must not get their token.
             match header(&response, "link").and_then(next_query) {
                 Some(query) => url.set_query(Some(query)),
                 None => return Ok(Some(entries)),
             }
         }
-        Err(PullError::at(
-            url.as_str(),
-            format!("the list of files has more than {MAX_PAGES} pages"),
-        ))
+        Err(PullError::at(url.as_str(), format!("the list of files has more than {MAX_PAGES} pages")))
     }
 
     fn api_url(&self, repository: &ModelName, route: &str, revision: &str) -> Result<Url, PullError> {
-        let path = ["api", "models"]
-            .into_iter()
-            .chain(repository.as_str().split('/'));
+        let path = ["api", "models"].into_iter().chain(repository.as_str().split('/'));
         self.url(path.chain([route, revision]))
     }
 
     pub(super) fn url<'a>(&self, segments: impl Iterator<Item = &'a str>) -> Result<Url, PullError> {
-        let invalid = || {
-            PullError::at(
-                &self.endpoint,
-                "HF_ENDPOINT is not a URL like https://huggingface.co",
-            )
-        };
+        let invalid =
+            || PullError::at(&self.endpoint, "HF_ENDPOINT is not a URL like https://huggingface.co");
         let mut url = Url::parse(&self.endpoint).map_err(|_| invalid())?;
-        url.path_segments_mut()
-            .map_err(|()| invalid())?
-            .pop_if_empty()
-            .extend(segments);
+        url.path_segments_mut().map_err(|()| invalid())?.pop_if_empty().extend(segments);
         Ok(url)
     }
 
@@ -338,32 +284,17 @@ impl Hub {
             return Vec::new();
         };
         let folder = cache.join(format!("models--{}", repository.as_folder()));
-        let snapshots = fs::read_dir(folder.join("snapshots"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let snapshots = snapshots
-            .take(MAX_SNAPSHOTS)
-            .map(|snapshot| snapshot.path().join(path));
-        [folder.join("blobs").join(checksum.as_str())]
-            .into_iter()
-            .chain(snapshots)
-            .collect()
+        let snapshots = fs::read_dir(folder.join("snapshots")).into_iter().flatten().flatten();
+        let snapshots = snapshots.take(MAX_SNAPSHOTS).map(|snapshot| snapshot.path().join(path));
+        [folder.join("blobs").join(checksum.as_str())].into_iter().chain(snapshots).collect()
     }
 }
 
 /// Drops the shards of an earlier upload, so that they are not downloaded.
 pub(super) fn drop_leftovers(downloads: &Downloads, files: &mut Vec<HubFile>) -> Result<(), PullError> {
-    let url_of = |name: &str| {
-        files
-            .iter()
-            .find(|file| file.remote.name == name)
-            .map(|file| &file.remote.url)
-    };
+    let url_of = |name: &str| files.iter().find(|file| file.remote.name == name).map(|file| &file.remote.url);
     let names = files.iter().map(|file| file.remote.name.as_str());
-    let shards: Vec<&str> = names
-        .filter(|name| is_safetensors(name) && *name != tower::FILE)
-        .collect();
+    let shards: Vec<&str> = names.filter(|name| is_safetensors(name) && *name != tower::FILE).collect();
     // Nearly all models have one file or one numbered series, and need no further request.
     let counts = shards.iter().map(|name| name.rsplit("-of-").next());
     let Some(url) = url_of(SHARD_INDEX).filter(|_| BTreeSet::from_iter(counts).len() > 1) else {
@@ -385,14 +316,8 @@ fn entry(file: &Value) -> Option<Entry> {
     let path = file["rfilename"].as_str().or(file["path"].as_str())?;
     let lfs = &file["lfs"];
     let checksum = match lfs.is_object() {
-        true => lfs["sha256"]
-            .as_str()
-            .or(lfs["oid"].as_str())
-            .and_then(Checksum::sha256),
-        false => file["blobId"]
-            .as_str()
-            .or(file["oid"].as_str())
-            .and_then(Checksum::git_blob),
+        true => lfs["sha256"].as_str().or(lfs["oid"].as_str()).and_then(Checksum::sha256),
+        false => file["blobId"].as_str().or(file["oid"].as_str()).and_then(Checksum::git_blob),
     };
     (is_path(path) && is_plain(stored_name(path))).then(|| Entry {
         path: path.to_owned(),

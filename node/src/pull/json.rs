@@ -17,11 +17,7 @@ pub(super) fn fields(json: &[u8], names: &[&str]) -> serde_json::Result<Value> {
 /// As [`fields`], and keeps only the first items of each list.
 pub(super) fn first_items(json: &[u8], names: &[&str], max_items: usize) -> serde_json::Result<Value> {
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let filter = Filter {
-        names,
-        max_items,
-        values_left: &Cell::new(MAX_VALUES),
-    };
+    let filter = Filter { names, max_items, values_left: &Cell::new(MAX_VALUES) };
     let value = filter.deserialize(&mut reader)?;
     reader.end().map(|()| value)
 }
@@ -38,8 +34,7 @@ impl<'de> DeserializeSeed<'de> for Filter<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
         let left = self.values_left.get().checked_sub(1);
-        self.values_left
-            .set(left.ok_or_else(|| Error::custom("the list is too long"))?);
+        self.values_left.set(left.ok_or_else(|| Error::custom("the list is too long"))?);
         reader.deserialize_any(self)
     }
 }

@@ -68,19 +68,14 @@ impl Puller {
 }
 
 fn no_model(path: &Path, problem: impl Into<String>) -> PullError {
-    PullError::Damaged {
-        file: path.display().to_string(),
-        problem: problem.into(),
-    }
+    PullError::Damaged { file: path.display().to_string(), problem: problem.into() }
 }
 
 fn begins_with(path: &Path, magic: &[u8]) -> Result<bool, PullError> {
     use std::io::Read;
     let file = fs::File::open(path).map_err(io_error(path))?;
     let mut first = Vec::new();
-    file.take(magic.len() as u64)
-        .read_to_end(&mut first)
-        .map_err(io_error(path))?;
+    file.take(magic.len() as u64).read_to_end(&mut first).map_err(io_error(path))?;
     Ok(first == magic)
 }
 
@@ -99,11 +94,7 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
         .filter_map(Result::ok)
         .map(|entry| entry.path())
         .filter(|path| {
-            let name = path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .to_lowercase();
+            let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
             let is_sidecar = name.starts_with("mmproj") || name.starts_with("mtp-");
             let is_pointer = name.ends_with(".gguf") && git_lfs::is_pointer(path);
             !is_sidecar && part(&name).is_none_or(|part| part == 1) && (Gguf::is_at(path) || is_pointer)
@@ -119,15 +110,9 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
         [one] => Ok(one.clone()),
         [] => Err(no_model(folder, "it has neither config.json nor a GGUF file")),
         several => {
-            let names = several
-                .iter()
-                .take(5)
-                .filter_map(|path| path.file_name()?.to_str());
+            let names = several.iter().take(5).filter_map(|path| path.file_name()?.to_str());
             let names = names.collect::<Vec<_>>().join(", ");
-            Err(no_model(
-                folder,
-                format!("it has {} models: pull one of {names}", several.len()),
-            ))
+            Err(no_model(folder, format!("it has {} models: pull one of {names}", several.len())))
         }
     }
 }
@@ -158,11 +143,8 @@ pub fn locate(source: &str, homes: &Homes) -> Result<Option<PathBuf>, PullError>
 fn refuse_absent_store(path: &Path) -> Result<(), PullError> {
     match DanglingLink::on_path(path) {
         Some(DanglingLink { link, target }) => {
-            let problem = format!(
-                "it links to {}, which is not there: {}",
-                target.display(),
-                DanglingLink::REMEDY
-            );
+            let problem =
+                format!("it links to {}, which is not there: {}", target.display(), DanglingLink::REMEDY);
             Err(no_model(&link, problem))
         }
         None => Ok(()),
@@ -179,17 +161,11 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let (link, disk) = (home.path().join("models"), home.path().join("Backpack"));
         std::os::unix::fs::symlink(&disk, &link).unwrap();
-        let homes = Homes {
-            ollama: vec![link.clone()],
-            lm_studio: link.clone(),
-        };
+        let homes = Homes { ollama: vec![link.clone()], lm_studio: link.clone() };
         let path = link.join("team/model");
         for source in ["ollama:smollm2", "lmstudio:team/model", path.to_str().unwrap()] {
             let cause = locate(source, &homes).unwrap_err().to_string();
-            assert!(
-                cause.contains("Backpack, which is not there"),
-                "{source}: {cause}"
-            );
+            assert!(cause.contains("Backpack, which is not there"), "{source}: {cause}");
         }
         fs::create_dir_all(disk.join("team/model")).unwrap();
         assert_eq!(locate("lmstudio:team/model", &homes).unwrap(), Some(path));
@@ -201,12 +177,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes).unwrap();
         write("README.md", b"# a model");
-        assert!(
-            only_gguf(folder.path())
-                .unwrap_err()
-                .to_string()
-                .contains("neither")
-        );
+        assert!(only_gguf(folder.path()).unwrap_err().to_string().contains("neither"));
         write("mmproj-x.gguf", b"GGUF");
         write("mtp-x.gguf", b"GGUF");
         write("Mixture-of-Agents.txt", b"text");
@@ -215,11 +186,6 @@ mod tests {
         let found = only_gguf(folder.path()).unwrap();
         assert!(found.ends_with("x-00001-of-00002.GGUF"), "{}", found.display());
         write("Mixture-of-y.gguf", b"GGUF");
-        assert!(
-            only_gguf(folder.path())
-                .unwrap_err()
-                .to_string()
-                .contains("y.gguf")
-        );
+        assert!(only_gguf(folder.path()).unwrap_err().to_string().contains("y.gguf"));
     }
 }

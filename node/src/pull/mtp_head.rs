@@ -46,13 +46,9 @@ impl Hub {
             return Ok(None);
         };
         // Others give such a name to a whole model with its head.
-        let config = listing
-            .downloads
-            .listing(&self.file(&listing, config)?.remote.url, JSON)?;
+        let config = listing.downloads.listing(&self.file(&listing, config)?.remote.url, JSON)?;
         let config = json::fields(config.body(), &["model_type"]).unwrap_or_default();
-        (config["model_type"] == HEAD_MODEL_TYPE)
-            .then(|| self.file(&listing, weights))
-            .transpose()
+        (config["model_type"] == HEAD_MODEL_TYPE).then(|| self.file(&listing, weights)).transpose()
     }
 }
 
@@ -68,11 +64,7 @@ fn head_repository(model: &ModelName) -> Option<ModelName> {
         base = rest;
     }
     // As in 0.8B and A3B.
-    let is_size = |part: &str| {
-        part.trim_start_matches('A')
-            .strip_suffix('B')
-            .is_some_and(is_number)
-    };
+    let is_size = |part: &str| part.trim_start_matches('A').strip_suffix('B').is_some_and(is_number);
     // The hub takes names in any case.
     let upper_case = base.to_ascii_uppercase();
     let (version, sizes) = upper_case.strip_prefix("QWEN3.")?.split_once('-')?;
@@ -104,10 +96,7 @@ mod tests {
             ("Qwen3-8B-4bit", None),
         ] {
             let found = head_repository(&format!("o/{model}").parse().unwrap());
-            assert_eq!(
-                found.map(|name| name.to_string()),
-                head.map(|head| format!("o/{head}"))
-            );
+            assert_eq!(found.map(|name| name.to_string()), head.map(|head| format!("o/{head}")));
         }
     }
 }

@@ -27,9 +27,8 @@ pub fn partial_downloads(models: &Path) -> BTreeMap<ModelName, u64> {
 /// # Errors
 /// The model is being pulled, or a folder cannot be removed.
 pub fn remove_partial_downloads(models: &Path, name: &ModelName) -> Result<Option<u64>, PullError> {
-    let own: Vec<PathBuf> = folders(models)
-        .filter_map(|(of, folder)| (of == *name).then_some(folder))
-        .collect();
+    let own: Vec<PathBuf> =
+        folders(models).filter_map(|(of, folder)| (of == *name).then_some(folder)).collect();
     let locks = own.iter().map(|folder| staging::lock(folder, name));
     let _locks = locks.collect::<Result<Vec<_>, _>>()?;
     let mut freed = None;
@@ -87,12 +86,7 @@ fn used_bytes(folder: &Path, depth: u32) -> u64 {
         Ok(meta) => meta.blocks() * 512,
         Err(_) => 0,
     };
-    fs::read_dir(folder)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(used)
-        .sum()
+    fs::read_dir(folder).into_iter().flatten().flatten().map(used).sum()
 }
 
 #[cfg(test)]
@@ -102,19 +96,12 @@ mod tests {
     #[test]
     fn a_withdrawn_version_leaves_only_the_weights_that_were_downloaded() {
         let name = "o/m".parse().unwrap();
-        for (origin, kept) in [
-            ("ab config.json\ncd model.safetensors\n", 1),
-            ("cd model.gguf\n", 0),
-            ("", 0),
-        ] {
+        for (origin, kept) in [("ab config.json\ncd model.safetensors\n", 1), ("cd model.gguf\n", 0), ("", 0)]
+        {
             let models = tempfile::tempdir().unwrap();
             let next = next_folder(models.path(), &name);
             fs::create_dir(&next).unwrap();
-            for (file, text) in [
-                ("config.json", "{}"),
-                ("model.safetensors", "w"),
-                (ORIGIN, origin),
-            ] {
+            for (file, text) in [("config.json", "{}"), ("model.safetensors", "w"), (ORIGIN, origin)] {
                 fs::write(next.join(file), text).unwrap();
             }
             withdraw_next_version(models.path(), &name).unwrap();

@@ -88,14 +88,11 @@ mod tests {
     fn routes(variables: &str, server: &str) -> String {
         let proxies = Proxies::from_environment(&|name| {
             let mut set = variables.split(' ').filter_map(|pair| pair.split_once('='));
-            set.find(|(set, _)| *set == name)
-                .map(|(_, value)| value.to_owned())
+            set.find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
         });
         let (first, fallback) = proxies.routes(&server.parse().unwrap());
         let routes = [first].into_iter().chain(fallback.map(Some));
-        let hosts: Vec<&str> = routes
-            .map(|route| route.map_or("-", |named| named.proxy.host()))
-            .collect();
+        let hosts: Vec<&str> = routes.map(|route| route.map_or("-", |named| named.proxy.host())).collect();
         hosts.join(" ")
     }
 
@@ -109,11 +106,7 @@ mod tests {
             ("all_proxy=http://a:1", "a", "a"),
             ("HTTPS_PROXY=http://s:1 HTTP_PROXY=http://p:1", "s", "p s"),
             ("HTTPS_PROXY=http://s:1 HTTP_PROXY=http://s:1", "s", "s"),
-            (
-                "ALL_PROXY=socks5://a:1 https_proxy=http://s:1 http_proxy=http://p:1",
-                "s",
-                "p s",
-            ),
+            ("ALL_PROXY=socks5://a:1 https_proxy=http://s:1 http_proxy=http://p:1", "s", "p s"),
             ("HTTPS_PROXY=socks5h://s:1 ALL_PROXY=http://a:1", "a", "a"),
             ("HTTPS_PROXY=socks5h://s:1", "s", "-"),
             ("HTTPS_PROXY=ftp://s:1 HTTP_PROXY=http://p:1", "p", "p"),

@@ -18,17 +18,11 @@ pub struct Retries {
 
 impl Retries {
     /// Outlasts an outage of five minutes.
-    pub const PATIENT: Self = Self {
-        attempts: 37,
-        initial_delay: Duration::from_millis(200),
-        max_delay: Duration::from_secs(10),
-    };
+    pub const PATIENT: Self =
+        Self { attempts: 37, initial_delay: Duration::from_millis(200), max_delay: Duration::from_secs(10) };
 
     /// Gives up after three seconds.
-    pub const BRIEF: Self = Self {
-        attempts: 5,
-        ..Self::PATIENT
-    };
+    pub const BRIEF: Self = Self { attempts: 5, ..Self::PATIENT };
 }
 
 #[derive(Debug, Default)]
@@ -50,11 +44,8 @@ impl Backoff {
 
 /// Reads `RateLimit: "api";r=0;t=42` (draft-ietf-httpapi-ratelimit-headers), or `Retry-After` in seconds.
 pub(super) fn requested_delay(rate_limit: Option<&str>, retry_after: Option<&str>) -> Option<Duration> {
-    let reset = rate_limit.and_then(|limit| {
-        limit
-            .split([';', ','])
-            .find_map(|part| part.trim().strip_prefix("t="))
-    });
+    let reset =
+        rate_limit.and_then(|limit| limit.split([';', ',']).find_map(|part| part.trim().strip_prefix("t=")));
     let seconds = reset.or(retry_after)?.trim().parse().ok()?;
     Some(Duration::from_secs(seconds).min(MAX_REQUESTED_DELAY))
 }

@@ -24,22 +24,14 @@ pub struct HubSource {
 
 impl From<ModelName> for HubSource {
     fn from(repository: ModelName) -> Self {
-        Self {
-            repository,
-            revision: DEFAULT_REVISION.to_owned(),
-            gguf: None,
-            folder: None,
-        }
+        Self { repository, revision: DEFAULT_REVISION.to_owned(), gguf: None, folder: None }
     }
 }
 
 impl HubSource {
     /// Whether the text is a URL, with or without its scheme.
     pub fn is_url(text: &str) -> bool {
-        text.contains("://")
-            || text
-                .split_once('/')
-                .is_some_and(|(host, _)| HOSTS.contains(&host))
+        text.contains("://") || text.split_once('/').is_some_and(|(host, _)| HOSTS.contains(&host))
     }
 
     /// Reads `OWNER/MODEL[@REVISION][:QUANTISATION]`, or the URL of a page or file at the public hub or at `endpoint`.
@@ -97,11 +89,7 @@ impl HubSource {
         }
         let mut source = Self::from_name(repository.join("/").trim_end_matches(".git"))?;
         let (is_folder, path) = match rest {
-            [
-                view @ ("tree" | "blob" | "resolve" | "raw" | "commit"),
-                revision,
-                path @ ..,
-            ] => {
+            [view @ ("tree" | "blob" | "resolve" | "raw" | "commit"), revision, path @ ..] => {
                 source.revision = decoded(revision);
                 (*view == "tree", decoded(&path.join("/")))
             }
@@ -152,14 +140,9 @@ impl HubSource {
 
 /// The folder of the model that a linked file or folder belongs to; empty for the top one.
 fn model_folder(path: &str) -> &str {
-    let mut nested = ENCODER_SUBFILES
-        .iter()
-        .map(|(file, _)| *file)
-        .chain(tower::PUBLISHED);
-    let above = nested.find_map(|file| {
-        path.strip_suffix(file)
-            .filter(|rest| rest.is_empty() || rest.ends_with('/'))
-    });
+    let mut nested = ENCODER_SUBFILES.iter().map(|(file, _)| *file).chain(tower::PUBLISHED);
+    let above =
+        nested.find_map(|file| path.strip_suffix(file).filter(|rest| rest.is_empty() || rest.ends_with('/')));
     if let Some(above) = above {
         return above.trim_end_matches('/');
     }
@@ -180,17 +163,14 @@ fn path_at_hub<'a>(url: &'a str, endpoint: &str) -> Option<&'a str> {
     let without_scheme = |url: &'a str| url.split_once("://").map_or(url, |(_, rest)| rest);
     let below = |host: &str| without_scheme(url).strip_prefix(host)?.strip_prefix('/');
     let mirror = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
-    url.strip_prefix(FILE_SYSTEM)
-        .or_else(|| HOSTS.into_iter().chain([mirror]).find_map(below))
+    url.strip_prefix(FILE_SYSTEM).or_else(|| HOSTS.into_iter().chain([mirror]).find_map(below))
 }
 
 /// Undoes percent-encoding.
 fn decoded(text: &str) -> String {
     // These three mean something in a form, but not in a path.
     let form = text.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
-    url::form_urlencoded::parse(form.as_bytes())
-        .map(|(text, _)| text)
-        .collect()
+    url::form_urlencoded::parse(form.as_bytes()).map(|(text, _)| text).collect()
 }
 
 #[cfg(test)]
@@ -212,27 +192,15 @@ mod tests {
             (" https://huggingface.co/o/m/?library=mlx#usage\n", "main", "o/m"),
             ("https://huggingface.co/o/m.git", "main", "o/m"),
             ("https://huggingface.co/o/m/discussions/3", "main", "o/m"),
-            (
-                "https://huggingface.co/o/m/tree/refs%2Fpr%2F2",
-                "refs/pr/2",
-                "o/m",
-            ),
+            ("https://huggingface.co/o/m/tree/refs%2Fpr%2F2", "refs/pr/2", "o/m"),
             ("https://huggingface.co/o/m/tree/main/Q8_0", "main", "o/m-Q8_0"),
             ("huggingface.co/o/m/blob/v2/config.json", "v2", "o/m"),
             ("hf.co/o/m/blob/main/8-bit/config.json", "main", "o/m-8-bit"),
-            (
-                "hf.co/o/m/resolve/main/a/4.5bpw/model.safetensors",
-                "main",
-                "o/m-a-4.5bpw",
-            ),
+            ("hf.co/o/m/resolve/main/a/4.5bpw/model.safetensors", "main", "o/m-a-4.5bpw"),
             ("hf.co/o/m/blob/main/4.5bpw", "main", "o/m-4.5bpw"),
             ("hf.co/o/m/blob/main/LICENSE", "main", "o/m"),
             ("hf.co/o/m/blob/main/1_Pooling/config.json", "main", "o/m"),
-            (
-                "hf.co/o/m/blob/main/a/optiq/optiq_vision.safetensors",
-                "main",
-                "o/m-a",
-            ),
+            ("hf.co/o/m/blob/main/a/optiq/optiq_vision.safetensors", "main", "o/m-a"),
             ("hf://o/m@v2/8-bit", "v2", "o/m-8-bit"),
             ("hf://o/m/x.Q8_0.gguf", "main", "o/m-x.Q8_0"),
             (
@@ -240,11 +208,7 @@ mod tests {
                 "main",
                 "o/m-a-x-Q4_0",
             ),
-            (
-                "https://huggingface.co/o/m?show_file_info=x.Q8_0.gguf",
-                "main",
-                "o/m-x.Q8_0",
-            ),
+            ("https://huggingface.co/o/m?show_file_info=x.Q8_0.gguf", "main", "o/m-x.Q8_0"),
             ("https://mirror.example/hub/o/m", "main", "o/m"),
         ] {
             let source = HubSource::parse(text, MIRROR).unwrap();

@@ -36,15 +36,9 @@ impl Staging {
         }
         let path = partial_folder(models, name);
         fs::create_dir_all(&path).map_err(io_error(&path))?;
-        let staging = Self {
-            _lock: lock(&path, name)?,
-            path,
-        };
+        let staging = Self { _lock: lock(&path, name)?, path };
         let result = pull(&staging);
-        if result
-            .as_ref()
-            .is_err_and(|error| !(is_resumable(error) && staging.has_weights()))
-        {
+        if result.as_ref().is_err_and(|error| !(is_resumable(error) && staging.has_weights())) {
             let _ = fs::remove_dir_all(&staging.path);
         }
         result
@@ -62,14 +56,10 @@ impl Staging {
     }
 
     fn has_weights(&self) -> bool {
-        fs::read_dir(&self.path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|entry| {
-                let name = entry.file_name().to_string_lossy().into_owned();
-                (is_safetensors(&name) || is_gguf(&name)) && length(&entry.path()) > 0
-            })
+        fs::read_dir(&self.path).into_iter().flatten().flatten().any(|entry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            (is_safetensors(&name) || is_gguf(&name)) && length(&entry.path()) > 0
+        })
     }
 }
 

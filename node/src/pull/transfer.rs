@@ -57,9 +57,7 @@ impl Puller {
 
 impl Transfer<'_> {
     fn run(&mut self, name: &ModelName) -> Result<ModelRecord, PullError> {
-        let Self {
-            snapshot, staging, ..
-        } = *self;
+        let Self { snapshot, staging, .. } = *self;
         let is_listed = |name: &str| snapshot.all_files().any(|file| file.remote.name == name);
         staging.retain(is_listed)?;
         let is_weights = |file: &&HubFile| snapshot.is_gguf() || is_safetensors(&file.remote.name);
@@ -93,17 +91,12 @@ impl Transfer<'_> {
             let total = snapshot.bytes().unwrap_or(0);
             // Without a header's figure: Q6_K grows most, from 6.6 to 9 bits.
             let converted = self.check_gguf_header(first)?.unwrap_or(total / 5 * 7);
-            check_disk(
-                &staging.path,
-                self.missing_bytes(&weights).saturating_add(converted),
-            )?;
+            check_disk(&staging.path, self.missing_bytes(&weights).saturating_add(converted))?;
         } else if missing.iter().any(|file| file.remote.size > Some(HEAD_BYTES)) {
             self.check_safetensors_headers(&small, &weights)?;
         }
         for file in missing {
-            snapshot
-                .downloads
-                .fetch(&file.remote, &staging.path, self.progress)?;
+            snapshot.downloads.fetch(&file.remote, &staging.path, self.progress)?;
         }
         if let Some(first) = gguf {
             import::import_gguf(&self.path(first), &staging.path)?;
@@ -137,22 +130,15 @@ impl Transfer<'_> {
     }
 
     fn missing_bytes(&self, files: &[&HubFile]) -> u64 {
-        let missing = |file: &&HubFile| {
-            file.remote
-                .size
-                .unwrap_or(0)
-                .saturating_sub(length(&self.path(file)))
-        };
+        let missing =
+            |file: &&HubFile| file.remote.size.unwrap_or(0).saturating_sub(length(&self.path(file)));
         files.iter().map(missing).fold(0, u64::saturating_add)
     }
 
     fn fetch(&mut self, file: &HubFile) -> Result<(), PullError> {
         match self.reuse(file) {
             true => Ok(()),
-            false => self
-                .snapshot
-                .downloads
-                .fetch(&file.remote, &self.staging.path, self.progress),
+            false => self.snapshot.downloads.fetch(&file.remote, &self.staging.path, self.progress),
         }
     }
 
@@ -182,9 +168,7 @@ impl Transfer<'_> {
     }
 
     fn fetch_start(&mut self, file: &HubFile, bytes: u64) -> Result<(), PullError> {
-        self.snapshot
-            .downloads
-            .fetch_start(&file.remote, &self.staging.path, bytes, self.progress)
+        self.snapshot.downloads.fetch_start(&file.remote, &self.staging.path, bytes, self.progress)
     }
 
     /// Copies a file with the right digest from the store or the hub's cache. A link would let a later pull change it.
@@ -196,11 +180,7 @@ impl Transfer<'_> {
         let to = self.path(file);
         let candidates = stored.iter().chain(&file.cached);
         candidates.filter(|path| length(path) == size).any(|path| {
-            (self.progress)(Progress {
-                file: format!("copying {}", file.remote.name),
-                done: 0,
-                total: size,
-            });
+            (self.progress)(Progress { file: format!("copying {}", file.remote.name), done: 0, total: size });
             checksum.verify(path).is_ok() && fs::copy(path, &to).is_ok()
         })
     }
@@ -209,34 +189,20 @@ impl Transfer<'_> {
     fn origin(&self, small: &[&HubFile], weights: &[&HubFile]) -> Option<String> {
         let mut origin = format!("pomona {}\n", env!("CARGO_PKG_VERSION"));
         for file in small {
-            origin += &format!(
-                "{} {}\n",
-                digest::of_file(&self.path(file)).ok()?,
-                file.remote.name
-            );
+            origin += &format!("{} {}\n", digest::of_file(&self.path(file)).ok()?, file.remote.name);
         }
         for file in weights {
-            origin += &format!(
-                "{} {}\n",
-                file.remote.checksum.as_ref()?.as_str(),
-                file.remote.name
-            );
+            origin += &format!("{} {}\n", file.remote.checksum.as_ref()?.as_str(), file.remote.name);
         }
         Some(origin)
     }
 
     /// The stored model, if it was made of the same files and is still intact.
     fn stored(&mut self, name: &ModelName, origin: &str) -> Option<ModelRecord> {
-        let kept = fs::read_to_string(self.place.join(ORIGIN))
-            .ok()
-            .filter(|kept| kept.starts_with(origin))?;
+        let kept =
+            fs::read_to_string(self.place.join(ORIGIN)).ok().filter(|kept| kept.starts_with(origin))?;
         let folder = ModelFolder::open(&self.place).ok()?;
-        if let Some(head) = self
-            .snapshot
-            .mtp_head
-            .as_ref()
-            .filter(|_| folder.takes_mtp_file())
-        {
+        if let Some(head) = self.snapshot.mtp_head.as_ref().filter(|_| folder.takes_mtp_file()) {
             let checksum = head.remote.checksum.as_ref()?;
             checksum.verify(&self.place.join(mtp::FILE)).ok()?;
         }
@@ -324,10 +290,7 @@ impl Transfer<'_> {
 
 fn stamp(origin: &str, record: &ModelRecord) -> String {
     let digests = &record.digests;
-    format!(
-        "{origin}stored {} {} {}\n",
-        digests.weights, digests.tokenizer, digests.template
-    )
+    format!("{origin}stored {} {} {}\n", digests.weights, digests.tokenizer, digests.template)
 }
 
 /// Length of a safetensors header with its prefix.

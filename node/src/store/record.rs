@@ -58,8 +58,7 @@ impl RecordFile {
     fn write(&self, folder: &Path) -> Result<(), StoreError> {
         let path = folder.join(RECORD);
         let json = serde_json::to_string_pretty(self).map_err(io::Error::from);
-        json.and_then(|json| durable::write(&path, &json))
-            .map_err(StoreError::io(&path))
+        json.and_then(|json| durable::write(&path, &json)).map_err(StoreError::io(&path))
     }
 
     fn describes(&self, folder: &Path, now: &Stamps) -> bool {
@@ -304,11 +303,7 @@ pub(super) mod tests {
         let modified = fs::metadata(&path).unwrap().modified().unwrap();
         let mut bytes = fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
-        let written = if is_in_place {
-            path.clone()
-        } else {
-            folder.join(".new")
-        };
+        let written = if is_in_place { path.clone() } else { folder.join(".new") };
         fs::write(&written, bytes).unwrap();
         let file = fs::File::options().write(true).open(&written).unwrap();
         file.set_modified(modified).unwrap();

@@ -146,21 +146,16 @@ impl Actor {
                 }
             }
         }
-        let has_disk_cache = self
-            .engine
-            .process()
-            .is_some_and(|engine| self.settings.has_disk_cache(engine));
+        let has_disk_cache = self.engine.process().is_some_and(|engine| self.settings.has_disk_cache(engine));
         self.engine.stop(has_disk_cache).await;
         self.kills.forget_run();
     }
 
     fn on_message(&mut self, message: Message) {
         match message {
-            Message::Start {
-                request,
-                events,
-                stop_signal,
-            } => self.start_sequence(*request, events, stop_signal),
+            Message::Start { request, events, stop_signal } => {
+                self.start_sequence(*request, events, stop_signal)
+            }
             Message::Target { generation, models } => {
                 if self.models.set_target(generation, models) {
                     self.sequences.fail_unwanted(&self.models.target());
@@ -207,11 +202,7 @@ impl Actor {
 
     fn set_own_target(&mut self, models: Target, changed: &ModelName) -> bool {
         // No plan will ever decide on a model outside the catalogue.
-        let awaits_plan = self
-            .settings
-            .catalogue()
-            .iter()
-            .any(|listed| listed.name == *changed);
+        let awaits_plan = self.settings.catalogue().iter().any(|listed| listed.name == *changed);
         let is_set = self.models.set_own_target(models, awaits_plan);
         self.reconcile();
         self.publish();
@@ -230,10 +221,7 @@ impl Actor {
         }
         let context = self.status.capacity().context(&request.model);
         // Without an engine the answer is not known yet.
-        let has_disk_cache = self
-            .engine
-            .process()
-            .is_none_or(|engine| self.settings.has_disk_cache(engine));
+        let has_disk_cache = self.engine.process().is_none_or(|engine| self.settings.has_disk_cache(engine));
         let refusal = self
             .models
             .refusal(&request.model)
@@ -249,8 +237,7 @@ impl Actor {
         self.settings.restrict(&mut request);
         let sequence = self.sequences.add(request, events, stop_signal);
         self.kills.on_server_work();
-        self.sequences
-            .submit(sequence, &mut self.models, self.engine.process());
+        self.sequences.submit(sequence, &mut self.models, self.engine.process());
     }
 
     fn on_demand(&mut self, demand: Demand) {
@@ -321,22 +308,12 @@ impl Actor {
         }
         let has_models = self.has_models();
         let is_running_batch = self.status.is_running_batch();
-        self.settings.on_tick(
-            self.engine.process(),
-            &self.shared.machine,
-            is_running_batch,
-            has_models,
-        );
+        self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
         if let Some(engine) = self.engine.process() {
             engine.ask_for_report();
             self.kills.on_engine_alive();
             self.check_server();
-            self.health.on_tick(
-                &mut self.engine,
-                &mut self.sequences,
-                &self.models,
-                &self.settings,
-            );
+            self.health.on_tick(&mut self.engine, &mut self.sequences, &self.models, &self.settings);
         }
         self.sequences.expire_parked(&self.models);
         self.models.forget_outdated_failures();
@@ -359,8 +336,7 @@ impl Actor {
         self.advance_turns();
         let stored = self.models.stored_models();
         if let Some(engine) = self.engine.process() {
-            self.models
-                .follow_drafts(&stored, self.sequences.is_empty(), engine);
+            self.models.follow_drafts(&stored, self.sequences.is_empty(), engine);
         }
         let versions = self.models.stored_versions().borrow().clone();
         self.models.forget_outdated_tests(&versions);
@@ -403,9 +379,7 @@ impl Actor {
         }
         let running = Vec::from_iter(self.sequences.with_engine());
         let machine = &self.shared.machine;
-        let withdrawn = self
-            .models
-            .load_waiting_versions(stored, &running, &self.status, machine, engine);
+        let withdrawn = self.models.load_waiting_versions(stored, &running, &self.status, machine, engine);
         for model in withdrawn {
             self.sequences.resume_parked(&model, &mut self.models, engine);
         }

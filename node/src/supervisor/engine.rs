@@ -187,10 +187,7 @@ impl Engine {
             // An unreadable file changes nothing.
             Ok(_) | Err(_) => return false,
         };
-        tracing::info!(
-            to = lease.as_ref().map(|lease| lease.server.as_str()),
-            "the GPU lease changed"
-        );
+        tracing::info!(to = lease.as_ref().map(|lease| lease.server.as_str()), "the GPU lease changed");
         self.lease = lease;
         self.crashes = Crashes::default();
         self.close();

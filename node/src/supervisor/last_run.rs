@@ -80,11 +80,8 @@ impl LastRun {
         if self.written.as_ref().is_some_and(is_known) {
             return;
         }
-        let running = Running {
-            tally: tally.clone(),
-            began_ms: pomona_clocks::wall_ms(),
-            suspect: suspect.clone(),
-        };
+        let running =
+            Running { tally: tally.clone(), began_ms: pomona_clocks::wall_ms(), suspect: suspect.clone() };
         if let Err(error) = write_json(&self.path, &running) {
             tracing::warn!(%error, "failed to write the engine's run marker");
         }

@@ -39,10 +39,7 @@ pub(crate) struct ProcessTree {
 
 impl MachineNow {
     pub(super) fn new() -> Self {
-        Self {
-            began: Instant::now(),
-            read: Mutex::default(),
-        }
+        Self { began: Instant::now(), read: Mutex::default() }
     }
 
     /// Stores a reading, with the processes that work in the engine's place.

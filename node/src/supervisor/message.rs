@@ -27,7 +27,10 @@ pub(super) enum Message {
     /// A client asks for an unload.
     UnloadAlone(ModelName),
     /// The system killed the engine of an earlier process of this node.
-    KilledBefore { model: ModelName, cause: KillCause },
+    KilledBefore {
+        model: ModelName,
+        cause: KillCause,
+    },
     /// The cause of a kill that is counted already, as the model's `nth`.
     KillExplained {
         model: ModelName,

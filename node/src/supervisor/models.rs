@@ -99,10 +99,7 @@ impl Models {
     /// Follows this node's own target until a coordinator's, which may have the same generation. False before the first
     /// target, and after the end of a lease.
     pub(super) fn set_own_target(&mut self, models: Target, awaits_plan: bool) -> bool {
-        if self
-            .target_generation
-            .is_none_or(|generation| generation == u64::MAX)
-        {
+        if self.target_generation.is_none_or(|generation| generation == u64::MAX) {
             return false;
         }
         self.has_left_plan = true;
@@ -127,9 +124,7 @@ impl Models {
     /// is loaded.
     pub(super) fn advance_turns(&mut self, activity: impl Fn(&ModelName, bool) -> Activity) -> bool {
         let loaded = self.loads.loaded();
-        self.turns.advance(self.started.elapsed(), |model| {
-            activity(model, loaded.contains(model))
-        })
+        self.turns.advance(self.started.elapsed(), |model| activity(model, loaded.contains(model)))
     }
 
     pub(super) fn loaded(&self) -> &BTreeSet<ModelName> {
@@ -170,10 +165,7 @@ impl Models {
         } else {
             "it is not placed on this node"
         };
-        Some(Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail: detail.to_owned(),
-        })
+        Some(Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() })
     }
 
     pub(super) fn name_in_engine(&self, model: &ModelName) -> ModelName {
@@ -257,14 +249,7 @@ impl Models {
         engine: &EngineProcess,
     ) -> bool {
         let is_wanted = self.turns.current().contains(model);
-        self.changes.manage_second(
-            model,
-            stored.get(model),
-            is_wanted,
-            running,
-            &mut self.loads,
-            engine,
-        )
+        self.changes.manage_second(model, stored.get(model), is_wanted, running, &mut self.loads, engine)
     }
 
     /// Advances the versions that wait for their load. Returns the models of those that were withdrawn, which hold no
@@ -279,14 +264,7 @@ impl Models {
     ) -> Vec<ModelName> {
         self.changes.release_withheld(self.turns.current(), &self.loads);
         let room = Room { status, machine };
-        self.changes.load_waiting(
-            stored,
-            self.turns.current(),
-            running,
-            &room,
-            &mut self.loads,
-            engine,
-        )
+        self.changes.load_waiting(stored, self.turns.current(), running, &room, &mut self.loads, engine)
     }
 
     /// Has the store replace the versions whose successors are due.

@@ -95,11 +95,7 @@ impl EngineProcess {
             }
             EngineProgram::None => return Err(std::io::Error::other("no engine is configured")),
         };
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(std::io::Error::other("the engine has no pipes"));
         };
@@ -110,13 +106,7 @@ impl EngineProcess {
         let mut tasks = JoinSet::new();
         tasks.spawn(write_commands(outgoing, stdin, protocol, incoming.downgrade()));
         tasks.spawn(read_events(stdout, incoming));
-        Ok(Self {
-            child,
-            commands,
-            events,
-            mlx_protocol: clearance.mlx_protocol,
-            _tasks: tasks,
-        })
+        Ok(Self { child, commands, events, mlx_protocol: clearance.mlx_protocol, _tasks: tasks })
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
@@ -229,9 +219,7 @@ async fn write_commands(
 fn failure_of(error: WireError) -> Failure {
     match error {
         WireError::Refused { failure, .. } => *failure,
-        other => Failure::Internal {
-            detail: format!("the request cannot be sent to the engine: {other}"),
-        },
+        other => Failure::Internal { detail: format!("the request cannot be sent to the engine: {other}") },
     }
 }
 
@@ -268,9 +256,7 @@ mod tests {
             ..Request::new("m".parse().unwrap())
         });
         let (commands, outgoing) = mpsc::channel(2);
-        commands
-            .try_send(EngineCommand::Start { sequence: 7, request })
-            .unwrap();
+        commands.try_send(EngineCommand::Start { sequence: 7, request }).unwrap();
         commands.try_send(EngineCommand::Report).unwrap();
         drop(commands);
         let (incoming, mut events) = mpsc::channel(1);
@@ -278,10 +264,7 @@ mod tests {
         write_commands(outgoing, &mut pipe, PROTOCOL, incoming.downgrade()).await;
         assert!(matches!(
             events.try_recv(),
-            Ok(EngineEvent::Sequence {
-                sequence: 7,
-                event: GenerationEvent::Failed(_)
-            })
+            Ok(EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(_) })
         ));
         assert_eq!(pipe, pomona_wire::encode(&EngineCommand::Report).unwrap());
     }
@@ -290,26 +273,14 @@ mod tests {
     async fn an_old_engine_refuses_only_requests_with_images() {
         let text = Request::new("m".parse().unwrap());
         let mut with_image = text.clone();
-        with_image.images.push(PromptImage {
-            start: 0,
-            end: 8,
-            width: 64,
-            height: 128,
-            file: [0].into(),
-        });
+        with_image.images.push(PromptImage { start: 0, end: 8, width: 64, height: 128, file: [0].into() });
         for (protocol, is_blind) in [(0, true), (VISION_SINCE - 1, true), (VISION_SINCE, false)] {
-            let clearance = Clearance {
-                mlx_protocol: Some(protocol),
-                ..Clearance::default()
-            };
+            let clearance = Clearance { mlx_protocol: Some(protocol), ..Clearance::default() };
             let program = EngineProgram::Mlx("cat".into());
             let engine = EngineProcess::spawn(&program, ProgressTimeouts::default(), &clearance).unwrap();
             assert_eq!(engine.refusal(&text), None);
             let refusal = engine.refusal(&with_image);
-            assert_eq!(
-                refusal.as_ref().and_then(Failure::update_for_images).is_some(),
-                is_blind
-            );
+            assert_eq!(refusal.as_ref().and_then(Failure::update_for_images).is_some(), is_blind);
         }
     }
 }

@@ -35,8 +35,7 @@ impl Prompts {
     }
 
     pub(super) fn note_answer(&self, request: &Request, accounting: &Accounting) {
-        self.known()
-            .note_answer(request, accounting, self.began.elapsed());
+        self.known().note_answer(request, accounting, self.began.elapsed());
     }
 
     pub(super) fn forget(&self, model: &ModelName) {

@@ -26,11 +26,7 @@ pub(super) enum Tested {
 
 impl SelfTest {
     pub(super) fn new(folder: PathBuf) -> Self {
-        Self {
-            folder,
-            running: JoinSet::new(),
-            latest: None,
-        }
+        Self { folder, running: JoinSet::new(), latest: None }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -50,8 +46,7 @@ impl SelfTest {
         }
         let path = path.clone();
         let saved = Record::read(&self.folder);
-        self.running
-            .spawn(async move { engine_check::check(&path, saved).await });
+        self.running.spawn(async move { engine_check::check(&path, saved).await });
         None
     }
 
@@ -88,10 +83,7 @@ impl SelfTest {
 
 fn log(outcome: &Outcome) {
     match outcome {
-        Outcome::Tested {
-            switched_off,
-            failures,
-        } => {
+        Outcome::Tested { switched_off, failures } => {
             if !switched_off.is_empty() {
                 let paths = FastPath::list(switched_off.iter().copied());
                 tracing::warn!(paths, "fast paths failed the self-test and are switched off");

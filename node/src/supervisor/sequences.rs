@@ -174,10 +174,7 @@ impl Sequences {
             {
                 active.stage_fetch = Some(guard);
             }
-            let request = Box::new(Request {
-                model,
-                ..active.request.clone()
-            });
+            let request = Box::new(Request { model, ..active.request.clone() });
             if engine.send(EngineCommand::Start { sequence, request }) {
                 tracing::debug!(sequence, "submitted to the engine");
                 active.mark_submitted();
@@ -311,9 +308,7 @@ impl Sequences {
                 self.active.remove(&sequence);
             }
             Delivery::Missed => {
-                active
-                    .span
-                    .in_scope(|| tracing::debug!(sequence, "stream given up"));
+                active.span.in_scope(|| tracing::debug!(sequence, "stream given up"));
                 active.disconnect();
                 self.cancel(sequence, engine);
             }
@@ -438,10 +433,7 @@ mod tests {
         for _ in 0..limits::KV_PENDING_TRANSFERS / 2 {
             assert!(sequences.may_fetch_kv(Class::Batch));
             assert_eq!(sequences.refusal(Class::Batch), None);
-            let batch = Request {
-                class: Class::Batch,
-                ..request()
-            };
+            let batch = Request { class: Class::Batch, ..request() };
             let active = add(&mut sequences, batch);
             active.mark_submitted();
             active.kv_fetch = Some(CancellationToken::new().drop_guard());
@@ -463,11 +455,7 @@ mod tests {
     #[tokio::test]
     async fn copies_and_stages_are_background_work_that_ends_with_its_engine() {
         let source = NodeId::from_bits(2);
-        let stage = Stage {
-            first_layer: 0,
-            end_layer: 2,
-            upstream: None,
-        };
+        let stage = Stage { first_layer: 0, end_layer: 2, upstream: None };
         for (task, is_computed) in [(Task::Copy { source }, false), (Task::Stage(stage), true)] {
             let mut sequences = sequences();
             let active = add(&mut sequences, Request { task, ..request() });

@@ -212,8 +212,7 @@ impl Settings {
     fn next_pace(&mut self, machine: &MachineNow, is_running_batch: bool) -> u32 {
         let comfort = self.instructions.borrow().comfort;
         let works = is_running_batch && self.shed_level() < ShedLevel::Pause;
-        self.pacer
-            .look(machine.warmth(), comfort, works, machine.read_at())
+        self.pacer.look(machine.warmth(), comfort, works, machine.read_at())
     }
 
     /// Whether the machine allows tuning now; `None` before its first reading.

@@ -30,10 +30,7 @@ impl EngineStatus {
             stalled_since: None,
             steps_percent: None,
             model_speeds: ModelSpeeds::new(),
-            capacity: NodeCapacity {
-                is_automatic,
-                ..NodeCapacity::default()
-            },
+            capacity: NodeCapacity { is_automatic, ..NodeCapacity::default() },
             configured_kv_bytes,
             is_probed: false,
         }

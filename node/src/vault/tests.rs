@@ -15,10 +15,7 @@ esac
 
 /// Whether the stand-in beside the node's folder has attached something.
 fn is_attached(models: &Path) -> bool {
-    models
-        .ancestors()
-        .nth(2)
-        .is_some_and(|folder| folder.join("attached").exists())
+    models.ancestors().nth(2).is_some_and(|folder| folder.join("attached").exists())
 }
 
 /// Another process writes the program: what a test beside this one starts meanwhile would inherit
@@ -26,10 +23,7 @@ fn is_attached(models: &Path) -> bool {
 fn stand_in(folder: &Path) -> io::Result<PathBuf> {
     let (draft, program) = (folder.join("draft"), folder.join("hdiutil"));
     fs::write(&draft, STAND_IN)?;
-    let written = Command::new("install")
-        .args(["-m", "755"])
-        .args([&draft, &program])
-        .status()?;
+    let written = Command::new("install").args(["-m", "755"]).args([&draft, &program]).status()?;
     assert!(written.success(), "install: {written}");
     Ok(program)
 }
@@ -51,29 +45,15 @@ fn volume_is_created_once_and_absorbs_plaintext_models() -> io::Result<()> {
     vault.open(&key);
     assert!(!vault.begin(), "it is open");
     assert_eq!(vault.state(), State::Open);
-    assert_eq!(
-        fs::read_to_string(node.join("models/org--model/config.json"))?,
-        "{}"
-    );
+    assert_eq!(fs::read_to_string(node.join("models/org--model/config.json"))?, "{}");
     assert!(!node.join(CLEAR).exists());
-    let verbs: Vec<String> = calls()?
-        .lines()
-        .filter_map(|call| call.split(' ').next().map(str::to_owned))
-        .collect();
+    let verbs: Vec<String> =
+        calls()?.lines().filter_map(|call| call.split(' ').next().map(str::to_owned)).collect();
     assert_eq!(verbs, ["create", "attach"]);
     assert!(!calls()?.contains(&key.passphrase()), "the key is an argument");
-    assert_eq!(
-        fs::read_to_string(node.join(IMAGE))?,
-        key.passphrase(),
-        "no line's end"
-    );
+    assert_eq!(fs::read_to_string(node.join(IMAGE))?, key.passphrase(), "no line's end");
     vault.close()?;
-    assert!(
-        calls()?
-            .lines()
-            .last()
-            .is_some_and(|call| call.starts_with("detach -force"))
-    );
+    assert!(calls()?.lines().last().is_some_and(|call| call.starts_with("detach -force")));
 
     assert!(!vault.begin(), "a key that comes afterwards opens it no more");
     vault.open(&key);
@@ -84,10 +64,7 @@ fn volume_is_created_once_and_absorbs_plaintext_models() -> io::Result<()> {
     assert!(other.begin());
     other.open(&StoreKey([8; 32]));
     let failed = other.state();
-    assert!(
-        matches!(&failed, State::Failed(why) if why.contains("Authentication error")),
-        "{failed:?}"
-    );
+    assert!(matches!(&failed, State::Failed(why) if why.contains("Authentication error")), "{failed:?}");
     Ok(())
 }
 
@@ -102,19 +79,13 @@ fn linked_model_disk_is_preserved_and_migrated_into_the_volume() -> io::Result<(
     assert!(!is_mounted(&node.join("models")));
     let program = stand_in(folder.path())?;
     Vault::with(&node, Some(program.clone()), is_attached).close()?;
-    assert!(
-        !folder.path().join("calls").exists(),
-        "nothing is detached that is no volume of ours"
-    );
+    assert!(!folder.path().join("calls").exists(), "nothing is detached that is no volume of ours");
     let vault = Vault::with(&node, Some(program), is_attached);
     assert!(vault.begin());
     vault.open(&StoreKey([7; 32]));
     assert_eq!(vault.state(), State::Open);
     assert!(!fs::symlink_metadata(node.join("models"))?.is_symlink());
-    assert_eq!(
-        fs::read_to_string(node.join("models/org--model/config.json"))?,
-        "{}"
-    );
+    assert_eq!(fs::read_to_string(node.join("models/org--model/config.json"))?, "{}");
     assert_eq!(fs::read_dir(&disk)?.count(), 0);
     assert!(!node.join(CLEAR).exists());
     Ok(())

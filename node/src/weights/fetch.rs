@@ -72,15 +72,11 @@ pub async fn fetch(
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), FetchError> {
     let name = record.name.to_string();
-    let (sessions, manifest) = reach(sources, identity, record)
-        .await
-        .map_err(|why| FetchError::NoSource(name.clone(), why))?;
+    let (sessions, manifest) =
+        reach(sources, identity, record).await.map_err(|why| FetchError::NoSource(name.clone(), why))?;
     let folder = fetch_folder(models, &record.name);
     let (at, listed) = (folder.clone(), manifest.clone());
-    let earlier = record
-        .name
-        .next_version_of()
-        .map(|_| folder_of_name(models, &record.name));
+    let earlier = record.name.next_version_of().map(|_| folder_of_name(models, &record.name));
     let (partial, missing) = blocking(move || {
         if let Some(earlier) = earlier {
             seed(&at, &earlier, &listed)?;
@@ -121,11 +117,7 @@ pub async fn fetch(
     }
     if !job.work().is_done() {
         let none_came = job.fetched_bytes() == total - absent;
-        return Err(if none_came {
-            FetchError::NoSource(name, why)
-        } else {
-            FetchError::Broken(name, why)
-        });
+        return Err(if none_came { FetchError::NoSource(name, why) } else { FetchError::Broken(name, why) });
     }
     let (models, record) = (models.to_owned(), record.clone());
     tokio::task::spawn_blocking(move || settle(&job, &models, &folder, &record))
@@ -149,10 +141,7 @@ fn seed(folder: &Path, earlier: &Path, manifest: &Manifest) -> io::Result<()> {
 fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Result<(), FetchError> {
     // Every chunk was checked against the manifest, so it is not computed again.
     let manifest = Some(job.partial.manifest());
-    let name = record
-        .name
-        .next_version_of()
-        .unwrap_or_else(|| record.name.clone());
+    let name = record.name.next_version_of().unwrap_or_else(|| record.name.clone());
     match write_version(folder, name, manifest, &mut |_| {}) {
         Ok(found) if found.record.digests == record.digests => {
             set_history(folder, found, record.created_s, Vec::new())?;
@@ -297,11 +286,8 @@ impl Job {
         let len = self.partial.len(piece);
         self.pace.admit(len).await;
         let (mut send, mut receive) = session.open().await?;
-        let request = WeightsRequest::Chunk {
-            model: self.record.name.clone(),
-            file: piece.file,
-            chunk: piece.chunk,
-        };
+        let request =
+            WeightsRequest::Chunk { model: self.record.name.clone(), file: piece.file, chunk: piece.chunk };
         send.send(&request).await?;
         send.finish();
         buffer.resize(len, 0);

@@ -28,12 +28,7 @@ impl Partial {
             }
         }
         let open = |path: PathBuf, bytes: u64| -> io::Result<File> {
-            let file = OpenOptions::new()
-                .create(true)
-                .truncate(false)
-                .read(true)
-                .write(true)
-                .open(path)?;
+            let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)?;
             if file.metadata()?.len() != bytes {
                 file.set_len(bytes)?;
             }
@@ -41,10 +36,7 @@ impl Partial {
         };
         let files = manifest.files.iter();
         let files = files.map(|file| open(folder.join(&file.name), file.bytes));
-        Ok(Self {
-            files: files.collect::<io::Result<_>>()?,
-            manifest,
-        })
+        Ok(Self { files: files.collect::<io::Result<_>>()?, manifest })
     }
 
     /// Pieces that are missing or damaged. Reads the files.
@@ -55,10 +47,7 @@ impl Partial {
             // Holes cost no time to skip and would cost much to read.
             let is_new = std::os::unix::fs::MetadataExt::blocks(&file.metadata()?) == 0;
             for (chunk, digest) in wanted.chunks.iter().enumerate() {
-                let piece = Piece {
-                    file: index as u16,
-                    chunk: chunk as u32,
-                };
+                let piece = Piece { file: index as u16, chunk: chunk as u32 };
                 let Some((at, len)) = wanted.range(piece.chunk).filter(|_| !is_new) else {
                     missing.push(piece);
                     continue;
@@ -80,8 +69,7 @@ impl Partial {
     /// Length that a piece must have.
     pub(crate) fn len(&self, piece: Piece) -> usize {
         let file = self.manifest.files.get(usize::from(piece.file));
-        file.and_then(|file| file.range(piece.chunk))
-            .map_or(0, |(_, len)| len)
+        file.and_then(|file| file.range(piece.chunk)).map_or(0, |(_, len)| len)
     }
 
     /// Keeps a piece; `false` when it is not what the manifest says.

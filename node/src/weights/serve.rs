@@ -45,13 +45,7 @@ impl WeightsServer {
         pace: TransferThrottle,
         members: watch::Receiver<Arc<BTreeSet<NodeId>>>,
     ) -> Self {
-        Self {
-            endpoint,
-            store,
-            pace,
-            members,
-            kv: None,
-        }
+        Self { endpoint, store, pace, members, kv: None }
     }
 
     pub(crate) fn with_kv(self, kv: Arc<KvServer>) -> Self {
@@ -162,9 +156,7 @@ impl Responder {
             }
             WeightsRequest::Chunk { model, file, chunk } => {
                 let _slot = self.slots.acquire().await;
-                let bytes = blocking(move || read(&store, &model, file, chunk))
-                    .await
-                    .map_err(nothing)?;
+                let bytes = blocking(move || read(&store, &model, file, chunk)).await.map_err(nothing)?;
                 self.pace.admit(bytes.len()).await;
                 send.send_owned(bytes).await?;
                 send.finish();

@@ -18,10 +18,7 @@ pub(crate) struct Work {
 impl Work {
     /// Everything that is missing, in this order.
     pub(crate) fn new(missing: impl IntoIterator<Item = Piece>) -> Self {
-        Self {
-            todo: missing.into_iter().collect(),
-            under_way: 0,
-        }
+        Self { todo: missing.into_iter().collect(), under_way: 0 }
     }
 
     /// The next piece to fetch; its outcome goes to `arrived` or `failed`.

@@ -230,10 +230,7 @@ impl DecoderConfig {
     /// The same model with or without an MTP head.
     #[must_use]
     pub fn with_mtp_head(&self, has_mtp_head: bool) -> Self {
-        Self {
-            has_mtp_head,
-            ..self.clone()
-        }
+        Self { has_mtp_head, ..self.clone() }
     }
 
     /// The layer of the KV cache with the keys and values of an MTP head.
@@ -271,9 +268,7 @@ impl DecoderConfig {
         KeysAndValues {
             heads,
             dim,
-            layer: shared
-                .filter(|_| (own..self.num_hidden_layers).contains(&layer))
-                .unwrap_or(layer),
+            layer: shared.filter(|_| (own..self.num_hidden_layers).contains(&layer)).unwrap_or(layer),
         }
     }
 
@@ -293,11 +288,7 @@ impl DecoderConfig {
             let kept = self.keys_and_values(layer);
             if kept.layer == layer && self.layer_kind(layer).attends() {
                 // A latent serves as key and as value.
-                let arrays = if self.layer_kind(layer).latent().is_some() {
-                    1
-                } else {
-                    2
-                };
+                let arrays = if self.layer_kind(layer).latent().is_some() { 1 } else { 2 };
                 numbers += arrays * u64::from(kept.heads) * u64::from(kept.dim);
             }
         }
@@ -334,10 +325,7 @@ mod tests {
             with(&format!(r#","max_position_embeddings":32768{extra}"#)).map(|config| config.context)
         };
         assert_eq!(context(r#","sliding_window":4096"#)?, 4096);
-        assert_eq!(
-            context(r#","sliding_window":4096,"use_sliding_window":false"#)?,
-            32768
-        );
+        assert_eq!(context(r#","sliding_window":4096,"use_sliding_window":false"#)?, 32768);
         assert_eq!(context(r#","sliding_window":null"#)?, 32768);
         assert_eq!(context(r#","sliding_window":131072"#)?, 32768);
         // Qwen's files name a window that is off unless they say otherwise.
@@ -352,10 +340,7 @@ mod tests {
             "eos_token_id":1,"hidden_size":2560,"intermediate_size":10240,"num_hidden_layers":34,"sliding_window":1024,
             "rope_scaling":{"factor":8.0,"rope_type":"linear"}}}"#;
         let config = DecoderConfig::parse(json.as_bytes())?;
-        assert_eq!(
-            (config.num_attention_heads, config.head_dim, config.context),
-            (8, 256, 131_072)
-        );
+        assert_eq!((config.num_attention_heads, config.head_dim, config.context), (8, 256, 131_072));
         assert_eq!(config.eos_token_ids, [1, 106]);
         let window = config.window().ok_or("no window")?;
         assert_eq!((window.tokens, window.rope_theta), (1024, Some(10_000.0)));
@@ -367,22 +352,13 @@ mod tests {
     #[test]
     fn each_layer_has_the_kind_that_its_family_names() -> Result<(), String> {
         let conv = with(r#","model_type":"lfm2","conv_L_cache":3,"full_attn_idxs":[0]"#)?;
-        assert_eq!(
-            conv.layer_kinds,
-            [LayerKind::FullAttention, LayerKind::Conv { kernel: 3 }]
-        );
+        assert_eq!(conv.layer_kinds, [LayerKind::FullAttention, LayerKind::Conv { kernel: 3 }]);
         let delta = with(
             r#","model_type":"qwen3_5","full_attention_interval":2,"linear_num_key_heads":1,"linear_num_value_heads":2,
             "linear_key_head_dim":8,"linear_value_head_dim":8,"linear_conv_kernel_dim":4"#,
         )?;
-        assert!(matches!(
-            delta.layer_kinds[..],
-            [LayerKind::Delta(_), LayerKind::FullAttention]
-        ));
-        assert_eq!(
-            delta.layer_kind(delta.mtp_attention_layer()),
-            LayerKind::FullAttention
-        );
+        assert!(matches!(delta.layer_kinds[..], [LayerKind::Delta(_), LayerKind::FullAttention]));
+        assert_eq!(delta.layer_kind(delta.mtp_attention_layer()), LayerKind::FullAttention);
         assert_eq!(with("")?.layer_kinds, [LayerKind::FullAttention; 2]);
         Ok(())
     }
@@ -393,20 +369,14 @@ mod tests {
             (r#","num_key_value_heads":3"#, "multiple"),
             (r#","head_dim":7"#, "odd"),
             (r#","quantization":{"group_size":32,"bits":7}"#, "7 bits"),
-            (
-                r#","rope_scaling":{"rope_type":"longrope","factor":2}"#,
-                "longrope",
-            ),
+            (r#","rope_scaling":{"rope_type":"longrope","factor":2}"#, "longrope"),
             (r#","rope_scaling":{"rope_type":"yarn"}"#, "factor"),
             (r#","model_type":"qwen9""#, "qwen9"),
             (
                 r#","model_type":"gpt_oss","sliding_window":8,"layer_types":["full_attention"]"#,
                 "1 layers of 2",
             ),
-            (
-                r#","model_type":"gpt_oss","sliding_window":8,"layer_types":["a","b"]"#,
-                "`a`",
-            ),
+            (r#","model_type":"gpt_oss","sliding_window":8,"layer_types":["a","b"]"#, "`a`"),
             (
                 r#","model_type":"qwen3","layer_types":["full_attention","mamba"]"#,
                 "`mamba`: this family has `full_attention`",
@@ -415,10 +385,7 @@ mod tests {
             (r#","rope_scaling":{"rope_type":"linear","factor":0}"#, "factor"),
             (r#","sliding_window":0"#, "max_position_embeddings"),
             (r#","model_type":"qwen3_moe""#, "num_experts"),
-            (
-                r#","model_type":"qwen3_moe","num_experts":8,"num_experts_per_tok":9"#,
-                "num_experts_per_tok",
-            ),
+            (r#","model_type":"qwen3_moe","num_experts":8,"num_experts_per_tok":9"#, "num_experts_per_tok"),
             (r#","max_position_embeddings":0"#, "max_position_embeddings"),
         ] {
             assert!(with(extra).is_err_and(|error| error.contains(word)), "{extra}");

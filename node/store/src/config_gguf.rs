@@ -99,10 +99,7 @@ impl Metadata<'_> {
             "gemma3" => self.add_gemma3_fields(&mut config, dimensions),
             _ => {}
         }
-        if let Some(window) = self
-            .optional("attention.sliding_window")
-            .filter(|window| *window > 0.0)
-        {
+        if let Some(window) = self.optional("attention.sliding_window").filter(|window| *window > 0.0) {
             config["sliding_window"] = json!(window as u64);
         }
         // Ollama's files of multimodal Gemma 3 do not say that their positions are divided by 8.
@@ -132,10 +129,9 @@ impl Metadata<'_> {
     fn in_range(&self, key: &str, count: f64) -> Result<u64, String> {
         match (1.0..=MAX_COUNT).contains(&count) {
             true => Ok(count as u64),
-            false => Err(format!(
-                "metadata `{}.{key}` is {count}, expected 1 to {MAX_COUNT}",
-                self.architecture
-            )),
+            false => {
+                Err(format!("metadata `{}.{key}` is {count}, expected 1 to {MAX_COUNT}", self.architecture))
+            }
         }
     }
 
@@ -200,9 +196,7 @@ impl Metadata<'_> {
     /// Builds `rope_parameters`. `usual` is the type of a scaling that has only a factor.
     pub(crate) fn rope(&self, usual: Option<&str>) -> Result<Value, String> {
         let mut rope = json!({ "rope_type": "default", "rope_theta": self.required("rope.freq_base")? });
-        let named = self
-            .gguf
-            .text(&format!("{}.rope.scaling.type", self.architecture));
+        let named = self.gguf.text(&format!("{}.rope.scaling.type", self.architecture));
         if named.or(usual) != Some("yarn") {
             if let Some(factor) = linear_scaling(self.gguf, self.architecture)? {
                 rope["rope_type"] = json!("linear");
@@ -210,10 +204,7 @@ impl Metadata<'_> {
             }
             return Ok(rope);
         }
-        let Some(factor) = self
-            .optional("rope.scaling.factor")
-            .filter(|factor| *factor > 0.0)
-        else {
+        let Some(factor) = self.optional("rope.scaling.factor").filter(|factor| *factor > 0.0) else {
             return Ok(rope);
         };
         let original = self.optional("rope.scaling.original_context_length");
@@ -257,26 +248,16 @@ impl Metadata<'_> {
     pub(crate) fn check_keys(&self, own_keys: &[&str]) -> Result<(), String> {
         let architecture = self.architecture;
         // Text does not need the towers.
-        let is_of_tower = |rest: &str| {
-            ["vision.", "audio.", "mm."]
-                .iter()
-                .any(|tower| rest.starts_with(tower))
-        };
+        let is_of_tower =
+            |rest: &str| ["vision.", "audio.", "mm."].iter().any(|tower| rest.starts_with(tower));
         let is_off = |rest: &str| {
             let neutral = NEUTRAL_VALUES.iter().find(|(key, _)| *key == rest);
-            neutral
-                .zip(self.optional(rest))
-                .is_some_and(|((_, off), value)| off.contains(&value))
+            neutral.zip(self.optional(rest)).is_some_and(|((_, off), value)| off.contains(&value))
         };
         let known = |key: &String| {
-            key.strip_prefix(architecture)
-                .and_then(|rest| rest.strip_prefix('.'))
-                .is_none_or(|rest| {
-                    KNOWN_KEYS.contains(&rest)
-                        || own_keys.contains(&rest)
-                        || is_of_tower(rest)
-                        || is_off(rest)
-                })
+            key.strip_prefix(architecture).and_then(|rest| rest.strip_prefix('.')).is_none_or(|rest| {
+                KNOWN_KEYS.contains(&rest) || own_keys.contains(&rest) || is_of_tower(rest) || is_off(rest)
+            })
         };
         if let Some(unknown) = self.gguf.meta.keys().find(|key| !known(key)) {
             return Err(format!(
@@ -327,9 +308,7 @@ impl Metadata<'_> {
         let architecture = self.architecture;
         let heads = self.required("attention.head_count")?;
         let hidden = self.required("embedding_length")?;
-        let head_dim = self
-            .optional("attention.key_length")
-            .unwrap_or(hidden / heads.max(1.0));
+        let head_dim = self.optional("attention.key_length").unwrap_or(hidden / heads.max(1.0));
         for key in ["attention.value_length", "rope.dimension_count"] {
             if let Some(other) = self.optional(key).filter(|value| *value != head_dim) {
                 return Err(format!(
@@ -337,21 +316,13 @@ impl Metadata<'_> {
                 ));
             }
         }
-        Ok(Dimensions {
-            hidden,
-            heads,
-            head_dim,
-        })
+        Ok(Dimensions { hidden, heads, head_dim })
     }
 
     /// Builds the fields that every architecture has.
     fn common_fields(&self, dimensions: Dimensions, vocab: u64) -> Result<Value, String> {
         let architecture = self.architecture;
-        let Dimensions {
-            hidden,
-            heads,
-            head_dim,
-        } = dimensions;
+        let Dimensions { hidden, heads, head_dim } = dimensions;
         let context = self.required("context_length")?;
         Ok(json!({
             "architectures": [match architecture {
@@ -396,24 +367,17 @@ impl Metadata<'_> {
     }
 
     fn add_gemma3_fields(&self, config: &mut Value, dimensions: Dimensions) {
-        let Dimensions {
-            hidden,
-            heads,
-            head_dim,
-        } = dimensions;
+        let Dimensions { hidden, heads, head_dim } = dimensions;
         config["hidden_activation"] = json!("gelu_pytorch_tanh");
         // Files do not say that Gemma 3 27B scales by hidden size / heads, and the others by the width of a head.
         let is_largest = hidden > 5000.0;
         let scalar = if is_largest { hidden / heads } else { head_dim };
         // transformers refuses a float here.
         config["query_pre_attn_scalar"] = json!(scalar as u32);
-        let theta = self
-            .optional("rope.freq_base")
-            .or_else(|| self.optional("rope.global.freq_base"));
+        let theta = self.optional("rope.freq_base").or_else(|| self.optional("rope.global.freq_base"));
         config["rope_theta"] = json!(theta.unwrap_or(1e6));
-        let local_theta = self
-            .optional("rope.freq_base_swa")
-            .or_else(|| self.optional("rope.local.freq_base"));
+        let local_theta =
+            self.optional("rope.freq_base_swa").or_else(|| self.optional("rope.local.freq_base"));
         config["rope_local_base_freq"] = json!(local_theta.unwrap_or(1e4));
         if let Some(pattern) = self.optional("attention.sliding_window_pattern") {
             config["sliding_window_pattern"] = json!(pattern as u64);
@@ -430,9 +394,7 @@ fn linear_scaling(gguf: &Gguf, architecture: &str) -> Result<Option<f64>, String
         Some("none") => Ok(None),
         // Without a type it is this one.
         None | Some("linear") => Ok(factor.filter(|factor| *factor != 0.0 && *factor != 1.0)),
-        Some(other) => Err(format!(
-            "rope scaling of type `{other}` is not supported for this architecture"
-        )),
+        Some(other) => Err(format!("rope scaling of type `{other}` is not supported for this architecture")),
     }
 }
 
@@ -466,13 +428,7 @@ mod tests {
         let epsilon = format!("{architecture}.attention.layer_norm_rms_epsilon");
         meta.insert(epsilon, MetaValue::Float(1e-5));
         meta.insert(key.to_owned(), value);
-        let embedding = GgufTensor {
-            kind: GgufType::F32,
-            shape: vec![3, 64],
-            file: 0,
-            offset: 0,
-            bytes: 0,
-        };
+        let embedding = GgufTensor { kind: GgufType::F32, shape: vec![3, 64], file: 0, offset: 0, bytes: 0 };
         let tensors = BTreeMap::from([("token_embd.weight".to_owned(), embedding)]);
         let gguf = &Gguf::of(meta, tensors);
         Metadata { gguf, architecture }.config()
@@ -482,24 +438,12 @@ mod tests {
     fn gguf_architectures_are_distinguished() -> Result<(), String> {
         let experts = with("qwen3moe.expert_count", MetaValue::Int(8))?;
         assert_eq!(experts["model_type"], "qwen3_moe");
-        assert_eq!(
-            (&experts["num_experts"], &experts["num_experts_per_tok"]),
-            (&json!(8), &json!(2))
-        );
+        assert_eq!((&experts["num_experts"], &experts["num_experts_per_tok"]), (&json!(8), &json!(2)));
         let dense = with("qwen2.rope.freq_base", MetaValue::Float(1e6))?;
-        assert_eq!(
-            (&dense["model_type"], &dense["rope_theta"]),
-            (&json!("qwen2"), &json!(1e6))
-        );
-        assert_eq!(
-            (&dense["rope_traditional"], &dense["num_experts"]),
-            (&json!(false), &Value::Null)
-        );
+        assert_eq!((&dense["model_type"], &dense["rope_theta"]), (&json!("qwen2"), &json!(1e6)));
+        assert_eq!((&dense["rope_traditional"], &dense["num_experts"]), (&json!(false), &Value::Null));
         let gemma = with("gemma3.attention.sliding_window", MetaValue::Int(512))?;
-        assert_eq!(
-            (&gemma["model_type"], &gemma["sliding_window"]),
-            (&json!("gemma3_text"), &json!(512))
-        );
+        assert_eq!((&gemma["model_type"], &gemma["sliding_window"]), (&json!("gemma3_text"), &json!(512)));
         assert_eq!(gemma["query_pre_attn_scalar"], json!(16));
         Ok(())
     }
@@ -513,29 +457,14 @@ mod tests {
             Ok(json!({ "rope_type": "linear", "factor": 4.0 }))
         );
         let window = with("llama.attention.sliding_window", MetaValue::Int(4096));
-        assert_eq!(
-            window.map(|config| config["sliding_window"].clone()),
-            Ok(json!(4096))
-        );
+        assert_eq!(window.map(|config| config["sliding_window"].clone()), Ok(json!(4096)));
         for (key, value, word) in [
             ("llama.rope.scaling.type", text("yarn"), "`yarn`"),
-            (
-                "llama.attention.scale",
-                MetaValue::Float(0.5),
-                "`llama.attention.scale`",
-            ),
+            ("llama.attention.scale", MetaValue::Float(0.5), "`llama.attention.scale`"),
             ("llama.expert_count", MetaValue::Int(8), "experts"),
-            (
-                "llama.rope.dimension_count",
-                MetaValue::Int(8),
-                "rope.dimension_count",
-            ),
+            ("llama.rope.dimension_count", MetaValue::Int(8), "rope.dimension_count"),
             ("llama.attention.causal", MetaValue::Int(0), "embedding model"),
-            (
-                "tokenizer.ggml.tokens",
-                MetaValue::Texts(vec![String::new(); 4]),
-                "4 tokens and the model 3",
-            ),
+            ("tokenizer.ggml.tokens", MetaValue::Texts(vec![String::new(); 4]), "4 tokens and the model 3"),
         ] {
             assert!(with(key, value).is_err_and(|why| why.contains(word)), "{key}");
         }

@@ -95,9 +95,7 @@ fn parse_json(json: &Value, bytes: &[u8]) -> Result<(DecoderConfig, Option<Encod
     // A Gemma that was stored as a chat model stays one.
     let family = Family::of(json).filter(|family| has_section || *family != Family::EmbeddingGemma);
     let (mut config, blocks) = match family {
-        Some(family) => family
-            .resolve(json)
-            .map(|(config, blocks)| (config, Some(blocks)))?,
+        Some(family) => family.resolve(json).map(|(config, blocks)| (config, Some(blocks)))?,
         None => (DecoderConfig::parse(bytes)?, None),
     };
     let section = match json.get(SECTION) {
@@ -149,10 +147,7 @@ fn encoder_of(
     if widths.any(|width| !(1..=MAX_DENSE_WIDTH).contains(&width)) {
         return Err("out_features of a module `Dense` is out of range".into());
     }
-    let width = section
-        .dense
-        .last()
-        .map_or(config.hidden_size, |layer| layer.width);
+    let width = section.dense.last().map_or(config.hidden_size, |layer| layer.width);
     let spec = EncoderSpec {
         task: match is_reranker {
             true => ModelTask::Rerank,
@@ -217,14 +212,10 @@ fn is_reranker(json: &Value) -> Result<bool, String> {
             let labels = json["id2label"].as_object().map(|labels| labels.len() as u64);
             match labels.or(json["num_labels"].as_u64()).unwrap_or(2) {
                 1 => Ok(true),
-                labels => Err(format!(
-                    "it classifies into {labels} labels, and a reranker has one"
-                )),
+                labels => Err(format!("it classifies into {labels} labels, and a reranker has one")),
             }
         }
-        Some(_) => Err(format!(
-            "architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}"
-        )),
+        Some(_) => Err(format!("architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}")),
     }
 }
 
@@ -246,19 +237,13 @@ fn class_name(path: &str) -> &str {
 }
 
 fn check_limits(spec: &EncoderSpec) -> Result<(), String> {
-    let EncoderSpec {
-        width, max_tokens, ..
-    } = *spec;
+    let EncoderSpec { width, max_tokens, .. } = *spec;
     if width > limits::VECTOR_WIDTH {
         let most = limits::VECTOR_WIDTH;
-        return Err(format!(
-            "its vectors have {width} numbers, and the limit is {most}"
-        ));
+        return Err(format!("its vectors have {width} numbers, and the limit is {most}"));
     }
     if max_tokens < MIN_TOKENS {
-        return Err(format!(
-            "its longest input has {max_tokens} tokens, expected {MIN_TOKENS} or more"
-        ));
+        return Err(format!("its longest input has {max_tokens} tokens, expected {MIN_TOKENS} or more"));
     }
     Ok(())
 }

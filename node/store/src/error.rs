@@ -25,9 +25,6 @@ impl StoreError {
     }
 
     pub fn invalid(path: &Path, problem: impl Into<String>) -> StoreError {
-        StoreError::Invalid {
-            path: path.to_owned(),
-            problem: problem.into(),
-        }
+        StoreError::Invalid { path: path.to_owned(), problem: problem.into() }
     }
 }

@@ -49,11 +49,7 @@ impl ModelFolder {
     /// # Errors
     /// What is missing, unreadable, or contradicts something else.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        Self::with_config(
-            path,
-            &read_config(&path.join("config.json"), JSON_LIMIT)?,
-            tensor_files,
-        )
+        Self::with_config(path, &read_config(&path.join("config.json"), JSON_LIMIT)?, tensor_files)
     }
 
     pub(crate) fn with_config(
@@ -84,14 +80,7 @@ impl ModelFolder {
             path: file.path,
         };
         let files = files.into_iter().map(of_text).collect();
-        Ok(Self {
-            path: path.to_owned(),
-            config,
-            encoder,
-            files,
-            mtp_head_bytes,
-            mtp_head_file,
-        })
+        Ok(Self { path: path.to_owned(), config, encoder, files, mtp_head_bytes, mtp_head_file })
     }
 
     /// Whether it can use an MTP head, and has none among its weights.
@@ -125,9 +114,7 @@ impl ModelFolder {
     /// Element type of a tensor, as safetensors spells it.
     pub fn dtype(&self, tensor: &str) -> Option<&str> {
         let mut files = self.files.iter();
-        files
-            .find_map(|file| file.tensors.get(tensor))
-            .map(|tensor| tensor.dtype.as_str())
+        files.find_map(|file| file.tensors.get(tensor)).map(|tensor| tensor.dtype.as_str())
     }
 
     /// All tensors with their names.
@@ -149,19 +136,12 @@ impl ModelFolder {
                 tensor.bytes * 8 / u64::from(packing.map_or(32, |packing| packing.bits))
             }
             "F32" => tensor.bytes / 4,
-            _ if [".scales", ".biases", "_scales"]
-                .iter()
-                .any(|part| name.ends_with(part)) =>
-            {
-                0
-            }
+            _ if [".scales", ".biases", "_scales"].iter().any(|part| name.ends_with(part)) => 0,
             // Experts of gpt-oss as their makers save them, two numbers a byte.
             _ if name.ends_with("_blocks") => tensor.bytes * 2,
             _ => tensor.bytes / 2,
         };
-        self.tensors()
-            .map(|(name, tensor)| 4 * numbers(name, tensor))
-            .sum()
+        self.tensors().map(|(name, tensor)| 4 * numbers(name, tensor)).sum()
     }
 
     /// The record of this folder for the catalogue; reads every byte once for the digest.
@@ -213,15 +193,10 @@ pub(crate) fn published_tensor_files(folder: &Path) -> Result<Vec<TensorFile>, S
     if !index.exists() {
         return tensor_files(folder);
     }
-    let names: Vec<&str> = paths
-        .iter()
-        .filter_map(|path| path.file_name()?.to_str())
-        .collect();
+    let names: Vec<&str> = paths.iter().filter_map(|path| path.file_name()?.to_str()).collect();
     let leftovers = leftovers::leftover_shards(&read_limited(&index, JSON_LIMIT)?, &names, |name| {
         let path = folder.join(name);
-        File::open(&path)
-            .and_then(header::tensor_names)
-            .map_err(StoreError::io(&path))
+        File::open(&path).and_then(header::tensor_names).map_err(StoreError::io(&path))
     })?;
     let is_kept = |path: &&PathBuf| !leftovers.iter().any(|name| path.ends_with(name));
     paths.iter().filter(is_kept).cloned().map(tensor_file).collect()

@@ -117,26 +117,11 @@ mod tests {
         assert!(sampling_defaults(folder.path())?.is_empty());
         assert!(sampling_defaults(&folder.path().join("gone")).is_err());
         for (file, expected) in [
-            (
-                r#"{"do_sample":true,"top_k":20,"top_p":0.95}"#,
-                json!({ "top_k": 20.0, "top_p": 0.95 }),
-            ),
-            (
-                r#"{"do_sample":false,"temperature":0.7}"#,
-                json!({ "temperature": 0.0 }),
-            ),
-            (
-                r#"{"temperature":9,"top_p":0,"top_k":-1,"min_p":0.5}"#,
-                json!({ "min_p": 0.5 }),
-            ),
-            (
-                r#"{"temperature":"hot","top_p":[1],"top_k":2.5,"min_p":null}"#,
-                json!({}),
-            ),
-            (
-                "\u{feff}{\"temperature\":NaN,\"top_p\":-Infinity,\"top_k\":3.0}",
-                json!({ "top_k": 3.0 }),
-            ),
+            (r#"{"do_sample":true,"top_k":20,"top_p":0.95}"#, json!({ "top_k": 20.0, "top_p": 0.95 })),
+            (r#"{"do_sample":false,"temperature":0.7}"#, json!({ "temperature": 0.0 })),
+            (r#"{"temperature":9,"top_p":0,"top_k":-1,"min_p":0.5}"#, json!({ "min_p": 0.5 })),
+            (r#"{"temperature":"hot","top_p":[1],"top_k":2.5,"min_p":null}"#, json!({})),
+            ("\u{feff}{\"temperature\":NaN,\"top_p\":-Infinity,\"top_k\":3.0}", json!({ "top_k": 3.0 })),
             ("[1]", json!({})),
             ("{", json!({})),
             ("", json!({})),
@@ -154,10 +139,7 @@ mod tests {
         std::fs::write(folder.path().join("config.json"), config.to_string())?;
         let family = sampling_defaults(folder.path())?;
         let recommended = FamilySampling::recognize(&family).map(FamilySampling::values);
-        assert_eq!(
-            json!(recommended),
-            json!({ "temperature": 0.6, "top_p": 0.95, "top_k": 20.0 })
-        );
+        assert_eq!(json!(recommended), json!({ "temperature": 0.6, "top_p": 0.95, "top_k": 20.0 }));
         for (file, expected) in [
             (r#"{"eos_token_id":1,"do_sample":true}"#, json!(family)),
             (r#"{"top_k":"many"}"#, json!(family)),
@@ -176,11 +158,7 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let small = json!({ "model_type": "mistral", "vocab_size": 131_072, "intermediate_size": 32_768 });
         for (config, template, temperature) in [
-            (
-                json!({ "model_type": "mistral3", "text_config": small }),
-                "",
-                Some(0.15),
-            ),
+            (json!({ "model_type": "mistral3", "text_config": small }), "", Some(0.15)),
             (json!({ "model_type": "qwen3" }), "<think>", Some(0.6)),
             (json!({ "model_type": "qwen3_next" }), "", Some(0.7)),
             (json!({ "model_type": "qwen3_5_moe" }), "", Some(0.6)),
@@ -190,26 +168,15 @@ mod tests {
             (json!({ "model_type": "glm4_moe" }), "", Some(0.6)),
             (json!({ "model_type": "minimax_m2" }), "", Some(1.0)),
             (json!({ "model_type": "lfm2" }), "", Some(0.3)),
-            (
-                json!({ "model_type": "llama", "vocab_size": 128_256 }),
-                "",
-                Some(0.6),
-            ),
+            (json!({ "model_type": "llama", "vocab_size": 128_256 }), "", Some(0.6)),
             (json!({ "model_type": "llama", "vocab_size": 49_152 }), "", None),
             (json!({ "model_type": "bert" }), "", None),
             (json!([1]), "", None),
         ] {
             std::fs::write(folder.path().join("config.json"), config.to_string())?;
             let tokenizer_config = json!({ "chat_template": template });
-            std::fs::write(
-                folder.path().join("tokenizer_config.json"),
-                tokenizer_config.to_string(),
-            )?;
-            assert_eq!(
-                sampling_defaults(folder.path())?.get("temperature"),
-                temperature,
-                "{config}"
-            );
+            std::fs::write(folder.path().join("tokenizer_config.json"), tokenizer_config.to_string())?;
+            assert_eq!(sampling_defaults(folder.path())?.get("temperature"), temperature, "{config}");
         }
         Ok(())
     }

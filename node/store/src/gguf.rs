@@ -80,24 +80,14 @@ impl Gguf {
     /// A header without a file.
     #[cfg(test)]
     pub(crate) fn of(meta: BTreeMap<String, MetaValue>, tensors: BTreeMap<String, GgufTensor>) -> Self {
-        Self {
-            path: PathBuf::from("x.gguf"),
-            files: Vec::new(),
-            meta,
-            tensors,
-        }
+        Self { path: PathBuf::from("x.gguf"), files: Vec::new(), meta, tensors }
     }
 
     /// Reads the header from the first bytes of a file; `None` if it is longer. Tensor data cannot be read from it.
     pub(crate) fn of_head(head: &[u8], file_len: u64) -> Result<Option<Self>, String> {
         let mut reader = Reader::new(head);
         match parse(&mut reader, file_len) {
-            Ok((meta, tensors)) => Ok(Some(Self {
-                path: PathBuf::new(),
-                files: Vec::new(),
-                meta,
-                tensors,
-            })),
+            Ok((meta, tensors)) => Ok(Some(Self { path: PathBuf::new(), files: Vec::new(), meta, tensors })),
             Err(_) if reader.has_ended && (head.len() as u64) < file_len => Ok(None),
             Err(problem) => Err(problem),
         }
@@ -110,12 +100,7 @@ impl Gguf {
         let mut reader = Reader::new(BufReader::with_capacity(1 << 16, file));
         let (meta, tensors) =
             parse(&mut reader, file_len).map_err(|problem| StoreError::invalid(path, problem))?;
-        Ok(Self {
-            path: path.to_owned(),
-            files: vec![path.to_owned()],
-            meta,
-            tensors,
-        })
+        Ok(Self { path: path.to_owned(), files: vec![path.to_owned()], meta, tensors })
     }
 
     /// Reads the bytes of a tensor.
@@ -130,8 +115,7 @@ impl Gguf {
     pub(crate) fn data_in(&self, tensor: &GgufTensor, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
         let path = &self.files[tensor.file];
         let mut file = File::open(path).map_err(StoreError::io(path))?;
-        file.seek(SeekFrom::Start(tensor.offset + range.start))
-            .map_err(StoreError::io(path))?;
+        file.seek(SeekFrom::Start(tensor.offset + range.start)).map_err(StoreError::io(path))?;
         let mut bytes = vec![0; (range.end - range.start) as usize];
         file.read_exact(&mut bytes).map_err(StoreError::io(path))?;
         Ok(bytes)
@@ -173,19 +157,13 @@ struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     fn new(inner: R) -> Self {
-        Self {
-            inner,
-            at: 0,
-            has_ended: false,
-        }
+        Self { inner, at: 0, has_ended: false }
     }
 
     fn fill(&mut self, bytes: &mut [u8], what: &str) -> Result<(), String> {
         if self.inner.read_exact(bytes).is_err() {
             self.has_ended = true;
-            return Err(format!(
-                "truncated: the file ends inside {what}; download it again"
-            ));
+            return Err(format!("truncated: the file ends inside {what}; download it again"));
         }
         self.at += bytes.len() as u64;
         Ok(())
@@ -240,10 +218,7 @@ impl<R: Read> Reader<R> {
                 let item = self.u32()?;
                 let count = self.count("items in an array", MAX_ARRAY_ITEMS)?;
                 if item == 8 {
-                    return (0..count)
-                        .map(|_| self.text())
-                        .collect::<Result<_, _>>()
-                        .map(MetaValue::Texts);
+                    return (0..count).map(|_| self.text()).collect::<Result<_, _>>().map(MetaValue::Texts);
                 }
                 let mut numbers = Vec::new();
                 for _ in 0..count {
@@ -317,10 +292,8 @@ fn tensor_info(reader: &mut Reader<impl Read>) -> Result<GgufTensor, String> {
     let kind = GgufType::from_code(reader.u32()?)?;
     let offset = u64::from_le_bytes(reader.bytes()?);
     let (numbers, bytes) = kind.block();
-    let total = shape
-        .iter()
-        .try_fold(1u64, |product, dim| product.checked_mul(*dim))
-        .ok_or("size overflows")?;
+    let total =
+        shape.iter().try_fold(1u64, |product, dim| product.checked_mul(*dim)).ok_or("size overflows")?;
     if shape.last().is_none_or(|row| row % numbers != 0) {
         return Err(format!("rows are not a multiple of {numbers}"));
     }

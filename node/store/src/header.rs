@@ -125,12 +125,8 @@ fn tensor(value: &Value, data_offset: u64) -> Result<(TensorInfo, u64, u64), Str
     if end.checked_sub(start) != Some(bytes) {
         return Err(format!("offsets {start} to {end} do not hold {bytes} bytes"));
     }
-    let info = TensorInfo {
-        dtype: dtype.to_owned(),
-        shape,
-        offset: data_offset.saturating_add(start),
-        bytes,
-    };
+    let info =
+        TensorInfo { dtype: dtype.to_owned(), shape, offset: data_offset.saturating_add(start), bytes };
     Ok((info, start, end))
 }
 
@@ -141,41 +137,17 @@ mod tests {
     #[test]
     fn invalid_offsets_are_rejected() {
         for (header, data, word) in [
-            (
-                r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[0,8]}}"#,
-                7,
-                "truncated",
-            ),
-            (
-                r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[0,9]}}"#,
-                9,
-                "do not hold",
-            ),
-            (
-                r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[8,16]}}"#,
-                16,
-                "expected 0",
-            ),
-            (
-                r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[8,0]}}"#,
-                8,
-                "do not hold",
-            ),
+            (r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[0,8]}}"#, 7, "truncated"),
+            (r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[0,9]}}"#, 9, "do not hold"),
+            (r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[8,16]}}"#, 16, "expected 0"),
+            (r#"{"a":{"dtype":"F32","shape":[2],"data_offsets":[8,0]}}"#, 8, "do not hold"),
             (
                 r#"{"a":{"dtype":"F32","shape":[4294967296,4294967296],"data_offsets":[0,0]}}"#,
                 0,
                 "out of range",
             ),
-            (
-                r#"{"a":{"dtype":"X9","shape":[],"data_offsets":[0,0]}}"#,
-                0,
-                "unknown dtype",
-            ),
-            (
-                r#"{"a":{"dtype":"F32","shape":[-1],"data_offsets":[0,0]}}"#,
-                0,
-                "list of numbers",
-            ),
+            (r#"{"a":{"dtype":"X9","shape":[],"data_offsets":[0,0]}}"#, 0, "unknown dtype"),
+            (r#"{"a":{"dtype":"F32","shape":[-1],"data_offsets":[0,0]}}"#, 0, "list of numbers"),
             (
                 r#"{"a":{"dtype":"U8","shape":[4],"data_offsets":[0,4]},"b":{"dtype":"U8","shape":[4],"data_offsets":[2,6]}}"#,
                 6,
@@ -184,10 +156,7 @@ mod tests {
             ("[]", 0, "not JSON"),
         ] {
             let result = check(header.as_bytes(), data);
-            assert!(
-                result.as_ref().is_err_and(|e| e.contains(word)),
-                "{header}: {result:?}"
-            );
+            assert!(result.as_ref().is_err_and(|e| e.contains(word)), "{header}: {result:?}");
         }
     }
 

@@ -40,15 +40,8 @@ const ARCHITECTURES: [(&str, Convert); 10] = [
     ("gptoss", gpt_oss::convert),
 ];
 /// Starts of the names of vision and audio tensors, which Ollama keeps in the model's file.
-const TOWER_TENSORS: [&str; 7] = [
-    "v.",
-    "a.",
-    "mm.",
-    "model.vision_",
-    "model.audio_",
-    "model.embed_vision.",
-    "model.embed_audio.",
-];
+const TOWER_TENSORS: [&str; 7] =
+    ["v.", "a.", "mm.", "model.vision_", "model.audio_", "model.embed_vision.", "model.embed_audio."];
 
 /// Writes `config.json`, `model.safetensors`, the files of the tokenizer and the MTP head, if there is one, into
 /// `folder`, which must exist. Weights pass through memory in pieces.
@@ -86,13 +79,8 @@ impl Plan<'_> {
 
 /// Drops the towers, and markers that have no row in the embedding, as `<image_soft_token>` in Ollama's Gemma 3.
 pub(crate) fn keep_text(gguf: &mut Gguf) {
-    gguf.tensors
-        .retain(|name, _| !TOWER_TENSORS.iter().any(|part| name.starts_with(part)));
-    if let Some(rows) = gguf
-        .tensors
-        .get("token_embd.weight")
-        .map(|tensor| tensor.shape[0])
-    {
+    gguf.tensors.retain(|name, _| !TOWER_TENSORS.iter().any(|part| name.starts_with(part)));
+    if let Some(rows) = gguf.tensors.get("token_embd.weight").map(|tensor| tensor.shape[0]) {
         tokenizer_gguf::drop_markers_from(gguf, rows as usize);
     }
 }
@@ -136,26 +124,16 @@ fn converter(gguf: &Gguf) -> Result<Convert, String> {
 
 pub(crate) fn plan(gguf: &Gguf) -> Result<Plan<'_>, StoreError> {
     let invalid = |problem: String| StoreError::invalid(&gguf.path, problem);
-    let Converted {
-        mut config,
-        tokenizer,
-        tensors,
-    } = match encoders::is_encoder(gguf) {
+    let Converted { mut config, tokenizer, tensors } = match encoders::is_encoder(gguf) {
         true => encoders::convert(gguf).map_err(invalid)?,
         false => chat_model(gguf)?,
     };
-    let (mtp_head, tensors): (Vec<_>, Vec<_>) = tensors
-        .into_iter()
-        .partition(|tensor| tensor.name.starts_with("mtp."));
+    let (mtp_head, tensors): (Vec<_>, Vec<_>) =
+        tensors.into_iter().partition(|tensor| tensor.name.starts_with("mtp."));
     if let Some(section) = quantization(&tensors) {
         config["quantization"] = section;
     }
-    Ok(Plan {
-        config,
-        tokenizer,
-        tensors,
-        mtp_head,
-    })
+    Ok(Plan { config, tokenizer, tensors, mtp_head })
 }
 
 fn chat_model(gguf: &Gguf) -> Result<Converted<'_>, StoreError> {
@@ -165,11 +143,7 @@ fn chat_model(gguf: &Gguf) -> Result<Converted<'_>, StoreError> {
     let architecture = gguf.architecture();
     let (mut config, tensors) = convert(&Metadata { gguf, architecture }).map_err(invalid)?;
     config["eos_token_id"] = json!(tokenizer.eos);
-    Ok(Converted {
-        config,
-        tokenizer,
-        tensors,
-    })
+    Ok(Converted { config, tokenizer, tensors })
 }
 
 /// Converts the architectures whose tensors only change their names.

@@ -137,10 +137,7 @@ pub(crate) fn with_windows(raw: &Raw, rope_theta: Option<f32>) -> Result<Vec<Lay
         rope_theta: rope_theta.or(raw.rope_local_base_freq),
     };
     let selected = of_layers(raw, "sliding_attention", raw.sliding_window_pattern.unwrap_or(2))?;
-    Ok(among_full_attention(
-        LayerKind::WindowAttention(window),
-        &selected,
-    ))
+    Ok(among_full_attention(LayerKind::WindowAttention(window), &selected))
 }
 
 pub(crate) fn with_full_attention(raw: &Raw) -> Vec<LayerKind> {
@@ -149,16 +146,7 @@ pub(crate) fn with_full_attention(raw: &Raw) -> Vec<LayerKind> {
 
 /// Gives `kind` to the selected layers, and full attention to the others.
 fn among_full_attention(kind: LayerKind, selected: &[bool]) -> Vec<LayerKind> {
-    selected
-        .iter()
-        .map(|is_selected| {
-            if *is_selected {
-                kind
-            } else {
-                LayerKind::FullAttention
-            }
-        })
-        .collect()
+    selected.iter().map(|is_selected| if *is_selected { kind } else { LayerKind::FullAttention }).collect()
 }
 
 /// Which layers are of this kind, by `layer_types` or by the pattern of the family: every `every`-th layer has full
@@ -177,9 +165,7 @@ pub(crate) fn of_layers(raw: &Raw, kind: &str, every: u32) -> Result<Vec<bool>, 
     let is_its = |other: &String| match other.as_str() {
         "full_attention" => Ok(false),
         other if other == kind => Ok(true),
-        other => Err(format!(
-            "layer_types has `{other}`: this family has `full_attention` and `{kind}`"
-        )),
+        other => Err(format!("layer_types has `{other}`: this family has `full_attention` and `{kind}`")),
     };
     types.iter().map(is_its).collect()
 }
@@ -205,9 +191,9 @@ pub(crate) fn with_delta(raw: &Raw) -> Result<Vec<LayerKind>, String> {
 /// The layers of a family with convolutions (LFM2).
 pub(crate) fn with_convolutions(raw: &Raw) -> Result<Vec<LayerKind>, String> {
     let selected: Vec<bool> = match &raw.full_attn_idxs {
-        Some(attending) => (0..raw.num_hidden_layers.min(1024))
-            .map(|layer| !attending.contains(&layer))
-            .collect(),
+        Some(attending) => {
+            (0..raw.num_hidden_layers.min(1024)).map(|layer| !attending.contains(&layer)).collect()
+        }
         None => of_layers(raw, "conv", 1)?,
     };
     let kernel = number("conv_L_cache", raw.conv_l_cache, 64)?;

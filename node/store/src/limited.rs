@@ -12,10 +12,7 @@ pub(crate) const SMALL_LIMIT: u64 = 4 * 1024 * 1024;
 pub(crate) fn read_limited(path: &Path, limit: u64) -> Result<Vec<u8>, StoreError> {
     let len = fs::metadata(path).map_err(StoreError::io(path))?.len();
     if len > limit {
-        return Err(StoreError::invalid(
-            path,
-            format!("{len} bytes exceed the limit of {limit}"),
-        ));
+        return Err(StoreError::invalid(path, format!("{len} bytes exceed the limit of {limit}")));
     }
     git_lfs::refuse_pointer(path)?;
     fs::read(path).map_err(StoreError::io(path))

@@ -22,10 +22,7 @@ impl DanglingLink {
         missing.find_map(|link| {
             // A final slash would follow the link.
             let link = link.components().as_path();
-            Some(Self {
-                target: fs::read_link(link).ok()?,
-                link: link.to_owned(),
-            })
+            Some(Self { target: fs::read_link(link).ok()?, link: link.to_owned() })
         })
     }
 
@@ -62,10 +59,7 @@ mod tests {
             fs::create_dir_all(link.parent().unwrap())?;
             symlink(&target, &link)?;
             let dangling = DanglingLink { link, target };
-            assert_eq!(
-                create_folder(&models).unwrap_err().to_string(),
-                dangling.to_string()
-            );
+            assert_eq!(create_folder(&models).unwrap_err().to_string(), dangling.to_string());
             assert_eq!(DanglingLink::in_store(&models), std::slice::from_ref(&dangling));
 
             fs::create_dir_all(&dangling.target)?;

@@ -29,9 +29,7 @@ pub fn manifest_of(folder: &Path) -> Result<Manifest, StoreError> {
     // Requests name a file by its index, which must be the same in copies with and without an MTP head.
     names.sort_by_key(|name| (name == mtp::FILE, name.clone()));
     let files = names.into_iter().map(|name| file(&folder.join(&name), name));
-    let manifest = Manifest {
-        files: files.collect::<Result<_, StoreError>>()?,
-    };
+    let manifest = Manifest { files: files.collect::<Result<_, StoreError>>()? };
     manifest.check().map_err(|why| StoreError::invalid(folder, why))?;
     Ok(manifest)
 }

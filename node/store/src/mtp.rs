@@ -9,12 +9,8 @@ use crate::{StoreError, header, names};
 
 pub const FILE: &str = "mtp.safetensors";
 /// Paths at which publishers put a head beside its model. The last three are Rapid-MLX's, mlx-serve's and OptiQ's.
-pub const PUBLISHED_FILES: [&str; 4] = [
-    FILE,
-    "mtp/model.safetensors",
-    "mtp/weights.safetensors",
-    "optiq/mtp.safetensors",
-];
+pub const PUBLISHED_FILES: [&str; 4] =
+    [FILE, "mtp/model.safetensors", "mtp/weights.safetensors", "optiq/mtp.safetensors"];
 /// The tensor by which a head is recognised. It has the model's width.
 pub(crate) const HIDDEN_NORM: &str = "mtp.pre_fc_norm_hidden.weight";
 

@@ -16,10 +16,7 @@ const NON_TEXT_PARTS: [&str; 10] = [
 
 /// Parts of names that some families have otherwise.
 const NAME_ALIASES: [(&str, &str); 18] = [
-    (
-        ".block_sparse_moe.e_score_correction_bias",
-        ".mlp.gate.e_score_correction_bias",
-    ),
+    (".block_sparse_moe.e_score_correction_bias", ".mlp.gate.e_score_correction_bias"),
     (".block_sparse_moe.", ".mlp."),
     (".feed_forward.gate.", ".mlp.gate."),
     (".feed_forward.expert_bias", ".mlp.gate.e_score_correction_bias"),
@@ -110,11 +107,7 @@ mod tests {
 
     #[test]
     fn an_mtp_head_is_named_apart_from_the_model() {
-        for name in [
-            "mtp.fc.weight",
-            "language_model.mtp.fc.weight",
-            "model.mtp.fc.weight",
-        ] {
+        for name in ["mtp.fc.weight", "language_model.mtp.fc.weight", "model.mtp.fc.weight"] {
             assert_eq!(of_mtp_head(name).as_deref(), Some("mtp.fc.weight"));
             assert_eq!(of_text(name), None, "records of stored models must not change");
         }
@@ -131,10 +124,7 @@ mod tests {
                 "model.layers.1.block_sparse_moe.experts.3.w2.weight",
                 Some("model.layers.1.mlp.experts.3.down_proj.weight"),
             ),
-            (
-                "model.layers.1.feed_forward.w1",
-                Some("model.layers.1.mlp.gate_proj"),
-            ),
+            ("model.layers.1.feed_forward.w1", Some("model.layers.1.mlp.gate_proj")),
             (
                 "model.layers.1.feed_forward.expert_bias",
                 Some("model.layers.1.mlp.gate.e_score_correction_bias"),
@@ -142,10 +132,7 @@ mod tests {
             ("layers.0.mlp.up_proj", Some("model.layers.0.mlp.up_proj")),
             ("norm.weight", Some("model.norm.weight")),
             ("roberta.pooler.dense.bias", Some("pooler.dense.bias")),
-            (
-                "bert.embeddings.LayerNorm.gamma",
-                Some("embeddings.LayerNorm.weight"),
-            ),
+            ("bert.embeddings.LayerNorm.gamma", Some("embeddings.LayerNorm.weight")),
             ("bert.embeddings.position_ids", None),
             ("vision_tower.blocks.0.weight", None),
             ("model.visual.blocks.0.weight", None),

@@ -62,10 +62,7 @@ fn encoder_files(path: &Path, provenance: &Provenance) -> Result<Option<Recogniz
     let sidecars = sidecars(path)?;
     let refused = |problem: String| StoreError::invalid(path, with_working_encoders(&problem));
     if let Some(config) = modules::fold(config.clone(), &sidecars).map_err(refused)? {
-        return Ok(Some(Recognized {
-            config,
-            tokenizer: None,
-        }));
+        return Ok(Some(Recognized { config, tokenizer: None }));
     }
     if !qwen3::is_candidate(&config) {
         return Ok(None);
@@ -90,11 +87,7 @@ fn sidecars(path: &Path) -> Result<Sidecars, StoreError> {
     let read = |name: &str| text::optional_json(&path.join(name));
     let mut subfiles = BTreeMap::new();
     for (published, stored) in ENCODER_SUBFILES {
-        let name = if path.join(published).exists() {
-            published
-        } else {
-            stored
-        };
+        let name = if path.join(published).exists() { published } else { stored };
         if let Some(folder) = published.strip_suffix("/config.json")
             && path.join(name).exists()
         {
@@ -118,18 +111,11 @@ fn store_dense_weights(path: &Path) -> Result<(), StoreError> {
         let Some(module) = stored.strip_suffix(".safetensors").filter(|_| file.exists()) else {
             continue;
         };
-        let number = sidecars(path)?
-            .dense_folders()
-            .iter()
-            .position(|folder| *folder == module);
+        let number = sidecars(path)?.dense_folders().iter().position(|folder| *folder == module);
         if let Some(number) = number
             && !has_tensor(path, &format!("dense.{number}.weight"))?
         {
-            write_dense_shard(
-                &file,
-                number,
-                &path.join(format!("model-dense-{number}.safetensors")),
-            )?;
+            write_dense_shard(&file, number, &path.join(format!("model-dense-{number}.safetensors")))?;
         }
         fs::remove_file(&file).map_err(StoreError::io(&file))?;
     }
@@ -194,11 +180,8 @@ pub fn normalize(path: &Path) -> Result<(), StoreError> {
     if !template::template_of(path, &tokenizer_config)?.trim().is_empty() {
         return Ok(());
     }
-    let in_sidecar = |name: &&str| {
-        Some(template::chat_template(
-            &text::optional_json(&path.join(name)).ok()?,
-        ))
-    };
+    let in_sidecar =
+        |name: &&str| Some(template::chat_template(&text::optional_json(&path.join(name)).ok()?));
     let sidecars = TEMPLATE_SIDECARS.iter().filter_map(in_sidecar);
     // An empty `chat_template.jinja` hides the tokenizer's template.
     let mut templates = std::iter::once(template::chat_template(&tokenizer_config)).chain(sidecars);

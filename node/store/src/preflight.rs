@@ -21,21 +21,15 @@ pub struct Preflight {
 /// Why it cannot run.
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
     let json = &python_json::to_standard(json.to_vec());
-    judge(json).map_err(
-        |problem| match serde_json::from_slice::<serde_json::Value>(json) {
-            Ok(config) => encoder::refusal(&config, problem),
-            Err(_) => problem,
-        },
-    )
+    judge(json).map_err(|problem| match serde_json::from_slice::<serde_json::Value>(json) {
+        Ok(config) => encoder::refusal(&config, problem),
+        Err(_) => problem,
+    })
 }
 
 fn judge(json: &[u8]) -> Result<Preflight, String> {
     if let Some(shape) = encoder::bert_shape(json) {
-        return Ok(Preflight {
-            config: Some(shape?),
-            kv_bytes_per_token: 0,
-            stored_bytes: None,
-        });
+        return Ok(Preflight { config: Some(shape?), kv_bytes_per_token: 0, stored_bytes: None });
     }
     let config = DecoderConfig::parse(json)?;
     check_keys(json)?;
@@ -62,11 +56,7 @@ fn of_gguf(mut gguf: Gguf) -> Result<Preflight, String> {
     let is_split = gguf.number("split.count").is_some_and(|count| count > 1.0);
     if is_split && !gguf.tensors.contains_key("token_embd.weight") {
         import::architecture(&gguf).map_err(problem)?;
-        return Ok(Preflight {
-            config: None,
-            kv_bytes_per_token: 0,
-            stored_bytes: None,
-        });
+        return Ok(Preflight { config: None, kv_bytes_per_token: 0, stored_bytes: None });
     }
     import::keep_text(&mut gguf);
     let plan = import::plan(&gguf).map_err(problem)?;

@@ -17,10 +17,7 @@ pub struct Provenance {
 
 impl Provenance {
     pub fn of_repository(repository: &str, name: &str) -> Self {
-        Self {
-            sources: vec![repository.to_owned()],
-            name: name.to_owned(),
-        }
+        Self { sources: vec![repository.to_owned()], name: name.to_owned() }
     }
 
     /// Of a folder or a GGUF file on this machine.
@@ -32,10 +29,7 @@ impl Provenance {
         if let Ok(card) = read_limited(&path.join("README.md"), MODEL_CARD_BYTES) {
             sources.extend(names_in_card(&String::from_utf8_lossy(&card)));
         }
-        Self {
-            sources,
-            name: name.to_owned(),
-        }
+        Self { sources, name: name.to_owned() }
     }
 }
 
@@ -50,13 +44,7 @@ fn last_name(path: &Path) -> Option<String> {
 
 /// The title, and the `base_model` that `mlx_lm convert` writes. The rest of a card also names other models.
 fn names_in_card(card: &str) -> Vec<String> {
-    let first = |start: &&str| {
-        Some(
-            card.lines()
-                .find_map(|line| line.strip_prefix(*start))?
-                .to_owned(),
-        )
-    };
+    let first = |start: &&str| Some(card.lines().find_map(|line| line.strip_prefix(*start))?.to_owned());
     ["base_model:", "# "].iter().filter_map(first).collect()
 }
 

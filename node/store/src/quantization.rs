@@ -49,15 +49,8 @@ impl Quantization {
         if let Some(value) = of_mlx {
             return Self::of_mlx(value, names).map(Some);
         }
-        let default = Packing {
-            mode: Mode::Mxfp4,
-            group_size: 32,
-            bits: 4,
-        };
-        Ok((method == Some("mxfp4")).then(|| Self {
-            default,
-            overrides: BTreeMap::new(),
-        }))
+        let default = Packing { mode: Mode::Mxfp4, group_size: 32, bits: 4 };
+        Ok((method == Some("mxfp4")).then(|| Self { default, overrides: BTreeMap::new() }))
     }
 
     /// Parameters of a layer by its path (`model.layers.0.mlp.up_proj`).
@@ -78,10 +71,7 @@ impl Quantization {
                 overrides.insert(layer, packing);
             }
         }
-        Ok(Self {
-            default: packing(value)?,
-            overrides,
-        })
+        Ok(Self { default: packing(value)?, overrides })
     }
 }
 
@@ -94,10 +84,7 @@ fn packing(value: &Value) -> Result<Packing, String> {
         other => return Err(format!("quantization mode `{other}` is not supported")),
     };
     let number = |name: &str| {
-        value
-            .get(name)
-            .and_then(Value::as_u64)
-            .ok_or_else(|| format!("quantization.{name} is missing"))
+        value.get(name).and_then(Value::as_u64).ok_or_else(|| format!("quantization.{name} is missing"))
     };
     Packing::new(mode, number("group_size")?, number("bits")?)
 }
@@ -111,20 +98,12 @@ impl Packing {
             Mode::Nvfp4 => (group_size, bits) == (16, 4),
         };
         if !is_known {
-            return Err(format!(
-                "quantization to {bits} bits in groups of {group_size} is not supported"
-            ));
+            return Err(format!("quantization to {bits} bits in groups of {group_size} is not supported"));
         }
         if !(1..=4096).contains(&group_size) || !group_size.is_multiple_of(8) {
-            return Err(format!(
-                "quantization group_size {group_size} is not a multiple of 8"
-            ));
+            return Err(format!("quantization group_size {group_size} is not a multiple of 8"));
         }
-        Ok(Self {
-            mode,
-            group_size: group_size as u32,
-            bits: bits as u32,
-        })
+        Ok(Self { mode, group_size: group_size as u32, bits: bits as u32 })
     }
 
     /// The packing that makes a row of `columns` weights so many 32-bit words and scales.
@@ -134,9 +113,7 @@ impl Packing {
             true => &[Mode::Affine],
             false => &[Mode::Mxfp4, Mode::Mxfp8, Mode::Nvfp4],
         };
-        modes
-            .iter()
-            .find_map(|mode| Self::new(*mode, group_size, bits).ok())
+        modes.iter().find_map(|mode| Self::new(*mode, group_size, bits).ok())
     }
 }
 
@@ -181,17 +158,11 @@ mod tests {
     fn unsupported_quantisation_is_rejected() {
         for (of_mlx, word) in [
             (json!({ "group_size": 32, "bits": 7 }), "7 bits"),
-            (
-                json!({ "group_size": 64, "bits": 4, "mode": "mxfp4" }),
-                "groups of 64",
-            ),
+            (json!({ "group_size": 64, "bits": 4, "mode": "mxfp4" }), "groups of 64"),
             (json!({ "group_size": 64, "bits": 4, "mode": "abc" }), "abc"),
         ] {
             let parsed = Quantization::parse(Some(&of_mlx), None, TensorNames::default());
-            assert!(
-                parsed.as_ref().is_err_and(|error| error.contains(word)),
-                "{parsed:?}"
-            );
+            assert!(parsed.as_ref().is_err_and(|error| error.contains(word)), "{parsed:?}");
         }
     }
 }

@@ -226,24 +226,14 @@ fn plain(block: &[u8], fifth_bits: Option<&[u8]>, offset: i16, nibbles: &[u8]) -
 }
 
 fn with_minimum(block: &[u8], fifth_bits: Option<&[u8]>, nibbles: &[u8]) -> Group {
-    Group {
-        scale: half(block),
-        bias: half(&block[2..]),
-        codes: codes(fifth_bits, nibbles),
-    }
+    Group { scale: half(block), bias: half(&block[2..]), codes: codes(fifth_bits, nibbles) }
 }
 
 /// Values 0 to 15 are in the low nibbles, 16 to 31 in the high ones; a fifth bit is in a word of its own.
 fn codes(fifth_bits: Option<&[u8]>, nibbles: &[u8]) -> [u8; GROUP] {
-    let fifth = fifth_bits.map_or(0, |bytes| {
-        u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])
-    });
+    let fifth = fifth_bits.map_or(0, |bytes| u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
     std::array::from_fn(|i| {
-        let nibble = if i < GROUP / 2 {
-            nibbles[i] & 15
-        } else {
-            nibbles[i - GROUP / 2] >> 4
-        };
+        let nibble = if i < GROUP / 2 { nibbles[i] & 15 } else { nibbles[i - GROUP / 2] >> 4 };
         nibble | ((fifth >> i) as u8 & 1) << 4
     })
 }
@@ -257,10 +247,7 @@ fn with_scales(block: &[u8], fifth_bits: Option<&[u8]>, nibbles: &[u8], take: &m
         let (six_bit_scale, six_bit_minimum) = if g < 4 {
             (packed[g] & 63, packed[g + 4] & 63)
         } else {
-            (
-                packed[g + 4] & 15 | packed[g - 4] >> 6 << 4,
-                packed[g + 4] >> 4 | packed[g] >> 6 << 4,
-            )
+            (packed[g + 4] & 15 | packed[g - 4] >> 6 << 4, packed[g + 4] >> 4 | packed[g] >> 6 << 4)
         };
         let nibbles = &nibbles[g / 2 * GROUP..][..GROUP];
         take(&Group {
@@ -303,11 +290,7 @@ fn requantised(values: &[f32]) -> Group {
         0.0 => 0,
         scale => ((value - bias.to_f32()) / scale).round().clamp(0.0, 255.0) as u8,
     };
-    Group {
-        scale,
-        bias,
-        codes: std::array::from_fn(|i| code(values[i])),
-    }
+    Group { scale, bias, codes: std::array::from_fn(|i| code(values[i])) }
 }
 
 /// Appends codes as MLX packs them: in order, the first in the lowest bits of little-endian words.
@@ -356,11 +339,7 @@ mod tests {
                 // Of Q6_K the larger step of the two halves.
                 let steps = expected.chunks(GROUP / 2).map(step);
                 let most = tolerance(kind) * steps.fold(0.0, f32::max);
-                let moved = expected
-                    .iter()
-                    .zip(got)
-                    .map(|(a, b)| (a - b).abs())
-                    .fold(0.0, f32::max);
+                let moved = expected.iter().zip(got).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
                 assert!(moved <= most, "{name}: {moved}, at most {most}");
             }
         }
@@ -372,9 +351,7 @@ mod tests {
         let mut sorted = values.to_vec();
         sorted.sort_by(f32::total_cmp);
         let differences = sorted.windows(2).map(|pair| pair[1] - pair[0]);
-        differences
-            .filter(|difference| *difference > 1e-6)
-            .fold(f32::INFINITY, f32::min)
+        differences.filter(|difference| *difference > 1e-6).fold(f32::INFINITY, f32::min)
     }
 
     #[test]

@@ -22,9 +22,8 @@ pub fn text_bundle(folder: &Path, config: &DecoderConfig) -> Result<TextBundle, 
     let chat_template = template_of(folder, &tokenizer_config)?;
     let eos_token = token_text(&tokenizer_config["eos_token"]);
     let mut stop_tokens = config.eos_token_ids.clone();
-    for id in ids(&generation_config["eos_token_id"])
-        .into_iter()
-        .chain(added_token_id(&tokenizer_json, &eos_token))
+    for id in
+        ids(&generation_config["eos_token_id"]).into_iter().chain(added_token_id(&tokenizer_json, &eos_token))
     {
         if !stop_tokens.contains(&id) {
             stop_tokens.push(id);
@@ -56,11 +55,7 @@ pub(crate) fn optional_json(path: &Path) -> Result<Value, StoreError> {
 
 /// A special token is a string, or an object with its content.
 fn token_text(value: &Value) -> String {
-    value
-        .as_str()
-        .or_else(|| value["content"].as_str())
-        .unwrap_or_default()
-        .to_owned()
+    value.as_str().or_else(|| value["content"].as_str()).unwrap_or_default().to_owned()
 }
 
 fn ids(value: &Value) -> Vec<u32> {

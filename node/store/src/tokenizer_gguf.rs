@@ -76,9 +76,7 @@ pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
     };
     let tokens = Tokens::of(gguf)?;
     let texts = tokens.texts;
-    let declared_bos = gguf
-        .number("tokenizer.ggml.add_bos_token")
-        .map(|adds| adds == 1.0);
+    let declared_bos = gguf.number("tokenizer.ggml.add_bos_token").map(|adds| adds == 1.0);
     let (tokenizer, adds_bos) = match gguf.text("tokenizer.ggml.model").unwrap_or("none") {
         // Ollama labels it `llama`, and adds the first token in its own prompt format.
         "gemma4" | "llama" if gguf.architecture() == "gemma4" => {
@@ -93,16 +91,10 @@ pub(crate) fn build(gguf: &Gguf) -> Result<Tokenizer, StoreError> {
             };
             let pre = pre::of(name).ok_or_else(|| unsupported("pre-tokenizer", name))?;
             let merges = self::texts(gguf, "tokenizer.ggml.merges")?;
-            (
-                byte_level(&tokens, merges, &pre),
-                declared_bos.unwrap_or(pre.adds_bos),
-            )
+            (byte_level(&tokens, merges, &pre), declared_bos.unwrap_or(pre.adds_bos))
         }
         // `llama.cpp` begins texts of these with the token unless the file says otherwise.
-        "llama" => (
-            sentencepiece::tokenizer(gguf, &tokens)?,
-            declared_bos.unwrap_or(true),
-        ),
+        "llama" => (sentencepiece::tokenizer(gguf, &tokens)?, declared_bos.unwrap_or(true)),
         other => return Err(unsupported("tokenizer", other)),
     };
     let special_id = |key: &str| {
@@ -151,10 +143,7 @@ pub(crate) fn drop_markers_from(gguf: &mut Gguf, rows: usize) {
 fn texts<'a>(gguf: &'a Gguf, key: &str) -> Result<&'a [String], StoreError> {
     match gguf.meta.get(key) {
         Some(MetaValue::Texts(texts)) => Ok(texts),
-        _ => Err(StoreError::invalid(
-            &gguf.path,
-            format!("metadata `{key}` is missing"),
-        )),
+        _ => Err(StoreError::invalid(&gguf.path, format!("metadata `{key}` is missing"))),
     }
 }
 
@@ -164,9 +153,7 @@ fn sound_merges<'a>(vocab: &Map<String, Value>, merges: &'a [String]) -> Vec<&'a
         let parts = merge.split_once(' ');
         parts.is_some_and(|(left, right)| {
             let joined = [left, right].concat();
-            [left, right, &joined]
-                .iter()
-                .all(|part| vocab.contains_key(*part))
+            [left, right, &joined].iter().all(|part| vocab.contains_key(*part))
         })
     };
     merges.iter().filter(is_sound).collect()
@@ -198,15 +185,7 @@ mod tests {
 
     fn with(pre: &str, adds_bos: Option<i64>) -> Result<Tokenizer, StoreError> {
         let texts = |texts: &[&str]| MetaValue::Texts(texts.iter().map(|text| (*text).to_owned()).collect());
-        let tokens = [
-            "a",
-            "b",
-            "<|begin|>",
-            "<|im_end|>",
-            "</s>",
-            "<|end_of_text|>",
-            "<eos>",
-        ];
+        let tokens = ["a", "b", "<|begin|>", "<|im_end|>", "</s>", "<|end_of_text|>", "<eos>"];
         let mut meta = BTreeMap::from([
             ("model", MetaValue::Text("gpt2".into())),
             ("pre", MetaValue::Text(pre.into())),
@@ -222,9 +201,7 @@ mod tests {
         if let Some(adds) = adds_bos {
             meta.insert("add_bos_token", MetaValue::Int(adds));
         }
-        let meta = meta
-            .into_iter()
-            .map(|(key, value)| (format!("tokenizer.ggml.{key}"), value));
+        let meta = meta.into_iter().map(|(key, value)| (format!("tokenizer.ggml.{key}"), value));
         build(&Gguf::of(meta.collect(), BTreeMap::new()))
     }
 
@@ -249,11 +226,7 @@ mod tests {
     fn end_of_turn_token_always_stops_generation() -> Result<(), StoreError> {
         let made = with("llama-bpe", None)?;
         assert_eq!(made.eos, Some(6));
-        assert_eq!(
-            Vec::from_iter(made.ends),
-            [3, 5, 6],
-            "`</s>` is an ordinary text here"
-        );
+        assert_eq!(Vec::from_iter(made.ends), [3, 5, 6], "`</s>` is an ordinary text here");
         Ok(())
     }
 }

@@ -62,30 +62,19 @@ impl ModelFolder {
     /// Whether the engine reads a tensor, or can do without it.
     fn takes(&self, name: &str) -> bool {
         let layers = self.config.num_hidden_layers;
-        let of_encoder = self
-            .encoder
-            .as_ref()
-            .and_then(|encoder| encoder.takes(name, layers));
+        let of_encoder = self.encoder.as_ref().and_then(|encoder| encoder.takes(name, layers));
         of_encoder.unwrap_or_else(|| self.takes_of_decoder(name))
     }
 
     fn takes_of_decoder(&self, name: &str) -> bool {
         if let Some(path) = name.strip_suffix(".signs") {
-            return self
-                .config
-                .hadamard_blocks
-                .get(path)
-                .is_some_and(|block| *block > 0);
+            return self.config.hadamard_blocks.get(path).is_some_and(|block| *block > 0);
         }
         let (path, part) = match name.rsplit_once('.') {
             Some((path, part @ ("weight" | "scales" | "biases" | "bias"))) => (path, part),
             _ => (name, ""),
         };
-        let has_own_inputs = self
-            .config
-            .gemma4
-            .as_ref()
-            .is_some_and(|gemma| gemma.input_width > 0);
+        let has_own_inputs = self.config.gemma4.as_ref().is_some_and(|gemma| gemma.input_width > 0);
         match path {
             "model.embed_tokens" | "lm_head" => return !part.is_empty(),
             "model.embed_tokens_per_layer" | "model.per_layer_model_projection" => return has_own_inputs,
@@ -179,13 +168,7 @@ impl ModelFolder {
         let is_joined = |matrix: &str| {
             let joined = ["gate_up_proj", "down_proj"];
             let ends = joined.iter().filter_map(|joined| matrix.strip_prefix(joined));
-            let mut ends = ends.filter(|end| {
-                if has_biases {
-                    !end.is_empty()
-                } else {
-                    end.is_empty()
-                }
-            });
+            let mut ends = ends.filter(|end| if has_biases { !end.is_empty() } else { end.is_empty() });
             part.is_empty() && ends.any(|end| matches!(end, "" | "_blocks" | "_scales" | "_bias"))
         };
         let is_taken = match whose {
@@ -228,10 +211,7 @@ fn is_of_channel_delta(module: &str) -> bool {
 }
 
 fn is_of_mamba(module: &str) -> bool {
-    matches!(
-        module,
-        "in_proj" | "conv1d" | "norm" | "out_proj" | "A_log" | "dt_bias" | "D"
-    )
+    matches!(module, "in_proj" | "conv1d" | "norm" | "out_proj" | "A_log" | "dt_bias" | "D")
 }
 
 /// The highest id of the vocabulary itself. Tokens that were added later may lie beyond the model's: padding often does.

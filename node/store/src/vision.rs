@@ -51,9 +51,8 @@ impl VisionFolder {
         let (mut files, mut stored) = (Vec::new(), BTreeMap::new());
         for file in tensor_files(folder)? {
             let tensors = file.tensors.into_iter();
-            let own: Vec<_> = tensors
-                .filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor)))
-                .collect();
+            let own: Vec<_> =
+                tensors.filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor))).collect();
             if !own.is_empty() {
                 files.push(file.path);
                 stored.extend(own);
@@ -65,12 +64,7 @@ impl VisionFolder {
         let (spec, tower) = parsed.map_err(|problem| StoreError::invalid(&path, problem))?;
         let inventory = Inventory::take(&tower, &stored);
         let inventory = inventory.map_err(|problem| StoreError::invalid(folder, problem))?;
-        Ok(inventory.map(|inventory| Self {
-            spec,
-            tower,
-            inventory,
-            files,
-        }))
+        Ok(inventory.map(|inventory| Self { spec, tower, inventory, files }))
     }
 }
 

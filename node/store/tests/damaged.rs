@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use pomona_store::{ModelFolder, gguf::Gguf};
 
 fn tiny(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../engine/tests/tiny")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny").join(name)
 }
 
 fn copy() -> tempfile::TempDir {
@@ -33,10 +31,7 @@ fn weight_file_truncated_at_any_offset_is_rejected() {
     let folder = copy();
     let path = folder.path().join("model.safetensors");
     let whole = fs::read(&path).unwrap();
-    for len in (0..whole.len())
-        .step_by(whole.len() / 97)
-        .chain([0, 1, 7, 8, 9, whole.len() - 1])
-    {
+    for len in (0..whole.len()).step_by(whole.len() / 97).chain([0, 1, 7, 8, 9, whole.len() - 1]) {
         fs::write(&path, &whole[..len]).unwrap();
         assert!(refusal(folder.path()).contains("model.safetensors"), "{len}");
     }
@@ -70,26 +65,16 @@ fn oversized_header_is_rejected_before_reading() {
 
 #[test]
 fn a_git_lfs_pointer_is_named_in_place_of_any_file() {
-    let pointer = format!(
-        "version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 4517489037\n",
-        0
-    );
-    for name in [
-        "model.safetensors",
-        "model-2.safetensors",
-        "config.json",
-        "tokenizer.json",
-    ] {
+    let pointer =
+        format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 4517489037\n", 0);
+    for name in ["model.safetensors", "model-2.safetensors", "config.json", "tokenizer.json"] {
         let folder = copy();
         let path = folder.path().join(name);
         fs::write(&path, &pointer).unwrap();
         let as_folder = ModelFolder::open_published(folder.path()).and_then(|model| model.vet());
         let as_gguf = pomona_store::gguf::Gguf::open(&path).map(drop);
         for refusal in [as_folder, as_gguf].map(|result| result.unwrap_err().to_string()) {
-            assert!(
-                refusal.contains(name) && refusal.contains("`git lfs pull`"),
-                "{refusal}"
-            );
+            assert!(refusal.contains(name) && refusal.contains("`git lfs pull`"), "{refusal}");
         }
     }
 }
@@ -101,20 +86,12 @@ fn missing_shards_and_repeated_tensors_are_named() {
     let [whole, first] =
         ["model", "model-00001-of-00002"].map(|stem| folder.path().join(format!("{stem}.safetensors")));
     fs::rename(&whole, &first).unwrap();
-    fs::write(
-        &index,
-        r#"{"weight_map":{"a":"model-00002-of-00002.safetensors"}}"#,
-    )
-    .unwrap();
+    fs::write(&index, r#"{"weight_map":{"a":"model-00002-of-00002.safetensors"}}"#).unwrap();
     assert!(refusal(folder.path()).contains("`model-00002-of-00002.safetensors` is missing"));
     assert!(pomona_store::normalize(folder.path()).is_err() && index.exists());
     fs::rename(&first, &whole).unwrap();
     fs::remove_file(index).unwrap();
-    fs::copy(
-        folder.path().join("model.safetensors"),
-        folder.path().join("model-2.safetensors"),
-    )
-    .unwrap();
+    fs::copy(folder.path().join("model.safetensors"), folder.path().join("model-2.safetensors")).unwrap();
     assert!(refusal(folder.path()).contains("more than one file"));
     fs::remove_file(folder.path().join("model-2.safetensors")).unwrap();
     fs::remove_file(folder.path().join("model.safetensors")).unwrap();
@@ -136,12 +113,7 @@ fn broken_configurations_are_named() {
 #[test]
 fn extra_tensors_and_foreign_tokenizers_are_rejected_on_import() {
     let folder = copy();
-    let vetted = || {
-        ModelFolder::open(folder.path())
-            .unwrap()
-            .vet()
-            .map_err(|error| error.to_string())
-    };
+    let vetted = || ModelFolder::open(folder.path()).unwrap().vet().map_err(|error| error.to_string());
     let tokenizer = |last: u32| {
         let json = format!(r#"{{"model":{{"vocab":{{"a":0,"b":{last}}}}}}}"#);
         fs::write(folder.path().join("tokenizer.json"), json).unwrap();
@@ -166,11 +138,7 @@ fn unsupported_packing_is_rejected_only_on_import() {
     for name in ["config.json", "model.safetensors"] {
         fs::copy(tiny("bf16").join(name), folder.path().join(name)).unwrap();
     }
-    fs::write(
-        folder.path().join("tokenizer.json"),
-        r#"{"model":{"vocab":{"a":0}}}"#,
-    )
-    .unwrap();
+    fs::write(folder.path().join("tokenizer.json"), r#"{"model":{"vocab":{"a":0}}}"#).unwrap();
     let path = folder.path().join("config.json");
     let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     config["quantization_config"] = serde_json::json!({ "quant_method": "awq" });
@@ -185,14 +153,7 @@ fn unsupported_packing_is_rejected_only_on_import() {
 
 /// A small GGUF header, field by field.
 fn gguf(tensors: u64, metas: u64, rest: &[u8]) -> Vec<u8> {
-    [
-        b"GGUF".as_slice(),
-        &3u32.to_le_bytes(),
-        &tensors.to_le_bytes(),
-        &metas.to_le_bytes(),
-        rest,
-    ]
-    .concat()
+    [b"GGUF".as_slice(), &3u32.to_le_bytes(), &tensors.to_le_bytes(), &metas.to_le_bytes(), rest].concat()
 }
 
 fn text(text: &str) -> Vec<u8> {
@@ -202,19 +163,10 @@ fn text(text: &str) -> Vec<u8> {
 /// A part of a split model with one tensor of one number.
 fn part(number: u16, count: u16, tensor: &str) -> Vec<u8> {
     let meta = |key: &str, value: u16| {
-        [
-            text(key),
-            2u32.to_le_bytes().to_vec(),
-            value.to_le_bytes().to_vec(),
-        ]
-        .concat()
+        [text(key), 2u32.to_le_bytes().to_vec(), value.to_le_bytes().to_vec()].concat()
     };
-    let metas = [
-        meta("split.no", number),
-        meta("split.count", count),
-        meta("split.tensors.count", count),
-    ]
-    .concat();
+    let metas =
+        [meta("split.no", number), meta("split.count", count), meta("split.tensors.count", count)].concat();
     let tensor = [
         text(tensor),
         1u32.to_le_bytes().to_vec(),
@@ -250,12 +202,7 @@ fn split_model_parts_must_match() {
     assert!(refusal().contains("`m-00003-of-00003.gguf` is missing"));
     fs::rename(path(1), folder.path().join("renamed.gguf")).unwrap();
     let renamed = Gguf::open(&folder.path().join("renamed.gguf")).map(|_| ());
-    assert!(
-        renamed
-            .expect_err("refused")
-            .to_string()
-            .contains("under their original names")
-    );
+    assert!(renamed.expect_err("refused").to_string().contains("under their original names"));
 }
 
 #[test]
@@ -277,10 +224,7 @@ fn damaged_gguf_files_are_refused_by_name() {
         (gguf(u64::MAX, 0, b""), "tensors, more than"),
         (gguf(0, u64::MAX, b""), "metadata entries, more than"),
         (gguf(0, 1, &u64::MAX.to_le_bytes()), "bytes in a string"),
-        (
-            gguf(0, 1, &[text("k"), 99u32.to_le_bytes().to_vec()].concat()),
-            "unknown metadata type",
-        ),
+        (gguf(0, 1, &[text("k"), 99u32.to_le_bytes().to_vec()].concat()), "unknown metadata type"),
         (
             gguf(
                 0,
@@ -298,14 +242,8 @@ fn damaged_gguf_files_are_refused_by_name() {
         (gguf(1, 0, &tensor(&[], 0, 0)), "dimensions"),
         (gguf(1, 0, &tensor(&[1; 9], 0, 0)), "dimensions"),
         (gguf(1, 0, &tensor(&[u64::MAX], 0, 0)), "in a dimension"),
-        (
-            gguf(1, 0, &tensor(&[1 << 30, 1 << 30, 1 << 30], 0, 0)),
-            "overflows",
-        ),
-        (
-            gguf(1, 0, &tensor(&[256], 23, 0)),
-            "IQ4_XS cannot be imported; take",
-        ),
+        (gguf(1, 0, &tensor(&[1 << 30, 1 << 30, 1 << 30], 0, 0)), "overflows"),
+        (gguf(1, 0, &tensor(&[256], 23, 0)), "IQ4_XS cannot be imported; take"),
         (gguf(1, 0, &tensor(&[4], 99, 0)), "type 99"),
         (gguf(1, 0, &tensor(&[32], 14, 0)), "multiple of 256"),
         (gguf(1, 0, &tensor(&[33], 2, 0)), "multiple of 32"),

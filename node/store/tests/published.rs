@@ -17,14 +17,7 @@ use serde_json::{Value, json};
 const INDEX: &str = "model.safetensors.index.json";
 const WIDTH: u64 = 32;
 /// The vocabulary that the embedding covers, with GGUF's token types.
-const TOKENS: [(&str, u32); 6] = [
-    ("<unk>", 2),
-    ("<eos>", 3),
-    ("<bos>", 3),
-    ("▁", 1),
-    ("a", 1),
-    ("▁a", 1),
-];
+const TOKENS: [(&str, u32); 6] = [("<unk>", 2), ("<eos>", 3), ("<bos>", 3), ("▁", 1), ("a", 1), ("▁a", 1)];
 
 fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
@@ -46,14 +39,8 @@ fn template(folder: &Path) -> String {
 #[test]
 fn a_stale_index_is_ignored_and_not_passed_on() {
     for (json, is_kept) in [
-        (
-            r#"{"weight_map":{"model.norm.weight":"model.safetensors"}}"#,
-            true,
-        ),
-        (
-            r#"{"weight_map":{"model.norm.weight":"model-00001-of-00002.safetensors"}}"#,
-            false,
-        ),
+        (r#"{"weight_map":{"model.norm.weight":"model.safetensors"}}"#, true),
+        (r#"{"weight_map":{"model.norm.weight":"model-00001-of-00002.safetensors"}}"#, false),
         (r#"{"weight_map":{"mtp.fc.weight":"mtp.safetensors"}}"#, false),
         (r#"{"weight_map":{"renamed":"model.safetensors"}}"#, false),
         (r#"{"weight_map":[]}"#, false),
@@ -74,11 +61,7 @@ fn sidecar_supplies_a_missing_template() {
     for (files, stored, pulled) in [
         (vec![sidecar], "", "side"),
         (vec![sidecar, ("chat_template.jinja", "")], "", "side"),
-        (
-            vec![("chat_template.json", "{"), ("processor_config.json", named)],
-            "",
-            "named",
-        ),
+        (vec![("chat_template.json", "{"), ("processor_config.json", named)], "", "named"),
         (vec![sidecar, own], "own", "own"),
         (vec![("generation_config.json", "{")], "", ""),
     ] {
@@ -145,10 +128,7 @@ fn gguf(architecture: &str, keys: &[(&str, f64)], surplus: &[(&str, u32)]) -> Ve
     file.extend([WIDTH, TOKENS.len() as u64].map(u64::to_le_bytes).concat());
     // Type F32, at offset 0.
     file.extend([0; 12]);
-    file.resize(
-        file.len().next_multiple_of(32) + 4 * WIDTH as usize * TOKENS.len(),
-        0,
-    );
+    file.resize(file.len().next_multiple_of(32) + 4 * WIDTH as usize * TOKENS.len(), 0);
     file
 }
 
@@ -163,16 +143,8 @@ fn imported(file: &[u8]) -> Result<tempfile::TempDir, String> {
 
 #[test]
 fn disabled_feature_does_not_reject_a_gguf_file() {
-    let experts = [
-        ("expert_count", 4.0),
-        ("expert_used_count", 2.0),
-        ("expert_feed_forward_length", 32.0),
-    ];
-    for key in [
-        "expert_shared_feed_forward_length",
-        "expert_shared_count",
-        "nextn_predict_layers",
-    ] {
+    let experts = [("expert_count", 4.0), ("expert_used_count", 2.0), ("expert_feed_forward_length", 32.0)];
+    for key in ["expert_shared_feed_forward_length", "expert_shared_count", "nextn_predict_layers"] {
         let with = |value: f64| imported(&gguf("qwen3moe", &[&experts[..], &[(key, value)]].concat(), &[]));
         with(0.0).unwrap();
         assert!(with(2.0).is_err_and(|why| why.contains(key)), "{key}");
@@ -196,11 +168,7 @@ fn ollamas_gemma_3_loses_its_image_token_and_gets_a_template() {
         grammar: None,
     };
     assert_eq!(
-        ModelText::new(bundle)
-            .unwrap()
-            .render_chat(&conversation)
-            .unwrap()
-            .text,
+        ModelText::new(bundle).unwrap().render_chat(&conversation).unwrap().text,
         "<bos><start_of_turn>user\nS\n\nA<end_of_turn>\n<start_of_turn>model\nB<end_of_turn>\n\
          <start_of_turn>user\nC<end_of_turn>\n<start_of_turn>model\n"
     );
@@ -213,19 +181,12 @@ fn an_import_without_sampling_values_gets_its_familys_and_keeps_its_digests() {
     let folder = imported(&gguf("qwen3", &[], &[])).unwrap();
     let digests = || {
         let model = ModelFolder::open(folder.path()).unwrap();
-        model
-            .record("model".parse().unwrap(), 0, &mut |_| {})
-            .unwrap()
-            .digests
+        model.record("model".parse().unwrap(), 0, &mut |_| {}).unwrap().digests
     };
     let top_k = || sampling_defaults(folder.path()).unwrap().get("top_k");
     let before = digests();
     assert_eq!(top_k(), Some(64.0));
-    fs::write(
-        folder.path().join("generation_config.json"),
-        r#"{"eos_token_id":[1]}"#,
-    )
-    .unwrap();
+    fs::write(folder.path().join("generation_config.json"), r#"{"eos_token_id":[1]}"#).unwrap();
     assert_eq!(top_k(), Some(20.0));
     assert_eq!(digests(), before);
 }
@@ -239,10 +200,7 @@ fn gguf_header_gives_size_or_rejection() {
     };
     let file = gguf("llama", &[], &[]);
     let found = judged(&file, weights).unwrap().unwrap();
-    assert_eq!(
-        (found.stored_bytes, found.kv_bytes_per_token),
-        (Some(weights), 4 * WIDTH)
-    );
+    assert_eq!((found.stored_bytes, found.kv_bytes_per_token), (Some(weights), 4 * WIDTH));
     assert_eq!(judged(&file, weights + 64), Ok(None));
     assert!(preflight::of_gguf_head(&file[..100], 100).is_err());
     assert!(judged(&gguf("mamba", &[], &[]), weights).is_err_and(|why| why.contains("`mamba`")));

@@ -1,11 +1,6 @@
 //! Tokenizers made from GGUF files against the tokens that the models' own tokenizers give: llama.cpp has both, for its
 //! own tests (`models/ggml-vocab-*.gguf` with `.inp` and `.out`).
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "a test"
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "a test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -100,10 +95,7 @@ fn tools() -> [Value; 2] {
     });
     let tool = |name: &str, parameters: Value| json!({ "type": "function", "function": { "name": name, "description": "Does it.", "parameters": parameters } });
     [
-        tool(
-            "read",
-            json!({ "type": "object", "properties": properties, "required": ["path"] }),
-        ),
+        tool("read", json!({ "type": "object", "properties": properties, "required": ["path"] })),
         tool("now", json!({ "type": "object", "properties": {} })),
     ]
 }
@@ -123,10 +115,8 @@ fn message(letter: char) -> Message {
         tool_calls,
         ..Message::new("assistant", text)
     };
-    let result = |id: &str| Message {
-        tool_call_id: Some(id.to_owned()),
-        ..Message::new("tool", "A \"result\".")
-    };
+    let result =
+        |id: &str| Message { tool_call_id: Some(id.to_owned()), ..Message::new("tool", "A \"result\".") };
     match letter {
         's' => Message::new("system", " Be brief. "),
         'u' => Message::new("user", "Why?\n"),
@@ -160,10 +150,7 @@ fn templates_for_files_without_one_give_the_makers_prompts() {
             let messages: Vec<Message> = turns.chars().map(message).collect();
             for (tools, variables) in [
                 (&tools[..], json!({})),
-                (
-                    &tools[..],
-                    json!({ "enable_thinking": true, "reasoning_effort": "low" }),
-                ),
+                (&tools[..], json!({ "enable_thinking": true, "reasoning_effort": "low" })),
                 (&tools[..0], json!({ "enable_thinking": false })),
             ] {
                 let conversation = Conversation {
@@ -173,9 +160,8 @@ fn templates_for_files_without_one_give_the_makers_prompts() {
                     variables: variables.as_object().unwrap(),
                     grammar: None,
                 };
-                let [ours, theirs] = models
-                    .each_ref()
-                    .map(|model| model.render_chat(&conversation).unwrap().text);
+                let [ours, theirs] =
+                    models.each_ref().map(|model| model.render_chat(&conversation).unwrap().text);
                 assert_eq!(ours, theirs, "{makers}, {turns}, {variables}");
             }
         }

@@ -7,16 +7,12 @@ const POINTER: &str = "version https://git-lfs.github.com/spec/v1\noid sha256:00
 
 fn import(files: &Files, path: &str) -> Result<ModelRecord, String> {
     let (site, folder) = (Site::new(Files::new()), write_folder(files));
-    let imported = site
-        .puller()
-        .import(&MODEL.parse().unwrap(), &folder.path().join(path), &mut |_| {});
+    let imported = site.puller().import(&MODEL.parse().unwrap(), &folder.path().join(path), &mut |_| {});
     imported.map_err(|error| format!("{error}: {:?}", std::error::Error::source(&error)))
 }
 
 fn of_texts(files: &[(&str, &str)]) -> Files {
-    let files = files
-        .iter()
-        .map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec()));
+    let files = files.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec()));
     files.collect()
 }
 
@@ -26,10 +22,7 @@ fn an_adapter_is_named_in_a_folder_as_a_file_and_on_the_hub() {
         let adapter = of_texts(&[("adapter_config.json", "{}"), (weights, "lora weights")]);
         let mut with_config = files();
         with_config.extend(adapter.clone());
-        assert!(
-            import(&with_config, "").is_ok(),
-            "a whole model beside it is taken"
-        );
+        assert!(import(&with_config, "").is_ok(), "a whole model beside it is taken");
         with_config.remove(WEIGHTS);
         for refusal in [
             import(&adapter, "").unwrap_err(),
@@ -37,10 +30,7 @@ fn an_adapter_is_named_in_a_folder_as_a_file_and_on_the_hub() {
             import(&with_config, "").unwrap_err(),
             Site::new(adapter).refusal(""),
         ] {
-            assert!(
-                refusal.contains("LoRA adapter") && refusal.contains("mlx_lm.fuse"),
-                "{refusal}"
-            );
+            assert!(refusal.contains("LoRA adapter") && refusal.contains("mlx_lm.fuse"), "{refusal}");
         }
     }
 }

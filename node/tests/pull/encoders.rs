@@ -19,11 +19,7 @@ fn add(files: &mut Files, name: &str, content: &Value) {
 fn add_modules(files: &mut Files, last: &str, pooling: &str) {
     let modules = ["Transformer", "Pooling", last].map(|name| json!({ "type": format!("models.{name}") }));
     add(files, "modules.json", &json!(modules));
-    add(
-        files,
-        "1_Pooling/config.json",
-        &json!({ "pooling_mode": pooling }),
-    );
+    add(files, "1_Pooling/config.json", &json!({ "pooling_mode": pooling }));
 }
 
 fn bert(last_module: &str, pooling: &str) -> Files {
@@ -33,11 +29,7 @@ fn bert(last_module: &str, pooling: &str) -> Files {
         "num_attention_heads": 2, "vocab_size": 8,
     });
     add(&mut files, "config.json", &config);
-    add(
-        &mut files,
-        "sentence_bert_config.json",
-        &json!({ "max_seq_length": 256 }),
-    );
+    add(&mut files, "sentence_bert_config.json", &json!({ "max_seq_length": 256 }));
     add_modules(&mut files, last_module, pooling);
     let shard = weights::shard("bert.embeddings.word_embeddings.weight");
     files.insert(WEIGHTS.to_owned(), shard);
@@ -86,19 +78,10 @@ fn hub_and_folder_give_one_model_whose_digest_covers_its_pooling() {
 
 fn embedding_gemma() -> Files {
     let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/embedders/embedding_gemma");
-    let at_top = [
-        "config.json",
-        "config_sentence_transformers.json",
-        "modules.json",
-        "tokenizer.json",
-        WEIGHTS,
-    ];
-    let names = at_top
-        .into_iter()
-        .chain(ENCODER_SUBFILES.map(|(published, _)| published));
-    names
-        .filter_map(|name| Some((name.to_owned(), fs::read(tiny.join(name)).ok()?)))
-        .collect()
+    let at_top =
+        ["config.json", "config_sentence_transformers.json", "modules.json", "tokenizer.json", WEIGHTS];
+    let names = at_top.into_iter().chain(ENCODER_SUBFILES.map(|(published, _)| published));
+    names.filter_map(|name| Some((name.to_owned(), fs::read(tiny.join(name)).ok()?))).collect()
 }
 
 #[test]
@@ -160,11 +143,9 @@ fn converted_qwen3_gets_its_task_at_a_pull_and_keeps_it_once_stored() {
     let mut with_card = qwen3(false);
     let card = "---\nbase_model: Qwen/Qwen3-Reranker-0.6B\n---\n";
     with_card.insert("README.md".to_owned(), card.as_bytes().to_vec());
-    for (files, task) in [
-        (qwen3(false), ModelTask::Chat),
-        (qwen3(true), ModelTask::Embedding),
-        (with_card, ModelTask::Rerank),
-    ] {
+    for (files, task) in
+        [(qwen3(false), ModelTask::Chat), (qwen3(true), ModelTask::Embedding), (with_card, ModelTask::Rerank)]
+    {
         let record = imported(&files);
         assert!(record.is_plausible());
         assert_eq!(record.task(), task);
@@ -176,27 +157,19 @@ fn converted_qwen3_gets_its_task_at_a_pull_and_keeps_it_once_stored() {
 
 #[test]
 fn qwen3_of_the_hub_is_recognised_by_its_tokenizer_or_its_repository() {
-    assert_eq!(
-        Site::new(qwen3(true)).pull("").unwrap().task(),
-        ModelTask::Embedding
-    );
+    assert_eq!(Site::new(qwen3(true)).pull("").unwrap().task(), ModelTask::Embedding);
     let site = Site::new(qwen3(false));
     let repository = "mlx-community/Qwen3-Reranker-0.6B-4bit";
     let endpoint = site.hub.endpoint.clone();
     site.hub.intercept(move |request| {
-        let location = format!(
-            "location: {endpoint}{}\r\n",
-            request.path.replace(repository, MODEL)
-        );
+        let location = format!("location: {endpoint}{}\r\n", request.path.replace(repository, MODEL));
         let is_renamed = request.path.contains(repository);
         is_renamed.then(|| response("307 Temporary Redirect", &location, b""))
     });
     let source = HubSource::parse(repository, &site.client.endpoint).unwrap();
     let pull = || {
         let snapshot = site.client.snapshot(&source).unwrap();
-        site.puller()
-            .pull(&snapshot, &MODEL.parse().unwrap(), &mut |_| {})
-            .unwrap()
+        site.puller().pull(&snapshot, &MODEL.parse().unwrap(), &mut |_| {}).unwrap()
     };
     let record = pull();
     assert_eq!(record.task(), ModelTask::Rerank);
@@ -207,20 +180,12 @@ fn qwen3_of_the_hub_is_recognised_by_its_tokenizer_or_its_repository() {
 fn refusals_of_embedding_models_name_one_that_works() {
     let of_family = |model_type: &str, architecture: &str| {
         let mut files = files();
-        add(
-            &mut files,
-            "config.json",
-            &json!({ "model_type": model_type, "architectures": [architecture] }),
-        );
+        add(&mut files, "config.json", &json!({ "model_type": model_type, "architectures": [architecture] }));
         files
     };
     let gguf = Files::from([("model.gguf".to_owned(), weights::gguf("jina-bert-v2", 128, 0))]);
     for (files, cause, is_encoder) in [
-        (
-            of_family("distilbert", "DistilBertForMaskedLM"),
-            "`distilbert`",
-            true,
-        ),
+        (of_family("distilbert", "DistilBertForMaskedLM"), "`distilbert`", true),
         (of_family("t5", "T5EncoderModel"), "`t5`", true),
         (bert("LayerNorm", "mean"), "`LayerNorm`", true),
         (gguf, "`jina-bert-v2`", true),

@@ -24,22 +24,12 @@ fn a_link_into_a_folder_pulls_that_model_under_its_own_name() {
     let wanted = Site::new(files()).pull("").unwrap();
     let mut repository = files_with(WEIGHTS, other_weights());
     repository.insert(TEMPLATE.to_owned(), b"of the top".to_vec());
-    repository.extend(
-        files()
-            .into_iter()
-            .map(|(name, bytes)| (format!("8-bit/{name}"), bytes)),
-    );
+    repository.extend(files().into_iter().map(|(name, bytes)| (format!("8-bit/{name}"), bytes)));
     for link in ["tree/main/8-bit", "blob/main/8-bit/config.json"] {
         let site = Site::new(repository.clone());
-        let source = HubSource::parse(
-            &format!("{}/{MODEL}/{link}", site.hub.endpoint),
-            &site.hub.endpoint,
-        )
-        .unwrap();
-        let (snapshot, name) = (
-            site.client.snapshot(&source).unwrap(),
-            source.default_name().unwrap(),
-        );
+        let source =
+            HubSource::parse(&format!("{}/{MODEL}/{link}", site.hub.endpoint), &site.hub.endpoint).unwrap();
+        let (snapshot, name) = (site.client.snapshot(&source).unwrap(), source.default_name().unwrap());
         let pulled = site.puller().pull(&snapshot, &name, &mut |_| {}).unwrap();
         assert_eq!(pulled.digests, wanted.digests, "{link}");
         assert_eq!(pulled.name.as_str(), "mlx-community/tiny-8-bit");
@@ -61,17 +51,10 @@ fn only_the_indexed_shards_and_additions_are_taken() {
     let wanted = site.pull("").unwrap();
     assert!(shards.iter().all(|shard| site.file(shard).exists()));
 
-    let leftovers = [
-        WEIGHTS,
-        "model.fp16.safetensors",
-        "model-00001-of-00002.safetensors",
-    ];
+    let leftovers = [WEIGHTS, "model.fp16.safetensors", "model-00001-of-00002.safetensors"];
     let mut untidy = clean;
     untidy.extend(leftovers.map(|name| (name.to_owned(), other_weights())));
-    untidy.insert(
-        "model-00002-of-00002.safetensors".to_owned(),
-        weights::shard("lm_head.weight"),
-    );
+    untidy.insert("model-00002-of-00002.safetensors".to_owned(), weights::shard("lm_head.weight"));
     let folder = write_folder(&untidy);
     let mut site = Site::new(untidy);
     assert_eq!(site.pull("").unwrap().digests, wanted.digests);

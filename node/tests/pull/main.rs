@@ -81,13 +81,7 @@ impl Site {
             },
             range_bytes: pull::RANGE_BYTES,
         };
-        Self {
-            model: MODEL,
-            hub,
-            client,
-            models: tempfile::tempdir().unwrap(),
-            received: BTreeMap::new(),
-        }
+        Self { model: MODEL, hub, client, models: tempfile::tempdir().unwrap(), received: BTreeMap::new() }
     }
 
     fn puller(&self) -> Puller {
@@ -114,10 +108,7 @@ impl Site {
     fn refusal(&mut self, suffix: &str) -> String {
         let error = self.pull(suffix).expect_err("refused");
         assert!(!stored(self.models.path()));
-        format!(
-            "{error}: {:?}",
-            std::error::Error::source(&error).map(ToString::to_string)
-        )
+        format!("{error}: {:?}", std::error::Error::source(&error).map(ToString::to_string))
     }
 
     /// Fails a pull after 5,000 bytes of the weights.
@@ -128,10 +119,7 @@ impl Site {
             is_for_weights(request).then(|| ranged(&weights, request, sent))
         });
         let refusal = self.refusal("");
-        assert!(
-            refusal.contains("attempts): check the network, and pull again"),
-            "{refusal}"
-        );
+        assert!(refusal.contains("attempts): check the network, and pull again"), "{refusal}");
         self.hub.intercept(|_| None);
         self.hub.take_downloads();
     }
@@ -178,22 +166,14 @@ fn gated_model_needs_the_token_and_other_hosts_never_get_it() {
     site.pull("").unwrap();
     let mut to_cdn = site.hub.state().requests.clone();
     to_cdn.retain(|request| request.is_to_cdn);
-    assert!(
-        !to_cdn.is_empty() && to_cdn.iter().all(|request| request.token.is_none()),
-        "{to_cdn:?}"
-    );
+    assert!(!to_cdn.is_empty() && to_cdn.iter().all(|request| request.token.is_none()), "{to_cdn:?}");
 }
 
 #[test]
 fn an_expired_token_does_not_stop_a_public_model() {
     let mut site = Site::new(files());
     site.client.token = Some("hf_expired".to_owned());
-    site.hub.intercept(|request| {
-        request
-            .token
-            .as_ref()
-            .map(|_| response("401 Unauthorized", "", b""))
-    });
+    site.hub.intercept(|request| request.token.as_ref().map(|_| response("401 Unauthorized", "", b"")));
     site.pull("").unwrap();
 }
 
@@ -206,26 +186,17 @@ fn pull_survives_listing_and_file_outages() {
         let count = seen.entry(request.path.clone()).or_default();
         *count += 1;
         match *count {
-            1 if is_for_weights(request) => Some(response(
-                "429 Too Many Requests",
-                "ratelimit: \"resolvers\";r=0;t=1\r\n",
-                b"",
-            )),
-            1..=4 => Some(response(
-                "503 Service Unavailable",
-                "ratelimit: \"api\";r=99;t=300\r\n",
-                b"",
-            )),
+            1 if is_for_weights(request) => {
+                Some(response("429 Too Many Requests", "ratelimit: \"resolvers\";r=0;t=1\r\n", b""))
+            }
+            1..=4 => Some(response("503 Service Unavailable", "ratelimit: \"api\";r=99;t=300\r\n", b"")),
             5..=8 => Some(Vec::new()),
             _ => None,
         }
     });
     let began = Instant::now();
     site.pull("").unwrap();
-    assert!(
-        began.elapsed() >= Duration::from_secs(1),
-        "the hub asked for that"
-    );
+    assert!(began.elapsed() >= Duration::from_secs(1), "the hub asked for that");
 }
 
 #[test]
@@ -234,12 +205,7 @@ fn repeatedly_interrupted_download_resumes() {
     // More pieces than attempts.
     site.hub.state().cut_after = Some(500);
     site.pull("").unwrap();
-    let ranges = site
-        .hub
-        .take_downloads()
-        .iter()
-        .filter(|request| request.from.is_some())
-        .count();
+    let ranges = site.hub.take_downloads().iter().filter(|request| request.from.is_some()).count();
     assert!(ranges > Retries::PATIENT.attempts as usize, "{ranges}");
 }
 
@@ -248,8 +214,7 @@ fn download_restarts_without_range_support() {
     let mut site = Site::new(files());
     site.interrupt();
     let weights = files().remove(WEIGHTS).unwrap();
-    site.hub
-        .intercept(move |request| is_for_weights(request).then(|| response("200 OK", "", &weights)));
+    site.hub.intercept(move |request| is_for_weights(request).then(|| response("200 OK", "", &weights)));
     site.pull("").unwrap();
 }
 
@@ -263,12 +228,7 @@ fn pull_pins_one_commit_while_the_branch_moves() {
         site.pull(suffix).unwrap();
         assert_eq!(fs::read_to_string(site.file(TEMPLATE)).unwrap(), template);
     }
-    assert!(
-        site.pull("@v9")
-            .unwrap_err()
-            .to_string()
-            .contains("no revision `v9`")
-    );
+    assert!(site.pull("@v9").unwrap_err().to_string().contains("no revision `v9`"));
 }
 
 #[test]
@@ -285,16 +245,9 @@ fn resumed_pull_never_mixes_revisions() {
         site.hub.state().commits.push(changed.clone());
         site.pull("").unwrap();
         for name in [TEMPLATE, WEIGHTS] {
-            assert!(
-                fs::read(site.file(name)).unwrap() == changed[name],
-                "{listing:?}: {name}"
-            );
+            assert!(fs::read(site.file(name)).unwrap() == changed[name], "{listing:?}: {name}");
         }
-        let has_resumed = site
-            .hub
-            .take_downloads()
-            .iter()
-            .any(|request| request.from.is_some());
+        let has_resumed = site.hub.take_downloads().iter().any(|request| request.from.is_some());
         assert_eq!(has_resumed, listing == Listing::Full, "only with a digest");
     }
 }
@@ -305,28 +258,16 @@ fn checksum_mismatch_is_rejected_and_cleaned_up() {
     for (name, bytes, word) in [
         (WEIGHTS, vec![0; weights.len()], "SHA-256"),
         (WEIGHTS, [weights.as_slice(), b"more"].concat(), "larger than"),
-        (
-            "config.json",
-            vec![b' '; files()["config.json"].len()],
-            "git object id",
-        ),
+        ("config.json", vec![b' '; files()["config.json"].len()], "git object id"),
     ] {
         let mut site = Site::new(files());
-        site.hub.intercept(move |request| {
-            request
-                .path
-                .ends_with(name)
-                .then(|| response("200 OK", "", &bytes))
-        });
+        site.hub
+            .intercept(move |request| request.path.ends_with(name).then(|| response("200 OK", "", &bytes)));
         let refusal = site.refusal("");
         assert!(refusal.contains(word), "{refusal}");
         assert_eq!(site.folders(), 0, "{word}");
     }
-    assert!(
-        Site::new(files())
-            .refusal("-typo")
-            .contains("not found on the hub")
-    );
+    assert!(Site::new(files()).refusal("-typo").contains("not found on the hub"));
 }
 
 #[test]
@@ -335,10 +276,7 @@ fn unsupported_model_is_rejected_before_download() {
     let mut untokenized = files();
     untokenized.remove("tokenizer.json");
     for (files, word) in [
-        (
-            files_with("config.json", config.replace("llama", "qwen4_exp")),
-            "qwen4_exp",
-        ),
+        (files_with("config.json", config.replace("llama", "qwen4_exp")), "qwen4_exp"),
         (untokenized, "no tokenizer.json"),
     ] {
         let mut site = Site::new(files);
@@ -348,10 +286,8 @@ fn unsupported_model_is_rejected_before_download() {
         assert_eq!(site.folders(), 0);
     }
 
-    let mut site = Site::new(files_with(
-        "model-2.safetensors",
-        weights::shard("model.layers.0.mlp.up_proj.qweight"),
-    ));
+    let mut site =
+        Site::new(files_with("model-2.safetensors", weights::shard("model.layers.0.mlp.up_proj.qweight")));
     let refusal = site.refusal("");
     assert!(refusal.contains("qweight"), "{refusal}");
     assert!(site.received["model-2.safetensors"] < weights::LARGE_BYTES as u64 / 2);
@@ -367,10 +303,7 @@ fn model_exceeding_disk_space_is_rejected_before_download() {
     });
     let summary = json!({ "siblings": siblings.collect::<Vec<_>>() }).to_string();
     site.hub.intercept(move |request| {
-        request
-            .path
-            .contains("/revision/")
-            .then(|| response("200 OK", "", summary.as_bytes()))
+        request.path.contains("/revision/").then(|| response("200 OK", "", summary.as_bytes()))
     });
     assert!(matches!(site.pull(""), Err(PullError::NoDisk { need, free }) if need > 1 << 60 && free > 0));
     assert!(!site.hub.take_downloads().iter().any(is_for_weights));
@@ -381,10 +314,7 @@ fn model_exceeding_disk_space_is_rejected_before_download() {
 fn stale_index_and_sidecar_template_are_accepted() {
     let mut files = files_with("chat_template.json", r#"{"chat_template":"beside"}"#);
     let index = json!({ "weight_map": { "model.norm.weight": "model-00001-of-00002.safetensors" } });
-    files.insert(
-        "model.safetensors.index.json".to_owned(),
-        index.to_string().into(),
-    );
+    files.insert("model.safetensors.index.json".to_owned(), index.to_string().into());
     files.insert("model-2.safetensors".to_owned(), weights::shard(SPARE_TENSOR));
     let mut site = Site::new(files);
     site.pull("").unwrap();
@@ -396,15 +326,9 @@ fn files_in_the_store_or_the_hubs_cache_are_not_downloaded_again() {
     let cache = tempfile::tempdir().unwrap();
     let (files, repository) = (files(), cache.path().join("models--mlx-community--tiny"));
     for (path, bytes) in [
-        (
-            format!("blobs/{}", sha256(&files[WEIGHTS])),
-            files[WEIGHTS].clone(),
-        ),
+        (format!("blobs/{}", sha256(&files[WEIGHTS])), files[WEIGHTS].clone()),
         ("snapshots/a/config.json".to_owned(), files["config.json"].clone()),
-        (
-            "snapshots/a/tokenizer.json".to_owned(),
-            vec![b' '; files["tokenizer.json"].len()],
-        ),
+        ("snapshots/a/tokenizer.json".to_owned(), vec![b' '; files["tokenizer.json"].len()]),
     ] {
         let path = repository.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -413,11 +337,7 @@ fn files_in_the_store_or_the_hubs_cache_are_not_downloaded_again() {
     let mut site = Site::new(files);
     let downloads = |site: &mut Site| {
         site.pull("").unwrap();
-        site.hub
-            .take_downloads()
-            .into_iter()
-            .map(|request| request.path)
-            .collect::<Vec<_>>()
+        site.hub.take_downloads().into_iter().map(|request| request.path).collect::<Vec<_>>()
     };
     site.client.cache = Some(cache.path().to_owned());
     assert_eq!(downloads(&mut site), ["/files/0/tokenizer.json"]);
@@ -438,10 +358,7 @@ fn a_gguf_file_is_chosen_by_its_quantisation_and_converted_once() {
     let mut site = Site::new(Files::from([
         ("config.json".to_owned(), b"{}".to_vec()),
         ("tiny-Q4_K_M.gguf".to_owned(), weights::gguf("llama", 128, 0)),
-        (
-            "Q8_0/tiny-Q8_0.gguf".to_owned(),
-            weights::gguf("llama", 256, 2 << 20),
-        ),
+        ("Q8_0/tiny-Q8_0.gguf".to_owned(), weights::gguf("llama", 256, 2 << 20)),
         (
             "tiny-Q5_0.gguf".to_owned(),
             [weights::gguf("mamba", 128, 0), vec![0; weights::LARGE_BYTES]].concat(),
@@ -453,10 +370,7 @@ fn a_gguf_file_is_chosen_by_its_quantisation_and_converted_once() {
     assert_eq!(site.folders(), 0);
 
     let record = site.pull(":Q8_0").unwrap();
-    assert_eq!(
-        (record.name.as_str(), record.context),
-        ("mlx-community/tiny-Q8_0", 256)
-    );
+    assert_eq!((record.name.as_str(), record.context), ("mlx-community/tiny-Q8_0", 256));
     site.hub.take_downloads();
     assert_eq!(site.pull(":Q8_0").unwrap(), record);
     assert!(site.hub.take_downloads().is_empty());
@@ -470,17 +384,9 @@ fn partial_downloads_are_listed_resumed_and_removed() {
     let (mut site, name) = (Site::new(files()), MODEL.parse().unwrap());
     let models = site.models.path().to_owned();
     site.interrupt();
-    assert_eq!(
-        partial_downloads(&models).into_keys().collect::<Vec<_>>(),
-        [MODEL.parse().unwrap()]
-    );
+    assert_eq!(partial_downloads(&models).into_keys().collect::<Vec<_>>(), [MODEL.parse().unwrap()]);
     site.pull("").unwrap();
-    let starts: Vec<_> = site
-        .hub
-        .take_downloads()
-        .iter()
-        .map(|request| request.from)
-        .collect();
+    let starts: Vec<_> = site.hub.take_downloads().iter().map(|request| request.from).collect();
     assert_eq!(starts, [Some(5_000)]);
     assert!(partial_downloads(&models).is_empty());
 
@@ -490,10 +396,7 @@ fn partial_downloads_are_listed_resumed_and_removed() {
     let running = fs::File::open(models.join("mlx-community--tiny.partial")).unwrap();
     running.lock().unwrap();
     assert!(matches!(site.pull(""), Err(PullError::UnderWay(_))));
-    assert!(matches!(
-        remove_partial_downloads(&models, &name),
-        Err(PullError::UnderWay(_))
-    ));
+    assert!(matches!(remove_partial_downloads(&models, &name), Err(PullError::UnderWay(_))));
     assert_eq!(site.folders(), 4);
     drop(running);
     assert!(remove_partial_downloads(&models, &name).unwrap().is_some());

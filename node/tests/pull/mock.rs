@@ -64,10 +64,7 @@ impl Hub {
     pub(crate) fn start(files: Files) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let state = Arc::new(Mutex::new(State {
-            commits: vec![files],
-            ..State::default()
-        }));
+        let state = Arc::new(Mutex::new(State { commits: vec![files], ..State::default() }));
         let shared = state.clone();
         std::thread::spawn(move || {
             for mut socket in listener.incoming().flatten() {
@@ -75,10 +72,7 @@ impl Hub {
                 let _ = socket.write_all(&answer);
             }
         });
-        Self {
-            endpoint: format!("http://127.0.0.1:{port}"),
-            state,
-        }
+        Self { endpoint: format!("http://127.0.0.1:{port}"), state }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -104,10 +98,7 @@ fn read_request(socket: &TcpStream) -> Request {
     let after = |prefix: &str| head.iter().find_map(|line| line.strip_prefix(prefix));
     let range = after("range: bytes=").and_then(|range| range.split_once('-'));
     Request {
-        path: after("GET ")
-            .unwrap_or_default()
-            .trim_end_matches(" HTTP/1.1")
-            .to_owned(),
+        path: after("GET ").unwrap_or_default().trim_end_matches(" HTTP/1.1").to_owned(),
         token: after("authorization: Bearer ").map(str::to_owned),
         from: range.map(|(from, _)| from.parse().unwrap()),
         to: range.and_then(|(_, to)| to.parse().ok()),
@@ -128,36 +119,21 @@ impl State {
         let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
         if let Some(revision) = path.strip_prefix(&format!("/api/models/{MODEL}/revision/")) {
             let Some(commit) = self.commit(revision) else {
-                return Some(response(
-                    "404 Not Found",
-                    "x-error-code: RevisionNotFound\r\n",
-                    b"{}",
-                ));
+                return Some(response("404 Not Found", "x-error-code: RevisionNotFound\r\n", b"{}"));
             };
             let summary = self.summary(commit, query.contains("blobs=true"));
             self.commits.extend(self.next_commit.take());
             return Some(summary);
         }
         if let Some(revision) = path.strip_prefix(&format!("/api/models/{MODEL}/tree/")) {
-            let cursor = query
-                .split_once("cursor=")
-                .map_or(0, |(_, at)| at.parse().unwrap());
-            let next = format!(
-                "http://localhost:{port}{path}?recursive=true&cursor={}",
-                cursor + PAGE_FILES
-            );
-            let commit = self
-                .commit(revision)
-                .filter(|_| self.listing != Listing::NamesOnly)?;
+            let cursor = query.split_once("cursor=").map_or(0, |(_, at)| at.parse().unwrap());
+            let next = format!("http://localhost:{port}{path}?recursive=true&cursor={}", cursor + PAGE_FILES);
+            let commit = self.commit(revision).filter(|_| self.listing != Listing::NamesOnly)?;
             return Some(self.tree(commit, cursor, &next));
         }
         if let Some(rest) = path.strip_prefix(&format!("/{MODEL}/resolve/")) {
             let (revision, file) = rest.split_once('/')?;
-            let host = if is_lfs(file) {
-                format!("http://localhost:{port}")
-            } else {
-                String::new()
-            };
+            let host = if is_lfs(file) { format!("http://localhost:{port}") } else { String::new() };
             let location = format!("location: {host}/files/{}/{file}\r\n", self.commit(revision)?);
             return Some(response("302 Found", &location, b""));
         }
@@ -191,9 +167,7 @@ impl State {
     fn tree(&self, commit: usize, cursor: usize, next: &str) -> Vec<u8> {
         let files = &self.commits[commit];
         let page = files.iter().skip(cursor).take(PAGE_FILES);
-        let page: Value = page
-            .map(|(name, bytes)| entry(name, bytes, ["path", "oid", "oid"]))
-            .collect();
+        let page: Value = page.map(|(name, bytes)| entry(name, bytes, ["path", "oid", "oid"])).collect();
         let link = match cursor + PAGE_FILES < files.len() {
             true => format!("link: <{next}>; rel=\"next\"\r\n"),
             false => String::new(),
@@ -223,10 +197,8 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
 }
 
 pub(crate) fn response(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
-    let head = format!(
-        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n",
-        body.len()
-    );
+    let head =
+        format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n", body.len());
     [head.as_bytes(), body].concat()
 }
 

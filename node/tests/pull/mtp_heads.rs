@@ -9,9 +9,7 @@ const QWEN: &str = "mlx-community/Qwen3.5-9B-4bit";
 const HEAD: &str = "mlx-community/Qwen3.5-9B-MTP-4bit";
 
 fn fixture(folder: &str) -> Files {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("engine/tests")
-        .join(folder);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests").join(folder);
     let mut files = files();
     for name in ["config.json", WEIGHTS] {
         files.insert(name.to_owned(), fs::read(folder.join(name)).unwrap());
@@ -28,10 +26,7 @@ fn head() -> Files {
 }
 
 fn qwen_site(files: Files) -> Site {
-    let site = Site {
-        model: QWEN,
-        ..Site::new(files)
-    };
+    let site = Site { model: QWEN, ..Site::new(files) };
     route_head(&site, None);
     site
 }
@@ -144,9 +139,7 @@ fn a_head_in_the_models_repository_or_folder_is_taken_if_it_is_one() {
             fs::write(file, &files[name]).unwrap();
         }
         let site = qwen_site(Files::new());
-        let imported = site
-            .puller()
-            .import(&QWEN.parse().unwrap(), folder.path(), &mut |_| {});
+        let imported = site.puller().import(&QWEN.parse().unwrap(), folder.path(), &mut |_| {});
         imported.unwrap();
         assert_eq!(has_head(&site), is_head, "{path} of a folder");
     }

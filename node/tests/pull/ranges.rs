@@ -49,10 +49,7 @@ fn broken_ranges_are_resumed_and_so_is_an_earlier_pull() {
 
 #[test]
 fn mirror_may_ignore_ranges_but_not_misplace_them() {
-    for (status, header) in [
-        ("200 OK", ""),
-        ("206 Partial Content", "content-range: bytes 7-8/9\r\n"),
-    ] {
+    for (status, header) in [("200 OK", ""), ("206 Partial Content", "content-range: bytes 7-8/9\r\n")] {
         let mut site = site_with_limit();
         let weights = files().remove(WEIGHTS).unwrap();
         site.hub

@@ -9,9 +9,7 @@ const SIDECARS: [&str; 2] = ["optiq/optiq_vision.safetensors", "optiq_vision.saf
 const STORED_TOWER: &str = "model-tower.safetensors";
 
 fn fixture(name: &str) -> Files {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("engine/tests/vision")
-        .join(name);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/vision").join(name);
     let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let named = |path: PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();

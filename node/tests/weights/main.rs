@@ -17,15 +17,7 @@ const MIB: usize = 1 << 20;
 async fn get(cluster: &Cluster, to: &Site, record: &ModelRecord, from: &[&Site]) -> Result<(), FetchError> {
     let sources = WeightSources::Nodes(from.iter().map(|site| site.address).collect());
     let pace = TransferThrottle::new(|| false);
-    fetch(
-        to.models(),
-        record,
-        &sources,
-        &cluster.identity(to.id),
-        &pace,
-        |_, _| (),
-    )
-    .await
+    fetch(to.models(), record, &sources, &cluster.identity(to.id), &pace, |_, _| ()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,16 +68,9 @@ async fn interrupted_fetch_resumes() {
     // Busy, so that there is time to interrupt it.
     let busy = TransferThrottle::new(|| true);
     let sources = WeightSources::Nodes(vec![from.address]);
-    let fetching = fetch(
-        to.models(),
-        &record,
-        &sources,
-        &identity,
-        &busy,
-        move |bytes, _| {
-            count.store(bytes, Ordering::Relaxed);
-        },
-    );
+    let fetching = fetch(to.models(), &record, &sources, &identity, &busy, move |bytes, _| {
+        count.store(bytes, Ordering::Relaxed);
+    });
     let some_came = async {
         // More than the first chunk of an attempt that begins anew.
         while done.load(Ordering::Relaxed) < 8 * MIB as u64 {
@@ -100,16 +85,9 @@ async fn interrupted_fetch_resumes() {
 
     let start = first.clone();
     let idle = TransferThrottle::new(|| false);
-    fetch(
-        to.models(),
-        &record,
-        &sources,
-        &identity,
-        &idle,
-        move |bytes, _| {
-            let _ = start.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed);
-        },
-    )
+    fetch(to.models(), &record, &sources, &identity, &idle, move |bytes, _| {
+        let _ = start.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed);
+    })
     .await
     .unwrap();
     assert!(first.load(Ordering::Relaxed) > before, "it began anew");
@@ -136,8 +114,5 @@ async fn unauthorised_peers_and_mismatched_content_are_rejected() {
     let stranger = Cluster::new();
     from.members.send_replace(Arc::new([from.id, to.id].into()));
     let refused = get(&stranger, &to, &record, &[&from]).await;
-    assert!(
-        matches!(&refused, Err(FetchError::NoSource(_, why)) if why.contains("reach")),
-        "{refused:?}"
-    );
+    assert!(matches!(&refused, Err(FetchError::NoSource(_, why)) if why.contains("reach")), "{refused:?}");
 }

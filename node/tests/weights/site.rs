@@ -28,10 +28,7 @@ impl Cluster {
     pub(crate) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
-        Self {
-            _folder: folder,
-            authority,
-        }
+        Self { _folder: folder, authority }
     }
 
     pub(crate) fn identity(&self, id: NodeId) -> Identity {
@@ -50,23 +47,10 @@ impl Cluster {
         let store = Store::open(folder.path().to_owned(), &mut scans, stop_scans.clone());
         let everybody: BTreeSet<NodeId> = (0..10).map(NodeId::from_bits).collect();
         let (members, reader) = watch::channel(Arc::new(everybody));
-        let server = WeightsServer::new(
-            Arc::new(endpoint),
-            store.clone(),
-            TransferThrottle::new(|| false),
-            reader,
-        );
+        let server =
+            WeightsServer::new(Arc::new(endpoint), store.clone(), TransferThrottle::new(|| false), reader);
         tasks.spawn(Arc::new(server).run(CancellationToken::new()));
-        Site {
-            folder,
-            id,
-            address,
-            members,
-            store,
-            scans,
-            stop_scans,
-            _tasks: tasks,
-        }
+        Site { folder, id, address, members, store, scans, stop_scans, _tasks: tasks }
     }
 }
 
@@ -94,10 +78,7 @@ impl Site {
     pub(crate) async fn has_scanned(&self) {
         let mut models = self.store.models();
         let found = models.wait_for(|models| !models.is_empty());
-        tokio::time::timeout(Duration::from_secs(20), found)
-            .await
-            .expect("a scan")
-            .unwrap();
+        tokio::time::timeout(Duration::from_secs(20), found).await.expect("a scan").unwrap();
     }
 
     pub(crate) fn records(&self) -> Vec<ModelRecord> {
@@ -116,10 +97,7 @@ impl Site {
         // Unlike a bad disk, a write changes the file's ctime, so the next scan would digest it anew.
         self.stop_scans.cancel();
         self.scans.join_next().await.unwrap().unwrap();
-        let file = File::options()
-            .write(true)
-            .open(self.model().join("model-2.safetensors"))
-            .unwrap();
+        let file = File::options().write(true).open(self.model().join("model-2.safetensors")).unwrap();
         let modified = file.metadata().unwrap().modified().unwrap();
         file.write_all_at(b"!", 12_000_000).unwrap();
         file.set_modified(modified).unwrap();
@@ -138,10 +116,8 @@ pub(crate) fn big_model(site: &Site, bytes: usize) -> ModelRecord {
     let tokenizer =
         r#"{"version":"1.0","added_tokens":[],"model":{"type":"BPE","vocab":{"a":0},"merges":[]}}"#;
     fs::write(folder.join("tokenizer.json"), tokenizer).unwrap();
-    let header = format!(
-        r#"{{"extra":{{"dtype":"F32","shape":[{}],"data_offsets":[0,{bytes}]}}}}"#,
-        bytes / 4
-    );
+    let header =
+        format!(r#"{{"extra":{{"dtype":"F32","shape":[{}],"data_offsets":[0,{bytes}]}}}}"#, bytes / 4);
     let mut out = std::io::BufWriter::new(File::create(folder.join("model-2.safetensors")).unwrap());
     out.write_all(&(header.len() as u64).to_le_bytes()).unwrap();
     out.write_all(header.as_bytes()).unwrap();

@@ -25,13 +25,8 @@ pub(crate) fn run(scale: Scale) -> Value {
         join(coordinator, node, role, Some(&coordinator.quic()));
         node.start_node(engine);
     }
-    eventually("the mini has its model", SOON, || {
-        holders(coordinator, MODEL) == 1
-    });
-    let client = Client {
-        port: machines[2].node,
-        key: "none",
-    };
+    eventually("the mini has its model", SOON, || holders(coordinator, MODEL) == 1);
+    let client = Client { port: machines[2].node, key: "none" };
     client.wait_ready();
     let seconds_of = |lines: usize| {
         let file = input((0..lines).map(|index| review(index, 1)));
@@ -83,10 +78,7 @@ fn largest_file(client: Client<'_>) {
     let batch = run_and_cancel(client, &client.submit(&file));
     let lines = ["output_file_id", "error_file_id"].map(|field| client.lines(&batch[field]).len());
     assert_eq!(lines[0] + lines[1], MOST_LINES, "{batch}");
-    let path = format!(
-        "/v1/files/{}/content",
-        batch["input_file_id"].as_str().expect("an id")
-    );
+    let path = format!("/v1/files/{}/content", batch["input_file_id"].as_str().expect("an id"));
     assert!(client.download(&path) == file, "the download differs");
 }
 

@@ -47,17 +47,13 @@ impl Rounds {
             self.seconds += began.elapsed().as_secs_f64();
             drop(stops);
             let samples = asking.join().expect("a person");
-            self.ttft_s
-                .extend(samples.into_iter().map(|(_, seconds)| seconds));
+            self.ttft_s.extend(samples.into_iter().map(|(_, seconds)| seconds));
         });
     }
 }
 
 pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
-    let client = Client {
-        port: coordinator.coordinator,
-        key: "none",
-    };
+    let client = Client { port: coordinator.coordinator, key: "none" };
     // As many wait as run, so that no slot is ever free.
     let connections = 2 * nodes.len() * EngineKnobs::default().batch.max_slots as usize;
     // Warms up each engine.
@@ -73,9 +69,9 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
                 let file = input(numbers.map(|number| review(number, TOKENS)));
                 client.complete_output(&client.submit(&file), LINES);
             }),
-            false => direct.add(&nodes[0], first..first + LINES, |numbers| {
-                send_all(client, numbers, connections)
-            }),
+            false => {
+                direct.add(&nodes[0], first..first + LINES, |numbers| send_all(client, numbers, connections))
+            }
         }
     }
     let [job_rate, client_rate] = [&job, &direct].map(|rounds| rounds.lines as f64 / rounds.seconds);

@@ -36,15 +36,7 @@ pub(super) fn tcp_mb_s((from, address): (&str, &str), to: &str) -> f64 {
     let mut bytes_a_second = None;
     eventually("the sender answers", SOON, || {
         let mut curl = command_on(to, "curl");
-        curl.args([
-            "--silent",
-            "--noproxy",
-            "*",
-            "--max-time",
-            "60",
-            "--output",
-            "/dev/null",
-        ]);
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "60", "--output", "/dev/null"]);
         curl.args(["--write-out", "%{speed_download}", &format!("http://{address}")]);
         let output = curl.output().expect("curl");
         bytes_a_second = String::from_utf8_lossy(&output.stdout).parse::<f64>().ok();
@@ -81,16 +73,11 @@ impl Transfer {
         });
         let (first, last) = (samples[0].1, samples[samples.len() - 1].1);
         let reached = |share: f64| {
-            let sample = samples
-                .iter()
-                .find(|(_, sent)| sent - first >= share * (last - first));
+            let sample = samples.iter().find(|(_, sent)| sent - first >= share * (last - first));
             sample.expect("the last sample has all bytes").0
         };
-        let transfer = Self {
-            began: reached(MARGIN),
-            ended: reached(1.0 - MARGIN),
-            mb: (last - first) / 1e6,
-        };
+        let transfer =
+            Self { began: reached(MARGIN), ended: reached(1.0 - MARGIN), mb: (last - first) / 1e6 };
         (result, transfer)
     }
 

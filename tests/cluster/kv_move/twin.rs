@@ -21,9 +21,7 @@ pub(super) fn start(system: &str) -> Machine {
     twin.set("OPENBLAS_NUM_THREADS", "1");
     twin.pull_model();
     twin.start_node("mlx");
-    eventually("the twin has its model", SOON, || {
-        get_from(twin.node, "/v1/models").1.contains(MODEL)
-    });
+    eventually("the twin has its model", SOON, || get_from(twin.node, "/v1/models").1.contains(MODEL));
     ask(&twin, twin.node, &chat(system, &[QUESTION], 1));
     twin.pin(1);
     twin.pin_engine(0);
@@ -45,10 +43,7 @@ pub(super) fn decode_during(
     transfer: impl FnOnce() -> Value,
 ) -> Value {
     let started = &AtomicUsize::new(0);
-    let sample = || Sample {
-        at: Instant::now(),
-        cpu_s: machines.map(Machine::engine_cpu_s),
-    };
+    let sample = || Sample { at: Instant::now(), cpu_s: machines.map(Machine::engine_cpu_s) };
     std::thread::scope(|scope| {
         let clients = machines.map(|machine| {
             LONGER_QUESTIONS.map(|question| {
@@ -73,9 +68,7 @@ pub(super) fn decode_during(
 
 /// An engine that waits loses by the clock. Threads beside its steps slow both engines, and show only in CPU time.
 fn speeds(arrivals: &[Vec<Instant>; 2], from: Sample, to: Sample) -> Value {
-    let steps = arrivals
-        .each_ref()
-        .map(|arrivals| position(arrivals, to.at) - position(arrivals, from.at));
+    let steps = arrivals.each_ref().map(|arrivals| position(arrivals, to.at) - position(arrivals, from.at));
     let cpu_s = [0, 1].map(|engine| to.cpu_s[engine] - from.cpu_s[engine]);
     let by_clock = steps[0] / steps[1];
     json!({ "steps": steps, "by_clock": by_clock, "by_cpu_time": by_clock * cpu_s[1] / cpu_s[0] })
@@ -85,8 +78,6 @@ fn speeds(arrivals: &[Vec<Instant>; 2], from: Sample, to: Sample) -> Value {
 fn position(arrivals: &[Instant], at: Instant) -> f64 {
     let done = arrivals.partition_point(|arrival| *arrival <= at);
     let last = arrivals[done - 1];
-    let next = *arrivals
-        .get(done)
-        .expect("an answer that outlasts the measurement");
+    let next = *arrivals.get(done).expect("an answer that outlasts the measurement");
     done as f64 + (at - last).div_duration_f64(next - last)
 }

@@ -17,23 +17,16 @@ const MOVED: u64 = 8;
 pub(super) fn run(coordinator: &Machine, laptop: &Machine, idle: &TtftSamples, power: impl Fn(u32)) -> Value {
     let running = |role| {
         let node = of_role(coordinator, role);
-        node["report"]["engine"]["classes"]["interactive"]["running"]
-            .as_u64()
-            .unwrap_or(0)
+        node["report"]["engine"]["classes"]["interactive"]["running"].as_u64().unwrap_or(0)
     };
-    let streams: Vec<_> = (0..STREAMS)
-        .map(|i| hold_stream(laptop.node, &format!("Step {i} of the refactoring")))
-        .collect();
+    let streams: Vec<_> =
+        (0..STREAMS).map(|i| hold_stream(laptop.node, &format!("Step {i} of the refactoring"))).collect();
     eventually("all run on the laptop", SOON, || running("laptop") == STREAMS);
     power(70);
     let hot = Instant::now();
     // The rack's engine reports only after the step that prefills them.
     eventually("the rack has taken eight", HANDOVER, || {
-        laptop
-            .log()
-            .matches("request continues on another target")
-            .count() as u64
-            >= MOVED
+        laptop.log().matches("request continues on another target").count() as u64 >= MOVED
     });
     let handover = hot.elapsed();
     eventually("the rack reports them", SOON, || running("rack") >= MOVED);
@@ -73,10 +66,7 @@ fn ask_as_editor(laptop: &Machine, nth: usize) -> (String, Duration) {
     let asked = Instant::now();
     let request = agent().post(url).header("user-agent", "Zed/0.198.3");
     let response = request.send_json(body).expect("an answer");
-    let node = response.headers()["x-pomona-node"]
-        .to_str()
-        .expect("an id")
-        .to_owned();
+    let node = response.headers()["x-pomona-node"].to_str().expect("an id").to_owned();
     let streamed =
         Streamed::read(response.into_body().into_reader(), asked, &AtomicUsize::new(0)).expect("JSON");
     assert_eq!(streamed.broken, None);

@@ -33,17 +33,10 @@ impl Group {
         let model = folder.path().canonicalize().unwrap().join("model");
         let mut command = python(&packages);
         command.arg(root().join("xtask/mlx/servable.py"));
-        command
-            .arg(root().join("node/engine/tests/tiny/plain"))
-            .arg(&model);
+        command.arg(root().join("node/engine/tests/tiny/plain")).arg(&model);
         let made = command.output().unwrap();
         assert!(made.status.success(), "{made:?}");
-        Self {
-            packages,
-            folder,
-            model: model.display().to_string(),
-            port: free_port(),
-        }
+        Self { packages, folder, model: model.display().to_string(), port: free_port() }
     }
 
     fn server(&self) -> Command {
@@ -66,9 +59,7 @@ impl Group {
     fn start_rank(&self, rank: u32, hosts: &Path) -> Process {
         let mut command = self.server();
         command.args(["--host", "127.0.0.1", "--port", &self.port.to_string()]);
-        command
-            .env("MLX_RANK", rank.to_string())
-            .env("MLX_HOSTFILE", hosts);
+        command.env("MLX_RANK", rank.to_string()).env("MLX_HOSTFILE", hosts);
         let log = self.folder.path().join(format!("rank-{rank}.log"));
         Process::start(&mut command, &log).unwrap().without_grace()
     }
@@ -97,9 +88,7 @@ fn a_group_of_two_mlx_lm_ranks_is_adopted() {
     home.json(&["engine", "adopt", &url, "--name", SERVED]);
     let body = asking(SERVED, PROMPT, TOKENS);
     is_served(&home, &expected, &body);
-    eventually("the model is reported", SOON, || {
-        loaded_models(&home)[SERVED].is_object()
-    });
+    eventually("the model is reported", SOON, || loaded_models(&home)[SERVED].is_object());
 
     // Rank 0 goes on listing the model, so only its health tells of the loss.
     second.kill();

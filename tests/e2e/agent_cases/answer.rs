@@ -41,14 +41,9 @@ pub(super) fn ask(port: u16, protocol: Protocol, body: &Value) -> Result<Answer,
     // No Rust string holds a lone surrogate.
     let bytes = body.to_string().replace("@HALF_EMOJI@", "\\ud83c");
     let request = agent().post(format!("http://127.0.0.1:{port}{}", protocol.path()));
-    let mut response = request
-        .content_type("application/json")
-        .send(bytes)
-        .map_err(|error| error.to_string())?;
-    let content = response
-        .body_mut()
-        .read_to_string()
-        .map_err(|error| error.to_string())?;
+    let mut response =
+        request.content_type("application/json").send(bytes).map_err(|error| error.to_string())?;
+    let content = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
     if response.status() != 200 {
         return Err(format!("{}: {content}", response.status()));
     }
@@ -99,10 +94,7 @@ impl Answer {
 
     fn add_arguments(&mut self, more: &str) {
         if !more.is_empty() {
-            self.calls
-                .last_mut()
-                .expect("a call before its arguments")
-                .arguments += more;
+            self.calls.last_mut().expect("a call before its arguments").arguments += more;
             self.argument_deltas += 1;
         }
     }
@@ -120,12 +112,7 @@ impl Answer {
         }
         if let Some(reason) = choice["finish_reason"].as_str() {
             self.finish = reason.to_owned();
-            self.turns = vec![
-                choice
-                    .get("message")
-                    .cloned()
-                    .unwrap_or_else(|| self.chat_message()),
-            ];
+            self.turns = vec![choice.get("message").cloned().unwrap_or_else(|| self.chat_message())];
         }
     }
 
@@ -149,10 +136,7 @@ impl Answer {
             self.turns.push(json!({ "role": "assistant", "content": [] }));
         }
         for block in list(&event["content"]).iter().chain(event.get("content_block")) {
-            self.turns[0]["content"]
-                .as_array_mut()
-                .unwrap()
-                .push(block.clone());
+            self.turns[0]["content"].as_array_mut().unwrap().push(block.clone());
             self.text += text(&block["text"]);
             self.reasoning += text(&block["thinking"]);
             if block["type"] == "tool_use" {
@@ -163,10 +147,7 @@ impl Answer {
             }
         }
         let delta = event.get("delta").unwrap_or(event);
-        if let Some(index) = event["index"]
-            .as_u64()
-            .filter(|_| event["type"] == "content_block_delta")
-        {
+        if let Some(index) = event["index"].as_u64().filter(|_| event["type"] == "content_block_delta") {
             self.text += text(&delta["text"]);
             self.reasoning += text(&delta["thinking"]);
             self.add_arguments(text(&delta["partial_json"]));
@@ -176,11 +157,7 @@ impl Answer {
                     append(&mut block[field], more);
                 }
             }
-            let input = self
-                .calls
-                .last()
-                .filter(|_| block["type"] == "tool_use")
-                .map(Call::parsed);
+            let input = self.calls.last().filter(|_| block["type"] == "tool_use").map(Call::parsed);
             if let Some(input) = input.filter(Value::is_object) {
                 block["input"] = input;
             }
@@ -195,9 +172,7 @@ impl Answer {
 
     fn read_responses(&mut self, event: &Value) {
         match text(&event["type"]) {
-            "" => list(&event["output"])
-                .iter()
-                .for_each(|item| self.read_item(item)),
+            "" => list(&event["output"]).iter().for_each(|item| self.read_item(item)),
             "response.output_item.added" => self.read_item(&event["item"]),
             "response.output_text.delta" => self.text += text(&event["delta"]),
             "response.reasoning_text.delta" => self.reasoning += text(&event["delta"]),
@@ -215,10 +190,7 @@ impl Answer {
     }
 
     fn read_item(&mut self, item: &Value) {
-        let content: String = list(&item["content"])
-            .iter()
-            .map(|part| text(&part["text"]))
-            .collect();
+        let content: String = list(&item["content"]).iter().map(|part| text(&part["text"])).collect();
         match text(&item["type"]) {
             "reasoning" => self.reasoning += &content,
             "function_call" => {

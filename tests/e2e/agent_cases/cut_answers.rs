@@ -33,9 +33,7 @@ const WORDS: [&str; 16] = [
 ];
 
 fn words(random: &mut Random) -> String {
-    (0..random.between(0, 6))
-        .map(|_| WORDS[random.between(0, WORDS.len() as u64) as usize])
-        .collect()
+    (0..random.between(0, 6)).map(|_| WORDS[random.between(0, WORDS.len() as u64) as usize]).collect()
 }
 
 fn call(family: &str, random: &mut Random) -> String {
@@ -43,10 +41,7 @@ fn call(family: &str, random: &mut Random) -> String {
     let (content, row) = (words(random), random.between(0, 1000));
     let arguments = json!({ "content": content, "rows": [row] });
     match family {
-        "qwen3" => format!(
-            "<tool_call>\n{}\n</tool_call>",
-            json!({ "name": name, "arguments": arguments })
-        ),
+        "qwen3" => format!("<tool_call>\n{}\n</tool_call>", json!({ "name": name, "arguments": arguments })),
         "qwen3.5" => format!(
             "<tool_call>\n<function={name}>\n<parameter=content>\n{content}\n</parameter>\n\
              <parameter=rows>\n[{row}]\n</parameter>\n</function>\n</tool_call>"
@@ -96,9 +91,7 @@ fn round_trip(port: u16, protocol: Protocol, body: &Value, interrupts: bool) -> 
         turns.push(json!({ "role": "user", "content": FOLLOW_UP }));
     }
     let sent_back = ask(port, protocol, &protocol.extended(body, turns));
-    sent_back
-        .map(drop)
-        .map_err(|why| format!("{why} for {}", json!(answer.turns)))
+    sent_back.map(drop).map_err(|why| format!("{why} for {}", json!(answer.turns)))
 }
 
 #[test]
@@ -108,16 +101,10 @@ fn truncated_output_is_accepted_as_history() {
     let mut answers = Vec::new();
     for family in FAMILIES {
         for number in 0..ANSWERS {
-            answers.push((
-                family,
-                format!("{QUESTION} ({family} {number})"),
-                generate(family, &mut random),
-            ));
+            answers.push((family, format!("{QUESTION} ({family} {number})"), generate(family, &mut random)));
         }
     }
-    let script = answers
-        .iter()
-        .map(|(_, question, say)| json!({ "after": question, "say": say }));
+    let script = answers.iter().map(|(_, question, say)| json!({ "after": question, "say": say }));
     let later = [RESULT, FOLLOW_UP].map(|text| json!({ "after": text, "say": "Done." }));
     let machine = families::start(&FAMILIES, &script.chain(later).collect::<Vec<_>>());
     let properties = json!({ "content": { "type": "string" }, "rows": { "type": "array", "items": { "type": "integer" } } });
@@ -141,10 +128,5 @@ fn truncated_output_is_accepted_as_history() {
             }
         }
     }
-    assert!(
-        failures.is_empty(),
-        "seed {seed}, {} failures:\n{}",
-        failures.len(),
-        failures.join("\n")
-    );
+    assert!(failures.is_empty(), "seed {seed}, {} failures:\n{}", failures.len(), failures.join("\n"));
 }

@@ -31,11 +31,7 @@ impl Protocol {
     /// Returns the body with more turns in its conversation.
     pub(super) fn extended(self, body: &Value, turns: Vec<Value>) -> Value {
         let mut body = body.clone();
-        let field = if self == Self::Responses {
-            "input"
-        } else {
-            "messages"
-        };
+        let field = if self == Self::Responses { "input" } else { "messages" };
         body[field].as_array_mut().unwrap().extend(turns);
         body
     }
@@ -68,10 +64,7 @@ impl Protocol {
     fn part(self, part: &Value) -> Value {
         let kind = part["type"].as_str().unwrap();
         let (media_type, data) = match kind {
-            "png" => (
-                "image/png",
-                "iVBORw0KGgoA".to_owned() + &"A".repeat(PICTURE_CHARACTERS),
-            ),
+            "png" => ("image/png", "iVBORw0KGgoA".to_owned() + &"A".repeat(PICTURE_CHARACTERS)),
             "pdf" => ("application/pdf", PDF.to_owned()),
             _ if self == Self::Responses => return json!({ "type": "input_text", "text": part["text"] }),
             _ => return part.clone(),
@@ -112,9 +105,7 @@ pub(super) fn list(value: &Value) -> &[Value] {
 fn blocks(message: &Value) -> Vec<Value> {
     let thinking = message["reasoning_content"].as_str();
     let thinking = thinking.map(|text| json!({ "type": "thinking", "thinking": text, "signature": "" }));
-    let text = message["content"]
-        .as_str()
-        .map(|text| json!({ "type": "text", "text": text }));
+    let text = message["content"].as_str().map(|text| json!({ "type": "text", "text": text }));
     let calls = list(&message["tool_calls"]).iter().map(|call| {
         let function = &call["function"];
         let input: Value = serde_json::from_str(function["arguments"].as_str().unwrap()).unwrap();
@@ -127,9 +118,7 @@ fn items(message: &Value) -> Vec<Value> {
     let reasoning = message["reasoning_content"].as_str().map(|text| {
         json!({ "type": "reasoning", "summary": [], "content": [{ "type": "reasoning_text", "text": text }] })
     });
-    let text = message["content"]
-        .as_str()
-        .map(|text| json!({ "role": "assistant", "content": text }));
+    let text = message["content"].as_str().map(|text| json!({ "role": "assistant", "content": text }));
     let calls = list(&message["tool_calls"]).iter().map(|call| {
         let (name, arguments) = (&call["function"]["name"], &call["function"]["arguments"]);
         json!({ "type": "function_call", "call_id": call["id"], "name": name, "arguments": arguments })

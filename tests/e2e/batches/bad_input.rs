@@ -17,10 +17,7 @@ fn bad_input_is_named_before_any_work_and_leaves_nothing_behind() {
         let head = r#"{"requests":["#;
         cut_upload(&machine, port, "/v1/messages/batches", "application/json", head);
     }
-    let client = Client {
-        port: machine.node,
-        key: "none",
-    };
+    let client = Client { port: machine.node, key: "none" };
     bad_messages(client);
     eventually("a refused body is deleted", SOON, || blobs(&machine).is_empty());
     bad_lines(client);
@@ -33,11 +30,7 @@ fn bad_input_is_named_before_any_work_and_leaves_nothing_behind() {
     let ids = [plain.as_str(), saved.as_str(), plain.trim_end()].map(|file| client.submit(file));
     let [plain, saved, unterminated] = ids.map(|id| {
         let output = client.complete_output(&id, 3);
-        Vec::from_iter(
-            output
-                .iter()
-                .map(|line| text_of(&line["response"]["body"]).to_owned()),
-        )
+        Vec::from_iter(output.iter().map(|line| text_of(&line["response"]["body"]).to_owned()))
     });
     assert_eq!([&saved, &unterminated], [&plain; 2]);
 }
@@ -53,13 +46,9 @@ fn cut_upload(machine: &Machine, port: u16, path: &str, content_type: &str, head
         format!("host: 127.0.0.1:{port}\r\ncontent-type: {content_type}\r\ncontent-length: {length}");
     let text = format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n{half}");
     socket.write_all(text.as_bytes()).unwrap();
-    eventually(&format!("{path} streams to disk"), SOON, || {
-        blobs(machine).values().any(|bytes| *bytes > 0)
-    });
+    eventually(&format!("{path} streams to disk"), SOON, || blobs(machine).values().any(|bytes| *bytes > 0));
     drop(socket);
-    eventually(&format!("{path} deletes a cut upload"), SOON, || {
-        blobs(machine).is_empty()
-    });
+    eventually(&format!("{path} deletes a cut upload"), SOON, || blobs(machine).is_empty());
     let listed = Client { port, key: "none" }.ok("GET", path, &Value::Null);
     assert_eq!(listed["data"], json!([]));
 }
@@ -68,17 +57,11 @@ fn bad_messages(client: Client<'_>) {
     let request = |id: &str, params: Value| json!({ "custom_id": id, "params": params });
     let mut too_hot = chat(1);
     too_hot["temperature"] = 9.into();
-    for (second, cause) in [
-        (request("a", chat(1)), "custom_id"),
-        (request("b", too_hot), "temperature"),
-    ] {
+    for (second, cause) in [(request("a", chat(1)), "custom_id"), (request("b", too_hot), "temperature")] {
         let body = json!({ "requests": [request("a", chat(0)), second] });
         let (status, answer) = client.call("POST", "/v1/messages/batches", &body);
         let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(
-            status == 400 && message.contains("requests.1") && message.contains(cause),
-            "{answer}"
-        );
+        assert!(status == 400 && message.contains("requests.1") && message.contains(cause), "{answer}");
     }
 }
 
@@ -90,22 +73,13 @@ fn bad_lines(client: Client<'_>) {
         (first.to_owned(), "lines 1 and 3"),
         (second.replace("custom_id", "id"), "custom_id"),
         (second.replace("chat/completions", "embeddings"), "url"),
-        (
-            second.replace(r#""temperature":0"#, r#""temperature":9"#),
-            "temperature",
-        ),
-        (
-            second.replace(pomona_tests::MODEL, "no-such-model"),
-            "no-such-model",
-        ),
+        (second.replace(r#""temperature":0"#, r#""temperature":9"#), "temperature"),
+        (second.replace(pomona_tests::MODEL, "no-such-model"), "no-such-model"),
     ] {
         // Empty rows count, as in an editor.
         let batch = client.batch(&client.submit(&format!("{first}\n\n{line}\n")));
         let error = &batch["errors"]["data"][0];
-        assert!(
-            batch["status"] == "failed" && error["line"] == 3,
-            "{line}: {batch}"
-        );
+        assert!(batch["status"] == "failed" && error["line"] == 3, "{line}: {batch}");
         assert!(error.to_string().contains(cause), "{line}: {error}");
     }
     let (status, answer) = client.try_upload(b"");

@@ -27,10 +27,7 @@ fn command_returns_rows_with_answers_and_manages_detached_jobs() {
 
 /// A cell whose prompt gets an answer that meets a condition, and that answer.
 fn cell_with_answer(machine: &Machine, condition: impl Fn(&str) -> bool) -> (String, String) {
-    let client = Client {
-        port: machine.node,
-        key: "none",
-    };
+    let client = Client { port: machine.node, key: "none" };
     let ask = |number: u32| {
         let cell = format!("Äpfel, {number} kg");
         let answer = client.ok("POST", CHAT, &greedy(&format!("Rate {cell}"), 2));
@@ -48,30 +45,15 @@ fn spreadsheet(machine: &Machine, folder: &Path) {
         format!("\u{feff}Harvest 2026;\r\n\r\nid;text\r\n1;{first}\r\n;\r\n2;{second}\r\n3;{third}\r\n");
     fs::write(folder.join("fruit.csv"), saved).unwrap();
     let run = |prompt: &str| {
-        let arguments = [
-            "run",
-            "fruit.csv",
-            "-m",
-            MODEL,
-            "--max-tokens",
-            "2",
-            "--prompt",
-            prompt,
-        ];
+        let arguments = ["run", "fruit.csv", "-m", MODEL, "--max-tokens", "2", "--prompt", prompt];
         batch(machine, folder, &arguments)
     };
 
     let (code, _, errors) = run("Rate {fruit}");
-    assert!(
-        code == 1 && errors.contains("`fruit`") && errors.contains("id, text"),
-        "{errors}"
-    );
+    assert!(code == 1 && errors.contains("`fruit`") && errors.contains("id, text"), "{errors}");
     let (code, out, errors) = run("Rate {text}");
     assert_eq!(code, 0, "{out}{errors}");
-    assert!(
-        out.contains("fruit.answers.csv") && out.contains("tokens"),
-        "{out}"
-    );
+    assert!(out.contains("fruit.answers.csv") && out.contains("tokens"), "{out}");
     let rows = format!("1;{first};'{formula};\r\n2;{second};\"{split}\";\r\n3;{third};{plain};\r\n");
     assert_eq!(
         fs::read_to_string(folder.join("fruit.answers.csv")).unwrap(),
@@ -99,31 +81,19 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
 
     fs::write(folder.join("twice.jsonl"), input([chat(0)]).repeat(2)).unwrap();
     let errors = run(&["run", "twice.jsonl"], 1);
-    assert!(
-        errors.contains("line 2") && errors.contains("custom_id"),
-        "{errors}"
-    );
+    assert!(errors.contains("line 2") && errors.contains("custom_id"), "{errors}");
 
     let short = detach("short.jsonl", input((0..5).map(chat)));
     // The command called the coordinator's endpoint.
-    let client = Client {
-        port: machine.node,
-        key: "none",
-    };
+    let client = Client { port: machine.node, key: "none" };
     assert_eq!(results(&short, 0), client.complete_output(&short, 5));
 
     let long = detach("long.jsonl", input(vec![greedy("Go on", LONG_ANSWER); 500]));
     let listed = run(&["list"], 0);
-    assert!(
-        listed.contains("short.jsonl") && listed.contains(&short),
-        "{listed}"
-    );
+    assert!(listed.contains("short.jsonl") && listed.contains(&short), "{listed}");
     let listed: Value = run(&["list", "--json"], 0).parse().unwrap();
     assert_eq!(listed.as_array().unwrap().len(), 4, "{listed}");
-    assert!(
-        listed[0]["id"] == long && listed[0]["status"] == "in_progress",
-        "{listed}"
-    );
+    assert!(listed[0]["id"] == long && listed[0]["status"] == "in_progress", "{listed}");
     assert!(run(&["delete", &long], 1).contains("has not ended"));
     run(&["delete", &short], 0);
     run(&["delete", &short], 0);
@@ -131,9 +101,5 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
     run(&["cancel", &long[..16]], 0);
     let lines = results(&long, 3);
     assert_eq!(lines.len(), 500);
-    assert!(
-        lines
-            .iter()
-            .any(|line| line["error"]["code"] == "batch_cancelled")
-    );
+    assert!(lines.iter().any(|line| line["error"]["code"] == "batch_cancelled"));
 }

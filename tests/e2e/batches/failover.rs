@@ -33,10 +33,7 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     let file = input((0..LINES).map(|index| greedy(&format!("{PROMPT} {index}"), TOKENS)));
     let holds_input = |machine: &Machine| blobs(machine).values().any(|bytes| *bytes == file.len() as u64);
     let id = client.submit(&file);
-    let holders = coordinators
-        .iter()
-        .chain([&rack])
-        .filter(|machine| holds_input(machine));
+    let holders = coordinators.iter().chain([&rack]).filter(|machine| holds_input(machine));
     assert!(holders.count() >= 2, "acknowledged with one copy");
 
     let before = succeeded(&client.wait_for(&id, |batch| succeeded(batch) > 0));
@@ -48,32 +45,22 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     coordinators[first].start_coordinator();
     client.wait_for(&id, is_resumed);
 
-    eventually("the first is back", SOON, || {
-        is_loaded_again(&coordinators[first])
-    });
+    eventually("the first is back", SOON, || is_loaded_again(&coordinators[first]));
     let second = (0..3).find(|index| *index != first && holds_input(&coordinators[*index]));
     let second = second.expect("a second holder");
     coordinators[second].kill();
     leader(&coordinators);
-    let survivor = Client {
-        port: coordinators[first].coordinator,
-        key,
-    };
+    let survivor = Client { port: coordinators[first].coordinator, key };
     let output = survivor.complete_output(&id, LINES);
 
     coordinators[second].start_coordinator();
-    eventually("the second is back", SOON, || {
-        is_loaded_again(&coordinators[second])
-    });
+    eventually("the second is back", SOON, || is_loaded_again(&coordinators[second]));
     for coordinator in &coordinators {
         assert_billed_once(coordinator, KEY_NAME, &output);
         assert_stores_no_content(coordinator);
     }
     let machines = survivor.batch(&id)["pomona"]["machines"].to_string();
-    assert!(
-        machines.contains("mini") && machines.contains("hired"),
-        "{machines}"
-    );
+    assert!(machines.contains("mini") && machines.contains("hired"), "{machines}");
     assert_refused(rented.node, (403, "rented_endpoint"));
     assert!(!rented.path("blobs").exists(), "{:?}", blobs(&rented));
     coordinators.iter_mut().for_each(Machine::kill);
@@ -81,10 +68,7 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
 }
 
 fn assert_stores_no_content(coordinator: &Machine) {
-    assert!(
-        stores(coordinator, "coordinator", KEY_NAME),
-        "the search misses the state"
-    );
+    assert!(stores(coordinator, "coordinator", KEY_NAME), "the search misses the state");
     for content in [PROMPT, "request-199"] {
         assert!(!stores(coordinator, "coordinator", content) && !coordinator.log().contains(content));
     }
@@ -92,11 +76,7 @@ fn assert_stores_no_content(coordinator: &Machine) {
 
 fn assert_refused(port: u16, expected: (u16, &str)) {
     let (status, answer) = Client { port, key: "none" }.try_upload(b"{}");
-    assert_eq!(
-        (status, answer["error"]["code"].as_str().unwrap_or_default()),
-        expected,
-        "{answer}"
-    );
+    assert_eq!((status, answer["error"]["code"].as_str().unwrap_or_default()), expected, "{answer}");
 }
 
 fn is_loaded_again(coordinator: &Machine) -> bool {

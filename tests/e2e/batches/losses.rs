@@ -11,10 +11,7 @@ use super::{chat, start};
 fn waiting_jobs_hold_no_place_and_lost_lines_run_again() {
     let mut machine = start(Machine::empty());
     let key = &create_key(&machine, "night", &["--limit", "tokens_per_day=300"]);
-    let client = Client {
-        port: machine.coordinator,
-        key,
-    };
+    let client = Client { port: machine.coordinator, key };
     client.wait_ready();
     let file = input((0..100).map(chat));
     let id = client.submit(&file);
@@ -26,11 +23,7 @@ fn waiting_jobs_hold_no_place_and_lost_lines_run_again() {
     let others = Vec::from_iter((0..8).map(|_| client.submit(&file)));
     client.wait_for(&others[7], names_the_limit);
     for other in &others {
-        client.ok(
-            "POST",
-            &format!("/v1/batches/{other}/cancel"),
-            &serde_json::Value::Null,
-        );
+        client.ok("POST", &format!("/v1/batches/{other}/cancel"), &serde_json::Value::Null);
     }
 
     machine.stop();

@@ -14,13 +14,8 @@ use crate::offload::node;
 fn job_runs_with_one_copy_beside_a_sleeping_laptop() {
     let mini = start(Machine::empty());
     let laptop = node(&mini, "air", "laptop", "none", None);
-    let client = Client {
-        port: mini.node,
-        key: "none",
-    };
-    eventually("the laptop takes copies", SOON, || {
-        client.try_upload(b"{}").1["pomona"]["copies"] == 2
-    });
+    let client = Client { port: mini.node, key: "none" };
+    eventually("the laptop takes copies", SOON, || client.try_upload(b"{}").1["pomona"]["copies"] == 2);
 
     // Its session outlasts this by seconds, so the upload is first offered to it.
     laptop.signal("STOP");
@@ -29,10 +24,7 @@ fn job_runs_with_one_copy_beside_a_sleeping_laptop() {
     let id = id_of(&client.try_create(&id_of(&file)).1);
     let ended = client.wait_for(&id, has_ended);
     client.complete_output(&id, 3);
-    assert!(
-        ended["pomona"]["copies_warning"].to_string().contains("one copy"),
-        "{ended}"
-    );
+    assert!(ended["pomona"]["copies_warning"].to_string().contains("one copy"), "{ended}");
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("night.jsonl"), input([chat(7)])).unwrap();
     let (code, _, errors) = batch(&mini, folder.path(), &["run", "night.jsonl"]);

@@ -32,9 +32,7 @@ fn jobs_outlive_a_coordinator_move_and_a_revocation_names_them() {
     let running = client.submit(&input(vec![greedy("Go on", LONG_ANSWER); 500]));
 
     // It is refused while a file has one copy, or the second one's version is unknown.
-    eventually("the coordinator moves", SOON, || {
-        first.pomona(&["coordinator", "move"]).0
-    });
+    eventually("the coordinator moves", SOON, || first.pomona(&["coordinator", "move"]).0);
     first.kill();
     first.start_node("echo:1");
     let client = keyless(first.node);

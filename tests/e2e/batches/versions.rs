@@ -17,13 +17,8 @@ fn lines_of_a_removed_version_run_again_on_the_next_one() {
     let mut machine = Machine::empty();
     pull(&machine, 0);
     machine.start_up("echo:1");
-    let client = Client {
-        port: machine.coordinator,
-        key: "none",
-    };
-    eventually("it answers", SOON, || {
-        client.call("POST", CHAT, &chat(0)).0 == 200
-    });
+    let client = Client { port: machine.coordinator, key: "none" };
+    eventually("it answers", SOON, || client.call("POST", CHAT, &chat(0)).0 == 200);
     client.wait_ready();
     let id = client.submit(&input([chat(0), greedy("Long", LONG_ANSWER)]));
     client.wait_for(&id, |batch| succeeded(batch) > 0);

@@ -32,10 +32,7 @@ fn real_engine_refuses_a_bad_file_only_when_it_is_just_sent() {
         let refusals = Protocol::ALL.map(|protocol| protocol.post(port, Place::LastQuestion, &image));
         let counted = count_tokens(port, Place::LastQuestion, &image);
         for (status, refusal) in refusals.into_iter().chain([counted]) {
-            assert!(
-                status == 400 && refusal.to_string().contains(remedy),
-                "{remedy}: {status} {refusal}"
-            );
+            assert!(status == 400 && refusal.to_string().contains(remedy), "{remedy}: {status} {refusal}");
         }
         for place in [Place::EarlierQuestion, Place::ToolResult] {
             for protocol in Protocol::ALL {

@@ -49,9 +49,7 @@ fn real_engine_sees_in_every_protocol_and_at_every_endpoint() {
 
 fn lists_say_which_models_see(port: u16) {
     for (model, sees) in [(QWEN, true), (RANDOM_MODEL, false)] {
-        eventually("the model is listed as it is", SOON, || {
-            is_listed_with_vision(port, model) == Some(sees)
-        });
+        eventually("the model is listed as it is", SOON, || is_listed_with_vision(port, model) == Some(sees));
         let (status, shown) = post_to(port, "/api/show", &json!({ "model": model }));
         assert_eq!(status, 200, "{shown}");
         let capabilities = shown["capabilities"].as_array().unwrap();
@@ -61,9 +59,7 @@ fn lists_say_which_models_see(port: u16) {
 
 /// Asserts that the answers depend on the pixels.
 fn chat_answers(port: u16, place: Place, images: &[Image; 2]) -> [Answer; 2] {
-    let [first, second] = images
-        .each_ref()
-        .map(|image| Protocol::Chat.ask(port, place, image));
+    let [first, second] = images.each_ref().map(|image| Protocol::Chat.ask(port, place, image));
     assert_eq!((first.unseen_images, second.unseen_images), (None, None));
     assert_eq!(first.prompt_tokens, second.prompt_tokens);
     assert_ne!(first.text, second.text, "{place:?}");
@@ -72,11 +68,7 @@ fn chat_answers(port: u16, place: Place, images: &[Image; 2]) -> [Answer; 2] {
 
 fn protocols_agree(port: u16, place: Place, image: &Image, expected: &Answer) {
     for protocol in Protocol::ALL {
-        assert_eq!(
-            &protocol.ask(port, place, image),
-            expected,
-            "{protocol:?}, {place:?}"
-        );
+        assert_eq!(&protocol.ask(port, place, image), expected, "{protocol:?}, {place:?}");
     }
     let counted = json!({ "input_tokens": expected.prompt_tokens });
     assert_eq!(count_tokens(port, place, image), (200, counted), "{place:?}");
@@ -85,13 +77,7 @@ fn protocols_agree(port: u16, place: Place, image: &Image, expected: &Answer) {
 fn chat_command_sees(machine: &Machine, expected: &Answer) {
     let ([picture, _], max_tokens) = (pictures(), MAX_TOKENS.to_string());
     let chat = ["chat", "--model", QWEN, "--image", picture.to_str().unwrap()];
-    let options = [
-        "--temperature",
-        "0",
-        "--max-tokens",
-        max_tokens.as_str(),
-        QUESTION,
-    ];
+    let options = ["--temperature", "0", "--max-tokens", max_tokens.as_str(), QUESTION];
     let (is_answered, text, errors) = machine.pomona(&[chat, options].concat());
     assert!(is_answered && !errors.contains("warning"), "{errors}");
     assert_eq!(printable(&text), expected.text);
@@ -107,9 +93,7 @@ fn a_batch_sees(coordinator: &Machine, port: u16, images: &[Image; 2], expected:
     let key = &create_key(coordinator, "jobs", &[]);
     let client = Client { port, key };
     client.wait_ready();
-    let chats = images
-        .iter()
-        .map(|image| Protocol::Chat.body(Place::LastQuestion, image));
+    let chats = images.iter().map(|image| Protocol::Chat.body(Place::LastQuestion, image));
     let output = client.complete_output(&client.submit(&input(chats)), images.len());
     for (line, expected) in output.iter().zip(expected) {
         assert_eq!(&Protocol::Chat.read(&line["response"]["body"]), expected);

@@ -31,9 +31,7 @@ impl Golden {
     /// Has the pictures as the tower sees them, since resamplers differ by more than the tolerance.
     fn chat(&self, model: &str) -> Value {
         let mut messages = self.messages.clone();
-        let contents = messages
-            .iter_mut()
-            .filter_map(|message| message["content"].as_array_mut());
+        let contents = messages.iter_mut().filter_map(|message| message["content"].as_array_mut());
         for image in contents.flatten().filter(|item| item["type"] == "image") {
             let file = fixture(model).join(image["name"].as_str().unwrap());
             *image = part(&file.with_extension("resized.png"));
@@ -51,10 +49,7 @@ fn assert_close(top: &[f64], logits: &[f64], case: &str) {
     expected.sort_by(|a, b| b.total_cmp(a));
     assert_eq!(top.len(), TOP, "{case}");
     for (got, expected) in top.iter().zip(expected) {
-        assert!(
-            (got - expected).abs() < TOLERANCE,
-            "{case}: {got}, not {expected}"
-        );
+        assert!((got - expected).abs() < TOLERANCE, "{case}: {got}, not {expected}");
     }
 }
 
@@ -68,18 +63,12 @@ fn real_engine_answers_chats_with_images_as_transformers_does() {
         let goldens = fs::read(fixture(model).join("golden.json")).unwrap();
         let goldens: Value = serde_json::from_slice(&goldens).unwrap();
         for name in ["one", "two", "turns"] {
-            let (case, golden) = (
-                format!("{model}, {name}"),
-                Golden::deserialize(&goldens[name]).unwrap(),
-            );
+            let (case, golden) = (format!("{model}, {name}"), Golden::deserialize(&goldens[name]).unwrap());
             let (status, answer) = post_to(machine.node, CHAT, &golden.chat(model));
             assert_eq!(status, 200, "{case}: {answer}");
             assert_eq!(answer["usage"]["prompt_tokens"], golden.prompt.len(), "{case}");
             let scored = answer["choices"][0]["logprobs"]["content"].as_array().unwrap();
-            let tokens: Vec<&str> = scored
-                .iter()
-                .map(|item| item["token"].as_str().unwrap())
-                .collect();
+            let tokens: Vec<&str> = scored.iter().map(|item| item["token"].as_str().unwrap()).collect();
             let greedy: Vec<String> = golden.greedy.iter().map(|id| text.token_text(*id)).collect();
             assert_eq!(tokens, greedy, "{case}");
             let top = top_logprobs(&answer);

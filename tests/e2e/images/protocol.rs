@@ -104,11 +104,7 @@ impl Protocol {
         let messages = match place {
             Place::LastQuestion => vec![self.question(image)],
             Place::EarlierQuestion => {
-                vec![
-                    self.question(image),
-                    said("assistant", "Red."),
-                    said("user", "Why?"),
-                ]
+                vec![self.question(image), said("assistant", "Red."), said("user", "Why?")]
             }
             Place::ToolResult => vec![said("user", QUESTION), self.call(), self.result(image)],
         };

@@ -41,9 +41,7 @@ fn wrong_clocks_have_their_own_verdicts() {
 
     mini.set_clocks(0, -40 * 60);
     let behind = "the clock of mini is 40 min behind";
-    eventually("the node's clock is named", SOON, || {
-        all_say(&coordinator, behind)
-    });
+    eventually("the node's clock is named", SOON, || all_say(&coordinator, behind));
     coordinator.stop();
     start(&mut coordinator);
     eventually("the node names the clocks", SOON, || {
@@ -56,13 +54,9 @@ fn wrong_clocks_have_their_own_verdicts() {
     eventually("it is back", SOON, || is_connected(&coordinator));
 
     coordinator.set_clocks(0, 3 * 3600);
-    eventually("the jump is named", SOON, || {
-        all_say(&coordinator, "jumped 3 h ahead")
-    });
+    eventually("the jump is named", SOON, || all_say(&coordinator, "jumped 3 h ahead"));
     coordinator.set_clocks(0, 0);
-    eventually("the warnings go", SOON, || {
-        !coordinator.pomona(&["status"]).1.contains("clock")
-    });
+    eventually("the warnings go", SOON, || !coordinator.pomona(&["status"]).1.contains("clock"));
 }
 
 #[test]
@@ -70,10 +64,7 @@ fn jump_of_the_clock_deletes_nothing_until_it_has_lasted() {
     let mut coordinator = Machine::with_clocks();
     start(&mut coordinator);
     let machine = rented(&coordinator, "rented", &json!({ "ends_in_s": 48 * 3600 }));
-    let (port, key) = (
-        coordinator.coordinator,
-        create_key(&coordinator, "brief", &["--days", "1"]),
-    );
+    let (port, key) = (coordinator.coordinator, create_key(&coordinator, "brief", &["--days", "1"]));
     let (client, with_key) = (Client { port, key: "" }, Client { port, key: &key });
     with_key.wait_ready();
     let file = format!("/v1/files/{}", client.upload(b"{}\n"));
@@ -86,15 +77,11 @@ fn jump_of_the_clock_deletes_nothing_until_it_has_lasted() {
     start(&mut coordinator);
     std::thread::sleep(ROUNDS);
     coordinator.set_clocks(0, 0);
-    eventually("the rented machine is back", SOON, || {
-        holds(&coordinator, "rented")
-    });
+    eventually("the rented machine is back", SOON, || holds(&coordinator, "rented"));
     assert!(has_file() && !left(&machine).is_empty());
 
     coordinator.set_clocks(0, 40 * DAY_S);
-    eventually("the jump is noticed", SOON, || {
-        coordinator.log().matches("the clock jumped").count() == 2
-    });
+    eventually("the jump is noticed", SOON, || coordinator.log().matches("the clock jumped").count() == 2);
     coordinator.set_clocks(HOLD_S, 40 * DAY_S);
     eventually("the lease ends", SOON, || names(&coordinator).is_empty());
 }

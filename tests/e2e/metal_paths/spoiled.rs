@@ -10,9 +10,7 @@ const SPOILED: &str = "its weights changed in memory";
 /// The scales of a matrix as the engine holds them, in bf16.
 fn scales(machine: &Machine) -> Vec<u8> {
     let file = fs::read(machine.path("node/models").join(MODEL).join("model.safetensors")).unwrap();
-    let numbers = file[tensor_range(&file, "linear_attn.out_proj.scales")]
-        .as_chunks::<4>()
-        .0;
+    let numbers = file[tensor_range(&file, "linear_attn.out_proj.scales")].as_chunks::<4>().0;
     let rounded = |number: &[u8; 4]| {
         let bits = u32::from_le_bytes(*number);
         (((bits + 0x7fff + (bits >> 16 & 1)) >> 16) as u16).to_le_bytes()
@@ -23,11 +21,7 @@ fn scales(machine: &Machine) -> Vec<u8> {
 /// Fills those scales with a byte, wherever the engine's memory has them.
 fn spoil(machine: &Machine, byte: u8) {
     let (pid, scales) = (machine.engine_pid(), scales(machine));
-    let memory = File::options()
-        .read(true)
-        .write(true)
-        .open(format!("/proc/{pid}/mem"))
-        .unwrap();
+    let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).unwrap();
     let mut copies = 0;
     for mapping in fs::read_to_string(format!("/proc/{pid}/maps")).unwrap().lines() {
         let Some((range, _)) = mapping.split_once(" rw-p ") else {
@@ -42,9 +36,7 @@ fn spoil(machine: &Machine, byte: u8) {
         // MLX aligns the numbers of an array to 8 bytes.
         for offset in (0..bytes.len()).step_by(8) {
             if bytes[offset] == scales[0] && bytes[offset..].starts_with(&scales) {
-                memory
-                    .write_all_at(&vec![byte; scales.len()], start + offset as u64)
-                    .unwrap();
+                memory.write_all_at(&vec![byte; scales.len()], start + offset as u64).unwrap();
                 copies += 1;
             }
         }
@@ -80,9 +72,7 @@ fn spoiled_weights_are_loaded_again_twice_and_then_named() {
     spoil(&machine, finite);
     let long = "Hi. ".repeat(400);
     answer(&machine, &long);
-    eventually("the engine is replaced", SOON, || {
-        machine.log().contains("again in a new engine")
-    });
+    eventually("the engine is replaced", SOON, || machine.log().contains("again in a new engine"));
     assert_eq!(answer(&machine, "Hi"), right);
     assert_ne!(machine.engine_pid(), engine);
 
@@ -103,9 +93,7 @@ fn an_idle_engine_finds_nan_by_its_health_check_and_is_not_killed_for_it() {
     start(&mut machine);
     let engine = machine.engine_pid();
     spoil(&machine, 0xff);
-    eventually("the model is loaded again", 3 * SOON, || {
-        machine.log().matches("model loaded").count() == 2
-    });
+    eventually("the model is loaded again", 3 * SOON, || machine.log().matches("model loaded").count() == 2);
     answer(&machine, "Hi");
     assert_eq!(machine.engine_pid(), engine);
 }

@@ -25,10 +25,7 @@ impl Office {
         std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
         let mut laptop = Machine::empty();
         laptop.pull_model();
-        laptop.join(
-            &coordinator,
-            &["token", "create", "--role", "laptop", "--name", "laptop"],
-        );
+        laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);
         laptop.configure(&format!("[probe]\nscript = {script:?}\n[node]\n{setting}\n"));
         laptop.start_node(laptop_engine);
         let rack = node(&coordinator, "mini-7", "rack", rack_engine, None);
@@ -36,17 +33,9 @@ impl Office {
             let node = seen(&coordinator, name);
             !node["model_speeds"][MODEL].is_null() && !node["report"]["engine"]["models"][MODEL].is_null()
         };
-        eventually("both report their speeds", SOON, || {
-            is_known("laptop") && is_known("mini-7")
-        });
+        eventually("both report their speeds", SOON, || is_known("laptop") && is_known("mini-7"));
         let [laptop_id, rack_id] = ["laptop", "mini-7"].map(|name| seen(&coordinator, name)["id"].clone());
-        Self {
-            laptop,
-            laptop_id,
-            rack_id,
-            _rack: rack,
-            _coordinator: coordinator,
-        }
+        Self { laptop, laptop_id, rack_id, _rack: rack, _coordinator: coordinator }
     }
 
     /// Waits until `why` has these milliseconds of the latest turn: here, on the rack, and its bound.
@@ -64,32 +53,17 @@ fn begun_by(laptop: &Machine, tokens: u32, client: &str) -> String {
     let mut body = greedy("Refactor this", tokens);
     body["stream"] = true.into();
     let url = format!("http://127.0.0.1:{}/v1/chat/completions", laptop.node);
-    let response = agent()
-        .post(url)
-        .header("user-agent", client)
-        .send_json(&body)
-        .unwrap();
+    let response = agent().post(url).header("user-agent", client).send_json(&body).unwrap();
     assert_eq!(response.status(), 200);
     response.headers()["x-pomona-node"].to_str().unwrap().to_owned()
 }
 
 /// Asks for a third agent's turn: 0.6 s on the hot laptop beside its two others, and 1.6 s on the rack.
 fn third_agent_at_bound(bound: u32) -> (Office, String) {
-    let office = Office::new(
-        ("echo:10", "echo:80"),
-        HOT_WATTS,
-        &format!("max_slowdown = {bound}"),
-    );
+    let office = Office::new(("echo:10", "echo:80"), HOT_WATTS, &format!("max_slowdown = {bound}"));
     let laptop = &office.laptop;
-    eventually("it is hot", SOON, || {
-        laptop.json(&["why"])["unmarked"]["limited"] == true
-    });
-    let hold = |nth| {
-        hold_request(
-            laptop.node,
-            greedy(&format!("The {nth} long context, which stays"), 4500),
-        )
-    };
+    eventually("it is hot", SOON, || laptop.json(&["why"])["unmarked"]["limited"] == true);
+    let hold = |nth| hold_request(laptop.node, greedy(&format!("The {nth} long context, which stays"), 4500));
     let _kept = ["first", "second"].map(hold);
     let node = answered_by(laptop, &greedy("Step", 20));
     office.explains(&json!([600, 1600, 600 * bound]));

@@ -25,11 +25,7 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
     third.stop();
     let missing = Dashboard.shows(&laptop, "is unreachable");
     for view in [STATUS, Doctor] {
-        assert!(
-            view.shows(&laptop, "coordinator 3 (")
-                .remedy
-                .contains(&missing.remedy)
-        );
+        assert!(view.shows(&laptop, "coordinator 3 (").remedy.contains(&missing.remedy));
     }
     let at_risk = STATUS.shows(&laptop, "one more coordinator");
     assert_eq!(missing.command(), "pomona doctor");
@@ -38,20 +34,14 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
     let no_leader = Dashboard.shows(&second, "has no leader");
     let listed = run(&mut second, &no_leader.command());
     let rows = listed.lines().filter(|line| !line.starts_with("warning"));
-    assert_eq!(
-        rows.filter(|row| row.contains("unreachable")).count(),
-        2,
-        "{listed}"
-    );
+    assert_eq!(rows.filter(|row| row.contains("unreachable")).count(), 2, "{listed}");
     for stopped in [&mut laptop, &mut third] {
         Doctor.shows(stopped, "it is stopped").follow(stopped);
     }
     for warning in [&no_quorum, &no_leader, &missing, &at_risk] {
         warning.goes(&second);
     }
-    eventually("changes are possible", SOON, || {
-        laptop.pomona(&["token", "create"]).0
-    });
+    eventually("changes are possible", SOON, || laptop.pomona(&["token", "create"]).0);
 
     let among = Doctor.shows(&laptop, "a laptop is among the coordinators");
     let listed = STATUS.shows(&second, "runs on a laptop");
@@ -59,10 +49,7 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
     run(&mut laptop, &among.command());
     listed.goes(&second);
     let removed = Doctor.shows(&laptop, "it was removed from the cluster");
-    assert_eq!(
-        STATUS.shows(&laptop, "coordinator was removed").commands(),
-        removed.commands()
-    );
+    assert_eq!(STATUS.shows(&laptop, "coordinator was removed").commands(), removed.commands());
     removed.follow_all(&mut laptop);
     among.goes(&laptop);
     only.goes(&laptop);
@@ -94,11 +81,7 @@ fn a_dialled_node_is_found_at_another_address() {
     STATUS.shows(&desk, "coordinator 1 leads");
     let address = format!("127.0.0.1:{}", free_port());
     let token = desk.json(&["token", "create", "--name", "hosted", "--dial", &address]);
-    hosted.json(&[
-        "join",
-        token["token"].as_str().unwrap(),
-        &format!("--dial-back={address}"),
-    ]);
+    hosted.json(&["join", token["token"].as_str().unwrap(), &format!("--dial-back={address}")]);
     desk.json(&["node", "dial", "hosted", &format!("127.0.0.1:{}", free_port())]);
     crate::dial_back::start_without_addresses(&mut hosted);
     let undialled = Doctor.shows(&hosted, "they dial this machine");

@@ -50,9 +50,7 @@ fn rows(list: &str) -> Vec<Row> {
 /// The names and bodies of a file's functions, without comments and tests.
 fn functions(source: &str) -> Vec<(String, String)> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
-    let lines = product
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("//"));
+    let lines = product.lines().filter(|line| !line.trim_start().starts_with("//"));
     let code = Vec::from_iter(lines).join("\n");
     let function = |text: &str| {
         let (name, body) = text.split_once(['(', '<'])?;
@@ -70,10 +68,7 @@ fn gaps(file: &str, source: &str, rows: &[Row]) -> Vec<String> {
         let own = Vec::from_iter(rows.iter().filter(|row| row.function == *name));
         let made: usize = CONSTRUCTORS.iter().map(|call| body.matches(call).count()).sum();
         if made > own.len() {
-            gaps.push(format!(
-                "{file}: `{name}` makes {made} warnings, and has {} rows",
-                own.len()
-            ));
+            gaps.push(format!("{file}: `{name}` makes {made} warnings, and has {} rows", own.len()));
         }
         let texts = body.split('"').skip(1).step_by(2);
         for text in texts.filter(|text| text.contains('`') || text.starts_with("pomona ")) {
@@ -83,14 +78,8 @@ fn gaps(file: &str, source: &str, rows: &[Row]) -> Vec<String> {
         }
     }
     for row in rows {
-        if !functions
-            .iter()
-            .any(|(name, body)| *name == row.function && has(body, row))
-        {
-            gaps.push(format!(
-                "{file}: `{}` no longer has \"{}\"",
-                row.function, row.words
-            ));
+        if !functions.iter().any(|(name, body)| *name == row.function && has(body, row)) {
+            gaps.push(format!("{file}: `{}` no longer has \"{}\"", row.function, row.words));
         }
     }
     gaps
@@ -101,11 +90,7 @@ fn files_in(folder: &str) -> Vec<String> {
     let entries = fs::read_dir(root().join(folder)).into_iter().flatten();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let sources = names.filter(|name| Path::new(name).extension().is_some_and(|end| end == "rs"));
-    Vec::from_iter(
-        sources
-            .filter(|name| name != "tests.rs")
-            .map(|name| format!("{folder}/{name}")),
-    )
+    Vec::from_iter(sources.filter(|name| name != "tests.rs").map(|name| format!("{folder}/{name}")))
 }
 
 fn read(file: &str) -> String {
@@ -115,9 +100,7 @@ fn read(file: &str) -> String {
 #[test]
 fn every_warning_has_a_test_or_a_reason() {
     let rows = rows(&read("tests/e2e/remedies/README.md"));
-    let below = SOURCES
-        .iter()
-        .flat_map(|file| files_in(file.trim_end_matches(".rs")));
+    let below = SOURCES.iter().flat_map(|file| files_in(file.trim_end_matches(".rs")));
     let files = Vec::from_iter(below.chain(SOURCES.map(str::to_owned)));
     let mut all = Vec::from_iter(files.iter().flat_map(|file| gaps(file, &read(file), &rows)));
     let tests: String = [files_in("tests/e2e/remedies"), files_in("tests/e2e")]
@@ -128,16 +111,10 @@ fn every_warning_has_a_test_or_a_reason() {
     for Row { file, proof, .. } in &rows {
         let is_test = tests.contains(&format!("]\nfn {}()", proof.trim_matches('`')));
         if !files.contains(file) || !(is_test || REASONS.iter().any(|kind| proof.starts_with(kind))) {
-            all.push(format!(
-                "{file}: no source of warnings, or \"{proof}\" is neither a test nor a reason"
-            ));
+            all.push(format!("{file}: no source of warnings, or \"{proof}\" is neither a test nor a reason"));
         }
     }
-    assert!(
-        all.is_empty(),
-        "tests/e2e/remedies/README.md is outdated:\n{}",
-        all.join("\n")
-    );
+    assert!(all.is_empty(), "tests/e2e/remedies/README.md is outdated:\n{}", all.join("\n"));
 }
 
 #[test]
@@ -148,9 +125,6 @@ fn a_new_warning_a_new_command_and_a_stale_row_are_found() {
     assert_eq!(count(listed), 0);
     assert_eq!(count(&format!(r#"{listed} finding("slow", "wait");"#)), 1);
     assert_eq!(count(&format!(r#"{listed} advice = "run `pomona gc`";"#)), 1);
-    assert_eq!(
-        count(&format!(r#"{listed} }} fn other() {{ Item::new("a", "b")"#)),
-        1
-    );
+    assert_eq!(count(&format!(r#"{listed} }} fn other() {{ Item::new("a", "b")"#)), 1);
     assert_eq!(count(r#"finding("full", "make room");"#), 1);
 }

@@ -45,9 +45,7 @@ fn a_stopped_or_frozen_founder_starts_again() {
     STATUS.shows(&desk, "1 of 1 connected");
 
     desk.signal_alone("STOP");
-    Doctor
-        .shows(&desk, "Pomona does not respond there")
-        .follow_all(&mut desk);
+    Doctor.shows(&desk, "Pomona does not respond there").follow_all(&mut desk);
     STATUS.shows(&desk, "1 of 1 connected");
 }
 
@@ -81,9 +79,7 @@ fn a_crashing_engine_is_named_everywhere_until_it_answers() {
     assert!(!desk.pomona(&["doctor"]).0);
 
     drop(answer);
-    eventually("it answers", SOON, || {
-        post_to(desk.node, "/v1/chat/completions", &greedy("Hi", 2)).0 == 200
-    });
+    eventually("it answers", SOON, || post_to(desk.node, "/v1/chat/completions", &greedy("Hi", 2)).0 == 200);
     warnings.iter().for_each(|warning| warning.goes(&desk));
 
     let ticket = Dashboard.shows(&desk, "ticket 1 on");

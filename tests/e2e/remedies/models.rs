@@ -27,10 +27,7 @@ fn beside(hub: &Hub, configuration: &str) -> Machine {
 fn missing_models_are_pulled() {
     let hub = Hub::with_model(ON_HUB);
     let mut desk = beside(&hub, &format!("[models.large]\ndraft_model = '{ON_HUB}'\n"));
-    let (fresh, empty) = (
-        STATUS.shows(&desk, "no model yet"),
-        NODES.shows(&desk, "no model yet"),
-    );
+    let (fresh, empty) = (STATUS.shows(&desk, "no model yet"), NODES.shows(&desk, "no model yet"));
     let draft = Doctor.shows(&desk, "runs without its draft model");
     let pull = draft.command();
     for general in [&fresh, &empty] {
@@ -52,15 +49,10 @@ fn long_inputs_are_cut_and_a_waiting_version_is_deleted() {
     desk.start_up("echo");
     STATUS.shows(&desk, "ready     yes");
     let long = json!({ "model": "embedding", "input": "z".repeat(100) });
-    eventually("the input is refused", SOON, || {
-        post_to(desk.node, "/v1/embeddings", &long).0 == 400
-    });
+    eventually("the input is refused", SOON, || post_to(desk.node, "/v1/embeddings", &long).0 == 400);
     Doctor.shows(&desk, "refused an input").follow(&mut desk);
 
-    let next = "embedding"
-        .parse::<pomona_common::ModelName>()
-        .unwrap()
-        .next_version();
+    let next = "embedding".parse::<pomona_common::ModelName>().unwrap().next_version();
     let folder = desk.path("node/models").join(next.as_folder());
     desk.stop();
     fs::create_dir(&folder).unwrap();

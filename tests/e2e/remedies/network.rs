@@ -26,12 +26,7 @@ fn a_coordinator_on_loopback_opens_to_machines_and_to_the_team() {
     mini.set("POMONA_ENGINE", "echo");
     mini.set("POMONA_MDNS", "false");
     let token = desk.json(&["token", "create"]);
-    mini.json(&[
-        "join",
-        token["token"].as_str().unwrap(),
-        "--coordinator",
-        "10.77.0.10:7712",
-    ]);
+    mini.json(&["join", token["token"].as_str().unwrap(), "--coordinator", "10.77.0.10:7712"]);
     run(&mut desk, "pomona listen --off");
     let unreached = Doctor.shows(&mini, "10.77.0.10:7712 is unreachable");
     run(&mut desk, &unreached.command());

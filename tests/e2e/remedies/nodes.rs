@@ -86,10 +86,7 @@ fn a_removed_or_damaged_node_joins_again_or_leaves() {
     let removed = Doctor.shows(&mini, "was removed from the cluster");
     let refused = STATUS.shows(&mini, "no longer in the cluster");
     let (_, findings, _) = mini.pomona(&["doctor"]);
-    assert!(
-        !findings.contains("firewall") && !findings.contains("by itself"),
-        "{findings}"
-    );
+    assert!(!findings.contains("firewall") && !findings.contains("by itself"), "{findings}");
     assert_eq!(refused.command(), removed.command());
     join_by(&mut desk, &removed.command(), &mut mini);
     STATUS.shows(&mini, "1 of 1 connected");
@@ -131,12 +128,6 @@ fn a_rented_node_gets_a_lease_and_a_model_and_gives_up_a_name() {
     desk.json(&["model", "alias", "coder", MODEL]);
     let folder = tempfile::tempdir().unwrap();
     model_folder::write(folder.path(), 0);
-    rented.pomona(&[
-        "model",
-        "pull",
-        "--name",
-        "coder",
-        folder.path().to_str().unwrap(),
-    ]);
+    rented.pomona(&["model", "pull", "--name", "coder", folder.path().to_str().unwrap()]);
     Doctor.shows(&rented, "stays on this machine").follow(&mut rented);
 }

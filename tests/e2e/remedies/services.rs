@@ -33,10 +33,7 @@ impl WithServices {
         stand_in(folder, "claude", "");
         machine.set("PATH", format!("{shown}:{}", std::env::var("PATH").unwrap()));
         machine.install(folder.to_owned());
-        Self {
-            machine,
-            _system: system,
-        }
+        Self { machine, _system: system }
     }
 }
 

@@ -57,11 +57,7 @@ impl View {
             remedy = found.map(|(_, remedy)| remedy.clone());
             remedy.is_some()
         });
-        Warning {
-            view: self,
-            phrase: phrase.to_owned(),
-            remedy: remedy.unwrap(),
-        }
+        Warning { view: self, phrase: phrase.to_owned(), remedy: remedy.unwrap() }
     }
 
     fn wait(self, at: &Machine, what: &str, mut holds: impl FnMut(&[(String, String)]) -> bool) {
@@ -129,27 +125,15 @@ pub(super) fn run(at: &mut Machine, line: &str) -> String {
     println!("$ {line}");
     let words = shell_words(line);
     // Tests that meet `sudo` run as root.
-    let words = Vec::from_iter(
-        words
-            .iter()
-            .map(String::as_str)
-            .skip_while(|word| *word == "sudo"),
-    );
+    let words = Vec::from_iter(words.iter().map(String::as_str).skip_while(|word| *word == "sudo"));
     let Some((&"pomona", arguments)) = words.split_first() else {
         let mut other = at.program(words[0]);
         let settings = at.command(&[]);
-        other.envs(
-            settings
-                .get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        );
+        other.envs(settings.get_envs().filter_map(|(name, value)| Some((name, value?))));
         assert!(other.args(&words[1..]).status().unwrap().success(), "{line}");
         return String::new();
     };
-    if matches!(
-        arguments,
-        ["up" | "node" | "coordinator"] | ["join", .., "--start"]
-    ) {
+    if matches!(arguments, ["up" | "node" | "coordinator"] | ["join", .., "--start"]) {
         at.start_with(arguments, "echo");
         return String::new();
     }
@@ -172,11 +156,7 @@ pub(super) fn join_by(at: &mut Machine, create: &str, joining: &mut Machine) {
 
 fn shell_words(line: &str) -> Vec<String> {
     let mut shell = Command::new("sh");
-    let split = shell
-        .arg("-c")
-        .arg(format!("printf '%s\\n' {line}"))
-        .output()
-        .unwrap();
+    let split = shell.arg("-c").arg(format!("printf '%s\\n' {line}")).output().unwrap();
     assert!(split.status.success(), "a shell cannot read `{line}`");
     Vec::from_iter(String::from_utf8_lossy(&split.stdout).lines().map(str::to_owned))
 }

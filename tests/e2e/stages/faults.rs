@@ -26,19 +26,13 @@ fn assert_survives(stage: usize, fault: Fault, seed: u64) {
         println!("{fault:?} at stage {stage}, after {} %", percent >> attempt);
         interrupts(stage, fault, percent >> attempt)
     };
-    assert!(
-        (0..ATTEMPTS).any(is_in_time),
-        "the fault never interrupted a prefill"
-    );
+    assert!((0..ATTEMPTS).any(is_in_time), "the fault never interrupted a prefill");
 }
 
 /// Returns whether the fault interrupted the prefill, after this share of its usual time.
 fn interrupts(stage: usize, fault: Fault, percent: u32) -> bool {
     let mut rack = Rack::start("llama3", 3, false);
-    let usual_ms = rack.share(TOKENS).answer["pomona"][0]["step_share_ms"]
-        .as_f64()
-        .unwrap()
-        / 3.0;
+    let usual_ms = rack.share(TOKENS).answer["pomona"][0]["step_share_ms"].as_f64().unwrap() / 3.0;
     let engines: Vec<u32> = rack.nodes.iter().map(Machine::engine_pid).collect();
     rack.wait_until_idle();
     let (prompt, before, port) = (rack.new_prompt(TOKENS), rack.mark(), rack.coordinator.coordinator);
@@ -82,9 +76,7 @@ fn assert_nothing_is_left(rack: &Rack) {
     rack.wait_until_idle();
     for index in &rack.live {
         let sockets = rack.nodes[*index].path("run");
-        eventually("no socket for KV is left", SOON, || {
-            fs::read_dir(&sockets).unwrap().next().is_none()
-        });
+        eventually("no socket for KV is left", SOON, || fs::read_dir(&sockets).unwrap().next().is_none());
     }
 }
 

@@ -55,20 +55,12 @@ impl Rack {
             if !has_disk_cache {
                 node.set("POMONA_DISK_CACHE_MIB", "0");
             }
-            node.join(
-                &coordinator,
-                &["token", "create", "--role", "rack", "--name", name],
-            );
+            node.join(&coordinator, &["token", "create", "--role", "rack", "--name", name]);
             node.start_node("mlx");
             node
         };
         let machines = NAMES[..nodes].iter().map(start).collect();
-        Self {
-            coordinator,
-            nodes: machines,
-            live: (0..nodes).collect(),
-            prompts: 0,
-        }
+        Self { coordinator, nodes: machines, live: (0..nodes).collect(), prompts: 0 }
     }
 
     /// Waits until the live nodes report the model, no sequence and no row in use.
@@ -98,11 +90,7 @@ impl Rack {
             let answer = complete(self.coordinator.coordinator, &prompt);
             let has_all = self.stages_since(&before).len() == self.live.len();
             if has_all && self.missing_since(&before) == Some(0) {
-                shared = Some(Shared {
-                    prompt,
-                    answer,
-                    before,
-                });
+                shared = Some(Shared { prompt, answer, before });
             }
             shared.is_some()
         });
@@ -119,10 +107,7 @@ impl Rack {
         assert_eq!((self.node_of(&alone), cached(&alone)), (other, 0), "{alone}");
         assert!(self.stages_since(&before).is_empty());
         assert_same_answer(answer, &alone);
-        assert_eq!(
-            answer["usage"], alone["usage"],
-            "tokens are billed once, as input"
-        );
+        assert_eq!(answer["usage"], alone["usage"], "tokens are billed once, as input");
     }
 
     pub(super) fn node_of(&self, answer: &Value) -> usize {
@@ -141,9 +126,7 @@ impl Rack {
     pub(super) fn stages_since(&self, mark: &Mark) -> Vec<usize> {
         let log = self.coordinator.log();
         let line = fields_of(&log[mark.coordinator..], STARTED).unwrap_or_default();
-        let mut stages: Vec<usize> = (0..NAMES.len())
-            .filter(|index| line.contains(NAMES[*index]))
-            .collect();
+        let mut stages: Vec<usize> = (0..NAMES.len()).filter(|index| line.contains(NAMES[*index])).collect();
         stages.sort_by_key(|index| line.find(NAMES[*index]));
         stages
     }
@@ -177,9 +160,7 @@ pub(super) fn complete(port: u16, prompt: &str) -> Value {
 }
 
 pub(super) fn cached(answer: &Value) -> u64 {
-    answer["usage"]["prompt_tokens_details"]["cached_tokens"]
-        .as_u64()
-        .unwrap()
+    answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
 }
 
 /// Repeats the first layer of a model that has two, so that each of three nodes gets one.

@@ -57,9 +57,7 @@ fn is_cached_after_a_move_and_a_restart(family: &str) {
     kill_maker(&moved, &coordinator, &mut nodes);
     start(&coordinator, &mut nodes);
     // The coordinator may still show the report of the killed process.
-    eventually("the node answers again", SOON, || {
-        post_to(port, CHAT, &turn("Fig", 40, 0)).0 == 200
-    });
+    eventually("the node answers again", SOON, || post_to(port, CHAT, &turn("Fig", 40, 0)).0 == 200);
     let restored = ask_cached(&coordinator, &turn("Rule", VERY_LONG, 2));
     assert!(share(&restored, "disk_tokens") >= MIN_CACHED_SHARE, "{restored}");
 }

@@ -23,11 +23,7 @@ pub struct Events<R> {
 
 impl<R: BufRead> Events<R> {
     pub fn new(body: R) -> Self {
-        Self {
-            lines: body.lines(),
-            last_line_at: Instant::now(),
-            longest_silence: Duration::ZERO,
-        }
+        Self { lines: body.lines(), last_line_at: Instant::now(), longest_silence: Duration::ZERO }
     }
 
     /// Waits for the next event; `None` at the end of the body.

@@ -22,14 +22,12 @@ impl Block {
     fn reserve() -> Self {
         // A new process begins at another block, where no server of an ended test lingers.
         let blocks = (0..BLOCK_COUNT).map(|nth| (std::process::id() + nth) % BLOCK_COUNT);
-        let reserved = blocks
-            .map(|nth| FIRST_PORT + nth as u16 * BLOCK_SIZE)
-            .find_map(|first| {
-                Some(Self {
-                    _reservation: UdpSocket::bind(("127.0.0.1", first)).ok()?,
-                    unused: first + 1..first + BLOCK_SIZE,
-                })
-            });
+        let reserved = blocks.map(|nth| FIRST_PORT + nth as u16 * BLOCK_SIZE).find_map(|first| {
+            Some(Self {
+                _reservation: UdpSocket::bind(("127.0.0.1", first)).ok()?,
+                unused: first + 1..first + BLOCK_SIZE,
+            })
+        });
         reserved.expect("a free block of ports")
     }
 }
@@ -62,11 +60,7 @@ pub struct Ports {
 
 impl Ports {
     pub fn free() -> Self {
-        Self {
-            node: free_port(),
-            coordinator: free_port(),
-            quic: free_port(),
-        }
+        Self { node: free_port(), coordinator: free_port(), quic: free_port() }
     }
 
     /// Makes a `pomona` command use this state folder and these endpoints.
@@ -74,18 +68,13 @@ impl Ports {
         command
             .env("POMONA_STATE", state)
             .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
-            .env(
-                "POMONA_COORDINATOR_HTTP",
-                format!("127.0.0.1:{}", self.coordinator),
-            );
+            .env("POMONA_COORDINATOR_HTTP", format!("127.0.0.1:{}", self.coordinator));
     }
 
     /// The same for any command: a coordinator takes QUIC on loopback, and nothing uses mDNS.
     pub fn configure(self, command: &mut Command, state: &Path) {
         self.configure_client(command, state);
-        command
-            .env("POMONA_QUIC", self.quic_address())
-            .env("POMONA_MDNS", "false");
+        command.env("POMONA_QUIC", self.quic_address()).env("POMONA_MDNS", "false");
     }
 
     pub fn node_url(self, path: &str) -> String {

@@ -44,10 +44,7 @@ impl Process {
     /// The file cannot be written, or the program cannot start.
     pub fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
         let file = File::create(log)?;
-        command
-            .stdout(file.try_clone()?)
-            .stderr(file)
-            .stdin(Stdio::null());
+        command.stdout(file.try_clone()?).stderr(file).stdin(Stdio::null());
         let mut process = Self::spawn(command)?;
         process.log = Some(log.to_owned());
         Ok(process)

@@ -19,8 +19,6 @@ pub fn interpreter(packages: &Path) -> PathBuf {
 /// Python with these packages.
 pub fn python(packages: &Path) -> Command {
     let mut command = Command::new(interpreter(packages));
-    command
-        .env("PYTHONPATH", packages)
-        .env("PYTHONDONTWRITEBYTECODE", "1");
+    command.env("PYTHONPATH", packages).env("PYTHONDONTWRITEBYTECODE", "1");
     command
 }

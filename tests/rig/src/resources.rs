@@ -25,11 +25,7 @@ pub fn pin(pid: u32, cores: &str) -> anyhow::Result<()> {
     let mut taskset = Command::new("taskset");
     taskset.args(["-acp", cores, &pid.to_string()]);
     let output = taskset.output().context("cannot start taskset")?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 
@@ -54,9 +50,7 @@ pub fn rss_kib(pid: u32) -> anyhow::Result<u64> {
     if let Some(kib) = status_kib(pid, "VmRSS:") {
         return Ok(kib);
     }
-    let listed = Command::new("ps")
-        .args(["-o", "rss=", "-p", &pid.to_string()])
-        .output()?;
+    let listed = Command::new("ps").args(["-o", "rss=", "-p", &pid.to_string()]).output()?;
     let kib = String::from_utf8_lossy(&listed.stdout).trim().parse::<u64>();
     kib.with_context(|| format!("the memory of process {pid} is unknown"))
 }

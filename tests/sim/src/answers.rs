@@ -97,9 +97,7 @@ pub struct Answers<P> {
 
 impl<P> Default for Answers<P> {
     fn default() -> Self {
-        Self {
-            answers: BTreeMap::new(),
-        }
+        Self { answers: BTreeMap::new() }
     }
 }
 
@@ -173,10 +171,7 @@ impl<P: Copy + Eq> Answer<P> {
         };
         match best {
             Some((place, seek)) => {
-                let request = Box::new(Request {
-                    seek,
-                    ..places.prepare(request, place, avoid)
-                });
+                let request = Box::new(Request { seek, ..places.prepare(request, place, avoid) });
                 self.stage = Stage::Asked((place, seek), now);
                 places.chosen(place);
                 vec![Effect::Open(place, number, request)]
@@ -184,10 +179,7 @@ impl<P: Copy + Eq> Answer<P> {
             None if now >= self.since + patience => {
                 let failure = match self.too_large {
                     true => Failure::TooLarge { needed: 0, budget: 0 },
-                    false => Failure::Overloaded {
-                        detail: "no free place".into(),
-                        retry_after_s: 5,
-                    },
+                    false => Failure::Overloaded { detail: "no free place".into(), retry_after_s: 5 },
                 };
                 vec![Effect::End(number, GenerationEvent::Failed(failure), self.moves)]
             }
@@ -229,9 +221,7 @@ impl<P: Copy + Eq> Answers<P> {
     /// The node that generates an answer now.
     pub fn maker(&self, number: u64) -> Option<NodeId> {
         let answer = self.answers.get(&number)?;
-        answer
-            .maker
-            .filter(|_| matches!(answer.stage, Stage::Revision(_)))
+        answer.maker.filter(|_| matches!(answer.stage, Stage::Revision(_)))
     }
 
     /// Adds a request that waits up to `hold` for a first target.
@@ -319,9 +309,7 @@ impl<P: Copy + Eq> Answers<P> {
         let of_it = |answer: &Answer<P>| matches!(answer.stage, Stage::Asked((at, _), _) | Stage::Revision(at) if at == place);
         let lost = self.answers.iter().filter(|(_, answer)| of_it(answer));
         let lost: Vec<u64> = lost.map(|(number, _)| *number).collect();
-        lost.into_iter()
-            .flat_map(|number| self.lost(number, place, now))
-            .collect()
+        lost.into_iter().flat_map(|number| self.lost(number, place, now)).collect()
     }
 
     fn lost(&mut self, number: u64, place: P, now: u64) -> Vec<Effect<P>> {
@@ -353,10 +341,8 @@ impl<P: Copy + Eq> Answers<P> {
         match answer.stage {
             Stage::Asked(ask, _) if ask.0 == place => {
                 if let GenerationEvent::Failed(failure) = &event {
-                    answer.too_large |= matches!(
-                        failure,
-                        Failure::TooLarge { .. } | Failure::ContextExceeded { .. }
-                    );
+                    answer.too_large |=
+                        matches!(failure, Failure::TooLarge { .. } | Failure::ContextExceeded { .. });
                     answer.refused.push(ask);
                     answer.stage = Stage::Homeless(now);
                     return Vec::new();
@@ -401,10 +387,7 @@ impl<P: Copy + Eq> Answers<P> {
                 let moves = answer.moves;
                 let warm_up = answer.better.map(|search| Effect::Cancel(search.place, number));
                 self.answers.remove(&number);
-                warm_up
-                    .into_iter()
-                    .chain([Effect::End(number, event, moves)])
-                    .collect()
+                warm_up.into_iter().chain([Effect::End(number, event, moves)]).collect()
             }
             Next::Move => {
                 let from = match answer.stage {

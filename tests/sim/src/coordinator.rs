@@ -142,16 +142,9 @@ impl Coordinator {
     }
 
     pub fn presence(&self, node: NodeId, now: u64) -> Presence {
-        let role = self
-            .state
-            .nodes
-            .get(&node)
-            .map_or_else(Default::default, |node| node.role);
+        let role = self.state.nodes.get(&node).map_or_else(Default::default, |node| node.role);
         let awake = self.machine.awake(now);
-        let age = self
-            .sessions
-            .get(&node)
-            .map(|connected| connected.report_age(awake));
+        let age = self.sessions.get(&node).map(|connected| connected.report_age(awake));
         presence(role, age)
     }
 
@@ -159,23 +152,15 @@ impl Coordinator {
         let awake = self.machine.awake(now);
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
-            let store = StoreInventory {
-                stored: connected.stored.clone(),
-                ..StoreInventory::default()
-            };
-            Some((
-                *id,
-                NodeInventory::of(report, report_age(awake - at), store, None),
-            ))
+            let store = StoreInventory { stored: connected.stored.clone(), ..StoreInventory::default() };
+            Some((*id, NodeInventory::of(report, report_age(awake - at), store, None)))
         });
         seen.collect()
     }
 
     /// The session with a node; 0 when there is none.
     pub fn session(&self, node: NodeId) -> u64 {
-        self.sessions
-            .get(&node)
-            .map_or(0, |connected| connected.end.session)
+        self.sessions.get(&node).map_or(0, |connected| connected.end.session)
     }
 
     pub fn answers(&self) -> usize {
@@ -331,12 +316,7 @@ impl Coordinator {
             let killed = self.sessions.iter().filter_map(|(node, connected)| {
                 let (instance, totals) = (connected.instance, &connected.gate_counters.as_ref()?.kills);
                 let is_new = !are_counted(&known.state, *node, instance, totals);
-                is_new.then(|| Command::CountKills {
-                    node: *node,
-                    instance,
-                    totals: totals.clone(),
-                    now_s,
-                })
+                is_new.then(|| Command::CountKills { node: *node, instance, totals: totals.clone(), now_s })
             });
             let killed: Vec<Command> = killed.collect();
             known.take(killed, &mut due);
@@ -392,10 +372,7 @@ impl Coordinator {
     pub fn accept(&mut self, node: NodeId, session: u64, now: u64) {
         let since = self.machine.awake(now);
         let connected = Connected {
-            end: End {
-                session,
-                last_received: since,
-            },
+            end: End { session, last_received: since },
             stored: Vec::new(),
             report: None,
             gate_counters: None,
@@ -518,9 +495,7 @@ struct RoundState<'a> {
 
 impl<'a> RoundState<'a> {
     fn of(state: &'a ClusterState, due: &[Command]) -> Self {
-        let mut known = Self {
-            state: Cow::Borrowed(state),
-        };
+        let mut known = Self { state: Cow::Borrowed(state) };
         due.iter().for_each(|command| known.learn(command));
         known
     }
@@ -537,8 +512,5 @@ impl<'a> RoundState<'a> {
 
 /// The simulated network is a LAN.
 fn report_age(age_ms: u64) -> ReportAge {
-    ReportAge {
-        age_ms,
-        ..ReportAge::NOW
-    }
+    ReportAge { age_ms, ..ReportAge::NOW }
 }

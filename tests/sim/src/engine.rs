@@ -151,8 +151,7 @@ impl Engine {
         self.models.insert(record.name.clone(), record.clone());
         let kv = row_cost(record);
         self.scheduler.add_model(record.name.clone(), kv, record.context);
-        self.scheduler
-            .set_prefill_cost(&record.name, prefill_cost(&record.name));
+        self.scheduler.set_prefill_cost(&record.name, prefill_cost(&record.name));
     }
 
     pub fn has(&self, model: &ModelName) -> bool {
@@ -172,17 +171,11 @@ impl Engine {
         self.copies.forget(model);
         self.steadiness.forget(model);
         let failed = |sequence: Sequence| {
-            let failure = Failure::ModelNotLoaded {
-                model: model.to_string(),
-                detail: "unloaded".into(),
-            };
+            let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: "unloaded".into() };
             (sequence.asked, GenerationEvent::Failed(failure))
         };
-        let ended: Vec<EngineEvent> = ended
-            .into_iter()
-            .filter_map(|id| self.forget(id))
-            .map(failed)
-            .collect();
+        let ended: Vec<EngineEvent> =
+            ended.into_iter().filter_map(|id| self.forget(id)).map(failed).collect();
         self.reschedule();
         ended
     }
@@ -216,10 +209,7 @@ impl Engine {
 
     pub fn set_memory_pressure(&mut self, is_short: bool) {
         if is_short && !self.scheduler.is_under_pressure() {
-            let (budget, now) = (
-                self.scheduler.knobs().kv_budget_bytes,
-                Duration::from_micros(self.now),
-            );
+            let (budget, now) = (self.scheduler.knobs().kv_budget_bytes, Duration::from_micros(self.now));
             self.scheduler.release_saves_before_eviction(budget, true, now);
             self.save_due(now);
         }
@@ -272,9 +262,7 @@ impl Engine {
 
     /// Queued and running requests.
     pub fn asked(&self) -> impl Iterator<Item = ((Requester, u64), &Request)> {
-        self.sequences
-            .values()
-            .map(|sequence| (sequence.asked, &sequence.request))
+        self.sequences.values().map(|sequence| (sequence.asked, &sequence.request))
     }
 
     /// Finds a request; `None` while wedged.
@@ -328,11 +316,8 @@ impl Engine {
             match self.scheduler.compose(now) {
                 Decision::Idle => {
                     self.now = to.max(self.now);
-                    self.due = if self.sequences.is_empty() {
-                        u64::MAX
-                    } else {
-                        self.now + IDLE_POLL_INTERVAL_US
-                    };
+                    self.due =
+                        if self.sequences.is_empty() { u64::MAX } else { self.now + IDLE_POLL_INTERVAL_US };
                     break;
                 }
                 Decision::WaitUntil(at, _) => {
@@ -387,8 +372,7 @@ impl Engine {
 
     /// Prompt tokens in the prefix cache.
     pub fn kept(&self, asked: &Request) -> u32 {
-        self.scheduler
-            .cached_prefix(&asked.model, &asked.prompt, &Caching::of(asked))
+        self.scheduler.cached_prefix(&asked.model, &asked.prompt, &Caching::of(asked))
     }
 
     fn begin(&mut self, step: Step, takes: u64, whole: u64, watts: f64) {
@@ -423,10 +407,7 @@ impl Engine {
 
     /// Energy of the engine's work since the last call in joules, and the seconds in which aggregate work ran.
     pub fn take_spent(&mut self) -> (f64, f64) {
-        (
-            std::mem::take(&mut self.joules),
-            std::mem::take(&mut self.batch_s),
-        )
+        (std::mem::take(&mut self.joules), std::mem::take(&mut self.batch_s))
     }
 
     /// Time of the next event. Steps in the middle of answers are reported together, unless other work waits.
@@ -440,20 +421,11 @@ impl Engine {
         };
         let awaited = running.left.is_some() || running.step.rows.iter().any(is_awaited);
         let soon = self.sequences.values().any(|sequence| sequence.began.is_none());
-        if awaited || soon {
-            running.ends
-        } else {
-            running.ends.max(self.now + EVENT_INTERVAL_US)
-        }
+        if awaited || soon { running.ends } else { running.ends.max(self.now + EVENT_INTERVAL_US) }
     }
 
     fn end_step(&mut self, running: Running, out: &mut Vec<EngineEvent>) {
-        let Running {
-            mut step,
-            left,
-            whole,
-            ..
-        } = running;
+        let Running { mut step, left, whole, .. } = running;
         if left.is_none() {
             self.learn(&step, Duration::from_micros(whole));
         }
@@ -467,12 +439,7 @@ impl Engine {
             }
             return;
         }
-        let emits: Vec<SequenceId> = step
-            .rows
-            .iter()
-            .filter(|row| row.emits)
-            .map(|row| row.id)
-            .collect();
+        let emits: Vec<SequenceId> = step.rows.iter().filter(|row| row.emits).map(|row| row.id).collect();
         self.prefilled[step.class] += u64::from(step.prefill());
         let next = |id| tokens::token(self.sequences[&id].seed, self.sequences[&id].emitted);
         self.scheduler.complete(&step, next);
@@ -488,9 +455,7 @@ impl Engine {
             return;
         };
         let class = sequence.request.class;
-        sequence
-            .unsent
-            .push(tokens::token(sequence.seed, sequence.emitted));
+        sequence.unsent.push(tokens::token(sequence.seed, sequence.emitted));
         sequence.emitted += 1;
         self.tokens[class] += 1;
         let is_done = sequence.emitted >= sequence.request.max_tokens;
@@ -534,10 +499,8 @@ impl Engine {
     fn expire(&mut self, now: Duration, out: &mut Vec<EngineEvent>) {
         for id in self.scheduler.expire(now) {
             if let Some(sequence) = self.forget(id) {
-                let failure = Failure::Overloaded {
-                    detail: "no slot became free in time".into(),
-                    retry_after_s: 10,
-                };
+                let failure =
+                    Failure::Overloaded { detail: "no slot became free in time".into(), retry_after_s: 10 };
                 out.push((sequence.asked, GenerationEvent::Failed(failure)));
             }
         }

@@ -67,11 +67,7 @@ fn is_of_gates(seed: u64) -> bool {
 
 /// Milliseconds of this seed's run.
 fn length(seed: u64) -> u64 {
-    if is_of_gates(seed) {
-        gates::LENGTH
-    } else {
-        trouble::LENGTH
-    }
+    if is_of_gates(seed) { gates::LENGTH } else { trouble::LENGTH }
 }
 
 /// How many seeds from this one on make so many hours.
@@ -124,11 +120,7 @@ impl Faults {
             first: seed,
             seeds: 1,
             hours: hours(length(seed)),
-            hours_of_gates: if is_of_gates(seed) {
-                hours(length(seed))
-            } else {
-                0.0
-            },
+            hours_of_gates: if is_of_gates(seed) { hours(length(seed)) } else { 0.0 },
             answers: world.clients.len(),
             finished: ends(End::Finished),
             refused: ended(&|client| {
@@ -147,13 +139,7 @@ impl Faults {
     /// All of them together.
     pub fn of_all(runs: &[Self]) -> Self {
         let first = runs.first().map_or(0, |run| run.first);
-        runs.iter().cloned().fold(
-            Self {
-                first,
-                ..Self::default()
-            },
-            Self::and,
-        )
+        runs.iter().cloned().fold(Self { first, ..Self::default() }, Self::and)
     }
 
     fn and(mut self, other: Self) -> Self {

@@ -93,11 +93,7 @@ fn excursions(world: &mut World) -> Vec<(u64, usize)> {
             let (one, other, rest) = (mb(300, 2_500), mb(300, 2_500), mb(0, 900));
             let [writes, goes_on] = [2, 3].map(|n| world.random.one_in(n));
             let action = |mb, writes| Action::OverrideSwap(node, Some((mb, writes)));
-            [
-                action(one, writes),
-                action(other, writes && goes_on),
-                action(rest, false),
-            ]
+            [action(one, writes), action(other, writes && goes_on), action(rest, false)]
         });
         for _ in 0..world.random.between(0, 4) {
             kills.push((world.random.between(30_000, until), node));
@@ -133,14 +129,8 @@ fn disturb(world: &mut World, seed: u64) {
         let [from, to] = match world.random.between(0, 4) {
             0 => [Action::Kill(coordinator), Action::Start(coordinator)],
             1 => [Action::Sleep(node), Action::Wake(node)],
-            2 => [
-                Action::Stall(coordinator, true),
-                Action::Stall(coordinator, false),
-            ],
-            _ => [
-                Action::Cut(node, coordinator, true),
-                Action::Cut(node, coordinator, false),
-            ],
+            2 => [Action::Stall(coordinator, true), Action::Stall(coordinator, false)],
+            _ => [Action::Cut(node, coordinator, true), Action::Cut(node, coordinator, false)],
         };
         world.at(at, from);
         world.at(at + span, to);
@@ -153,10 +143,7 @@ fn spread(world: &mut World) {
     world.has_refuge = false;
     let until_s = BEGAN_S + LENGTH / 1000;
     let (node, availability) = (node_id(0), Availability::Draining { until_s });
-    world.at(
-        1_000,
-        Action::Commit(Command::SetAvailability { node, availability }),
-    );
+    world.at(1_000, Action::Commit(Command::SetAvailability { node, availability }));
 }
 
 fn kill(world: &mut World, node: usize, history: &mut History) {
@@ -200,11 +187,7 @@ mod tests {
         // In most runs no tail lasts until the gate trips; in the last three one does.
         for seed in (0..8).chain([14, 36, 37]) {
             let (world, of_seed) = tails::judge(seed);
-            assert_eq!(
-                crate::trouble::broken(&world),
-                Vec::<String>::new(),
-                "seed {seed}"
-            );
+            assert_eq!(crate::trouble::broken(&world), Vec::<String>::new(), "seed {seed}");
             for (what, count) in of_seed {
                 *judged.entry(what).or_insert(0) += count;
             }

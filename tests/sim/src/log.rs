@@ -36,11 +36,7 @@ impl Log {
 
     /// Commits a command, and now and then a second attempt of it as well.
     pub fn commit(&mut self, command: Command, random: &mut Random) {
-        let proposal = Proposal {
-            id: u128::from(random.draw()),
-            seen: self.entries.len() as u64,
-            command,
-        };
+        let proposal = Proposal { id: u128::from(random.draw()), seen: self.entries.len() as u64, command };
         if random.one_in(8) {
             self.entries.push(proposal.clone());
         }

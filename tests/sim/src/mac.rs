@@ -216,11 +216,7 @@ impl Mac {
             true => (prompt / slow_prefill + decode / slow_decode) / beside,
             false => (weights + decode) / slow_decode / beside,
         };
-        let cold = if prefills {
-            kind.prefill_w.value
-        } else {
-            kind.decode_w.value
-        };
+        let cold = if prefills { kind.prefill_w.value } else { kind.decode_w.value };
         let slow = if prefills { slow_prefill } else { slow_decode };
         // A chip that is slowed down runs at less voltage as well.
         let watts = (cold - kind.idle_w.value).max(0.0) * slow * slow;
@@ -265,11 +261,7 @@ impl Mac {
 
     /// Factor by which prompts are slower than usual now.
     pub fn times(&self) -> f64 {
-        let hot = if self.hot {
-            self.kind.slow_prefill.value
-        } else {
-            1.0
-        };
+        let hot = if self.hot { self.kind.slow_prefill.value } else { 1.0 };
         let beside = if self.person.builds { BESIDE_BUILD } else { 1.0 };
         1.0 / hot / beside
     }
@@ -339,24 +331,13 @@ impl Mac {
             memory_available: bytes(available),
             pressure: Reading::Measured(Percent(self.pressure())),
             power: Reading::Measured(Watts(self.overrides.watts.unwrap_or(self.watts as f32))),
-            swap_used: bytes(
-                self.overrides
-                    .swap
-                    .map_or(self.swap, |(mb, _)| f64::from(mb) * 1e6),
-            ),
+            swap_used: bytes(self.overrides.swap.map_or(self.swap, |(mb, _)| f64::from(mb) * 1e6)),
             thermal: Reading::Measured(self.thermal()),
-            engine: ProcessReport {
-                rss: bytes(resident),
-                footprint: bytes(resident),
-            },
+            engine: ProcessReport { rss: bytes(resident), footprint: bytes(resident) },
             chip: self.kind.chip.clone(),
             conditions: Conditions {
                 supply: Reading::Measured(supply),
-                battery: if is_laptop {
-                    Reading::Measured(Percent(battery))
-                } else {
-                    Reading::default()
-                },
+                battery: if is_laptop { Reading::Measured(Percent(battery)) } else { Reading::default() },
                 activity: Activity {
                     indexing: Reading::Measured(self.found.0),
                     video: Reading::Measured(person.calls),
@@ -397,19 +378,12 @@ mod tests {
     fn step_times_match_measurements() {
         let mac = mac("mbp14-m4-pro");
         let per_second = |work: Work, tokens: u32| f64::from(tokens) * 1e6 / mac.step(&work).0 as f64;
-        let decode = |rows| Work {
-            weight_bytes: MEASURED_WEIGHTS as u64,
-            rows,
-            ..Work::default()
-        };
+        let decode = |rows| Work { weight_bytes: MEASURED_WEIGHTS as u64, rows, ..Work::default() };
         let one = per_second(decode(1), 1);
         assert!((one - 50.7).abs() < 0.5, "{one}");
         let eight = per_second(decode(8), 8) / one;
         assert!((eight - 3.1).abs() < 0.05, "{eight}");
-        let prefill = Work {
-            prefill: 512,
-            ..decode(0)
-        };
+        let prefill = Work { prefill: 512, ..decode(0) };
         let prefill = per_second(prefill, 512);
         assert!((prefill - 439.8).abs() < 1.0, "{prefill}");
     }
@@ -419,13 +393,7 @@ mod tests {
         let mac = mac("mbp14-m4-pro");
         let micros = |times: u64, sparsity, rows| {
             let weight_bytes = times * MEASURED_WEIGHTS as u64;
-            mac.step(&Work {
-                weight_bytes,
-                sparsity,
-                rows,
-                ..Work::default()
-            })
-            .0
+            mac.step(&Work { weight_bytes, sparsity, rows, ..Work::default() }).0
         };
         assert!(micros(4, 0.75, 1).abs_diff(micros(1, 0.0, 1)) <= 1);
         assert!((micros(1, 0.0, 8) * 3 / 2..micros(4, 0.0, 8)).contains(&micros(4, 0.75, 8)));
@@ -434,11 +402,7 @@ mod tests {
     #[test]
     fn a_fanless_mac_slows_down_in_minutes_and_recovers() {
         let mut air = mac("air-m4");
-        let work = Work {
-            weight_bytes: MEASURED_WEIGHTS as u64,
-            prefill: 512,
-            ..Work::default()
-        };
+        let work = Work { weight_bytes: MEASURED_WEIGHTS as u64, prefill: 512, ..Work::default() };
         let (cold, watts) = air.step(&work);
         for _ in 0..3000 {
             air.pass(100, watts * 0.1);

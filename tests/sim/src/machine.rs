@@ -37,10 +37,7 @@ impl Machine {
 
     /// Both clocks. A stall stops neither.
     pub fn reading(&self, now: u64) -> Reading {
-        Reading {
-            awake: Duration::from_millis(self.awake(now)),
-            boot: Duration::from_millis(now),
-        }
+        Reading { awake: Duration::from_millis(self.awake(now)), boot: Duration::from_millis(now) }
     }
 
     pub fn sleep(&mut self, now: u64) {

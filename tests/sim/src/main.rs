@@ -1,10 +1,6 @@
 //! Figures of simulated clusters, for `cargo xtask sim`.
 #![forbid(unsafe_code)]
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a tool for the terminal"
-)]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a tool for the terminal")]
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -145,9 +141,7 @@ fn run_faults(arguments: &FaultsArguments) -> anyhow::Result<()> {
     let seeds = arguments.first..arguments.first + seeds;
     let count = seeds.end - seeds.start;
     let began = Instant::now();
-    let runs = faults::run(seeds, arguments.until_broken, |done| {
-        eprint!("\r{done} of {count} seeds")
-    })?;
+    let runs = faults::run(seeds, arguments.until_broken, |done| eprint!("\r{done} of {count} seeds"))?;
     eprintln!();
     keep(arguments.raw.as_deref(), "faults.jsonl", &runs)?;
     let found = Faults::of_all(&runs);
@@ -195,10 +189,7 @@ fn run_agents(arguments: &AgentsArguments) -> anyhow::Result<()> {
             policy: Policy::Pomona,
             rules: Some(rules),
             // The product's own number of slots.
-            tuning: Tuning {
-                slots: EngineKnobs::default().batch.max_slots,
-                ..Tuning::BEST
-            },
+            tuning: Tuning { slots: EngineKnobs::default().batch.max_slots, ..Tuning::BEST },
             load: arguments.load,
             seed,
             hours: arguments.hours,

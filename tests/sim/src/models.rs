@@ -54,12 +54,9 @@ const LARGE_EXPERTS: &str = "agent-35b-a3b";
 
 pub fn shape(model: &ModelName) -> Option<Shape> {
     match model.as_str() {
-        LARGE => Some(Shape {
-            layers: 64,
-            context_unit: 102_400,
-            activation_bytes: 2 * 5120,
-            read_overhead: 0.0,
-        }),
+        LARGE => {
+            Some(Shape { layers: 64, context_unit: 102_400, activation_bytes: 2 * 5120, read_overhead: 0.0 })
+        }
         LARGE_EXPERTS => Some(Shape {
             layers: 40,
             context_unit: 24_576,
@@ -100,11 +97,7 @@ pub fn row_cost(model: &ModelRecord) -> RowCost {
             LARGE_EXPERTS => 61 << 20,
             _ => 0,
         },
-        window: (model.name.as_str() == EXPERTS).then_some(WindowCost {
-            token,
-            room: 1280,
-            tokens: 128,
-        }),
+        window: (model.name.as_str() == EXPERTS).then_some(WindowCost { token, room: 1280, tokens: 128 }),
     }
 }
 
@@ -125,9 +118,7 @@ pub fn editor() -> ModelRecord {
 #[expect(clippy::panic, reason = "the names are written above")]
 fn record(name: &str, weight_bytes: u64, kv_bytes_per_token: u64, context: u32) -> ModelRecord {
     ModelRecord {
-        name: name
-            .parse::<ModelName>()
-            .unwrap_or_else(|error| panic!("{error}")),
+        name: name.parse::<ModelName>().unwrap_or_else(|error| panic!("{error}")),
         digests: ModelDigests::default(),
         weight_bytes,
         dequantized_bytes: weight_bytes * 4,

@@ -304,15 +304,10 @@ impl Node {
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
-            let messages = [
-                report.clone(),
-                gate_counters.clone(),
-                speeds.clone(),
-                model_speeds.clone(),
-            ]
-            .into_iter()
-            .chain(capacity.clone())
-            .chain(spent);
+            let messages = [report.clone(), gate_counters.clone(), speeds.clone(), model_speeds.clone()]
+                .into_iter()
+                .chain(capacity.clone())
+                .chain(spent);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
         effects
@@ -334,8 +329,7 @@ impl Node {
     pub fn dialled(&mut self, address: SocketAddr, answered: Option<(u64, u64)>, now: u64) -> Vec<Effect> {
         let awake = self.machine.awake(now);
         let at = Duration::from_millis(awake);
-        self.contacts
-            .dialled(address, answered.map(|(number, _)| number), at);
+        self.contacts.dialled(address, answered.map(|(number, _)| number), at);
         let Some((number, session)) = answered.filter(|_| !self.gone) else {
             return Vec::new();
         };
@@ -343,10 +337,7 @@ impl Node {
             self.contacts.ended(number);
             return Vec::new();
         }
-        let end = End {
-            session,
-            last_received: awake,
-        };
+        let end = End { session, last_received: awake };
         self.sessions.insert(number, end);
         self.quota.begins(number);
         let hello = NodeMessage::Hello {
@@ -447,11 +438,7 @@ impl Node {
                 self.engine.set_knobs(self.knobs.shed(shedding));
                 Vec::new()
             }
-            CoordinatorMessage::Spent {
-                applied,
-                spent,
-                charged,
-            } => {
+            CoordinatorMessage::Spent { applied, spent, charged } => {
                 let now_s = self.now_s(now);
                 self.quota.learn(applied, spent, charged, now_s);
                 Vec::new()
@@ -504,9 +491,7 @@ impl Node {
         }
         let loaded: Vec<ModelName> = self.engine.models().map(|record| record.name.clone()).collect();
         let unwanted = loaded.iter().filter(|model| !self.target.contains(*model));
-        let out: Vec<EngineEvent> = unwanted
-            .flat_map(|model| self.engine.remove_model(model))
-            .collect();
+        let out: Vec<EngineEvent> = unwanted.flat_map(|model| self.engine.remove_model(model)).collect();
         self.pass_on(out, now)
     }
 
@@ -521,9 +506,6 @@ impl Node {
             Requester::Coordinator(number) => !self.sessions.contains_key(&number),
             Requester::Here => false,
         };
-        self.engine
-            .asked()
-            .filter(|((requester, _), _)| is_orphan(*requester))
-            .count()
+        self.engine.asked().filter(|((requester, _), _)| is_orphan(*requester)).count()
     }
 }

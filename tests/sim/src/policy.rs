@@ -111,10 +111,7 @@ impl Tuning {
     /// Best of those tried: of 4, 6, 8, 10, 16 and 24 slots six is the best or within 1 % of it for each policy
     /// (prompts are long here, and prefill gains nothing from batching); of buffers of 0, 0.1, 0.25, 0.5 and 1 the last
     /// (`sim day --seeds 4 --loads 70 --slots N --buffer B`).
-    pub const BEST: Self = Self {
-        slots: 6,
-        buffer: 1.0,
-    };
+    pub const BEST: Self = Self { slots: 6, buffer: 1.0 };
 }
 
 /// State of a machine when a request is routed.
@@ -182,12 +179,7 @@ impl Router {
 
     pub fn asked(&mut self, node: NodeId, number: u64, class: Class, now: u64) {
         self.count += 1;
-        let asked = InFlight {
-            node,
-            class,
-            at: now,
-            first: None,
-        };
+        let asked = InFlight { node, class, at: now, first: None };
         self.asked.insert(number, asked);
     }
 
@@ -215,11 +207,7 @@ impl Router {
         if now >= *since + LATENCY_TTL_MS {
             // A group's latencies expire together.
             *since = now;
-            for (_, known) in self
-                .latencies
-                .iter_mut()
-                .filter(|((class, _), _)| *class == asked.class)
-            {
+            for (_, known) in self.latencies.iter_mut().filter(|((class, _), _)| *class == asked.class) {
                 known.first.clear();
                 known.each.clear();
             }
@@ -289,10 +277,7 @@ impl Router {
     }
 
     fn role(&self, node: NodeId) -> MachineRole {
-        self.machines
-            .get(&node)
-            .map(|(role, _)| *role)
-            .unwrap_or_default()
+        self.machines.get(&node).map(|(role, _)| *role).unwrap_or_default()
     }
 
     /// Sorts by mean latency (interactive: to the first token, else per token; no samples: 0), after a random machine
@@ -327,21 +312,16 @@ impl Router {
         let mut bandwidths: Vec<f64> = self.machines.values().map(|(_, bandwidth)| *bandwidth).collect();
         bandwidths.sort_by(f64::total_cmp);
         let median = bandwidths.get(bandwidths.len() / 2).copied().unwrap_or(1.0);
-        let bandwidth = self
-            .machines
-            .get(&one.node)
-            .map_or(median, |(_, bandwidth)| *bandwidth);
+        let bandwidth = self.machines.get(&one.node).map_or(median, |(_, bandwidth)| *bandwidth);
         let queued = f64::from(asked);
         let queue = -(6.0 * queued / (bandwidth / median).clamp(0.25, 4.0)).min(30.0);
         let whole = self.latencies.get(&(class, one.node)).map(|known| &known.whole);
         let percentile =
-            whole
-                .filter(|whole| !whole.is_empty())
-                .map_or(100.0 / (1.2 * bandwidth).max(10.0), |whole| {
-                    let mut sorted: Vec<f64> = whole.iter().copied().collect();
-                    sorted.sort_by(f64::total_cmp);
-                    sorted[(sorted.len() * 3 / 4).min(sorted.len() - 1)]
-                });
+            whole.filter(|whole| !whole.is_empty()).map_or(100.0 / (1.2 * bandwidth).max(10.0), |whole| {
+                let mut sorted: Vec<f64> = whole.iter().copied().collect();
+                sorted.sort_by(f64::total_cmp);
+                sorted[(sorted.len() * 3 / 4).min(sorted.len() - 1)]
+            });
         let wait = -(queued * percentile / 10.0).min(25.0);
         let by_bandwidth = (5.0 + bandwidth / 40.0).min(25.0);
         // Models below 8 GB belong on small machines.

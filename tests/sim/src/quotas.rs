@@ -91,10 +91,7 @@ impl Quota {
             return;
         };
         // The key has no limits: nothing is refused.
-        if let Ok(reserved) = self
-            .meter
-            .begin(&self.ring, (key_of(self.node), record), model, now_s)
-        {
+        if let Ok(reserved) = self.meter.begin(&self.ring, (key_of(self.node), record), model, now_s) {
             self.meter.end(reserved, tokens, now_s);
             self.taken += tokens;
             self.uncounted += tokens;
@@ -145,9 +142,7 @@ pub fn updates(state: &ClusterState, node: NodeId, applied: u64, charged: Charge
     let spent = state.keys.spent.iter().filter(its);
     CoordinatorMessage::Spent {
         applied,
-        spent: spent
-            .map(|(account, windows)| (account.clone(), *windows))
-            .collect(),
+        spent: spent.map(|(account, windows)| (account.clone(), *windows)).collect(),
         charged: Some(charged),
     }
 }

@@ -60,10 +60,7 @@ fn woken_laptop_rejoins_without_duplicates() {
     for (seed, slept) in (0..20).zip([1_000, 2_000, 2_600, 10_000, 3_600_000].into_iter().cycle()) {
         let mut world = world(seed);
         let laptop = Id::Node(1);
-        let policy = ModelPolicy {
-            pins: [node_id(1)].into(),
-            ..ModelPolicy::default()
-        };
+        let policy = ModelPolicy { pins: [node_id(1)].into(), ..ModelPolicy::default() };
         world.at(1_000, Action::Commit(place(model(0), policy)));
         for i in 0..20 {
             let action = ask(1 + i % COORDINATORS, model(0), Class::Interactive, 200);
@@ -73,14 +70,8 @@ fn woken_laptop_rejoins_without_duplicates() {
         world.run_until(9_990 + slept.min(5_000));
         let presence = world.coordinators[0].presence(node_id(1), world.now);
         // Between the two it depends on when it said something last.
-        assert!(
-            presence == Presence::Away || slept < 3_000,
-            "seed {seed}: {presence:?}"
-        );
-        assert!(
-            presence != Presence::Away || slept > 2_000,
-            "seed {seed}: {presence:?}"
-        );
+        assert!(presence == Presence::Away || slept < 3_000, "seed {seed}: {presence:?}");
+        assert!(presence != Presence::Away || slept > 2_000, "seed {seed}: {presence:?}");
         world.at(10_000 + slept, Action::Wake(laptop));
         world.run_until(10_000 + slept + 5_000);
         for coordinator in &world.coordinators {
@@ -113,19 +104,9 @@ fn stalled_node_is_suspected_then_lost_then_recovers() {
         let order: Vec<Presence> = seen.iter().map(|(_, presence)| *presence).collect();
         assert_eq!(order[0], Presence::Here);
         assert_eq!(*order.last().unwrap(), Presence::Here, "seed {seed}: {seen:?}");
-        let first = |wanted| {
-            seen.iter()
-                .find(|(_, presence)| *presence == wanted)
-                .map(|(at, _)| *at)
-        };
-        assert!(
-            first(Presence::Suspected).is_some_and(|at| at <= 1_700),
-            "seed {seed}: {seen:?}"
-        );
-        assert!(
-            first(Presence::Lost).is_some_and(|at| at <= 3_000),
-            "seed {seed}: {seen:?}"
-        );
+        let first = |wanted| seen.iter().find(|(_, presence)| *presence == wanted).map(|(at, _)| *at);
+        assert!(first(Presence::Suspected).is_some_and(|at| at <= 1_700), "seed {seed}: {seen:?}");
+        assert!(first(Presence::Lost).is_some_and(|at| at <= 3_000), "seed {seed}: {seen:?}");
     }
 }
 
@@ -138,11 +119,7 @@ fn lease_ends_despite_faults() {
         let lease = Lease::until(BEGAN_S + 40, 20);
         world.at(
             2_000,
-            Action::Commit(Command::SetLease {
-                node: node_id(rented),
-                lease: Some(lease),
-                now_s: BEGAN_S,
-            }),
+            Action::Commit(Command::SetLease { node: node_id(rented), lease: Some(lease), now_s: BEGAN_S }),
         );
         for i in 0..60 {
             let action = ask(1 + i % COORDINATORS, model(1), Class::Interactive, 100);
@@ -154,10 +131,7 @@ fn lease_ends_despite_faults() {
         world.run_until(45_000);
         let agreed = world.agreed();
         assert!(agreed.revoked.contains_key(&node_id(rented)), "seed {seed}");
-        assert!(
-            world.nodes[rented].gone && world.nodes[rented].stored.is_empty(),
-            "seed {seed}"
-        );
+        assert!(world.nodes[rented].gone && world.nodes[rented].stored.is_empty(), "seed {seed}");
         world.run_until(70_000);
         settled(&world, seed);
         all_finished(&world, seed);

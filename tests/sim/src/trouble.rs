@@ -42,23 +42,14 @@ pub fn record(i: usize) -> ModelRecord {
 
 /// The role that a node plays, by its number.
 fn role(node: usize) -> MachineRole {
-    [
-        MachineRole::Rack,
-        MachineRole::Laptop,
-        MachineRole::Rack,
-        MachineRole::Rented,
-    ][node % 4]
+    [MachineRole::Rack, MachineRole::Laptop, MachineRole::Rack, MachineRole::Rented][node % 4]
 }
 
 /// All nodes join and store both models.
 fn founding() -> Vec<Command> {
     let roles: Vec<MachineRole> = (0..NODES).map(role).collect();
     let mut commands = cluster::founding(&roles, &[record(0), record(1)]);
-    let policy = ModelPolicy {
-        replicas: Replicas::Count(2),
-        keep: Keep::Always,
-        ..ModelPolicy::default()
-    };
+    let policy = ModelPolicy { replicas: Replicas::Count(2), keep: Keep::Always, ..ModelPolicy::default() };
     commands.push(cluster::place(model(0), policy));
     commands.extend((0..NODES).map(|node| quotas::make_key(node_id(node))));
     commands
@@ -177,10 +168,7 @@ fn change_availability(world: &mut World, at: u64) {
         _ => Availability::Draining { until_s },
     };
     let node = node_id(node);
-    world.at(
-        at,
-        Action::Commit(Command::SetAvailability { node, availability }),
-    );
+    world.at(at, Action::Commit(Command::SetAvailability { node, availability }));
 }
 
 fn override_power(world: &mut World, at: u64) {
@@ -203,11 +191,8 @@ fn override_pressure(world: &mut World, at: u64) {
 fn use_laptop(world: &mut World, at: u64) {
     let node = 1;
     let span = world.random.between(5_000, 60_000);
-    let person = Person {
-        builds: world.random.one_in(2),
-        unplugged: world.random.one_in(2),
-        ..Person::default()
-    };
+    let person =
+        Person { builds: world.random.one_in(2), unplugged: world.random.one_in(2), ..Person::default() };
     if world.random.one_in(2) {
         // Some run empty meanwhile.
         let percent = one_of(world, [0.05, 0.3, 8.0, 40.0]);
@@ -315,10 +300,7 @@ pub fn heal(world: &mut World, at: u64) {
     }
     for node in 0..NODES {
         let (node, availability) = (node_id(node), Availability::Open);
-        world.at(
-            at,
-            Action::Commit(Command::SetAvailability { node, availability }),
-        );
+        world.at(at, Action::Commit(Command::SetAvailability { node, availability }));
     }
 }
 
@@ -340,20 +322,14 @@ pub fn broken(world: &World) -> Vec<String> {
             format!("coordinator {number} knows something else than was agreed on"),
         );
         let answers = coordinator.answers();
-        check(
-            answers == 0,
-            format!("coordinator {number} still has {answers} answers"),
-        );
+        check(answers == 0, format!("coordinator {number} still has {answers} answers"));
         for id in agreed.nodes.keys() {
             let presence = coordinator.presence(*id, now);
             let text = format!("{} is {presence:?} at coordinator {number}", id.short());
             check(presence == Presence::Here, text);
         }
         let again = plan(&agreed, &coordinator.inventory(now), now_s).step;
-        check(
-            again.is_none(),
-            format!("the plan does not come to rest: {again:?}"),
-        );
+        check(again.is_none(), format!("the plan does not come to rest: {again:?}"));
     }
     for node in world.nodes.iter().filter(|node| !node.gone) {
         let name = node.id.short();
@@ -387,10 +363,7 @@ pub fn broken(world: &World) -> Vec<String> {
             Some(End::TooLarge) | None => false,
         };
         let end = client.end;
-        check(
-            holds,
-            format!("answer {number}, asked at {}: {end:?}", client.entry),
-        );
+        check(holds, format!("answer {number}, asked at {}: {end:?}", client.entry));
     }
     broken
 }

@@ -249,9 +249,7 @@ impl World {
         if !self.log.leader.is_some_and(|leader| self.reaches(number, leader)) {
             return;
         }
-        let World {
-            coordinators, log, ..
-        } = self;
+        let World { coordinators, log, .. } = self;
         if let Some(own) = coordinators.iter_mut().find(|one| one.number == number) {
             for (index, proposal) in log.entries.iter().enumerate().skip(own.applied) {
                 apply_proposal(&mut own.state, index as u64 + 1, proposal);
@@ -351,10 +349,7 @@ impl World {
         let (here, there) = (Id::Node(node), Id::Coordinator(number));
         let open = !self.is_cut(here, there) && !self.is_cut(there, here);
         if !self.runs(here) || (!(open && self.runs(there)) && self.now < since + HANDSHAKE_TIMEOUT_MS) {
-            self.schedule(
-                self.now + REDELIVERY_DELAY_MS,
-                Event::Dialled(node, address, since),
-            );
+            self.schedule(self.now + REDELIVERY_DELAY_MS, Event::Dialled(node, address, since));
             return;
         }
         let id = self.nodes[node].id;
@@ -391,10 +386,7 @@ impl World {
                     self.schedule(at, Event::Dialled(node, address, self.now));
                 }
                 node::Effect::Send(number, wire) => {
-                    let session = self.nodes[node]
-                        .sessions
-                        .get(&number)
-                        .map_or(0, |end| end.session);
+                    let session = self.nodes[node].sessions.get(&number).map_or(0, |end| end.session);
                     self.send(Id::Node(node), Id::Coordinator(number), session, wire);
                 }
                 node::Effect::Close(number, session) => {
@@ -475,9 +467,7 @@ impl World {
         };
         if let Some(node) = self.nodes.iter().filter(|node| node.id != to).find(is_made) {
             let (now, node) = (self.now, node.id.short());
-            self.broken.push(format!(
-                "{now}: interactive answer {answer} left {node}, which made it"
-            ));
+            self.broken.push(format!("{now}: interactive answer {answer} left {node}, which made it"));
         }
     }
 }

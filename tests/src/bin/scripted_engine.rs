@@ -64,11 +64,7 @@ fn main() -> Outcome<()> {
 }
 
 fn build() -> EngineBuild {
-    EngineBuild {
-        build: "scripted".into(),
-        backend: "scripted".into(),
-        ..EngineBuild::default()
-    }
+    EngineBuild { build: "scripted".into(), backend: "scripted".into(), ..EngineBuild::default() }
 }
 
 impl<W: Write> Scripted<W> {
@@ -96,10 +92,7 @@ impl<W: Write> Scripted<W> {
             }
             EngineCommand::Report => {
                 self.send(&EngineEvent::Progress(self.steps))?;
-                let models = self
-                    .models
-                    .keys()
-                    .map(|model| (model.clone(), LoadedModel::default()));
+                let models = self.models.keys().map(|model| (model.clone(), LoadedModel::default()));
                 let report = EngineReport {
                     build: build(),
                     models: models.collect(),
@@ -129,20 +122,14 @@ impl<W: Write> Scripted<W> {
     fn answer(&mut self, sequence: u64, request: &Request, grammar: Option<&str>) -> Outcome<()> {
         let model = self.models.get(&request.model).ok_or("the model is not loaded")?;
         let prompt = model.text.text_of(&request.prompt);
-        let turns = self
-            .script
-            .iter()
-            .filter_map(|turn| Some((prompt.rfind(&turn.after)?, turn)));
+        let turns = self.script.iter().filter_map(|turn| Some((prompt.rfind(&turn.after)?, turn)));
         let turn = turns.max_by_key(|(at, turn)| (*at, turn.after.len()));
         let (after, say) = turn.map_or(("nothing", "Done."), |(_, turn)| (&turn.after, &turn.say));
         let step_failure = turn.and_then(|(_, turn)| turn.step_failure.clone());
         let pairs = request.prompt.iter().zip(&self.before);
         let known = pairs.take_while(|(now, before)| now == before).count();
         let new = request.prompt.len() - known;
-        eprintln!(
-            "prompt of {} tokens, {new} new, after `{after}`",
-            request.prompt.len()
-        );
+        eprintln!("prompt of {} tokens, {new} new, after `{after}`", request.prompt.len());
         self.before = request.prompt.to_vec();
         let grammar = grammar.filter(|_| turn.is_some_and(|(_, turn)| turn.obeys_grammar));
         let context =
@@ -159,20 +146,13 @@ impl<W: Write> Scripted<W> {
         }
         let resumed = request.resume.len();
         let room = (request.max_tokens as usize).saturating_sub(resumed);
-        let reason = if tokens.len() < room {
-            FinishReason::Stop
-        } else {
-            FinishReason::Length
-        };
+        let reason = if tokens.len() < room { FinishReason::Stop } else { FinishReason::Length };
         tokens.truncate(room);
         self.send_event(sequence, GenerationEvent::Granted)?;
         for (position, token) in tokens.iter().enumerate() {
             self.steps += 1;
-            let chunk = Chunk {
-                position: (resumed + position) as u32,
-                tokens: vec![*token],
-                logprobs: Vec::new(),
-            };
+            let chunk =
+                Chunk { position: (resumed + position) as u32, tokens: vec![*token], logprobs: Vec::new() };
             self.send_event(sequence, GenerationEvent::Chunk(chunk))?;
         }
         let accounting = Accounting {

@@ -49,10 +49,7 @@ impl Internet {
 
     /// Takes a host to another network. Its interface stays the same, as with Wi-Fi.
     pub fn move_host(&self, host: &str, from: &str, to: &str, address: Ipv4Addr) {
-        configure(
-            from,
-            &format!("link set dev {host} netns {}", Self::namespace(to)),
-        );
+        configure(from, &format!("link set dev {host} netns {}", Self::namespace(to)));
         configure(to, &format!("link set dev {host} master br0 up"));
         self.set_address(host, address);
     }

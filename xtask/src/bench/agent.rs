@@ -72,25 +72,15 @@ pub(crate) fn check_counts(programs: &Path, device: &str) -> anyhow::Result<()> 
 }
 
 fn parts(selection: Option<&str>) -> anyhow::Result<Vec<&str>> {
-    let all: Vec<&str> = MODELS
-        .iter()
-        .map(|model| model.name)
-        .chain([EDITOR, PEER])
-        .collect();
+    let all: Vec<&str> = MODELS.iter().map(|model| model.name).chain([EDITOR, PEER]).collect();
     let Some(selection) = selection else {
         return Ok(all);
     };
     let parts: Vec<&str> = selection.split(',').map(str::trim).collect();
     if let Some(unknown) = parts.iter().find(|part| !all.contains(part)) {
-        bail!(
-            "{PARTS_VARIABLE} has `{unknown}`, expected some of {}",
-            all.join(",")
-        );
+        bail!("{PARTS_VARIABLE} has `{unknown}`, expected some of {}", all.join(","));
     }
-    ensure!(
-        parts.iter().any(|part| *part != PEER),
-        "{PARTS_VARIABLE} needs a model beside `{PEER}`"
-    );
+    ensure!(parts.iter().any(|part| *part != PEER), "{PARTS_VARIABLE} needs a model beside `{PEER}`");
     Ok(parts)
 }
 

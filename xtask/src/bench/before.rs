@@ -43,10 +43,7 @@ pub(super) fn compare(programs: &Path, rounds: usize) -> anyhow::Result<()> {
     }
     for (name, [before, now]) in samples {
         let ratio = quantile(&now, 0.5) / quantile(&before, 0.5);
-        println!(
-            "{}",
-            json!({ "figure": name, "ratio": ratio, "before": before, "now": now })
-        );
+        println!("{}", json!({ "figure": name, "ratio": ratio, "before": before, "now": now }));
     }
     Ok(())
 }

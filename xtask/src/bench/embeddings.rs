@@ -41,12 +41,8 @@ pub(super) fn embeddings(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
         ("one node", servers::rack(programs, &work, &weights, 1)?),
         ("two nodes", servers::rack(programs, &work, &weights, 2)?),
     ];
-    let mut sides = started.map(|(name, server)| Side {
-        name,
-        server,
-        chunks_per_s: Samples::default(),
-        tokens: 0,
-    });
+    let mut sides =
+        started.map(|(name, server)| Side { name, server, chunks_per_s: Samples::default(), tokens: 0 });
     let chunks = chunks(CHUNKS + LIST);
     let (warm_up, measured) = chunks.split_at(LIST);
     let mut vectors = Vec::new();
@@ -69,11 +65,7 @@ pub(super) fn embeddings(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     group.require("Pomona over Ollama", ours / theirs, Bound::AtLeast(MIN_SPEEDUP));
     group.require("two nodes over one", two / one, Bound::AtLeast(MIN_SCALING));
     let cosines = vectors[1..].iter().map(|other| least_cosine(&vectors[0], other));
-    group.require(
-        "least cosine",
-        cosines.fold(1.0, f64::min),
-        Bound::AtLeast(MIN_COSINE),
-    );
+    group.require("least cosine", cosines.fold(1.0, f64::min), Bound::AtLeast(MIN_COSINE));
     Ok((results.figures, Value::Null))
 }
 
@@ -104,12 +96,7 @@ fn embed(server: &Server, list: &[String]) -> anyhow::Result<(Vec<Vec<f64>>, u64
         item["embedding"].as_array()?.iter().map(Value::as_f64).collect()
     };
     let vectors: Vec<Vec<f64>> = items.filter_map(vector).collect();
-    ensure!(
-        vectors.len() == list.len(),
-        "{} vectors for {} inputs",
-        vectors.len(),
-        list.len()
-    );
+    ensure!(vectors.len() == list.len(), "{} vectors for {} inputs", vectors.len(), list.len());
     let tokens = answer["usage"]["prompt_tokens"].as_u64();
     Ok((vectors, tokens.context("the answer has no usage")?))
 }

@@ -11,10 +11,9 @@ use super::rounds::{Samples, ratio};
 use super::{THREADS, rivals, work_folder};
 use crate::load::{Server, closed_loop, mixed};
 
-pub(super) const NOTES: [&str; 1] = [
-    "On Linux, Pomona decodes up to 8 rows with OpenBLAS's sgemv, where MLX calls sgemm \
-     (`xtask/mlx/shim.c`). That part of its lead does not apply to a Mac.",
-];
+pub(super) const NOTES: [&str; 1] =
+    ["On Linux, Pomona decodes up to 8 rows with OpenBLAS's sgemv, where MLX calls sgemm \
+     (`xtask/mlx/shim.c`). That part of its lead does not apply to a Mac."];
 /// Mixed load per round.
 const MIXED: Duration = Duration::from_secs(20);
 /// Tokens per request of the closed loop.
@@ -26,10 +25,7 @@ pub(super) fn engine(programs: &Path, rounds: usize) -> anyhow::Result<(Value, V
     let work = work_folder("engine")?;
     let rivals = rivals::in_f32(programs, &work, &["f32", "f32-editor"])?;
     let (ours, theirs) = (&rivals.ours, &rivals.theirs);
-    let two_models = Server {
-        interactive_model: Some("f32-editor".into()),
-        ..ours.clone()
-    };
+    let two_models = Server { interactive_model: Some("f32-editor".into()), ..ours.clone() };
     let mut raw = Vec::new();
     for round in 0..rounds {
         for (side, server) in [("pomona", ours), ("mlx_lm", theirs), (TWO_MODELS, &two_models)] {
@@ -64,10 +60,7 @@ fn figures(raw: &[Value]) -> Value {
         rounds
             .map(|entry| match entry["error"].as_str() {
                 Some(error) => Err(anyhow!("{error}")),
-                None => entry
-                    .pointer(pointer)
-                    .and_then(Value::as_f64)
-                    .context("not measured"),
+                None => entry.pointer(pointer).and_then(Value::as_f64).context("not measured"),
             })
             .collect()
     };

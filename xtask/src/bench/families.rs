@@ -55,32 +55,18 @@ pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value,
         None => (json!({}), json!({})),
     };
     let packages = python::oracle()?;
-    let tiny = TINY
-        .into_iter()
-        .filter(|name| selected.contains(name))
-        .map(|name| {
-            let folder = crate::root().join("node/engine/tests/tiny").join(name);
-            // Random weights would end answers at any time; token 0 is their end.
-            (
-                (format!("tiny {name}"), folder),
-                192,
-                json!({ "logit_bias": { "0": -100 } }),
-            )
-        });
-    let real = selected
-        .contains(&REAL)
-        .then(|| import_real(programs))
-        .transpose()?;
+    let tiny = TINY.into_iter().filter(|name| selected.contains(name)).map(|name| {
+        let folder = crate::root().join("node/engine/tests/tiny").join(name);
+        // Random weights would end answers at any time; token 0 is their end.
+        ((format!("tiny {name}"), folder), 192, json!({ "logit_bias": { "0": -100 } }))
+    });
+    let real = selected.contains(&REAL).then(|| import_real(programs)).transpose()?;
     let real = real.into_iter().flatten().map(|model| (model, 32, json!({})));
     for ((name, source), tokens, extra) in tiny.chain(real) {
         let measured =
             start(programs, &packages, &source).map(|rivals| measure(&rivals, rounds, tokens, &extra));
-        let (own_figures, own_raw) = measured.unwrap_or_else(|error| {
-            (
-                json!({ "start": Samples::from_iter([Err(error)]).cell() }),
-                json!({}),
-            )
-        });
+        let (own_figures, own_raw) = measured
+            .unwrap_or_else(|error| (json!({ "start": Samples::from_iter([Err(error)]).cell() }), json!({})));
         println!("{name}: {own_figures}");
         figures[&name] = own_figures;
         raw[&name] = own_raw;

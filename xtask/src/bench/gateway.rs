@@ -38,10 +38,7 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     let pairs = pairs(ports, name)?;
     let added: Vec<f64> = pairs.iter().map(|(direct, through)| through - direct).collect();
     let direct: Vec<f64> = pairs.iter().map(|pair| pair.0).collect();
-    for pid in children(serving.id())?
-        .into_iter()
-        .chain([serving.id(), std::process::id()])
-    {
+    for pid in children(serving.id())?.into_iter().chain([serving.id(), std::process::id()]) {
         pin(pid, &others)?;
     }
     let straight = flood(ports.node, name)?;
@@ -80,12 +77,7 @@ pub(super) fn start(
         &ports.coordinator_url("/healthz"),
     )?;
     let at_coordinator = plain_pomona(programs, &coordinator_state, ports);
-    join_rack(
-        plain_pomona(programs, &node_state, ports),
-        at_coordinator,
-        ports,
-        &[],
-    )?;
+    join_rack(plain_pomona(programs, &node_state, ports), at_coordinator, ports, &[])?;
     let mut node = pinned(&plain_pomona(programs, &node_state, ports), node_cores);
     let serving = Process::serve(
         node.arg("node").env("POMONA_ENGINE", "echo"),
@@ -97,14 +89,8 @@ pub(super) fn start(
 
 /// Processes that a process started: the engine of a node.
 fn children(pid: u32) -> anyhow::Result<Vec<u32>> {
-    let text = output(
-        "ps",
-        Command::new("ps").args(["-o", "pid=", "--ppid", &pid.to_string()]),
-    )?;
-    Ok(text
-        .split_whitespace()
-        .filter_map(|pid| pid.parse().ok())
-        .collect())
+    let text = output("ps", Command::new("ps").args(["-o", "pid=", "--ppid", &pid.to_string()]))?;
+    Ok(text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
 /// Milliseconds of requests straight to the node and through the coordinator. The order alternates,
@@ -152,9 +138,7 @@ fn flood(port: u16, model: &str) -> anyhow::Result<f64> {
         let rate = done as f64 / began.elapsed().as_secs_f64();
         stop.store(true, Ordering::Relaxed);
         for client in clients {
-            client
-                .join()
-                .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+            client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
         Ok(rate)
     })
@@ -183,11 +167,7 @@ impl Client {
              content-length: {}\r\n\r\n{body}",
             body.len()
         );
-        Ok(Self {
-            reader: BufReader::new(stream),
-            request: request.into_bytes(),
-            answer: Vec::new(),
-        })
+        Ok(Self { reader: BufReader::new(stream), request: request.into_bytes(), answer: Vec::new() })
     }
 
     /// Milliseconds of one request.

@@ -99,10 +99,7 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     for (part, file) in [(Part::Comparison, "gpu.json"), (Part::Steps, steps::FILE)] {
         let results = packed.join(file);
         if options.parts.contains(&part) && options.out.is_none() && results.exists() {
-            fs::copy(
-                results,
-                crate::root().join("docs/reference/benchmarks").join(file),
-            )?;
+            fs::copy(results, crate::root().join("docs/reference/benchmarks").join(file))?;
             figures::write_page()?;
         }
     }
@@ -163,12 +160,7 @@ fn compare(folder: &Folder, options: &Options, rounds: usize, out: PathBuf) -> a
         began: Instant::now(),
     };
     let mut models: Vec<&str> = options.models.iter().map(String::as_str).collect();
-    models.retain(|model| {
-        options
-            .sides
-            .iter()
-            .any(|side| !run.pending(model, *side).is_empty())
-    });
+    models.retain(|model| options.sides.iter().any(|side| !run.pending(model, *side).is_empty()));
     folder.prepare(&models)?;
     run.log("weights are ready");
     for model in models {
@@ -185,10 +177,7 @@ fn resume(out: &Path) -> anyhow::Result<Value> {
     }
     let mut kept: Value =
         serde_json::from_slice(&fs::read(out)?).with_context(|| format!("{} is damaged", out.display()))?;
-    let is_ours = |raw: &&mut Value| {
-        raw.as_object()
-            .is_some_and(|raw| raw.values().all(Value::is_object))
-    };
+    let is_ours = |raw: &&mut Value| raw.as_object().is_some_and(|raw| raw.values().all(Value::is_object));
     let raw = kept.get_mut("raw").filter(is_ours).map(Value::take);
     raw.with_context(|| format!("{} has no results of this benchmark", out.display()))
 }
@@ -213,9 +202,7 @@ impl Run<'_> {
             Side::Loop => options.sides.contains(&Side::Pomona).then_some(Workload::Logits),
             _ => (options.streams > 0).then_some(Workload::Streams(options.streams)),
         };
-        let workloads = first
-            .into_iter()
-            .chain(options.contexts().into_iter().map(Workload::Context));
+        let workloads = first.into_iter().chain(options.contexts().into_iter().map(Workload::Context));
         workloads
             .filter(|workload| {
                 let stored = &self.raw[model][side.name()][workload.name()];
@@ -232,11 +219,7 @@ impl Run<'_> {
             let is_skipped = skipped.is_some();
             let cells: Vec<Value> = match skipped {
                 Some(reason) => {
-                    self.log(&format!(
-                        "{model}, {}, {}: {reason}",
-                        side.name(),
-                        workload.name()
-                    ));
+                    self.log(&format!("{model}, {}, {}: {reason}", side.name(), workload.name()));
                     vec![json!(reason); workload.rows().len()]
                 }
                 None => {
@@ -244,10 +227,7 @@ impl Run<'_> {
                     samples.iter().map(Samples::cell).collect()
                 }
             };
-            let note = session
-                .as_ref()
-                .and_then(Session::take_note)
-                .filter(|_| !is_skipped);
+            let note = session.as_ref().and_then(Session::take_note).filter(|_| !is_skipped);
             if let Some(note) = &note {
                 self.log(&format!("{model}, {}: {note}", workload.name()));
             }
@@ -273,17 +253,12 @@ impl Run<'_> {
     ) -> Vec<Samples> {
         let rows = workload.rows();
         let mut samples = vec![Samples::default(); rows.len()];
-        let rounds = if workload == Workload::Logits {
-            1
-        } else {
-            self.rounds
-        };
+        let rounds = if workload == Workload::Logits { 1 } else { self.rounds };
         let tuning_wait = Duration::from_secs(self.options.tuning_wait.into());
         for round in 1..=rounds {
             let label = format!("{model}, {}, round {round}", side.name());
-            let running = session
-                .take()
-                .map_or_else(|| Session::start(self.folder, model, side, tuning_wait), Ok);
+            let running =
+                session.take().map_or_else(|| Session::start(self.folder, model, side, tuning_wait), Ok);
             let measured = running.and_then(|running| {
                 let running = session.insert(running);
                 running.measure(self.folder, model, workload, self.options.min_prefill_rate)

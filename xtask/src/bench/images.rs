@@ -74,11 +74,7 @@ fn measure(programs: &Path, work: &Path, rounds: usize, results: &mut Results) -
     group.set("peak RSS with screenshots, MiB", peak_kib as f64 / 1024.0);
     memory.report(&mut group);
     let share = (peak_kib << 10) as f64 / memory.limit() as f64;
-    group.require(
-        "peak RSS over weights, budget and scratch",
-        share,
-        Bound::AtMost(1.0),
-    );
+    group.require("peak RSS over weights, budget and scratch", share, Bound::AtMost(1.0));
     Ok(())
 }
 
@@ -86,9 +82,7 @@ fn measure(programs: &Path, work: &Path, rounds: usize, results: &mut Results) -
 fn screenshot(seed: usize) -> anyhow::Result<String> {
     let mut python = Command::new("python3");
     python.arg(crate::root().join("xtask/src/bench/images/screenshot.py"));
-    Ok(output("screenshot.py", python.arg(seed.to_string()))?
-        .trim()
-        .to_owned())
+    Ok(output("screenshot.py", python.arg(seed.to_string()))?.trim().to_owned())
 }
 
 fn conversation(png: Option<&str>) -> Vec<Value> {
@@ -107,9 +101,7 @@ fn round(client: &Client, png: &str) -> anyhow::Result<Round> {
         std::thread::sleep(PAUSE);
         Ok(ttft_s)
     };
-    let idle = (0..IDLE_REQUESTS)
-        .map(|_| edit())
-        .collect::<anyhow::Result<Vec<f64>>>()?;
+    let idle = (0..IDLE_REQUESTS).map(|_| edit()).collect::<anyhow::Result<Vec<f64>>>()?;
     let mut messages = conversation(Some(png));
     let (screenshot, beside) = std::thread::scope(|scope| -> anyhow::Result<_> {
         let agent = scope.spawn(|| client.chat(&messages));
@@ -120,10 +112,7 @@ fn round(client: &Client, png: &str) -> anyhow::Result<Round> {
         let answer = agent.join().map_err(|_| anyhow!("the agent panicked"))?;
         Ok((answer.context("screenshot")?, beside))
     })?;
-    ensure!(
-        !beside.is_empty(),
-        "the screenshot was answered before the editor's first request"
-    );
+    ensure!(!beside.is_empty(), "the screenshot was answered before the editor's first request");
     messages.push(json!({ "role": "assistant", "content": screenshot.text.trim() }));
     messages.push(json!({ "role": "user", "content": "Why?" }));
     Ok(Round {
@@ -138,10 +127,7 @@ fn round(client: &Client, png: &str) -> anyhow::Result<Round> {
 fn report_screenshot(rounds: &[Round], text_tokens: u64, group: &mut Group<'_>) {
     let first = rounds.first();
     group.set("file, KiB", first.map(|round| round.file_bytes / 1024));
-    group.set(
-        "tokens",
-        first.map(|round| round.screenshot.prompt.saturating_sub(text_tokens)),
-    );
+    group.set("tokens", first.map(|round| round.screenshot.prompt.saturating_sub(text_tokens)));
     let ttfts = rounds.iter().map(|round| Ok(round.screenshot.ttft_s));
     group.median("TTFT, s", ttfts.collect(), None);
 }
@@ -149,10 +135,7 @@ fn report_screenshot(rounds: &[Round], text_tokens: u64, group: &mut Group<'_>) 
 fn report_next_turn(rounds: &[Round], group: &mut Group<'_>) {
     let turns = || rounds.iter().map(|round| &round.next_turn);
     group.set("prompt", turns().map(|turn| turn.prompt).max());
-    group.set(
-        "most prefilled",
-        turns().map(|turn| turn.prompt.saturating_sub(turn.cached)).max(),
-    );
+    group.set("most prefilled", turns().map(|turn| turn.prompt.saturating_sub(turn.cached)).max());
     let shares = turns().map(|turn| turn.cached as f64 / turn.prompt as f64);
     let least = shares.fold(f64::NAN, f64::min);
     group.require("least cached share", least, Bound::AtLeast(MIN_CACHED_SHARE));
@@ -169,11 +152,7 @@ fn report_editor(rounds: &[Round], tokens: u64, group: &mut Group<'_>) {
         let (idle_s, beside_s) = (quantile(&idle, q), quantile(&beside, q));
         group.set(&format!("idle {name}, s"), idle_s);
         group.set(&format!("beside {name}, s"), beside_s);
-        group.require(
-            &format!("{name} over idle"),
-            beside_s / idle_s,
-            Bound::AtMost(MAX_SLOWDOWN),
-        );
+        group.require(&format!("{name} over idle"), beside_s / idle_s, Bound::AtMost(MAX_SLOWDOWN));
     }
     let raw = |round: &Round| json!({ "idle_s": round.idle, "beside_s": round.beside });
     group.keep_raw(rounds.iter().map(raw).collect());

@@ -29,18 +29,8 @@ struct Subject {
 }
 
 const SUBJECTS: [Subject; 2] = [
-    Subject {
-        name: "smollm2",
-        weights: model::gguf,
-        scored_chars: 9_000,
-        is_timed: true,
-    },
-    Subject {
-        name: "qwen",
-        weights: model::qwen,
-        scored_chars: 4_000,
-        is_timed: false,
-    },
+    Subject { name: "smollm2", weights: model::gguf, scored_chars: 9_000, is_timed: true },
+    Subject { name: "qwen", weights: model::qwen, scored_chars: 4_000, is_timed: false },
 ];
 
 /// A model's prediction of one token of the text.
@@ -79,11 +69,7 @@ fn measure(
     let text = std::fs::read_to_string(crate::root().join(TEXT))?;
     let start = |chars: usize| text.chars().take(chars).collect::<String>();
     let scored = start(subject.scored_chars);
-    report_loss(
-        &predict(&sides[0], &scored)?,
-        &predict(&sides[1], &scored)?,
-        group,
-    )?;
+    report_loss(&predict(&sides[0], &scored)?, &predict(&sides[1], &scored)?, group)?;
     if subject.is_timed {
         compare_speed(&sides, &start(TIMED_CHARS), rounds, group)?;
     }
@@ -99,18 +85,12 @@ fn measure(
 fn predict(side: &Single, text: &str) -> anyhow::Result<Vec<Prediction>> {
     let body = json!({ "model": MODEL, "prompt": text, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0 });
     let answer = http::post(&http::agent(), &format!("{}/completions", side.base()), &body)?;
-    let tokens = answer["usage"]["prompt_tokens"]
-        .as_u64()
-        .context("an answer without usage")?;
+    let tokens = answer["usage"]["prompt_tokens"].as_u64().context("an answer without usage")?;
     let scores = &answer["choices"][0]["logprobs"];
     let prediction = |position: usize| {
         Some(Prediction {
             logprob: scores["token_logprobs"][position].as_f64()?,
-            likeliest: scores["top_logprobs"][position]
-                .as_object()?
-                .keys()
-                .next()?
-                .clone(),
+            likeliest: scores["top_logprobs"][position].as_object()?.keys().next()?.clone(),
         })
     };
     let predictions: Option<Vec<Prediction>> = (1..tokens as usize).map(prediction).collect();
@@ -122,29 +102,17 @@ fn report_loss(
     default: &[Prediction],
     group: &mut Group<'_>,
 ) -> anyhow::Result<()> {
-    ensure!(
-        quantized.len() == default.len(),
-        "the sides count different tokens"
-    );
+    ensure!(quantized.len() == default.len(), "the sides count different tokens");
     let mean = |of: fn(&Prediction, &Prediction) -> f64| {
-        let values = quantized
-            .iter()
-            .zip(default)
-            .map(|(quantized, default)| of(quantized, default));
+        let values = quantized.iter().zip(default).map(|(quantized, default)| of(quantized, default));
         values.sum::<f64>() / default.len() as f64
     };
     let difference = mean(|quantized, default| (quantized.logprob - default.logprob).abs());
     ensure!(difference > 0.0, "`kv_bits = 8` changed no log-probability");
     group.set("tokens scored", default.len());
-    group.set(
-        "perplexity: 8 bits",
-        mean(|quantized, _| -quantized.logprob).exp(),
-    );
+    group.set("perplexity: 8 bits", mean(|quantized, _| -quantized.logprob).exp());
     group.set("perplexity: default", mean(|_, default| -default.logprob).exp());
-    group.set(
-        "perplexity: change",
-        mean(|quantized, default| default.logprob - quantized.logprob).exp_m1(),
-    );
+    group.set("perplexity: change", mean(|quantized, default| default.logprob - quantized.logprob).exp_m1());
     group.set("mean difference, nats", difference);
     let agreement = mean(|quantized, default| f64::from(u8::from(quantized.likeliest == default.likeliest)));
     group.set("same likeliest token", agreement);
@@ -175,11 +143,7 @@ fn compare_speed(
     group.set("timed prompt", prompt_tokens);
     for (phase, rates) in [("prefill", prefill), ("decode", decode)] {
         for (name, rates) in SIDES.into_iter().zip(&rates) {
-            group.median(
-                &format!("{phase}, tok/s: {name}"),
-                rates.iter().copied().map(Ok).collect(),
-                None,
-            );
+            group.median(&format!("{phase}, tok/s: {name}"), rates.iter().copied().map(Ok).collect(), None);
         }
         group.ratio(&format!("{phase}: ratio"), &rates[0], &rates[1], None);
     }
@@ -193,10 +157,7 @@ mod tests {
     #[test]
     fn loss_is_measured_and_an_ignored_option_fails() {
         let predictions = |scores: [(f64, &str); 2]| {
-            scores.map(|(logprob, token)| Prediction {
-                logprob,
-                likeliest: token.to_owned(),
-            })
+            scores.map(|(logprob, token)| Prediction { logprob, likeliest: token.to_owned() })
         };
         let default = predictions([(-1.0, "a"), (-2.0, "b")]);
         let mut results = Results::default();

@@ -39,9 +39,7 @@ pub(super) fn prompts(programs: &Path) -> anyhow::Result<(Value, Value)> {
         let reading = scope.spawn(|| long(ours, most));
         std::thread::sleep(Duration::from_secs(1));
         let beside = shorts(ours)?;
-        let delayed = reading
-            .join()
-            .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+        let delayed = reading.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         Ok((beside, delayed.whole_s))
     })?;
     let crowd = beside_a_crowd(ours, most)?;
@@ -51,10 +49,7 @@ pub(super) fn prompts(programs: &Path) -> anyhow::Result<(Value, Value)> {
     });
     figures[format!("beside {CROWD}")] =
         json!({ "short_slowest_s": slowest(&crowd), "ratio": slowest(&crowd) / usual });
-    Ok((
-        figures,
-        json!({ "idle_s": idle, "beside_one_s": beside, "beside_crowd_s": crowd }),
-    ))
+    Ok((figures, json!({ "idle_s": idle, "beside_one_s": beside, "beside_crowd_s": crowd })))
 }
 
 /// Short requests while several long prompts are read; the clients of these leave once that is over.
@@ -72,11 +67,7 @@ fn beside_a_crowd(server: &Server, tokens: usize) -> anyhow::Result<Vec<f64>> {
             .post(format!("{}/chat/completions", server.base))
             .send_json(&body)
             .context("a long prompt is refused")?;
-        anyhow::ensure!(
-            response.status().is_success(),
-            "a long prompt is refused: {}",
-            response.status()
-        );
+        anyhow::ensure!(response.status().is_success(), "a long prompt is refused: {}", response.status());
         waiting.push(response);
     }
     std::thread::sleep(Duration::from_secs(1));
@@ -85,14 +76,7 @@ fn beside_a_crowd(server: &Server, tokens: usize) -> anyhow::Result<Vec<f64>> {
 
 fn long(server: &Server, tokens: usize) -> anyhow::Result<Answer> {
     // The nonce and the template take their part.
-    one(
-        &http::agent(),
-        server,
-        &server.model,
-        &text(tokens - 100),
-        4,
-        &json!({}),
-    )
+    one(&http::agent(), server, &server.model, &text(tokens - 100), 4, &json!({}))
 }
 
 fn short(server: &Server) -> anyhow::Result<f64> {

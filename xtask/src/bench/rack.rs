@@ -32,10 +32,7 @@ impl Rack {
         nodes: usize,
     ) -> anyhow::Result<Self> {
         let cores = std::thread::available_parallelism()?.get();
-        ensure!(
-            cores >= nodes,
-            "{nodes} nodes need a core each, and this machine has {cores}"
-        );
+        ensure!(cores >= nodes, "{nodes} nodes need a core each, and this machine has {cores}");
         let work = work.join(format!("rack-of-{nodes}"));
         fs::create_dir_all(&work)?;
         let ports = Ports::free();
@@ -45,11 +42,8 @@ impl Rack {
             &work.join("coordinator.log"),
             &ports.coordinator_url("/healthz"),
         )?;
-        let mut rack = Self {
-            base: ports.coordinator_url(""),
-            nodes: Vec::new(),
-            processes: vec![coordinator],
-        };
+        let mut rack =
+            Self { base: ports.coordinator_url(""), nodes: Vec::new(), processes: vec![coordinator] };
         for core in 0..nodes {
             let name = format!("node-{core}");
             let state = work.join(&name);
@@ -83,10 +77,7 @@ impl Rack {
             if loaded >= replicas {
                 return Ok(());
             }
-            ensure!(
-                Instant::now() < deadline,
-                "{loaded} of {replicas} nodes loaded the model"
-            );
+            ensure!(Instant::now() < deadline, "{loaded} of {replicas} nodes loaded the model");
             std::thread::sleep(POLL_INTERVAL);
         }
     }

@@ -48,10 +48,7 @@ pub(super) struct Group<'a> {
 
 impl Results {
     pub(super) fn group(&mut self, name: &str) -> Group<'_> {
-        Group {
-            name: name.to_owned(),
-            results: self,
-        }
+        Group { name: name.to_owned(), results: self }
     }
 }
 

@@ -40,10 +40,7 @@ pub(super) fn in_f32(programs: &Path, work: &Path, names: &[&str]) -> anyhow::Re
     let weights = work.join("f32");
     let script = crate::root().join("xtask/mlx/dequantize.py");
     let stored = state.join("node/models").join(name);
-    run(
-        "dequantize",
-        python::python(&packages).arg(script).args([&stored, &weights]),
-    )?;
+    run("dequantize", python::python(&packages).arg(script).args([&stored, &weights]))?;
     std::fs::remove_dir_all(&stored)?;
     start(&Terms {
         programs,
@@ -62,8 +59,7 @@ pub(super) fn start(terms: &Terms<'_>) -> anyhow::Result<Rivals> {
         model::import(&terms.programs.join("pomona"), &state, name, terms.weights)?;
     }
     let mut peer = servers::mlx_lm(terms.packages, terms.weights);
-    peer.args(["--decode-concurrency", "32", "--prompt-concurrency", "8"])
-        .envs(environment());
+    peer.args(["--decode-concurrency", "32", "--prompt-concurrency", "8"]).envs(environment());
     let peer = servers::Server::start(&mut peer, &terms.work.join("mlx_lm.log"), "/v1/models")?;
     let ports = Ports::free();
     let pomona = Process::serve(
@@ -85,10 +81,5 @@ pub(super) fn start(terms: &Terms<'_>) -> anyhow::Result<Rivals> {
         batch: json!({}),
         interactive_model: None,
     };
-    Ok(Rivals {
-        ours,
-        theirs,
-        _peer: peer,
-        _pomona: pomona,
-    })
+    Ok(Rivals { ours, theirs, _peer: peer, _pomona: pomona })
 }

@@ -27,10 +27,7 @@ impl Samples {
         let list = |field: &str| cell[field].as_array().into_iter().flatten();
         Self {
             values: list("samples").filter_map(Value::as_f64).collect(),
-            errors: list("errors")
-                .filter_map(Value::as_str)
-                .map(str::to_owned)
-                .collect(),
+            errors: list("errors").filter_map(Value::as_str).map(str::to_owned).collect(),
         }
     }
 
@@ -102,9 +99,8 @@ mod tests {
 
     #[test]
     fn failed_rounds_are_counted_but_are_no_samples() {
-        let rounds: Samples = [Ok(1.0), Err(anyhow!("status 500")), Ok(2.0), Ok(f64::NAN)]
-            .into_iter()
-            .collect();
+        let rounds: Samples =
+            [Ok(1.0), Err(anyhow!("status 500")), Ok(2.0), Ok(f64::NAN)].into_iter().collect();
         let cell = rounds.cell();
         assert_eq!(cell["rounds"], 4);
         assert_eq!(cell["failures"], 2);

@@ -113,10 +113,7 @@ impl Single {
         self.wait_for_model(name, !is_loaded)?;
         let replicas = if is_loaded { "1" } else { "0" };
         let mut place = self.command();
-        output(
-            "model place",
-            place.args(["model", "place", name, "--replicas", replicas]),
-        )?;
+        output("model place", place.args(["model", "place", name, "--replicas", replicas]))?;
         self.wait_for_model(name, is_loaded)
     }
 
@@ -142,10 +139,7 @@ impl Single {
             if let Some(found) = find(&self.json(&["status"])?["nodes"][0]) {
                 return Ok(found);
             }
-            ensure!(
-                Instant::now() < deadline,
-                "the node's status does not show {what}"
-            );
+            ensure!(Instant::now() < deadline, "the node's status does not show {what}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }

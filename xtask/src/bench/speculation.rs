@@ -32,10 +32,7 @@ const PROSE_TOKENS: u32 = 40;
 const STREAM_TOKENS: u32 = 12;
 const SEEDED_TOKENS: u32 = 32;
 /// A model of the hub, and a smaller one with its vocabulary.
-const DRAFT_PAIR: [&str; 2] = [
-    "HuggingFaceTB/SmolLM2-360M-Instruct",
-    "HuggingFaceTB/SmolLM2-135M-Instruct",
-];
+const DRAFT_PAIR: [&str; 2] = ["HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"];
 const DRAFT_PAIR_TOKENS: u32 = 48;
 
 const OLD_NAME: &str = "rows";
@@ -76,11 +73,7 @@ struct Side {
 
 impl Side {
     fn of(single: &Single) -> Self {
-        Self {
-            base: single.base(),
-            model: MODEL,
-            max_tokens: u32::MAX,
-        }
+        Self { base: single.base(), model: MODEL, max_tokens: u32::MAX }
     }
 }
 
@@ -116,17 +109,9 @@ fn with_ngram_lookup(
     results: &mut Results,
 ) -> anyhow::Result<()> {
     let packages = python::oracle()?;
-    let stored = model::import(
-        &programs.join("pomona"),
-        &work.join("gguf"),
-        MODEL,
-        &model::qwen()?,
-    )?;
+    let stored = model::import(&programs.join("pomona"), &work.join("gguf"), MODEL, &model::qwen()?)?;
     let (script, weights) = (crate::root().join("xtask/mlx/dequantize.py"), work.join("f32"));
-    run(
-        "dequantize",
-        python::python(&packages).arg(script).args([&stored, &weights]),
-    )?;
+    run("dequantize", python::python(&packages).arg(script).args([&stored, &weights]))?;
     let with = Single::start(programs, work.join("on"), &weights, &[])?;
     let without = Single::start(programs, work.join("off"), &weights, &[SPECULATION_OFF])?;
     let (_server, peer) = start_peer(&packages, &weights, &work.join("mlx_lm.log"))?;
@@ -135,20 +120,15 @@ fn with_ngram_lookup(
     let mut group = results.group("rewrite");
     let bound = Some(Bound::AtLeast(MIN_REWRITE_SPEEDUP));
     let rewriting = compare(&[&on, &off, &peer], &rewrite(), rounds, bound, &mut group).and_then(|answer| {
-        group.require(
-            "changed lines",
-            changed_lines(&answer) as f64,
-            Bound::AtLeast(MIN_CHANGED_LINES),
-        );
+        group.require("changed lines", changed_lines(&answer) as f64, Bound::AtLeast(MIN_CHANGED_LINES));
         compare_seeded(&on, &off, &mut group)
     });
     if let Err(error) = rewriting {
         group.fail(&error);
     }
-    for (name, workload) in [
-        ("prose", prose(1, PROSE_TOKENS)),
-        ("8 streams", prose(TOPICS.len(), STREAM_TOKENS)),
-    ] {
+    for (name, workload) in
+        [("prose", prose(1, PROSE_TOKENS)), ("8 streams", prose(TOPICS.len(), STREAM_TOKENS))]
+    {
         let (mut group, bound) = (results.group(name), Some(Bound::AtLeast(MIN_PROSE_SPEEDUP)));
         // A few per cent show only in many rounds.
         if let Err(error) = compare(&[&on, &off], &workload, 2 * rounds + 1, bound, &mut group) {
@@ -178,10 +158,7 @@ fn with_draft_model(
 
 /// Pulls a model once, and returns its folder.
 fn from_hub(programs: &Path, source: &str) -> anyhow::Result<PathBuf> {
-    let (state, name) = (
-        crate::target().join("bench/hub"),
-        source.replace('/', "-").to_lowercase(),
-    );
+    let (state, name) = (crate::target().join("bench/hub"), source.replace('/', "-").to_lowercase());
     let stored = state.join("node/models").join(&name);
     if stored.exists() {
         return Ok(stored);
@@ -191,11 +168,7 @@ fn from_hub(programs: &Path, source: &str) -> anyhow::Result<PathBuf> {
 
 fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Server, Side)> {
     let server = Server::start(&mut mlx_lm(packages, weights), log, "/health")?;
-    let side = Side {
-        base: server.url("/v1"),
-        model: "default_model",
-        max_tokens: PEER_TOKENS,
-    };
+    let side = Side { base: server.url("/v1"), model: "default_model", max_tokens: PEER_TOKENS };
     Ok((server, side))
 }
 
@@ -207,11 +180,7 @@ fn rewrite() -> Workload {
         "<|im_start|>user\nIn this file, rename `{OLD_NAME}` to `{NEW_NAME}`. Reply with the whole file and nothing else.\n\n\
          ```python\n{FILE}```<|im_end|>\n<|im_start|>assistant\n```python\n{begun}"
     );
-    Workload {
-        prompts: vec![json!({ "prompt": prompt })],
-        max_tokens: REWRITE_TOKENS,
-        sampling: None,
-    }
+    Workload { prompts: vec![json!({ "prompt": prompt })], max_tokens: REWRITE_TOKENS, sampling: None }
 }
 
 /// Counts the lines of an answer that are lines of the file with the new name.
@@ -223,11 +192,7 @@ fn changed_lines(answer: &str) -> usize {
 
 fn prose(streams: usize, max_tokens: u32) -> Workload {
     let prompt = |topic: &&str| json!({ "messages": [{ "role": "user", "content": format!("Write a long story about {topic}.") }] });
-    Workload {
-        prompts: TOPICS.iter().take(streams).map(prompt).collect(),
-        max_tokens,
-        sampling: None,
-    }
+    Workload { prompts: TOPICS.iter().take(streams).map(prompt).collect(), max_tokens, sampling: None }
 }
 
 /// Measures the sides in turn: with speculation, without it, and then the peer if there is one. Returns the first answer.
@@ -252,10 +217,7 @@ fn compare(
     }
     let rates = |samples: &Vec<Sample>| samples.iter().map(|sample| sample.tok_s).collect();
     let rates: Vec<Vec<f64>> = samples.iter().map(rates).collect();
-    for (row, rates) in ["on, tok/s", "off, tok/s", "mlx_lm.server, tok/s"]
-        .into_iter()
-        .zip(&rates)
-    {
+    for (row, rates) in ["on, tok/s", "off, tok/s", "mlx_lm.server, tok/s"].into_iter().zip(&rates) {
         group.median(row, rates.iter().copied().map(Ok).collect(), None);
     }
     // The sides of one round share most of the machine's drift.
@@ -279,24 +241,14 @@ fn report_answers(on: &[Sample], off: &[Sample], group: &mut Group<'_>) {
     group.set("accepted", total(|answer| answer.accepted_tokens));
     let pairs = answers().zip(off.iter().flat_map(|sample| &sample.answers));
     let differing = pairs.filter(|(on, off)| on.1 != off.1 || on.0.tokens != off.0.tokens);
-    group.require(
-        "answers that differ",
-        differing.count() as f64,
-        Bound::AtMost(0.0),
-    );
+    group.require("answers that differ", differing.count() as f64, Bound::AtMost(0.0));
 }
 
 fn compare_seeded(on: &Side, off: &Side, group: &mut Group<'_>) -> anyhow::Result<()> {
-    let workload = Workload {
-        sampling: Some((0.8, 1)),
-        ..rewrite()
-    };
+    let workload = Workload { sampling: Some((0.8, 1)), ..rewrite() };
     let (with, text) = workload.ask(on, &workload.prompts[0], SEEDED_TOKENS)?;
     let (_, expected) = workload.ask(off, &workload.prompts[0], SEEDED_TOKENS)?;
-    ensure!(
-        with.accepted_tokens > 0,
-        "the seeded answer accepted no draft: {text:?}"
-    );
+    ensure!(with.accepted_tokens > 0, "the seeded answer accepted no draft: {text:?}");
     let differing = f64::from(u8::from(text != expected));
     group.require("seeded answers that differ", differing, Bound::AtMost(0.0));
     Ok(())
@@ -307,9 +259,8 @@ impl Workload {
         let began = Instant::now();
         let answers: Vec<(Answer, String)> = std::thread::scope(|scope| {
             let prompts = self.prompts.iter();
-            let clients: Vec<_> = prompts
-                .map(|prompt| scope.spawn(move || self.ask(side, prompt, max_tokens)))
-                .collect();
+            let clients: Vec<_> =
+                prompts.map(|prompt| scope.spawn(move || self.ask(side, prompt, max_tokens))).collect();
             clients
                 .into_iter()
                 .map(|client| client.join().map_err(|_| anyhow!("a client panicked"))?)

@@ -65,11 +65,7 @@ pub(super) fn stages(programs: &Path, rounds: usize) -> anyhow::Result<(Value, V
     group.median("two nodes, s", cells(|round| round.two), None);
     let (alone, together) = (each(|round| round.one), each(|round| round.two));
     group.ratio("speed-up", &alone, &together, Bound::AtLeast(MIN_SPEEDUP));
-    group.median(
-        "idle editor, s",
-        cells(|round| quantile(&round.idle_edits, 0.5)),
-        None,
-    );
+    group.median("idle editor, s", cells(|round| quantile(&round.idle_edits, 0.5)), None);
     group.median(
         "slowest editor over idle",
         cells(|round| quantile(&round.edits_at_stages, 1.0) / quantile(&round.idle_edits, 0.5)),
@@ -85,10 +81,7 @@ fn round(one: &Rack, two: &Rack, prompts: &Prompts) -> anyhow::Result<Round> {
     let alone = ask(&one.base, &prompt, ANSWER_TOKENS)?;
     let together = ask_shared(two, &prompt)?;
     let [of_one, of_two] = [&alone, &together].map(|answer| (&answer.text, &answer.usage["total_tokens"]));
-    ensure!(
-        of_one == of_two,
-        "two nodes answered {of_two:?}, and one {of_one:?}"
-    );
+    ensure!(of_one == of_two, "two nodes answered {of_two:?}, and one {of_one:?}");
     std::thread::sleep(SETTLE);
     let idle_edits = edit(two, prompts)?;
     // Editors slow the stages, so they get a prompt of their own.
@@ -106,31 +99,21 @@ fn round(one: &Rack, two: &Rack, prompts: &Prompts) -> anyhow::Result<Round> {
         ensure!(was_running, "the prefill ended before the editor's last request");
         edits
     })?;
-    Ok(Round {
-        one: first_token(&alone)?,
-        two: first_token(&together)?,
-        idle_edits,
-        edits_at_stages,
-    })
+    Ok(Round { one: first_token(&alone)?, two: first_token(&together)?, idle_edits, edits_at_stages })
 }
 
 fn ask_shared(rack: &Rack, prompt: &str) -> anyhow::Result<Streamed> {
     std::thread::sleep(SETTLE);
     let before = shared_prefills(rack)?;
     let answer = ask(&rack.base, prompt, ANSWER_TOKENS)?;
-    ensure!(
-        shared_prefills(rack)? > before,
-        "the coordinator did not share the prefill"
-    );
+    ensure!(shared_prefills(rack)? > before, "the coordinator did not share the prefill");
     Ok(answer)
 }
 
 /// Short requests at the nodes' own endpoints in turn.
 fn edit(rack: &Rack, prompts: &Prompts) -> anyhow::Result<Vec<f64>> {
     let nodes = rack.nodes.iter().cycle().take(EDITS * rack.nodes.len());
-    nodes
-        .map(|node| first_token(&ask(node, &prompts.fresh(EDITOR_TOKENS), 2)?))
-        .collect()
+    nodes.map(|node| first_token(&ask(node, &prompts.fresh(EDITOR_TOKENS), 2)?)).collect()
 }
 
 fn ask(base: &str, prompt: &str, max_tokens: u32) -> anyhow::Result<Streamed> {
@@ -141,11 +124,7 @@ fn ask(base: &str, prompt: &str, max_tokens: u32) -> anyhow::Result<Streamed> {
     let asked = Instant::now();
     let body = http::open_stream(&http::agent(), &format!("{base}/v1/chat/completions"), &body)?;
     let answer = Streamed::read(body, asked, &AtomicUsize::new(0))?;
-    ensure!(
-        answer.done && answer.error.is_none(),
-        "the answer failed: {:?}",
-        answer.error
-    );
+    ensure!(answer.done && answer.error.is_none(), "the answer failed: {:?}", answer.error);
     Ok(answer)
 }
 
@@ -155,9 +134,7 @@ fn first_token(answer: &Streamed) -> anyhow::Result<f64> {
 
 fn shared_prefills(rack: &Rack) -> anyhow::Result<u64> {
     let metrics = rack.metrics()?;
-    let count = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("pomona_shared_prefills_total "));
+    let count = metrics.lines().find_map(|line| line.strip_prefix("pomona_shared_prefills_total "));
     Ok(count.context("no count of shared prefills")?.parse()?)
 }
 

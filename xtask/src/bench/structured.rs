@@ -23,11 +23,8 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let name = model::ensure(&state, &programs.join("pomona"))?;
     let ports = Ports::free();
     let mut pomona = cluster(programs, &state, "mlx", ports);
-    let _running = Process::serve(
-        &mut pomona,
-        &work.join("pomona.log"),
-        &ports.coordinator_url("/v1/ready"),
-    )?;
+    let _running =
+        Process::serve(&mut pomona, &work.join("pomona.log"), &ports.coordinator_url("/v1/ready"))?;
     let server = Server {
         base: ports.coordinator_url("/v1"),
         model: name.to_owned(),
@@ -39,10 +36,7 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let story = json!({ "type": "string", "minLength": 5000 });
     let schema = json!({ "type": "object", "properties": { "story": story }, "required": ["story"] });
     let format = json!({ "type": "json_schema", "json_schema": { "name": "story", "schema": schema } });
-    let sides = [
-        json!({ "ignore_eos": true }),
-        json!({ "response_format": format }),
-    ];
+    let sides = [json!({ "ignore_eos": true }), json!({ "response_format": format })];
     let mut samples = [Samples::default(), Samples::default()];
     for _ in 0..rounds {
         for (extra, samples) in sides.iter().zip(&mut samples) {
@@ -54,10 +48,7 @@ pub(super) fn structured(programs: &Path, rounds: usize) -> anyhow::Result<(Valu
     let mut masks = cargo();
     masks
         .args(["bench", "--locked", "-p", "pomona-grammar", "--bench", "mask"])
-        .env(
-            "POMONA_BENCH_TOKENIZER",
-            state.join("node/models").join(name).join("tokenizer.json"),
-        );
+        .env("POMONA_BENCH_TOKENIZER", state.join("node/models").join(name).join("tokenizer.json"));
     let masks = output("mask", &mut masks)?;
     let masks: Value = serde_json::from_str(masks.lines().last().unwrap_or_default())?;
     let mut figures = json!({

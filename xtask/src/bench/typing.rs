@@ -68,11 +68,7 @@ pub(super) fn typing(programs: &Path) -> anyhow::Result<(Value, Value)> {
     group.require("prefilled over llama-server's", share, Bound::AtMost(1.0));
     let pairs = idle.iter().zip(&theirs);
     let differing = pairs.filter(|(ours, theirs)| ours.prompt_tokens != theirs.prompt_tokens);
-    group.require(
-        "prompts of another length",
-        differing.count() as f64,
-        Bound::AtMost(0.0),
-    );
+    group.require("prompts of another length", differing.count() as f64, Bound::AtMost(0.0));
 
     let mut group = results.group("beside batch");
     match beside_batch(&base) {
@@ -92,10 +88,7 @@ fn of_llama_server(work: &Path, gguf: &Path) -> anyhow::Result<Vec<Sample>> {
     // conda-forge's build has no AVX, and prefills quantised weights six times as slowly.
     let converted = work.join("f32.gguf");
     let mut convert = Command::new(program.with_file_name("llama-quantize"));
-    convert
-        .arg("--allow-requantize")
-        .args([gguf, &converted])
-        .arg("F32");
+    convert.arg("--allow-requantize").args([gguf, &converted]).arg("F32");
     output("llama-quantize", &mut convert)?;
     let mut command = Command::new(program);
     command.arg("--model").arg(converted);
@@ -133,14 +126,7 @@ fn beside_batch(base: &str) -> anyhow::Result<(Vec<Sample>, usize)> {
         let (agent, prompt) = (http::agent(), load::text(BATCH_PROMPT_TOKENS));
         let mut answers = 0;
         while is_typing.load(Ordering::Relaxed) {
-            load::one(
-                &agent,
-                &server,
-                MODEL,
-                &prompt,
-                BATCH_ANSWER_TOKENS,
-                &server.batch,
-            )?;
+            load::one(&agent, &server, MODEL, &prompt, BATCH_ANSWER_TOKENS, &server.batch)?;
             answers += 1;
         }
         Ok(answers)
@@ -165,10 +151,7 @@ fn keystrokes(start: &str) -> Vec<String> {
     let text = format!("{start}{TYPED}");
     let is_indenting = |typed: &str| typed.ends_with(' ') && typed.trim_end_matches(' ').ends_with('\n');
     let typed = (1..=text.len()).map(|end| text[..end].to_owned());
-    typed
-        .filter(|typed| !is_indenting(typed))
-        .take(KEYSTROKES)
-        .collect()
+    typed.filter(|typed| !is_indenting(typed)).take(KEYSTROKES).collect()
 }
 
 /// llama.vim's request with the cursor at the end of `typed`.
@@ -213,18 +196,9 @@ fn latency(samples: &[Sample], share: f64) -> f64 {
 }
 
 fn summarize(group: &mut Group<'_>, samples: &[Sample]) {
-    group.set(
-        "longest prompt",
-        samples.iter().map(|sample| sample.prompt_tokens).max(),
-    );
-    group.set(
-        "tokens prefilled",
-        total(samples, |sample| sample.prefilled_tokens),
-    );
-    group.set(
-        "tokens predicted",
-        total(samples, |sample| sample.predicted_tokens),
-    );
+    group.set("longest prompt", samples.iter().map(|sample| sample.prompt_tokens).max());
+    group.set("tokens prefilled", total(samples, |sample| sample.prefilled_tokens));
+    group.set("tokens predicted", total(samples, |sample| sample.predicted_tokens));
     group.set("p50, s", latency(samples, 0.5));
     group.set("p95, s", latency(samples, 0.95));
     group.keep_raw(json!({

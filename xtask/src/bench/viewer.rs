@@ -21,10 +21,7 @@ const SECONDS: usize = 30;
 pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
     let work = work_folder("viewer")?;
     // Each node takes any port.
-    let ports = Ports {
-        node: 0,
-        ..Ports::free()
-    };
+    let ports = Ports { node: 0, ..Ports::free() };
     let machine = |name: &str| pomona(programs, &work.join(name), "echo", ports);
     let coordinator = Process::serve(
         machine("coordinator").arg("coordinator"),
@@ -53,10 +50,7 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
 
     let page: Value = output("page", machine("coordinator").args(["--json", "page"]))?.parse()?;
     let (before, began) = (used()?, Instant::now());
-    watch(
-        &ports.coordinator_url(""),
-        page["link"].as_str().context("no link")?,
-    )?;
+    watch(&ports.coordinator_url(""), page["link"].as_str().context("no link")?)?;
     let watched = 100.0 * (used()? - before) / began.elapsed().as_secs_f64();
     std::thread::scope(|scope| {
         for node in nodes {
@@ -70,25 +64,12 @@ pub(super) fn viewer(programs: &Path) -> anyhow::Result<Value> {
 
 /// Reads an operator's events, one a second.
 fn watch(origin: &str, link: &str) -> anyhow::Result<()> {
-    let sign_in = http::agent()
-        .post(format!("{origin}/page/session"))
-        .header("origin", origin);
-    let session: Value = sign_in
-        .send_json(link.rsplit('=').next())?
-        .body_mut()
-        .read_json()?;
+    let sign_in = http::agent().post(format!("{origin}/page/session")).header("origin", origin);
+    let session: Value = sign_in.send_json(link.rsplit('=').next())?.body_mut().read_json()?;
     let events = http::agent().get(format!("{origin}/page/events"));
-    let events = events
-        .header(
-            "x-pomona-session",
-            session["token"].as_str().context("no session")?,
-        )
-        .call()?;
-    for event in BufReader::new(events.into_body().into_reader())
-        .lines()
-        .step_by(2)
-        .take(SECONDS)
-    {
+    let events =
+        events.header("x-pomona-session", session["token"].as_str().context("no session")?).call()?;
+    for event in BufReader::new(events.into_body().into_reader()).lines().step_by(2).take(SECONDS) {
         let reports = event?.matches("\"chip\"").count();
         ensure!(reports == NODES, "only {reports} nodes report");
     }

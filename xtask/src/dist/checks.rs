@@ -51,16 +51,12 @@ pub(super) fn check(libexec: &Path) -> anyhow::Result<Findings> {
         }
         let needs_run_path = program.libraries.iter().any(|library| bundled(library).is_some());
         if needs_run_path && !program.run_paths.iter().any(|path| path == RUN_PATH) {
-            findings
-                .faults
-                .push(format!("{name} lacks the run path {RUN_PATH}"));
+            findings.faults.push(format!("{name} lacks the run path {RUN_PATH}"));
         }
     }
     let oldest = library_folder(MIN_MACOS);
     if !fs::read_link(libexec.join("mlx")).is_ok_and(|target| target == Path::new(&oldest)) {
-        findings
-            .faults
-            .push(format!("mlx is no relative link to {oldest}"));
+        findings.faults.push(format!("mlx is no relative link to {oldest}"));
     }
     Ok(findings)
 }
@@ -106,10 +102,7 @@ impl Findings {
         match &file.signature {
             None => fault("has no valid signature".to_owned()),
             Some(signature) if signature.wrong_pages > 0 => {
-                fault(format!(
-                    "differs from its signature in {} of its pages",
-                    signature.wrong_pages
-                ));
+                fault(format!("differs from its signature in {} of its pages", signature.wrong_pages));
             }
             Some(signature) => self.pages += signature.pages,
         }
@@ -128,8 +121,7 @@ impl Findings {
             for (symbol, _) in file.imports.iter().filter(|(_, from)| from == install_name) {
                 self.imports += 1;
                 if !library.exports.contains(symbol) {
-                    self.faults
-                        .push(format!("{name} imports {symbol}, which {path} lacks"));
+                    self.faults.push(format!("{name} imports {symbol}, which {path} lacks"));
                 }
             }
         }

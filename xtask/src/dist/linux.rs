@@ -10,27 +10,13 @@ use super::PROGRAMS;
 use crate::commands::{output, run};
 
 /// Libraries that every system has, and that have to match its loader.
-const SYSTEM_LIBRARIES: [&str; 7] = [
-    "libc",
-    "libdl",
-    "libgcc_s",
-    "libm",
-    "libpthread",
-    "librt",
-    "libstdc++",
-];
+const SYSTEM_LIBRARIES: [&str; 7] = ["libc", "libdl", "libgcc_s", "libm", "libpthread", "librt", "libstdc++"];
 
 /// Fills `libexec`, and returns the files that are not our programs.
 pub(super) fn bundle(programs: &Path, libexec: &Path) -> anyhow::Result<Vec<PathBuf>> {
     for program in PROGRAMS {
         let mut strip = Command::new("strip");
-        run(
-            "strip",
-            strip
-                .arg("-o")
-                .arg(libexec.join(program))
-                .arg(programs.join(program)),
-        )?;
+        run("strip", strip.arg("-o").arg(libexec.join(program)).arg(programs.join(program)))?;
     }
     let engine = libexec.join("pomona-engine");
     let mut bundled = Vec::new();
@@ -39,31 +25,16 @@ pub(super) fn bundle(programs: &Path, libexec: &Path) -> anyhow::Result<Vec<Path
             continue;
         };
         if name.starts_with('/')
-            || name
-                .split('.')
-                .next()
-                .is_some_and(|stem| SYSTEM_LIBRARIES.contains(&stem))
+            || name.split('.').next().is_some_and(|stem| SYSTEM_LIBRARIES.contains(&stem))
         {
             continue;
         }
-        let (path, _address) = found
-            .rsplit_once(" (")
-            .with_context(|| format!("{name} is {found}"))?;
+        let (path, _address) = found.rsplit_once(" (").with_context(|| format!("{name} is {found}"))?;
         fs::copy(path, libexec.join(name))?;
         bundled.push(libexec.join(name));
     }
     // Unlike RUNPATH, RPATH also holds for the libraries' own dependencies.
-    run(
-        "patchelf",
-        Command::new("patchelf")
-            .args(["--force-rpath", "--set-rpath", "$ORIGIN"])
-            .arg(engine),
-    )?;
-    run(
-        "patchelf",
-        Command::new("patchelf")
-            .arg("--remove-rpath")
-            .arg(libexec.join("libmlx.so")),
-    )?;
+    run("patchelf", Command::new("patchelf").args(["--force-rpath", "--set-rpath", "$ORIGIN"]).arg(engine))?;
+    run("patchelf", Command::new("patchelf").arg("--remove-rpath").arg(libexec.join("libmlx.so")))?;
     Ok(bundled)
 }

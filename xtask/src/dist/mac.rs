@@ -55,27 +55,15 @@ pub(super) fn bundle(build: Build, programs: &Path, libexec: &Path) -> anyhow::R
 /// LLVM's tool writes the signature anew. The checks read the undefined symbols.
 pub(super) fn strip(built: &Path, packed: &Path) -> anyhow::Result<()> {
     let mut objcopy = rust_tool("rust-objcopy")?;
-    run(
-        "strip",
-        objcopy
-            .args(["--strip-all", "--keep-undefined"])
-            .arg(built)
-            .arg(packed),
-    )
+    run("strip", objcopy.args(["--strip-all", "--keep-undefined"]).arg(built).arg(packed))
 }
 
 /// A native build has the run path of the checkout, so that its tests run.
 fn finish_on_mac(built: &Path, packed: &Path) -> anyhow::Result<()> {
-    run(
-        "strip",
-        Command::new("/usr/bin/strip").arg("-o").arg(packed).arg(built),
-    )?;
+    run("strip", Command::new("/usr/bin/strip").arg("-o").arg(packed).arg(built))?;
     if let Some(old) = MachO::read(packed)?.run_paths.first() {
         let mut edit = Command::new("/usr/bin/install_name_tool");
-        run(
-            "install_name_tool",
-            edit.args(["-rpath", old, RUN_PATH]).arg(packed),
-        )?;
+        run("install_name_tool", edit.args(["-rpath", old, RUN_PATH]).arg(packed))?;
     }
     let mut sign = Command::new("/usr/bin/codesign");
     run("codesign", sign.args(["--force", "--sign", "-"]).arg(packed))

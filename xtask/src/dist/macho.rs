@@ -103,8 +103,6 @@ fn verify_signature(bytes: &[u8], offset: usize) -> Option<Signature> {
     let pages = code.chunks(1usize.checked_shl(u32::from(*directory.get(39)?))?);
     Some(Signature {
         pages: pages.len(),
-        wrong_pages: pages
-            .filter(|page| hashes.next() != Some(&Sha256::digest(page)[..]))
-            .count(),
+        wrong_pages: pages.filter(|page| hashes.next() != Some(&Sha256::digest(page)[..])).count(),
     })
 }

@@ -15,14 +15,8 @@ use crate::mlx::wheels::{HEADERS, MLX_VERSION};
 
 /// Where Debian has the terms of the bundled libraries.
 const LIBRARY_LICENCES: [(&str, &str); 4] = [
-    (
-        "OpenBLAS, BLAS, LAPACK",
-        "/usr/share/doc/libopenblas-dev/copyright",
-    ),
-    (
-        "libgfortran, libquadmath",
-        "/usr/share/doc/libgfortran5/copyright",
-    ),
+    ("OpenBLAS, BLAS, LAPACK", "/usr/share/doc/libopenblas-dev/copyright"),
+    ("libgfortran, libquadmath", "/usr/share/doc/libgfortran5/copyright"),
     ("libgfortran", "/usr/share/common-licenses/GPL-3"),
     ("libquadmath", "/usr/share/common-licenses/LGPL-2.1"),
 ];
@@ -38,19 +32,11 @@ impl Licences {
 
     /// Adds the licence files of a folder, or else the licence's name.
     fn add_folder(&mut self, user: &str, folder: &Path, name: &str) {
-        let files = fs::read_dir(folder)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter(|file| {
-                let name = file.file_name().to_string_lossy().to_uppercase();
-                ["LICEN", "COPYING", "NOTICE"]
-                    .iter()
-                    .any(|start| name.starts_with(start))
-            });
-        let texts: Vec<String> = files
-            .filter_map(|file| fs::read_to_string(file.path()).ok())
-            .collect();
+        let files = fs::read_dir(folder).into_iter().flatten().flatten().filter(|file| {
+            let name = file.file_name().to_string_lossy().to_uppercase();
+            ["LICEN", "COPYING", "NOTICE"].iter().any(|start| name.starts_with(start))
+        });
+        let texts: Vec<String> = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
         if texts.is_empty() {
             self.add(user, format!("Licensed under {name}.\n"));
         }
@@ -71,12 +57,7 @@ pub(super) fn write(build: Build, doc: &Path, libexec: &Path, bundled: &[PathBuf
         let [name, version, licence, manifest] = ["name", "version", "license", "manifest_path"]
             .map(|field| package[field].as_str().unwrap_or_default());
         licences.add_folder(name, &Path::new(manifest).with_file_name(""), licence);
-        components.push(library(
-            name,
-            version,
-            &licence.replace('/', " OR "),
-            &format!("cargo/{name}"),
-        ));
+        components.push(library(name, version, &licence.replace('/', " OR "), &format!("cargo/{name}")));
     }
 
     components.push(library("mlx", MLX_VERSION, "MIT", "github/ml-explore/mlx"));
@@ -110,16 +91,10 @@ fn add_mlx(build: Build, licences: &mut Licences) -> anyhow::Result<()> {
         true => (METAL_BUILDS[0].wheels, "mlx_metal"),
         false => (LINUX_WHEELS, "mlx_cpu"),
     };
-    let terms = wheels
-        .folder()
-        .join(format!("{package}-{MLX_VERSION}.dist-info/licenses"));
+    let terms = wheels.folder().join(format!("{package}-{MLX_VERSION}.dist-info/licenses"));
     licences.add_folder("mlx", &terms, "MIT, copyright Apple Inc");
     if build.is_for_mac() {
-        licences.add_folder(
-            "metal-cpp",
-            &wheels.folder().join(HEADERS).join("metal_cpp"),
-            "Apache-2.0",
-        );
+        licences.add_folder("metal-cpp", &wheels.folder().join(HEADERS).join("metal_cpp"), "Apache-2.0");
     }
     licences.add_folder("mlx-c", &mlx::mlx_sys_folder()?.join("src/mlx-c"), "MIT");
     Ok(())
@@ -142,10 +117,8 @@ fn linked_crates(build: Build) -> anyhow::Result<Vec<Value>> {
         command.args(["--target", MAC_TARGET]);
     }
     let tree = output("cargo tree", &mut command)?;
-    let linked: BTreeSet<_> = tree
-        .lines()
-        .map(|line| line.trim_end_matches(" (*)").split_once(" v"))
-        .collect();
+    let linked: BTreeSet<_> =
+        tree.lines().map(|line| line.trim_end_matches(" (*)").split_once(" v")).collect();
     let mut packages = locked_packages()?;
     packages.retain(|package| linked.contains(&package["name"].as_str().zip(package["version"].as_str())));
     Ok(packages)

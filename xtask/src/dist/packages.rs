@@ -31,18 +31,9 @@ Description: {SUMMARY}
 "
     );
     write_if_changed(&staging.join("DEBIAN/control"), &control)?;
-    fs::rename(
-        tree.join("share/zsh/site-functions"),
-        tree.join("share/zsh/vendor-completions"),
-    )?;
+    fs::rename(tree.join("share/zsh/site-functions"), tree.join("share/zsh/vendor-completions"))?;
     fs::rename(tree, staging.join("usr"))?;
-    run(
-        "chmod",
-        Command::new("chmod")
-            .arg("755")
-            .arg(staging)
-            .arg(staging.join("DEBIAN")),
-    )?;
+    run("chmod", Command::new("chmod").arg("755").arg(staging).arg(staging.join("DEBIAN")))?;
     let name = format!("pomona_{VERSION}_{architecture}.deb");
     let mut dpkg = Command::new("dpkg-deb");
     dpkg.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]);

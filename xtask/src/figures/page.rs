@@ -51,23 +51,14 @@ mod tests {
     #[test]
     fn unlabelled_figures_and_failed_rounds_are_published() {
         let failed = json!({ "value": null, "rounds": 1, "failures": 1, "errors": ["status 500"] });
-        let text = section(
-            "Text.",
-            &json!({ "figures": { "cores": 2, "8b": { "tok/s": failed } } }),
-        );
-        assert!(
-            text.contains(UNLABELLED) && text.contains("| cores | 2 |"),
-            "{text}"
-        );
+        let text = section("Text.", &json!({ "figures": { "cores": 2, "8b": { "tok/s": failed } } }));
+        assert!(text.contains(UNLABELLED) && text.contains("| cores | 2 |"), "{text}");
         assert!(text.ends_with("- 8b tok/s: `status 500`"), "{text}");
     }
 
     #[test]
     fn every_stored_figure_has_a_label() {
-        assert!(
-            !page().unwrap().contains(UNLABELLED),
-            "add the figures to xtask/src/figures/page.md"
-        );
+        assert!(!page().unwrap().contains(UNLABELLED), "add the figures to xtask/src/figures/page.md");
     }
 
     #[test]

@@ -11,12 +11,8 @@ const END: &str = "<!-- end of figures -->";
 
 /// Replaces the text between the markers.
 pub(super) fn update(readme: &str) -> anyhow::Result<String> {
-    let (before, rest) = readme
-        .split_once(BEGIN)
-        .with_context(|| format!("README.md lacks {BEGIN}"))?;
-    let (_, after) = rest
-        .split_once(END)
-        .with_context(|| format!("README.md lacks {END}"))?;
+    let (before, rest) = readme.split_once(BEGIN).with_context(|| format!("README.md lacks {BEGIN}"))?;
+    let (_, after) = rest.split_once(END).with_context(|| format!("README.md lacks {END}"))?;
     Ok(format!("{before}{BEGIN}\n\n{}\n\n{END}{after}", figures()?))
 }
 
@@ -65,36 +61,23 @@ mod tests {
     #[test]
     fn the_readme_matches_the_stored_results() {
         let written = std::fs::read_to_string(crate::root().join("README.md")).unwrap();
-        assert!(
-            written == update(&written).unwrap(),
-            "run `cargo xtask bench page`"
-        );
+        assert!(written == update(&written).unwrap(), "run `cargo xtask bench page`");
     }
 
     #[test]
     fn the_table_is_short_and_has_every_value() {
         let text = figures().unwrap();
-        let table: Vec<&str> = text
-            .lines()
-            .filter(|line| line.starts_with('|'))
-            .skip(2)
-            .collect();
+        let table: Vec<&str> = text.lines().filter(|line| line.starts_with('|')).skip(2).collect();
         assert!((1..=MAX_ROWS).contains(&table.len()), "{text}");
         for row in table {
-            assert!(
-                !row.contains(template::MISSING),
-                "the results lack a value: {row}"
-            );
+            assert!(!row.contains(template::MISSING), "the results lack a value: {row}");
         }
     }
 
     #[test]
     fn only_the_text_between_the_markers_is_replaced() {
         let text = update(&format!("Before.\n{BEGIN}\nStale.\n{END}\nAfter.\n")).unwrap();
-        assert!(
-            text.starts_with("Before.\n") && text.ends_with("\nAfter.\n"),
-            "{text}"
-        );
+        assert!(text.starts_with("Before.\n") && text.ends_with("\nAfter.\n"), "{text}");
         assert!(!text.contains("Stale."), "{text}");
         assert!(update(BEGIN).is_err());
         assert!(update(&format!("{END}{BEGIN}")).is_err());
@@ -111,9 +94,6 @@ mod tests {
             caveats(&result).as_deref(),
             Some("- `bench`: Warm kernels. Figures with failed rounds: 1.")
         );
-        assert_eq!(
-            caveats(&json!({ "notes": ["A method."], "figures": { "cores": 2 } })),
-            None
-        );
+        assert_eq!(caveats(&json!({ "notes": ["A method."], "figures": { "cores": 2 } })), None);
     }
 }

@@ -31,9 +31,7 @@ pub(super) fn load(template: &str) -> anyhow::Result<(&str, Vec<Section<'_>>)> {
     let head = parts.next().unwrap_or_default();
     let mut sections = Vec::new();
     for part in parts {
-        let (name, template) = part
-            .split_once(" -->\n")
-            .context("an unclosed comment in a template")?;
+        let (name, template) = part.split_once(" -->\n").context("an unclosed comment in a template")?;
         let path = crate::root().join(format!("docs/reference/benchmarks/{name}.json"));
         if !path.exists() {
             continue;
@@ -76,25 +74,16 @@ fn take(unused: &mut Vec<Row<'_>>, placeholder: &str) -> Option<String> {
     let percentage = placeholder.strip_suffix(" in %");
     let name = percentage.unwrap_or(placeholder);
     let key = name.split_once(" > ").unwrap_or(("", name));
-    let index = unused
-        .iter()
-        .position(|(group, figure, _)| (*group, *figure) == key)?;
+    let index = unused.iter().position(|(group, figure, _)| (*group, *figure) == key)?;
     let (_, _, value) = unused.remove(index);
     let share = percentage.and(value.as_f64());
     Some(share.map_or_else(|| cell(value), |share| format!("{:.1} %", share * 100.0)))
 }
 
 fn source(result: &Value) -> String {
-    let text = |pointer| {
-        result
-            .pointer(pointer)
-            .and_then(Value::as_str)
-            .unwrap_or("unknown")
-    };
+    let text = |pointer| result.pointer(pointer).and_then(Value::as_str).unwrap_or("unknown");
     let figures = rows(&result["figures"]);
-    let rounds = figures
-        .iter()
-        .filter_map(|(_, _, value)| value["rounds"].as_u64());
+    let rounds = figures.iter().filter_map(|(_, _, value)| value["rounds"].as_u64());
     let rounds = rounds.max().filter(|rounds| *rounds > 1);
     format!(
         "`{}`{}, with version {} (commit {}) on {}. Machine: {}.",
@@ -109,9 +98,8 @@ fn source(result: &Value) -> String {
 
 fn libraries(result: &Value) -> String {
     let versions = entries(&result["versions"]).filter(|(name, _)| *name != "pomona");
-    let versions: Vec<String> = versions
-        .map(|(name, version)| format!("{name} {}", number(version)))
-        .collect();
+    let versions: Vec<String> =
+        versions.map(|(name, version)| format!("{name} {}", number(version))).collect();
     format!("Libraries: {}.", versions.join(", "))
 }
 

@@ -54,9 +54,7 @@ fn language(path: &str, first_line: &str) -> Option<Language> {
 
 fn interpreter(shebang: &str) -> Option<&str> {
     let words = shebang.strip_prefix("#!")?.split_whitespace();
-    words
-        .filter_map(|word| word.rsplit('/').next())
-        .find(|name| *name != "env" && !name.starts_with('-'))
+    words.filter_map(|word| word.rsplit('/').next()).find(|name| *name != "env" && !name.starts_with('-'))
 }
 
 #[cfg(test)]
@@ -81,11 +79,7 @@ mod tests {
         ] {
             let files = [("tools/old.py", ""), (path, first_line)].map(|(a, b)| (a.to_owned(), b.to_owned()));
             let scripts = select(&files, "# Comment.\ntools/old.py\n").unwrap();
-            let expected = expected.map(|(language, is_test)| Script {
-                path,
-                language,
-                is_test,
-            });
+            let expected = expected.map(|(language, is_test)| Script { path, language, is_test });
             assert_eq!(scripts, Vec::from_iter(expected), "{path}");
         }
     }

@@ -37,12 +37,7 @@ fn main() {
 pub(super) fn generate(mlx_sys: &Path, platform: Platform) -> anyhow::Result<PathBuf> {
     let lockfile = fs::read_to_string(crate::root().join("Cargo.lock"))?;
     let manifest = manifest(&lockfile)?;
-    let inputs: [&str; 4] = [
-        PROGRAM,
-        &manifest,
-        &code_of(COMPAT_HEADER),
-        &mlx_sys.to_string_lossy(),
-    ];
+    let inputs: [&str; 4] = [PROGRAM, &manifest, &code_of(COMPAT_HEADER), &mlx_sys.to_string_lossy()];
     cached(&super::folder(), "bindings", &inputs, |folder| {
         let project = folder.join("bindgen");
         fs::create_dir_all(project.join("src"))?;
@@ -50,10 +45,7 @@ pub(super) fn generate(mlx_sys: &Path, platform: Platform) -> anyhow::Result<Pat
         fs::write(project.join("Cargo.lock"), &lockfile)?;
         fs::write(project.join("compat.h"), COMPAT_HEADER)?;
         fs::write(project.join("src/main.rs"), PROGRAM)?;
-        fs::copy(
-            mlx_sys.join("src/bindgen_config.rs"),
-            project.join("src/bindgen_config.rs"),
-        )?;
+        fs::copy(mlx_sys.join("src/bindgen_config.rs"), project.join("src/bindgen_config.rs"))?;
         let mut command = cargo();
         command
             .args(["run", "--quiet", "--manifest-path"])
@@ -65,10 +57,7 @@ pub(super) fn generate(mlx_sys: &Path, platform: Platform) -> anyhow::Result<Pat
             .arg(format!("-include{}", project.join("compat.h").display()));
         // The Command Line Tools have a libclang with its headers; the wheel's lacks them.
         if platform == Platform::Linux {
-            let headers = output(
-                "g++",
-                Command::new(NATIVE_COMPILER).arg("-print-file-name=include"),
-            )?;
+            let headers = output("g++", Command::new(NATIVE_COMPILER).arg("-print-file-name=include"))?;
             command.args(["-isystem", headers.trim()]);
             command.env("LIBCLANG_PATH", LINUX_WHEELS.folder().join("clang/native"));
         }

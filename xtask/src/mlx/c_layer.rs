@@ -10,11 +10,7 @@ use super::wheels::{HEADERS, Wheels};
 use crate::commands::{output, run};
 
 /// On a Mac by its path: another `c++` in `PATH` may bring a C++ runtime that Apple's library does not share.
-pub(super) const NATIVE_COMPILER: &str = if cfg!(target_os = "macos") {
-    "/usr/bin/c++"
-} else {
-    "g++"
-};
+pub(super) const NATIVE_COMPILER: &str = if cfg!(target_os = "macos") { "/usr/bin/c++" } else { "g++" };
 pub(super) const COMPAT_HEADER: &str = include_str!("../../mlx/compat.h");
 const SHIM: &str = include_str!("../../mlx/shim.c");
 
@@ -36,18 +32,11 @@ impl Toolchain {
         if let Platform::Mac(_) = platform {
             compiler.push(format!("-mmacosx-version-min={MIN_MACOS}"));
         }
-        Self {
-            name: "mlx-c",
-            compiler,
-            archiver: vec!["/usr/bin/ar".to_owned()],
-        }
+        Self { name: "mlx-c", compiler, archiver: vec!["/usr/bin/ar".to_owned()] }
     }
 
     pub(crate) fn zig_for_macos(zig: &Path) -> Self {
-        let (zig, target) = (
-            zig.to_string_lossy(),
-            format!("--target=aarch64-macos.{MIN_MACOS}"),
-        );
+        let (zig, target) = (zig.to_string_lossy(), format!("--target=aarch64-macos.{MIN_MACOS}"));
         let compiler = [
             &zig,
             "c++",
@@ -67,20 +56,14 @@ impl Toolchain {
     fn identity(&self) -> anyhow::Result<String> {
         // zig leaves an object file where it is asked.
         let (mut compiler, scratch) = (command(&self.compiler), tempfile::tempdir()?);
-        let version = output(
-            "the C++ compiler",
-            compiler.arg("--version").current_dir(scratch.path()),
-        )?;
+        let version = output("the C++ compiler", compiler.arg("--version").current_dir(scratch.path()))?;
         Ok(format!("{} {version}", self.compiler.join(" ")))
     }
 
     /// Finishes a compiler's command, and archives its object as `library`.
     fn make_library(&self, compiler: &mut Command, source: &Path, library: &Path) -> anyhow::Result<()> {
         let object = source.with_extension("o");
-        run(
-            "the C++ compiler",
-            compiler.arg("-c").arg(source).arg("-o").arg(&object),
-        )?;
+        run("the C++ compiler", compiler.arg("-c").arg(source).arg("-o").arg(&object))?;
         run("ar", command(&self.archiver).arg("crs").arg(library).arg(&object))?;
         Ok(fs::remove_file(object)?)
     }
@@ -95,13 +78,8 @@ fn command(words: &[String]) -> Command {
 /// Returns the folder of `libmlxc.a`, compiled against the headers of the installed `wheels`.
 pub(crate) fn compile(toolchain: &Toolchain, mlx_sys: &Path, wheels: Wheels) -> anyhow::Result<PathBuf> {
     let mlxc = mlx_sys.join("src/mlx-c");
-    let inputs: [&str; 5] = [
-        &toolchain.identity()?,
-        FLAGS,
-        &code_of(COMPAT_HEADER),
-        &mlxc.to_string_lossy(),
-        &wheels.pins()?,
-    ];
+    let inputs: [&str; 5] =
+        [&toolchain.identity()?, FLAGS, &code_of(COMPAT_HEADER), &mlxc.to_string_lossy(), &wheels.pins()?];
     cached(&super::folder(), toolchain.name, &inputs, |folder| {
         let source = folder.join("mlxc.cpp");
         fs::write(&source, unity_source(&mlxc)?)?;

@@ -13,9 +13,7 @@ pub(super) fn cached(
     inputs: &[&str],
     make: impl FnOnce(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<PathBuf> {
-    let folder = parent
-        .join(name)
-        .join(&sha256(inputs.join("\0").as_bytes())[..12]);
+    let folder = parent.join(name).join(&sha256(inputs.join("\0").as_bytes())[..12]);
     if !folder.join("done").exists() {
         println!("preparing MLX, once: {name}");
         let _ = fs::remove_dir_all(parent.join(name));
@@ -46,9 +44,7 @@ mod tests {
     fn cache_rebuilds_only_on_changed_inputs_or_failure() {
         let parent = tempfile::tempdir().unwrap();
         let get = |input, works: bool| {
-            cached(parent.path(), "part", &[input], |_| {
-                if works { Ok(()) } else { bail!("interrupted") }
-            })
+            cached(parent.path(), "part", &[input], |_| if works { Ok(()) } else { bail!("interrupted") })
         };
         assert!(get("a", false).is_err());
         assert!(get("a", false).is_err(), "a half-made folder was taken");

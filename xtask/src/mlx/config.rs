@@ -29,10 +29,7 @@ pub(crate) struct Link {
 impl Link {
     /// JSON's strings and arrays are valid TOML.
     fn table(&self, target: &str, libraries: &[&str]) -> String {
-        let search = self
-            .search
-            .iter()
-            .map(|folder| format!("native={}", folder.display()));
+        let search = self.search.iter().map(|folder| format!("native={}", folder.display()));
         format!(
             "[target.{target}.mlx]\nrustc-link-search = {}\nrustc-link-lib = {}\nlib_dir = {}\n{}",
             json!(search.collect::<Vec<_>>()),
@@ -43,12 +40,8 @@ impl Link {
     }
 
     fn bindings_line(&self) -> String {
-        let line = |folder: &PathBuf| {
-            format!(
-                "rustc-env = {{ OUT_DIR = {} }}\n",
-                json!(folder.to_string_lossy())
-            )
-        };
+        let line =
+            |folder: &PathBuf| format!("rustc-env = {{ OUT_DIR = {} }}\n", json!(folder.to_string_lossy()));
         self.bindings.as_ref().map(line).unwrap_or_default()
     }
 }
@@ -62,10 +55,7 @@ pub(super) fn native(os: &str, arch: &str, link: &Link) -> String {
         );
     }
     let table = link.table(&format!("{arch}-unknown-linux-gnu"), &LINUX_LIBRARIES);
-    format!(
-        "{HEADING}{table}\n[target.{MAC_TARGET}.mlx]\n{}",
-        link.bindings_line()
-    )
+    format!("{HEADING}{table}\n[target.{MAC_TARGET}.mlx]\n{}", link.bindings_line())
 }
 
 /// What a cross build for macOS adds to the configuration of Linux.

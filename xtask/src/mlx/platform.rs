@@ -35,14 +35,8 @@ pub(crate) struct MetalBuild {
 
 /// Oldest first. Only the second has the kernels of M5; its wheel is tagged 26.0, but its library needs 26.2.
 pub(crate) const METAL_BUILDS: [MetalBuild; 2] = [
-    MetalBuild {
-        min_macos: MacOs(14, 0),
-        wheels: Wheels::for_platform("metal-14", "macosx_14_0_arm64"),
-    },
-    MetalBuild {
-        min_macos: MacOs(26, 2),
-        wheels: Wheels::for_platform("metal-26", "macosx_26_0_arm64"),
-    },
+    MetalBuild { min_macos: MacOs(14, 0), wheels: Wheels::for_platform("metal-14", "macosx_14_0_arm64") },
+    MetalBuild { min_macos: MacOs(26, 2), wheels: Wheels::for_platform("metal-26", "macosx_26_0_arm64") },
 ];
 
 /// The deployment target of the programs.
@@ -63,10 +57,7 @@ impl Platform {
             "macos" => {
                 let mut sw_vers = Command::new("/usr/bin/sw_vers");
                 // In compatibility mode macOS reports itself as 10.16 or 16.0.
-                output(
-                    "sw_vers",
-                    sw_vers.arg("-productVersion").env("SYSTEM_VERSION_COMPAT", "0"),
-                )?
+                output("sw_vers", sw_vers.arg("-productVersion").env("SYSTEM_VERSION_COMPAT", "0"))?
             }
             _ => String::new(),
         };

@@ -90,14 +90,10 @@ mod tests {
     #[test]
     fn all_missing_packages_of_linux_are_named_at_once() {
         assert_eq!(
-            remedy(Platform::Linux, Purpose::Packages, |it| it
-                == Prerequisite::OpenBlas),
+            remedy(Platform::Linux, Purpose::Packages, |it| it == Prerequisite::OpenBlas),
             Some(Remedy::Packages(vec!["g++", "python3-pip", "patchelf"]))
         );
-        assert_eq!(
-            remedy(Platform::Linux, Purpose::Build, |it| it != Prerequisite::Patchelf),
-            None
-        );
+        assert_eq!(remedy(Platform::Linux, Purpose::Build, |it| it != Prerequisite::Patchelf), None);
     }
 
     #[test]

@@ -26,10 +26,7 @@ impl Wheels {
     }
 
     pub(crate) const fn for_platform(name: &'static str, platform: &'static str) -> Self {
-        Self {
-            name,
-            platform: Some(platform),
-        }
+        Self { name, platform: Some(platform) }
     }
 
     pub(crate) fn folder(self) -> PathBuf {

@@ -122,10 +122,7 @@ mod tests {
     fn apple_python_only_unpacks_and_intel_python_is_skipped() {
         let apple = Interpreter::parse("9 arm64 /Applications/Xcode 26.app/usr/bin/python3\n").unwrap();
         assert!(apple.is_native("aarch64") && !apple.is_supported());
-        assert_eq!(
-            apple.path.to_str(),
-            Some("/Applications/Xcode 26.app/usr/bin/python3")
-        );
+        assert_eq!(apple.path.to_str(), Some("/Applications/Xcode 26.app/usr/bin/python3"));
         let intel = Interpreter::parse("12 x86_64 /usr/local/bin/python3\n").unwrap();
         assert!(intel.is_supported() && !intel.is_native("aarch64"));
     }

@@ -5,15 +5,9 @@ use std::path::Path;
 use crate::commands::apt_install;
 
 /// Debian's packages, each with a file of it. The machines' `PATH` has only the system's folders.
-const TOOLS: [(&str, &str); 3] = [
-    ("curl", "/usr/bin/curl"),
-    ("nftables", "/usr/sbin/nft"),
-    ("procps", "/usr/bin/pkill"),
-];
-const SSH: [(&str, &str); 2] = [
-    ("openssh-client", "/usr/bin/ssh"),
-    ("openssh-server", "/usr/sbin/sshd"),
-];
+const TOOLS: [(&str, &str); 3] =
+    [("curl", "/usr/bin/curl"), ("nftables", "/usr/sbin/nft"), ("procps", "/usr/bin/pkill")];
+const SSH: [(&str, &str); 2] = [("openssh-client", "/usr/bin/ssh"), ("openssh-server", "/usr/sbin/sshd")];
 
 pub(super) fn install_tools() -> anyhow::Result<()> {
     install(&[TOOLS.as_slice(), &SSH].concat())

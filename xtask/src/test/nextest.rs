@@ -8,12 +8,7 @@ use crate::commands::{WORKSPACE, build_tool, cargo, cargo_all, exists, output, r
 
 const VERSION: &str = "0.9.143";
 /// Tests and the programs that they start; no documentation has examples that run.
-const TARGETS: [&str; 4] = [
-    "--tests",
-    "--bin=pomona",
-    "--bin=pomona-engine",
-    "--bin=scripted-engine",
-];
+const TARGETS: [&str; 4] = ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine"];
 
 /// The built programs and tests of one profile.
 pub(super) struct Built {
@@ -24,22 +19,17 @@ pub(super) struct Built {
 
 impl Built {
     pub(super) fn build(profile: &str) -> anyhow::Result<Self> {
-        let built = Self {
-            programs: crate::target().join(profile),
-            nextest: install()?,
-        };
+        let built = Self { programs: crate::target().join(profile), nextest: install()? };
         run("build", cargo_all("build", profile).args(TARGETS))?;
         // With these two lists a run needs no cargo, whose lock the lints hold meanwhile.
         let mut list = built.nextest("list");
-        list.args(["--cargo-profile", profile, "--cargo-quiet"])
-            .args(WORKSPACE)
-            .args([
-                "--tests",
-                "--list-type",
-                "binaries-only",
-                "--message-format",
-                "json",
-            ]);
+        list.args(["--cargo-profile", profile, "--cargo-quiet"]).args(WORKSPACE).args([
+            "--tests",
+            "--list-type",
+            "binaries-only",
+            "--message-format",
+            "json",
+        ]);
         fs::write(built.binaries(), output("nextest list", &mut list)?)?;
         let mut metadata = cargo();
         metadata.args(["metadata", "--format-version", "1", "--locked", "--all-features"]);
@@ -55,14 +45,7 @@ impl Built {
             .arg(self.binaries())
             .arg("--cargo-metadata")
             .arg(self.metadata())
-            .args([
-                "--run-ignored",
-                "all",
-                "--no-tests",
-                "fail",
-                "--filterset",
-                filterset,
-            ])
+            .args(["--run-ignored", "all", "--no-tests", "fail", "--filterset", filterset])
             .env("POMONA_TEST_PROGRAMS", &self.programs);
         command
     }
@@ -92,14 +75,7 @@ fn install() -> anyhow::Result<PathBuf> {
     if !program.exists() {
         println!("building cargo-nextest, once; https://nexte.st has ready-made ones");
         let mut install = cargo();
-        install.args([
-            "install",
-            "--locked",
-            "--debug",
-            "cargo-nextest",
-            "--version",
-            VERSION,
-        ]);
+        install.args(["install", "--locked", "--debug", "cargo-nextest", "--version", VERSION]);
         run("cargo install", install.arg("--root").arg(root))?;
     }
     Ok(program)

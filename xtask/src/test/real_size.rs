@@ -20,9 +20,7 @@ pub(super) fn short(built: &Built, report: &mut Report) -> anyhow::Result<()> {
         report.skip(STEP, NEEDS_LINUX);
         return Ok(());
     }
-    report.step(STEP, || {
-        run(STEP, &mut harness(python::without_packages()?, built))
-    })
+    report.step(STEP, || run(STEP, &mut harness(python::without_packages()?, built)))
 }
 
 /// Every Mac and model of the manual, and the comparison with mlx-lm.

@@ -22,10 +22,8 @@ pub(super) const ACCEPT: Group = Group {
     name: "repeated acceptance runs",
     filterset: "binary(=e2e) and test(real_engine_run_always_detects_a_slice)",
 };
-pub(super) const BATCHES: Group = Group {
-    name: "large batch jobs under kills",
-    filterset: "binary(=cluster) and test(/^batch_/)",
-};
+pub(super) const BATCHES: Group =
+    Group { name: "large batch jobs under kills", filterset: "binary(=cluster) and test(/^batch_/)" };
 pub(super) const CLIENTS: Group = Group {
     name: "coding agents and SDKs",
     filterset: "binary(=e2e) and test(/^(agents|embedding_clients|image_clients|ollama_clients|tool_clients)::/)",
@@ -42,18 +40,14 @@ pub(super) const RACK: Group = Group {
     name: "shared prefills of every family and under every fault, and standby copies after the idle minute",
     filterset: "binary(=e2e) and test(/^stages::.*long_|^standby::long::/)",
 };
-pub(super) const FAMILIES: Group = Group {
-    name: "caches, moves and drafts of further families",
-    filterset: "test(/further_families_/)",
-};
+pub(super) const FAMILIES: Group =
+    Group { name: "caches, moves and drafts of further families", filterset: "test(/further_families_/)" };
 pub(super) const SERVERS: Group = Group {
     name: "mlx-lm, vllm-mlx, llama-server, Ollama and LiteLLM",
     filterset: "binary(=e2e) and test(/^litellm::|^fill::|^adopted::.*_is_adopted$|a_live_mlx_lm/)",
 };
-pub(super) const UPDATE: Group = Group {
-    name: "update of the released versions",
-    filterset: "binary(=cluster) and test(=update)",
-};
+pub(super) const UPDATE: Group =
+    Group { name: "update of the released versions", filterset: "binary(=cluster) and test(=update)" };
 pub(super) const LONG_SCENARIOS: Group = Group {
     name: "scenarios that wait for the gates' own timers or for a long prefill",
     filterset: "binary(=cluster) and test(/^(key_limits|swap|tail|slowed|unload|offload|kv_move)$/)",
@@ -64,30 +58,19 @@ pub(super) const LONG_ON_METALS_PATHS: Group = Group {
     filterset: "test(=logits_match_mlx_lm_for_any_chunking) or test(=generation_continues_after_kv_row_growth) \
                 or test(=with_sliding_windows) or test(=windows_never_miss_a_token)",
 };
-pub(super) const DRAFT_COVERAGE: Group = Group {
-    name: "lean drafts on real texts",
-    filterset: "binary(=draft_coverage)",
-};
+pub(super) const DRAFT_COVERAGE: Group =
+    Group { name: "lean drafts on real texts", filterset: "binary(=draft_coverage)" };
 pub(super) const ADDRESS_SPACES: Group = Group {
     name: "address spaces of kernels",
     filterset: "package(pomona-engine) and test(kernel_tests::clang_)",
 };
-pub(super) const PAGE: Group = Group {
-    name: "the page in a browser",
-    filterset: "binary(=e2e) and test(/^page::/)",
-};
-pub(super) const MONITORING: Group = Group {
-    name: "dashboard and alerts",
-    filterset: "binary(=e2e) and test(every_panel_has_data)",
-};
-pub(super) const JOURNEYS: Group = Group {
-    name: "the guide's commands",
-    filterset: "binary(=journeys)",
-};
-pub(super) const SSH: Group = Group {
-    name: "`node add` against sshd",
-    filterset: "binary(=e2e) and test(/^node_add::/)",
-};
+pub(super) const PAGE: Group =
+    Group { name: "the page in a browser", filterset: "binary(=e2e) and test(/^page::/)" };
+pub(super) const MONITORING: Group =
+    Group { name: "dashboard and alerts", filterset: "binary(=e2e) and test(every_panel_has_data)" };
+pub(super) const JOURNEYS: Group = Group { name: "the guide's commands", filterset: "binary(=journeys)" };
+pub(super) const SSH: Group =
+    Group { name: "`node add` against sshd", filterset: "binary(=e2e) and test(/^node_add::/)" };
 const NAMESPACES: Group = Group {
     name: "tests in network namespaces or on a tmpfs",
     filterset: "(binary(=cluster) and test(/^(lan_discovery|nodes_apart|paths|mdns_flood|rough_links)$/)) \
@@ -121,9 +104,7 @@ pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
 
 /// The filterset of all tests but those of these groups.
 pub(super) fn all_but(groups: &[Group]) -> String {
-    let exclusions = groups
-        .iter()
-        .map(|group| format!(" and not ({})", group.filterset));
+    let exclusions = groups.iter().map(|group| format!(" and not ({})", group.filterset));
     std::iter::once("all()".to_owned()).chain(exclusions).collect()
 }
 
@@ -141,9 +122,6 @@ fn can_limit_memory() -> bool {
         let _ = fs::remove_dir(group);
         has_limit
     };
-    let versions = [
-        ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-        ("/sys/fs/cgroup", "memory.max"),
-    ];
+    let versions = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
     versions.into_iter().any(has_limit)
 }

@@ -32,10 +32,8 @@ pub(super) fn budgets(
     prompt_tokens: impl Fn(Class) -> u32,
     given: Budgets,
 ) -> Result<Budgets, String> {
-    let mut budgets = Budgets::from([
-        (MEMORY.into(), DEFAULT_MEMORY_PERCENT),
-        (LOSS.into(), DEFAULT_LOSS_PERCENT),
-    ]);
+    let mut budgets =
+        Budgets::from([(MEMORY.into(), DEFAULT_MEMORY_PERCENT), (LOSS.into(), DEFAULT_LOSS_PERCENT)]);
     for class in Class::ALL {
         let slo = slos.class(class);
         let ttft_ms = slo.ttft_budget_ms(prompt_tokens(class)).unwrap_or(0.0) as u32;
@@ -61,25 +59,14 @@ pub fn judge(budgets: &Budgets, pairs: &[[Measurement; 2]]) -> Vec<Check> {
                 if let Some(&limit) = budgets.get(&budget) {
                     let (baseline, candidate) = (value(baseline), value(candidate));
                     let holds = candidate.map(|value| holds(&value, &limit.into()));
-                    checks.push(Check {
-                        budget,
-                        load,
-                        limit,
-                        baseline,
-                        candidate,
-                        holds,
-                    });
+                    checks.push(Check { budget, load, limit, baseline, candidate, holds });
                 }
             };
         check(format!("{class}.ttft_ms"), f64::le, &|of| of.ttft_p95_ms);
-        check(format!("{class}.first_byte_ms"), f64::le, &|of| {
-            of.first_byte_p95_ms
-        });
+        check(format!("{class}.first_byte_ms"), f64::le, &|of| of.first_byte_p95_ms);
         check(format!("{class}.tok_s"), f64::ge, &|of| of.slot_tok_s_p95);
         check(format!("{class}.loss_percent"), f64::le, &|of| {
-            Some(rounded(
-                100.0 * (1.0 - of.total_tok_s / baseline.total_tok_s).max(0.0),
-            ))
+            Some(rounded(100.0 * (1.0 - of.total_tok_s / baseline.total_tok_s).max(0.0)))
         });
         check(MEMORY.into(), f64::le, &|of| of.conditions.peak_memory_percent);
     }

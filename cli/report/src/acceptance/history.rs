@@ -46,12 +46,7 @@ impl Run {
     /// Adds a step, and returns it as it is to be stored.
     pub fn push(&mut self, step: Step, at_s: u64) -> Value {
         let parent = self.steps.last().map(|last| last.id.clone());
-        let mut stored = StoredStep {
-            id: String::new(),
-            parent,
-            at_s,
-            step,
-        };
+        let mut stored = StoredStep { id: String::new(), parent, at_s, step };
         stored.id = id_of(&json!(stored));
         self.steps.push(stored);
         json!(self.steps.last())
@@ -62,10 +57,8 @@ impl Run {
         let intact = stored.iter().filter(|step| step["id"] == id_of(step));
         let steps = intact.filter_map(|step| StoredStep::deserialize(step).ok());
         let (mut plans, later): (Vec<_>, Vec<_>) = steps.partition(|step| step.parent.is_none());
-        let mut children: BTreeMap<_, _> = later
-            .into_iter()
-            .map(|step| (step.parent.clone(), step))
-            .collect();
+        let mut children: BTreeMap<_, _> =
+            later.into_iter().map(|step| (step.parent.clone(), step)).collect();
         plans.sort_by_key(|plan| plan.at_s);
         let linked = |plan| Self {
             steps: std::iter::successors(Some(plan), |last: &StoredStep| {

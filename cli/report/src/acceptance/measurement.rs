@@ -78,14 +78,12 @@ impl Conditions {
 /// The numbers of ended and of active sequences.
 pub(super) fn sequences<'a>(nodes: impl IntoIterator<Item = &'a TrialNode>) -> (u64, u64) {
     let engines = nodes.into_iter().flat_map(|node| &node.report.engine);
-    engines
-        .flat_map(|engine| engine.classes.values())
-        .fold((0, 0), |(ended, active), class| {
-            (
-                ended + class.finished + class.cancelled,
-                active + u64::from(class.running) + u64::from(class.waiting),
-            )
-        })
+    engines.flat_map(|engine| engine.classes.values()).fold((0, 0), |(ended, active), class| {
+        (
+            ended + class.finished + class.cancelled,
+            active + u64::from(class.running) + u64::from(class.waiting),
+        )
+    })
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -113,11 +111,7 @@ impl Measurement {
         conditions: Conditions,
     ) -> Self {
         let at = |percent, value: fn(&Sample) -> f64| {
-            let mut values: Vec<f64> = samples
-                .iter()
-                .map(value)
-                .filter(|value| value.is_finite())
-                .collect();
+            let mut values: Vec<f64> = samples.iter().map(value).filter(|value| value.is_finite()).collect();
             nearest_rank(&mut values, percent).map(rounded)
         };
         let speed = |sample: &Sample| {

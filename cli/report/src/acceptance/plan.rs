@@ -34,36 +34,22 @@ impl Shape {
     fn fill_in(&mut self, change: &BTreeMap<String, u32>, batch_slots: u32) {
         if self.streams == 0 {
             let is_window = change.keys().eq(["batch.window_ms"]);
-            self.streams = if is_window {
-                2
-            } else {
-                batch_slots.min(MAX_DEFAULT_STREAMS)
-            };
+            self.streams = if is_window { 2 } else { batch_slots.min(MAX_DEFAULT_STREAMS) };
         }
         if self.clients == 0 {
-            let has_slots = change
-                .keys()
-                .any(|name| name.ends_with("_slots") && !name.starts_with("batch."));
+            let has_slots = change.keys().any(|name| name.ends_with("_slots") && !name.starts_with("batch."));
             self.clients = if has_slots { 4 } else { 1 };
         }
         self.requests = self.requests.max(self.streams).max(self.clients);
     }
 
     pub fn concurrency(&self, class: Class) -> u32 {
-        if class == Class::Batch {
-            self.streams
-        } else {
-            self.clients
-        }
+        if class == Class::Batch { self.streams } else { self.clients }
     }
 
     /// A word is about one token.
     pub fn words(&self, class: Class) -> u32 {
-        if class == Class::Batch {
-            self.batch_prompt_words
-        } else {
-            self.prompt_words
-        }
+        if class == Class::Batch { self.batch_prompt_words } else { self.prompt_words }
     }
 }
 
@@ -115,10 +101,7 @@ impl Plan {
         given: Budgets,
         mut shape: Shape,
     ) -> Result<Self, String> {
-        let mut candidate = KnobSet {
-            version: TRIAL_VERSION,
-            ..view.knobs.clone()
-        };
+        let mut candidate = KnobSet { version: TRIAL_VERSION, ..view.knobs.clone() };
         for (name, value) in &change {
             candidate.set(name, *value)?;
         }
@@ -129,36 +112,21 @@ impl Plan {
         check_slots(view, &change)?;
         shape.fill_in(
             &change,
-            candidate
-                .batch
-                .max_slots
-                .max(view.knobs.batch.max_slots)
-                .saturating_mul(view.nodes.len() as u32),
+            candidate.batch.max_slots.max(view.knobs.batch.max_slots).saturating_mul(view.nodes.len() as u32),
         );
-        let names_background = change
-            .keys()
-            .chain(given.keys())
-            .any(|name| name.starts_with("background."));
-        let classes = Class::ALL
-            .into_iter()
-            .filter(|class| *class != Class::Background || names_background);
+        let names_background = change.keys().chain(given.keys()).any(|name| name.starts_with("background."));
+        let classes = Class::ALL.into_iter().filter(|class| *class != Class::Background || names_background);
         let mut loads: Vec<Load> = classes.clone().map(Load::alone).collect();
         if !shape.is_isolated {
-            loads.extend(classes.skip(1).map(|other| Load {
-                class: Class::Interactive,
-                beside: Some(other),
-            }));
+            loads
+                .extend(classes.skip(1).map(|other| Load { class: Class::Interactive, beside: Some(other) }));
         }
         let mut budgets = budgets(&view.slos, |class| shape.words(class), given)?;
         budgets.retain(|name, _| names_background || !name.starts_with("background."));
         Ok(Self {
             model: view.model.clone(),
             pools: view.pools.clone(),
-            machines: view
-                .nodes
-                .iter()
-                .map(|(id, node)| Machine::of(*id, node))
-                .collect(),
+            machines: view.nodes.iter().map(|(id, node)| Machine::of(*id, node)).collect(),
             budgets,
             baseline: view.knobs.clone(),
             change,
@@ -188,11 +156,7 @@ impl Plan {
     }
 
     pub fn changes_nothing(&self) -> bool {
-        self.candidate
-            == KnobSet {
-                version: TRIAL_VERSION,
-                ..self.baseline.clone()
-            }
+        self.candidate == KnobSet { version: TRIAL_VERSION, ..self.baseline.clone() }
     }
 
     /// The change as it is typed.
@@ -202,26 +166,17 @@ impl Plan {
 }
 
 fn check_room(view: &TrialView, shape: &Shape) -> Result<(), String> {
-    let ModelRecord {
-        name,
-        context,
-        digests,
-        ..
-    } = &view.model;
+    let ModelRecord { name, context, digests, .. } = &view.model;
     if digests.is_adopted() {
         return Err(format!(
             "{name} runs in an adopted server, which does its own batching: choose another --model"
         ));
     }
     if view.nodes.is_empty() {
-        return Err(format!(
-            "no node has {name} loaded: `pomona plan explain {name}` says why"
-        ));
+        return Err(format!("no node has {name} loaded: `pomona plan explain {name}` says why"));
     }
     if shape.prompt_words.max(shape.batch_prompt_words) + shape.tokens + EXTRA_PROMPT_TOKENS > *context {
-        return Err(format!(
-            "prompts and answers of this length exceed the {context} tokens of {name}"
-        ));
+        return Err(format!("prompts and answers of this length exceed the {context} tokens of {name}"));
     }
     for node in view.nodes.values() {
         let (name, (_, active)) = (&node.name, sequences([node]));
@@ -240,10 +195,7 @@ fn check_room(view: &TrialView, shape: &Shape) -> Result<(), String> {
 fn check_slots(view: &TrialView, change: &BTreeMap<String, u32>) -> Result<(), String> {
     let engines = view.nodes.values().flat_map(|node| &node.report.engine);
     let most = engines.map(|engine| engine.knobs.total_slots).max().unwrap_or(0);
-    match change
-        .iter()
-        .find(|(name, slots)| name.ends_with("_slots") && **slots > most)
-    {
+    match change.iter().find(|(name, slots)| name.ends_with("_slots") && **slots > most) {
         Some((name, slots)) => Err(format!(
             "{name}={slots} cannot be tried: no machine has more than {most} slots (engine.total_slots)"
         )),

@@ -17,14 +17,8 @@ fn measured(class: Class, slow_ms: f64, seconds: f64) -> Measurement {
 
 #[test]
 fn verdict_uses_tail_latency_and_per_class_budgets() {
-    let pair = [
-        measured(Class::Batch, 0.0, 1.0),
-        measured(Class::Batch, 900.0, 2.0),
-    ];
-    assert_eq!(
-        (pair[1].ttft_p50_ms, pair[1].slot_tok_s_p50),
-        (Some(100.0), Some(100.0))
-    );
+    let pair = [measured(Class::Batch, 0.0, 1.0), measured(Class::Batch, 900.0, 2.0)];
+    assert_eq!((pair[1].ttft_p50_ms, pair[1].slot_tok_s_p50), (Some(100.0), Some(100.0)));
     for (budget, limit, expected) in [
         ("batch.ttft_ms", 1000, &[Some(true)][..]),
         ("batch.ttft_ms", 999, &[Some(false)]),
@@ -36,11 +30,7 @@ fn verdict_uses_tail_latency_and_per_class_budgets() {
         ("interactive.ttft_ms", 1, &[]),
     ] {
         let checks = judge(&[(budget.into(), limit)].into(), std::slice::from_ref(&pair));
-        assert_eq!(
-            Vec::from_iter(checks.iter().map(|check| check.holds)),
-            expected,
-            "{budget} {limit}"
-        );
+        assert_eq!(Vec::from_iter(checks.iter().map(|check| check.holds)), expected, "{budget} {limit}");
     }
 }
 

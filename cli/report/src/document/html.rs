@@ -8,11 +8,7 @@ impl Document {
         let style = include_str!("style.css");
         let charts: String = self.charts.iter().map(chart).collect();
         let tables: String = self.filled_tables().map(table).collect();
-        let notes: String = self
-            .notes
-            .iter()
-            .map(|note| format!("<li>{}</li>\n", escape(note)))
-            .collect();
+        let notes: String = self.notes.iter().map(|note| format!("<li>{}</li>\n", escape(note))).collect();
         format!(
             r#"<!doctype html>
 <html lang="en">
@@ -39,43 +35,25 @@ fn chart(chart: &Chart) -> String {
         let (label, value, percent) = (escape(&bar.label), grouped(bar.value), 100.0 * length);
         format!(r#"<span>{label}</span><svg aria-hidden="true"><rect class="{class}" width="{percent:.1}%" height="100%"/></svg><span class="number">{value}</span>"#)
     });
-    format!(
-        "<figure><figcaption>{}</figcaption>{}</figure>\n",
-        escape(&chart.title),
-        String::from_iter(bars)
-    )
+    format!("<figure><figcaption>{}</figcaption>{}</figure>\n", escape(&chart.title), String::from_iter(bars))
 }
 
 fn table(table: &Table) -> String {
-    let numeric: Vec<_> = table
-        .columns()
-        .filter(|column| table.is_numeric(column))
-        .collect();
+    let numeric: Vec<_> = table.columns().filter(|column| table.is_numeric(column)).collect();
     let cell = |tag, column, text: &str| {
-        let class = if numeric.contains(&column) {
-            r#" class="number""#
-        } else {
-            ""
-        };
+        let class = if numeric.contains(&column) { r#" class="number""# } else { "" };
         format!("<{tag}{class}>{}</{tag}>", escape(text))
     };
-    let mut out = format!(
-        "<h2>{}</h2>\n<div class=\"table\" tabindex=\"0\"><table>\n<tr>",
-        heading(table.name)
-    );
+    let mut out =
+        format!("<h2>{}</h2>\n<div class=\"table\" tabindex=\"0\"><table>\n<tr>", heading(table.name));
     out.extend(table.columns().map(|column| cell("th", column, &heading(column))));
     for row in &table.rows {
         out += "</tr>\n<tr>";
-        out.extend(
-            row.iter()
-                .map(|(column, value)| cell("td", column, &value.readable())),
-        );
+        out.extend(row.iter().map(|(column, value)| cell("td", column, &value.readable())));
     }
     out + "</tr>\n</table></div>\n"
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -18,9 +18,7 @@ impl Document {
             out += &format!("\n## {}\n\n", heading(table.name));
             out += &line(table.columns().map(heading));
             out += &line(
-                table
-                    .columns()
-                    .map(|column| if table.is_numeric(column) { "--:" } else { "---" }.to_owned()),
+                table.columns().map(|column| if table.is_numeric(column) { "--:" } else { "---" }.to_owned()),
             );
             for row in &table.rows {
                 out += &line(row.iter().map(|(_, cell)| escape(cell.as_str())));
@@ -37,12 +35,6 @@ fn line(cells: impl IntoIterator<Item = String>) -> String {
 }
 
 fn escape(text: &str) -> String {
-    let escaped = |sign| {
-        r"\`*_[]<>|&~#$"
-            .contains(sign)
-            .then_some('\\')
-            .into_iter()
-            .chain([sign])
-    };
+    let escaped = |sign| r"\`*_[]<>|&~#$".contains(sign).then_some('\\').into_iter().chain([sign]);
     printable(text).chars().flat_map(escaped).collect()
 }

@@ -13,10 +13,8 @@ impl Document {
     pub fn csv(&self) -> io::Result<String> {
         // Without the byte order mark, Excel does not read UTF-8.
         let mut builder = csv::WriterBuilder::new();
-        let mut out = builder
-            .flexible(true)
-            .terminator(csv::Terminator::CRLF)
-            .from_writer(Vec::from("\u{feff}"));
+        let mut out =
+            builder.flexible(true).terminator(csv::Terminator::CRLF).from_writer(Vec::from("\u{feff}"));
         let has_sections = self.tables.len() > 1;
         if has_sections {
             for line in [&self.title, &self.summary].into_iter().chain(&self.notes) {
@@ -48,11 +46,7 @@ fn inert(text: &str) -> String {
         let word = start.trim_end_matches(|sign: char| !sign.is_alphabetic());
         let is_converted = word.len() >= 3 && CONVERTED_WORDS.split(' ').any(|known| known.starts_with(word));
         let is_safe = start.starts_with(char::is_alphabetic) && !is_converted;
-        if is_safe {
-            part.to_owned()
-        } else {
-            format!("'{part}")
-        }
+        if is_safe { part.to_owned() } else { format!("'{part}") }
     };
     Vec::from_iter(printable(text).split(';').map(guarded)).join(";")
 }

@@ -20,12 +20,7 @@ impl Amount {
             return Err(format!("`{text}` is not a price such as 0.30"));
         }
         let currency = (!currency.is_empty()).then_some(currency);
-        Ok(Self {
-            currency,
-            digits: digits.to_owned(),
-            with_point,
-            with_comma,
-        })
+        Ok(Self { currency, digits: digits.to_owned(), with_point, with_comma })
     }
 
     /// The only mark with which this is a number, if there is just one.
@@ -61,9 +56,7 @@ pub(super) fn is_currency(word: &str) -> bool {
 fn read(text: &str, mark: char) -> Option<f64> {
     let (text, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = text.split_once(mark).unwrap_or((text, "0"));
-    let groups: Vec<&str> = whole
-        .split(|sign: char| ".,'’".contains(sign) || sign.is_whitespace())
-        .collect();
+    let groups: Vec<&str> = whole.split(|sign: char| ".,'’".contains(sign) || sign.is_whitespace()).collect();
     let (first, thousands) = groups.split_first()?;
     let is_grouped = (1..=3).contains(&first.len())
         && !first.starts_with('0')
@@ -71,10 +64,7 @@ fn read(text: &str, mark: char) -> Option<f64> {
     let whole = groups.concat();
     let has_digits = !text.is_empty()
         && !fraction.is_empty()
-        && whole
-            .bytes()
-            .chain(fraction.bytes())
-            .all(|byte| byte.is_ascii_digit());
+        && whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
     let value = format!("{whole}.{fraction}e{exponent}").parse().ok()?;
     (has_digits && (thousands.is_empty() || is_grouped) && value < MAX_AMOUNT).then_some(value)
 }

@@ -29,10 +29,7 @@ fn price_list_encodings_parse_identically() {
 fn ambiguous_price_lists_are_rejected() {
     for (rows, cause) in [
         ("", "no prices"),
-        (
-            "purchase,,1.400",
-            "line 2: `1.400` may have thousands or decimals",
-        ),
+        ("purchase,,1.400", "line 2: `1.400` may have thousands or decimals"),
         ("\n\nenergy,,0,30", "line 4: `0,30` is two cells"),
         ("energy,,-1", "not a price"),
         ("rent,0.2,", "another column has a number"),

@@ -13,10 +13,7 @@ fn refusal(line: &str) -> String {
 fn every_visible_command_is_in_exactly_one_group() {
     let command = without_hidden();
     let mut visible: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
-    let mut grouped: Vec<&str> = GROUPS
-        .iter()
-        .flat_map(|(_, names)| names.iter().copied())
-        .collect();
+    let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
     visible.sort_unstable();
     grouped.sort_unstable();
     assert_eq!(visible, grouped);
@@ -49,10 +46,7 @@ fn help_all_lists_every_command_under_its_heading() {
             rest = rest.split_once(&part).expect(&part).1;
         }
     }
-    assert!(
-        rest.contains("--config") && !help.contains("echo-engine"),
-        "{help}"
-    );
+    assert!(rest.contains("--config") && !help.contains("echo-engine"), "{help}");
 }
 
 #[test]
@@ -100,13 +94,10 @@ fn the_manual_is_found_beside_an_installed_or_a_built_program() {
 
 /// A trailing `--help` lets clap check every word before it, also in commands with placeholders.
 fn assert_parses(command: &str) {
-    let words = command
-        .split(['\'', '"'])
-        .enumerate()
-        .flat_map(|(index, part)| match index % 2 {
-            0 => Vec::from_iter(part.split_whitespace()),
-            _ => vec![part],
-        });
+    let words = command.split(['\'', '"']).enumerate().flat_map(|(index, part)| match index % 2 {
+        0 => Vec::from_iter(part.split_whitespace()),
+        _ => vec![part],
+    });
     let words = words.take_while(|word| !matches!(*word, "#" | ">" | "<" | "|" | "&" | "&&" | "--" | "…"));
     let mut words = Vec::from_iter(words);
     if words.get(1) != Some(&"help") {

@@ -44,12 +44,7 @@ pub(crate) struct BatchClient<'a> {
 
 impl<'a> BatchClient<'a> {
     pub(crate) fn new(endpoint: &'a Endpoint, progress: &'a Progress) -> Self {
-        Self {
-            endpoint,
-            progress,
-            patience: SHORT_OUTAGE,
-            has_answered: Cell::new(false),
-        }
+        Self { endpoint, progress, patience: SHORT_OUTAGE, has_answered: Cell::new(false) }
     }
 
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<Value> {
@@ -105,19 +100,14 @@ impl<'a> BatchClient<'a> {
             bar.finish_and_clear();
             self.json(sent)
         })?;
-        Ok(uploaded["id"]
-            .as_str()
-            .context("the uploaded file has no id")?
-            .to_owned())
+        Ok(uploaded["id"].as_str().context("the uploaded file has no id")?.to_owned())
     }
 
     /// Returns a temporary file without a name, at its beginning.
     pub(crate) fn download(&self, id: &str) -> anyhow::Result<File> {
         self.retry(|| {
             let request = self.endpoint.agent.get(self.url(&format!("files/{id}/content")));
-            let body = self
-                .accepted(self.prepared(request, TRANSFER_SILENCE).call())?
-                .into_body();
+            let body = self.accepted(self.prepared(request, TRANSFER_SILENCE).call())?.into_body();
             let mut file = tempfile::tempfile()?;
             let bar = self.bar("downloading", body.content_length());
             let copied = io::copy(&mut bar.wrap_read(body.into_reader()), &mut file);
@@ -142,10 +132,7 @@ impl<'a> BatchClient<'a> {
 
     fn prepared<B>(&self, request: RequestBuilder<B>, silence: Duration) -> RequestBuilder<B> {
         let config = self.endpoint.with_key(request).config();
-        config
-            .timeout_per_read(Some(silence))
-            .timeout_per_write(Some(silence))
-            .build()
+        config.timeout_per_read(Some(silence)).timeout_per_write(Some(silence)).build()
     }
 
     fn json(&self, sent: Result<Response<Body>, ureq::Error>) -> Result<Value, Failure> {
@@ -159,10 +146,7 @@ impl<'a> BatchClient<'a> {
             false => Failure::Final(self.endpoint.failure(error)),
         })?;
         self.has_answered.set(true);
-        let is_final = response
-            .headers()
-            .get("x-should-retry")
-            .is_some_and(|value| value == "false");
+        let is_final = response.headers().get("x-should-retry").is_some_and(|value| value == "false");
         let status = response.status();
         let is_temporary = !is_final && (status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
         self.endpoint.checked(response).map_err(match is_temporary {
@@ -179,10 +163,7 @@ impl<'a> BatchClient<'a> {
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Temporary(error)) => error,
             };
-            ensure!(
-                failing_since.get_or_insert_with(Instant::now).elapsed() < self.patience,
-                error
-            );
+            ensure!(failing_since.get_or_insert_with(Instant::now).elapsed() < self.patience, error);
             let reason = format!("trying again: {error:#}");
             if reason != shown {
                 self.progress.inform(&reason);

@@ -47,10 +47,7 @@ impl Endpoint {
     }
 
     pub(crate) fn model_entries(&self) -> anyhow::Result<Vec<ModelEntry>> {
-        let list = self
-            .checked(self.query("models")?)?
-            .body_mut()
-            .read_json::<Entries>();
+        let list = self.checked(self.query("models")?)?.body_mut().read_json::<Entries>();
         Ok(list.map_err(|error| self.failure(error))?.data)
     }
 

@@ -221,9 +221,7 @@ impl Facts {
     }
 
     pub(super) fn check_disk(&self, name: &str, archive_bytes: u64) -> anyhow::Result<()> {
-        let needed = archive_bytes
-            .saturating_mul(DISK_PER_ARCHIVE_BYTE)
-            .saturating_add(DISK_RESERVE_BYTES);
+        let needed = archive_bytes.saturating_mul(DISK_PER_ARCHIVE_BYTE).saturating_add(DISK_RESERVE_BYTES);
         // If `df` does not tell, a full disk fails the copy.
         let free = self.free_bytes.unwrap_or(u64::MAX);
         ensure!(
@@ -239,9 +237,7 @@ impl Facts {
 /// Checks what needs no login.
 pub(super) fn check_options(options: &AddNode) -> anyhow::Result<()> {
     ensure!(
-        options
-            .lease_hours
-            .is_none_or(|hours| LEASE_HOURS.contains(&hours)),
+        options.lease_hours.is_none_or(|hours| LEASE_HOURS.contains(&hours)),
         "--lease-hours takes {} to {} hours",
         LEASE_HOURS.start(),
         LEASE_HOURS.end()
@@ -380,10 +376,7 @@ mod tests {
     #[test]
     fn an_address_that_cannot_be_dialled_fails_before_the_login() {
         for address in ["10.1", "mac:0", "mac:70000", "a..b"] {
-            assert!(
-                check_options(&options(&format!("--address {address}"))).is_err(),
-                "{address}"
-            );
+            assert!(check_options(&options(&format!("--address {address}"))).is_err(), "{address}");
         }
         check_options(&options("--address 2001:db8::1")).unwrap();
     }

@@ -30,9 +30,7 @@ pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option
         let Ok(pull) = start(config, model, node) else {
             continue;
         };
-        let bytes = status
-            .model(model.name.as_str())
-            .map_or(0, |listed| listed.record.weight_bytes);
+        let bytes = status.model(model.name.as_str()).map_or(0, |listed| listed.record.weight_bytes);
         tables::inform(&format!(
             "Copying {} ({}). It continues after Ctrl-C.",
             model.name,
@@ -122,11 +120,7 @@ fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
             }
             Some(Stage::Stored { .. } | Stage::Blocked { .. } | Stage::Failed { .. }) => {}
         }
-        ensure!(
-            began.elapsed() < WAIT_TIMEOUT,
-            "the copy of {} continues",
-            pull.model
-        );
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "the copy of {} continues", pull.model);
         std::thread::sleep(PULL_POLL_INTERVAL);
     }
 }
@@ -143,13 +137,7 @@ mod tests {
     fn the_planners_choice_comes_first_and_policies_hold() {
         let node = fixtures::node("mini", &[]);
         let (mut status, mut models) = (Status::default(), Vec::new());
-        for (name, used_s) in [
-            ("old", 1),
-            ("recent", 5),
-            ("embedder", 9),
-            ("pooled", 9),
-            ("planned", 0),
-        ] {
+        for (name, used_s) in [("old", 1), ("recent", 5), ("embedder", 9), ("pooled", 9), ("planned", 0)] {
             let mut listed = fixtures::model(name, 1, 8192);
             listed.task = Some(ModelTask::Chat);
             models.push(PlannedModel {

@@ -46,9 +46,7 @@ fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow:
         ttl_s: Some(TOKEN_LIFE_S),
         role: Some(options.role.unwrap_or(MachineRole::Rack).to_string()),
         name: options.name.clone().unwrap_or_default(),
-        lease: options
-            .lease_hours
-            .map(|hours| leases::terms(hours, DRAIN_MINUTES)),
+        lease: options.lease_hours.map(|hours| leases::terms(hours, DRAIN_MINUTES)),
         ..TokenRequest::default()
     };
     let mut token = call(config, &api::CREATE_TOKEN, [], &request)?;
@@ -74,17 +72,10 @@ fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow:
 /// `address` is where coordinators dial the machine if it reaches none of them.
 fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyhow::Result<NodeId> {
     let (remote, name) = (&machine.remote, machine.remote.name());
-    let others = machine
-        .status
-        .coordinators
-        .iter()
-        .filter(|one| one.connected && !one.this);
+    let others = machine.status.coordinators.iter().filter(|one| one.connected && !one.this);
     let others = others.filter_map(|one| one.address);
     let mut failure = String::new();
-    for coordinator in std::iter::once(token.coordinator)
-        .chain(others)
-        .take(MAX_DIRECT_ATTEMPTS)
-    {
+    for coordinator in std::iter::once(token.coordinator).chain(others).take(MAX_DIRECT_ATTEMPTS) {
         tables::inform(&format!("Joining at {coordinator}."));
         match remote.join(&token.token, &["--coordinator", &coordinator.to_string()])? {
             Ok(node) => return Ok(node),
@@ -94,9 +85,7 @@ fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyh
     }
     tracing::debug!(failure, "no direct join");
 
-    tables::inform(&format!(
-        "It reaches no coordinator, so they dial it at {address}."
-    ));
+    tables::inform(&format!("It reaches no coordinator, so they dial it at {address}."));
     dial::for_token(machine.config, &token.details.id, address).with_context(|| {
         format!("{name} reaches no coordinator, and they cannot dial {address} (--address gives another)")
     })?;
@@ -137,16 +126,8 @@ fn undo(machine: &Machine<'_>, changes: &Changes) -> anyhow::Result<()> {
         ("prefix", !facts.has_prefix),
         ("state", !facts.has_state),
     ];
-    let parts = Vec::from_iter(
-        parts
-            .into_iter()
-            .filter_map(|(part, is_new)| is_new.then_some(part)),
-    );
-    let sudo = if changes.has_service {
-        facts.sudo
-    } else {
-        Sudo::Free
-    };
+    let parts = Vec::from_iter(parts.into_iter().filter_map(|(part, is_new)| is_new.then_some(part)));
+    let sudo = if changes.has_service { facts.sudo } else { Sudo::Free };
     let removed = remote.undo(&parts, sudo);
     // Last: a revoked rented node deletes its membership, and `pomona leave` would no longer remove its service.
     if let Some(node) = node {

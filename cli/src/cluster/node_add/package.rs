@@ -38,10 +38,7 @@ impl Package {
             interrupt::check()?;
             return packed.context("cannot pack this installation, so give --package an archive");
         }
-        let mut built = folder
-            .ancestors()
-            .take(2)
-            .map(|folder| folder.join("dist").join(platform.archive()));
+        let mut built = folder.ancestors().take(2).map(|folder| folder.join("dist").join(platform.archive()));
         let archive = built.find(|archive| archive.is_file()).with_context(|| {
             format!(
                 "this machine has no package for {}: give --package {}, which `cargo xtask dist` makes",
@@ -78,10 +75,7 @@ impl Package {
         for part in ["bin", "libexec", "share"] {
             fs::create_dir_all(tree.join(part))?;
         }
-        run(Command::new("cp")
-            .arg("-RP")
-            .arg(programs)
-            .arg(tree.join(PROGRAMS)))?;
+        run(Command::new("cp").arg("-RP").arg(programs).arg(tree.join(PROGRAMS)))?;
         let _ = fs::remove_file(tree.join(PROGRAMS).join(LISTING));
         std::os::unix::fs::symlink("../libexec/pomona/pomona", tree.join("bin/pomona"))?;
         // Homebrew and dpkg write no listing, so their packages go without manual pages.
@@ -138,11 +132,7 @@ fn mlx_build(programs: &Path) -> Option<MacOs> {
 fn run(command: &mut Command) -> anyhow::Result<()> {
     let output = command.output()?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "{}",
-        errors.lines().next().unwrap_or("it was stopped")
-    );
+    ensure!(output.status.success(), "{}", errors.lines().next().unwrap_or("it was stopped"));
     Ok(())
 }
 
@@ -162,10 +152,7 @@ mod tests {
         write(&programs.join("pomona"), "");
         write(&programs.join("mlx-26.2/libmlx.dylib"), "");
         std::os::unix::fs::symlink("mlx-26.2", programs.join("mlx")).unwrap();
-        write(
-            &programs.join(LISTING),
-            "bin/pomona\nshare/man/pomona.1\nshare/deleted\n",
-        );
+        write(&programs.join(LISTING), "bin/pomona\nshare/man/pomona.1\nshare/deleted\n");
         write(&prefix.path().join("share/man/pomona.1"), "");
         write(&prefix.path().join("share/man/other.1"), "");
 
@@ -196,9 +183,7 @@ mod tests {
         write(&archive, "archive");
         let find = |given: Option<&Path>, platform: Platform| {
             let found = Package::find(given, &program, platform);
-            found
-                .map(|package| package.archive)
-                .map_err(|error| error.to_string())
+            found.map(|package| package.archive).map_err(|error| error.to_string())
         };
         for given in [None, Some(dist.as_path()), Some(archive.as_path())] {
             assert_eq!(find(given, Platform::Mac).unwrap(), archive);

@@ -43,11 +43,7 @@ impl Remote {
     /// Logs in, and reads the machine without changing it.
     pub(super) fn probe(&self) -> anyhow::Result<Facts> {
         let output = self.run("probe", &[], Input::Nothing, STEP_TIMEOUT)?;
-        self.require(
-            &output,
-            "run commands",
-            "use an account whose shell is zsh, bash or fish",
-        )?;
+        self.require(&output, "run commands", "use an account whose shell is zsh, bash or fish")?;
         Ok(Facts::parse(&output.stdout))
     }
 
@@ -89,19 +85,12 @@ impl Remote {
         }
         // Read now, because an undo removes the log.
         let advice = self.end_of_log();
-        let advice = advice
-            .as_deref()
-            .unwrap_or("use an administrator's account there");
+        let advice = advice.as_deref().unwrap_or("use an administrator's account there");
         self.require(&output, "start the service", advice)
     }
 
     pub(super) fn update(&self, package: &Package, sudo: Sudo) -> anyhow::Result<()> {
-        let output = self.run(
-            "update",
-            &[package.platform.archive()],
-            input_for(sudo),
-            UPDATE_TIMEOUT,
-        )?;
+        let output = self.run("update", &[package.platform.archive()], input_for(sudo), UPDATE_TIMEOUT)?;
         for warning in output.stderr.lines().filter(|line| line.starts_with("warning: ")) {
             tables::inform(&printable(warning));
         }

@@ -31,11 +31,7 @@ const FIXED_OPTIONS: [&str; 5] = [
     "ClearAllForwardings=yes",
     "ForwardX11=no",
 ];
-const DEFAULT_OPTIONS: [&str; 3] = [
-    "ConnectTimeout=15",
-    "ServerAliveInterval=10",
-    "ServerAliveCountMax=6",
-];
+const DEFAULT_OPTIONS: [&str; 3] = ["ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=6"];
 
 pub(super) struct Ssh {
     destination: String,
@@ -85,11 +81,7 @@ impl Ssh {
         if !std::io::stdin().is_terminal() {
             options.push("BatchMode=yes".to_owned());
         }
-        Ok(Self {
-            destination: arguments.destination.clone(),
-            options,
-            _folder: folder,
-        })
+        Ok(Self { destination: arguments.destination.clone(), options, _folder: folder })
     }
 
     pub(super) fn destination(&self) -> &str {
@@ -159,9 +151,8 @@ fn execute(mut command: Command, input: Input<'_>, limit: Duration) -> anyhow::R
         }
         Input::Terminal => command.stdout(std::io::stderr()),
     };
-    let mut child = command
-        .spawn()
-        .context("cannot run ssh: install OpenSSH's client, or use `pomona token create`")?;
+    let mut child =
+        command.spawn().context("cannot run ssh: install OpenSSH's client, or use `pomona token create`")?;
     let pipe = child.stdin.take();
     let ended = std::thread::scope(|scope| {
         if let (Some(mut pipe), Input::Text(text)) = (pipe, input) {
@@ -179,11 +170,7 @@ fn execute(mut command: Command, input: Input<'_>, limit: Duration) -> anyhow::R
         // A killed ssh leaves the terminal in raw mode.
         let _ = Command::new("stty").arg("sane").status();
     }
-    Ok(Output {
-        status: ended?,
-        stdout: text_of(stdout)?,
-        stderr: text_of(stderr)?,
-    })
+    Ok(Output { status: ended?, stdout: text_of(stdout)?, stderr: text_of(stderr)? })
 }
 
 fn wait(
@@ -315,16 +302,7 @@ mod tests {
         for text in ["mini", "ada@mini.local", "ada@2001:db8::1", "ssh://ada@mini:2222"] {
             assert!(check_destination(text).is_ok(), "{text}");
         }
-        for text in [
-            "",
-            "-oPort=1",
-            "ada@-v",
-            "ada@",
-            "ada@a b",
-            "ada@$(id)",
-            "a;b",
-            "a\nb",
-        ] {
+        for text in ["", "-oPort=1", "ada@-v", "ada@", "ada@a b", "ada@$(id)", "a;b", "a\nb"] {
             assert!(check_destination(text).is_err(), "{text}");
         }
     }
@@ -332,26 +310,17 @@ mod tests {
     #[test]
     fn a_failed_login_is_one_line_with_the_way_out() {
         for (stderr, advice) in [
-            (
-                "Welcome!\r\nada@mini: Permission denied (publickey).\r\n",
-                "ssh-copy-id ada@mini",
-            ),
+            ("Welcome!\r\nada@mini: Permission denied (publickey).\r\n", "ssh-copy-id ada@mini"),
             ("Host key verification failed.\r\n", "accept its host key"),
             (
                 "@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\nHost key verification failed.\n",
                 "ssh-keygen -R",
             ),
-            (
-                "ssh: connect to host mini port 22: Connection refused\n",
-                "Remote Login",
-            ),
+            ("ssh: connect to host mini port 22: Connection refused\n", "Remote Login"),
             ("", "the connection was lost"),
         ] {
             let message = login_failure("ada@mini", stderr);
-            assert!(
-                message.contains(advice) && !message.contains(char::is_control),
-                "{message}"
-            );
+            assert!(message.contains(advice) && !message.contains(char::is_control), "{message}");
         }
     }
 

@@ -53,19 +53,13 @@ pub(super) fn run(
     let obstacles = obstacles(&before, &text, &consumers);
     // Before the first start, the files and the network may still come.
     if !obstacles.is_empty() && consumers.iter().any(|consumer| consumer.reads_this_file) {
-        bail!(
-            "{}, because Pomona would not start again: {}",
-            unchanged(),
-            obstacles.join("; ")
-        );
+        bail!("{}, because Pomona would not start again: {}", unchanged(), obstacles.join("; "));
     }
     if text != before.text() {
         write(&target, folder, &text).with_context(unwritable)?;
     }
     let after = Shell::read(path, environment)?;
-    let notes = obstacles
-        .iter()
-        .map(|why| format!("Pomona will not start like this: {why}."));
+    let notes = obstacles.iter().map(|why| format!("Pomona will not start like this: {why}."));
     report((&before, &after), keys, &consumers, notes.collect(), json);
     Ok(())
 }
@@ -110,10 +104,8 @@ fn validate(
         environments.push(*variables);
     }
     for environment in environments {
-        let (old, mut problems) = (
-            Config::inspect(before, environment).1,
-            Config::inspect(after, environment).1,
-        );
+        let (old, mut problems) =
+            (Config::inspect(before, environment).1, Config::inspect(after, environment).1);
         problems.retain(|problem| !old.contains(problem));
         if !problems.is_empty() {
             return Err(ConfigError { problems });
@@ -140,10 +132,8 @@ fn obstacles(shell: &Shell<'_>, text: &str, consumers: &[Consumer]) -> Vec<Strin
     let own_ports = Vec::from_iter(running.as_flattened().iter().map(|(_, address)| address.port()));
     let mut found = BTreeSet::new();
     for (part, environment) in readers {
-        let [before, after] = [shell.text(), text].map(|text| Config {
-            state: shell.config.state.clone(),
-            ..Config::inspect(text, environment).0
-        });
+        let [before, after] = [shell.text(), text]
+            .map(|text| Config { state: shell.config.state.clone(), ..Config::inspect(text, environment).0 });
         found.extend(next_start::problems(part, (&before, &after), &own_ports));
     }
     Vec::from_iter(found)
@@ -158,10 +148,7 @@ fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
         let settings = service.or_else(|| Settings::of_running(state, part))?;
         let (name, default) = match is_service {
             true => (format!("the {part}'s service"), state.join(settings::FILE_NAME)),
-            false => (
-                format!("the running {part}"),
-                settings::default_file(shell.environment),
-            ),
+            false => (format!("the running {part}"), settings::default_file(shell.environment)),
         };
         let file = settings.file.as_deref().unwrap_or(&default);
         Some(Consumer {
@@ -183,12 +170,7 @@ fn report(
     json: bool,
 ) {
     let mut without_variables = BTreeMap::<String, String>::new();
-    without_variables.extend(
-        after
-            .environment
-            .get("HOME")
-            .map(|home| ("HOME".to_owned(), home)),
-    );
+    without_variables.extend(after.environment.get("HOME").map(|home| ("HOME".to_owned(), home)));
     let (of_file, _) = Config::inspect(after.text(), &without_variables);
     let written = of_file.settings(after.text(), &without_variables);
     notes.extend(override_notes(keys, after.environment, consumers));
@@ -204,9 +186,7 @@ fn report(
     if keys.iter().any(|key| key.starts_with("tls")) {
         let mut stored = after.config.clone();
         settings::apply_stored(&mut stored);
-        let notice = HttpEndpoint::ALL
-            .into_iter()
-            .find_map(|one| stored.tls_notice(one));
+        let notice = HttpEndpoint::ALL.into_iter().find_map(|one| stored.tls_notice(one));
         notes.extend(notice.map(|notice| format!("{notice}.")));
     }
     if before.config.state != after.config.state {
@@ -215,16 +195,9 @@ fn report(
             "The cluster's state and the models stay in {old}: stop Pomona, and move them yourself."
         ));
     }
-    notes.extend(
-        after
-            .problems
-            .iter()
-            .map(|problem| format!("Still wrong: {problem}")),
-    );
-    let values: BTreeMap<&String, Value> = keys
-        .iter()
-        .map(|key| (key, show::value_of(&written, key)))
-        .collect();
+    notes.extend(after.problems.iter().map(|problem| format!("Still wrong: {problem}")));
+    let values: BTreeMap<&String, Value> =
+        keys.iter().map(|key| (key, show::value_of(&written, key))).collect();
     if json {
         let (file, restart) = (after.path.to_string_lossy(), !restarts.is_empty());
         return tables::print_json(
@@ -248,10 +221,7 @@ fn report(
 fn no_effect_notes(shell: &Shell<'_>, keys: &[String], consumers: &[Consumer]) -> Vec<String> {
     let parts = Vec::from_iter(consumers.iter().map(|consumer| consumer.part));
     let machine = Machine::read(&shell.config, &parts);
-    Vec::from_iter(
-        keys.iter()
-            .filter_map(|key| no_effect::note(key, &shell.config, &machine)),
-    )
+    Vec::from_iter(keys.iter().filter_map(|key| no_effect::note(key, &shell.config, &machine)))
 }
 
 /// Whether the part runs with other values than its next start would give it.
@@ -274,9 +244,7 @@ fn override_notes(keys: &[String], shell: &dyn Environment, consumers: &[Consume
     let mut notes = Vec::new();
     for key in keys {
         if let Some(variable) = overriding_variable(key, shell) {
-            notes.push(format!(
-                "{variable} overrides {key} in this shell: `unset {variable}`."
-            ));
+            notes.push(format!("{variable} overrides {key} in this shell: `unset {variable}`."));
         }
     }
     for consumer in consumers {
@@ -343,11 +311,7 @@ mod tests {
             },
         };
         let shell = variables("POMONA_TUNE", "true");
-        let notes = override_notes(
-            &["node.offload".to_owned()],
-            &shell,
-            &[service(true), service(false)],
-        );
+        let notes = override_notes(&["node.offload".to_owned()], &shell, &[service(true), service(false)]);
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].contains("`POMONA_OFFLOAD= pomona up --service`"));
         assert!(notes[1].contains("/etc/p.toml"));

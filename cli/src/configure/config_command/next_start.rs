@@ -13,20 +13,12 @@ pub(super) fn problems(part: &str, (before, after): (&Config, &Config), own_port
     let mut problems = Vec::new();
     let changed = addresses(part, after).into_iter().zip(addresses(part, before));
     for ((key, address), _) in changed.filter(|(new, old)| new != old) {
-        let port = if own_ports.contains(&address.port()) {
-            0
-        } else {
-            address.port()
-        };
+        let port = if own_ports.contains(&address.port()) { 0 } else { address.port() };
         if let Err(error) = try_bind(key, SocketAddr::new(address.ip(), port)) {
             problems.push(format!("{key}: cannot listen on {address}: {error}"));
         }
     }
-    match after
-        .tls
-        .configured()
-        .filter(|new| Some(*new) != before.tls.configured())
-    {
+    match after.tls.configured().filter(|new| Some(*new) != before.tls.configured()) {
         Some(TlsSource::Files { certificate, key }) => {
             let error = Certificates::read(certificate, key).err();
             problems.extend(error.map(|error| format!("tls: {:#}", anyhow::Error::from(error))));
@@ -55,10 +47,7 @@ fn is_lone_node(config: &Config) -> bool {
 pub(super) fn addresses(part: &str, config: &Config) -> [(&'static str, SocketAddr); 2] {
     match part {
         "node" => [("http.node", config.node_http), ("quic.node", config.node_quic)],
-        _ => [
-            ("http.coordinator", config.coordinator_http),
-            ("quic.listen", config.quic),
-        ],
+        _ => [("http.coordinator", config.coordinator_http), ("quic.listen", config.quic)],
     }
 }
 
@@ -91,22 +80,10 @@ mod tests {
         let echo = |line: &str| format!("engine.kind = 'echo'\n{line}");
         for (part, file, key) in [
             ("node", echo(&format!("http.node = '{tcp}'")), "http.node"),
-            (
-                "coordinator",
-                echo(&format!("quic.listen = '{udp}'")),
-                "quic.listen",
-            ),
-            (
-                "coordinator",
-                echo("tls = { certificate = '/none/a', key = '/none/b' }"),
-                "/none/a",
-            ),
+            ("coordinator", echo(&format!("quic.listen = '{udp}'")), "quic.listen"),
+            ("coordinator", echo("tls = { certificate = '/none/a', key = '/none/b' }"), "/none/a"),
             ("node", echo("tls.issuer = 'cluster'"), "no cluster"),
-            (
-                "node",
-                "engine.program = '/none/engine'".to_owned(),
-                "engine.program",
-            ),
+            ("node", "engine.program = '/none/engine'".to_owned(), "engine.program"),
         ] {
             let after = load(&file);
             let found = problems(part, (&before, &after), &[]);

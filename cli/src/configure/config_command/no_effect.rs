@@ -14,22 +14,11 @@ use crate::host::settings::apply_stored;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Beginnings of the keys that only one part reads.
-const OF_COORDINATOR: [&str; 7] = [
-    "http.coordinator",
-    "quic.listen",
-    "security.approve",
-    "placement.",
-    "gates.",
-    "coordinator.",
-    "cloud.",
-];
+const OF_COORDINATOR: [&str; 7] =
+    ["http.coordinator", "quic.listen", "security.approve", "placement.", "gates.", "coordinator.", "cloud."];
 const OF_NODE: [&str; 5] = ["http.node", "quic.node", "engine.", "models.", "disk_cache."];
-const OF_LAPTOP: [&str; 4] = [
-    "node.offload",
-    "node.max_slowdown",
-    "node.prefer_faster",
-    "node.standby_copies",
-];
+const OF_LAPTOP: [&str; 4] =
+    ["node.offload", "node.max_slowdown", "node.prefer_faster", "node.standby_copies"];
 
 /// What the cluster and this machine's state decide in the file's place.
 #[derive(Debug, Default)]
@@ -71,10 +60,7 @@ impl Machine {
             is_plain_coordinator: parts == ["coordinator"],
             has_agreed_knobs: knobs.is_some_and(|knobs| knobs.agreed),
             has_agreed_slos: slos.is_some_and(|slos| !slos.history.is_empty()),
-            is_opened: (
-                stored.coordinator_http != config.coordinator_http,
-                stored.quic != config.quic,
-            ),
+            is_opened: (stored.coordinator_http != config.coordinator_http, stored.quic != config.quic),
         }
     }
 }
@@ -113,10 +99,7 @@ fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
     let is_slo = name.ends_with(".queue") || name.ends_with(".wait_s");
     let (is_agreed, command) = match is_slo {
         true => (machine.has_agreed_slos, "slo"),
-        false => (
-            machine.has_agreed_knobs && (name == "slice_ms" || name.contains('.')),
-            "knobs",
-        ),
+        false => (machine.has_agreed_knobs && (name == "slice_ms" || name.contains('.')), "knobs"),
     };
     is_agreed.then(|| {
         format!("the cluster's value replaces it, which `pomona {command} set {name}=VALUE` changes")
@@ -124,9 +107,7 @@ fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
 }
 
 fn of_other_setting(key: &str, config: &Config, machine: &Machine) -> Option<String> {
-    let is_of_engine = ["engine.", "models.", "disk_cache."]
-        .iter()
-        .any(|start| key.starts_with(start));
+    let is_of_engine = ["engine.", "models.", "disk_cache."].iter().any(|start| key.starts_with(start));
     let why = match key {
         "http.coordinator" if machine.is_opened.0 => {
             "a restart takes its port, but it stays open to the network until `pomona listen --http --off`"
@@ -147,13 +128,8 @@ fn of_missing_model(key: &str, config: &Config, catalogue: &[ModelName]) -> Opti
     let (name, setting) = key.strip_prefix("models.")?.rsplit_once('.')?;
     let (model, settings) = config.models.iter().find(|(model, _)| model.as_str() == name)?;
     let draft = settings.draft_model.iter().filter(|_| setting == "draft_model");
-    let missing = [model]
-        .into_iter()
-        .chain(draft)
-        .find(|model| !catalogue.contains(model))?;
-    Some(format!(
-        "the cluster has no model `{missing}`, so pull it, or use a name of `pomona models`"
-    ))
+    let missing = [model].into_iter().chain(draft).find(|model| !catalogue.contains(model))?;
+    Some(format!("the cluster has no model `{missing}`, so pull it, or use a name of `pomona models`"))
 }
 
 #[cfg(test)]
@@ -178,18 +154,10 @@ mod tests {
             has_agreed_slos: true,
             ..Machine::default()
         };
-        let coordinator = Machine {
-            is_plain_coordinator: true,
-            is_opened: (true, true),
-            ..Machine::default()
-        };
+        let coordinator =
+            Machine { is_plain_coordinator: true, is_opened: (true, true), ..Machine::default() };
         for (machine, file, key, why) in [
-            (
-                &rack,
-                "node.name = 'a b'",
-                "node.name",
-                "`pomona node rename 7 'a b'`",
-            ),
+            (&rack, "node.name = 'a b'", "node.name", "`pomona node rename 7 'a b'`"),
             (&rack, "", "security.approve", "only coordinators"),
             (&rack, "", "cloud.a.url", "only coordinators"),
             (&rack, "", "node.offload", "laptops"),
@@ -197,12 +165,7 @@ mod tests {
             (&rack, "", "engine.batch.window_ms", "knobs set batch.window_ms="),
             (&rack, "", "engine.batch.queue", "slo set batch.queue="),
             (&rack, "models.b.kv_bits = 8", "models.b.kv_bits", "no model `b`"),
-            (
-                &rack,
-                "models.a.draft_model = 'c'",
-                "models.a.draft_model",
-                "no model `c`",
-            ),
+            (&rack, "models.a.draft_model = 'c'", "models.a.draft_model", "no model `c`"),
             (&coordinator, "", "engine.tune", "only nodes"),
             (&coordinator, "", "http.coordinator", "--http --off"),
         ] {

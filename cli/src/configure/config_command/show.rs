@@ -58,11 +58,7 @@ pub(super) fn in_effect(config: &Config, text: &str, environment: &dyn Environme
     crate::host::settings::apply_stored(&mut stored);
     let mut overrides = Vec::new();
     for (key, before, after) in [
-        (
-            "http.coordinator",
-            config.coordinator_http,
-            stored.coordinator_http,
-        ),
+        ("http.coordinator", config.coordinator_http, stored.coordinator_http),
         ("quic.listen", config.quic, stored.quic),
     ] {
         if before != after {
@@ -99,11 +95,7 @@ pub(super) fn value_of(settings: &[Setting], key: &str) -> Value {
 fn rows(mut own: Vec<Setting>, running: &[(&'static str, Vec<Setting>)]) -> Vec<Row> {
     for setting in running.iter().flat_map(|(_, settings)| settings) {
         if own.iter().all(|known| known.key != setting.key) {
-            own.push(Setting {
-                key: setting.key.clone(),
-                value: Value::Null,
-                source: Source::Default,
-            });
+            own.push(Setting { key: setting.key.clone(), value: Value::Null, source: Source::Default });
         }
     }
     let row = |Setting { key, value, source }: Setting| {
@@ -114,17 +106,9 @@ fn rows(mut own: Vec<Setting>, running: &[(&'static str, Vec<Setting>)]) -> Vec<
             Source::Listen => ("pomona listen", None),
             Source::Remembered => ("remembered", None),
         };
-        let theirs = running
-            .iter()
-            .map(|(part, settings)| (*part, value_of(settings, &key)));
+        let theirs = running.iter().map(|(part, settings)| (*part, value_of(settings, &key)));
         let running = theirs.filter(|(_, theirs)| *theirs != value).collect();
-        Row {
-            key,
-            value,
-            source,
-            variable,
-            running,
-        }
+        Row { key, value, source, variable, running }
     };
     own.into_iter().map(row).collect()
 }
@@ -174,18 +158,12 @@ mod tests {
             Config::inspect(file, &environment).0.settings(file, &environment)
         };
         let file = "[node]\nname = 'new'";
-        let running = [
-            ("coordinator", settings(file)),
-            ("node", settings("[models.m]\nkv_bits = 8")),
-        ];
+        let running = [("coordinator", settings(file)), ("node", settings("[models.m]\nkv_bits = 8"))];
         let rows = rows(settings(file), &running);
         let differing = rows.iter().filter(|row| !row.running.is_empty());
         assert_eq!(
             Vec::from_iter(differing.map(|row| json!([row.key, row.running]))),
-            [
-                json!(["node.name", { "node": null }]),
-                json!(["models.m.kv_bits", { "node": 8 }])
-            ]
+            [json!(["node.name", { "node": null }]), json!(["models.m.kv_bits", { "node": 8 }])]
         );
     }
 }

@@ -75,14 +75,7 @@ pub(super) async fn inspect(
         } else {
             FillSupport::Suffix
         };
-        return Ok(Inspected {
-            url,
-            port,
-            model,
-            name,
-            capacity,
-            fill,
-        });
+        return Ok(Inspected { url, port, model, name, capacity, fill });
     }
     let error = first_error.context("no address")?;
     let hint = match error.is_unauthorized() && key_file.is_none() {
@@ -127,11 +120,7 @@ pub(super) fn limits(reported: Capacity, context: Option<u32>, slots: Option<u32
         (None, Some(real)) => (real, "server"),
         (None, None) => (DEFAULT_CONTEXT, "guess"),
     };
-    Limits {
-        context,
-        context_from,
-        slots: slots.or(reported.slots).unwrap_or(DEFAULT_SLOTS).min(SLOTS_MAX),
-    }
+    Limits { context, context_from, slots: slots.or(reported.slots).unwrap_or(DEFAULT_SLOTS).min(SLOTS_MAX) }
 }
 
 #[cfg(test)]
@@ -148,11 +137,7 @@ mod tests {
 
     #[test]
     fn options_override_the_server_but_never_exceed_its_context() {
-        let llama = Capacity {
-            context: Some(2048),
-            slots: Some(1),
-            is_ollama: false,
-        };
+        let llama = Capacity { context: Some(2048), slots: Some(1), is_ollama: false };
         for (reported, context, slots, expected) in [
             (llama, None, None, (2048, "server", 1)),
             (llama, Some(4096), None, (2048, "server", 1)),

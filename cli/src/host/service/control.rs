@@ -28,11 +28,7 @@ impl Installed {
                 true => program_in_plist(&content),
                 false => program_in_unit(&content),
             };
-            Some(Self {
-                part,
-                program: program?,
-                content,
-            })
+            Some(Self { part, program: program?, content })
         };
         ["coordinator", "node"].into_iter().filter_map(read).collect()
     }
@@ -86,10 +82,7 @@ pub(crate) fn start_command(part: &str) -> String {
 pub(crate) fn remove(part: &str) -> anyhow::Result<()> {
     match IS_MAC {
         true => stop(part)?,
-        false => run(
-            &owned(&["systemctl", "disable", "--now", &systemd::unit(part)]),
-            true,
-        )?,
+        false => run(&owned(&["systemctl", "disable", "--now", &systemd::unit(part)]), true)?,
     }
     run(&owned(&["rm", "-f", &path(part).to_string_lossy()]), false)?;
     tables::inform(&format!("The service `pomona {part}` is uninstalled."));
@@ -130,9 +123,7 @@ fn program_in_plist(content: &str) -> Option<PathBuf> {
 }
 
 fn program_in_unit(content: &str) -> Option<PathBuf> {
-    let line = content
-        .lines()
-        .find_map(|line| line.strip_prefix("ExecStart=\""))?;
+    let line = content.lines().find_map(|line| line.strip_prefix("ExecStart=\""))?;
     let (mut letters, mut word) = (line.chars(), String::new());
     loop {
         match letters.next()? {

@@ -12,11 +12,7 @@ pub(super) fn path(part: &str) -> PathBuf {
 
 /// The line that sets an environment variable.
 pub(super) fn variable(name: &str, value: &str) -> String {
-    format!(
-        "    <key>{}</key><string>{}</string>\n",
-        escaped(name),
-        escaped(value)
-    )
+    format!("    <key>{}</key><string>{}</string>\n", escaped(name), escaped(value))
 }
 
 pub(super) fn installation(service: &Service) -> Installation {
@@ -38,16 +34,10 @@ pub(super) fn installation(service: &Service) -> Installation {
 
 fn plist(service: &Service, label: &str, log: &str) -> String {
     let string = |text: &str| format!("<string>{}</string>", escaped(text));
-    let arguments: Vec<String> = service
-        .arguments()
-        .iter()
-        .map(|word| format!("    {}\n", string(word)))
-        .collect();
-    let environment: Vec<String> = service
-        .environment
-        .iter()
-        .map(|(name, value)| variable(name, value))
-        .collect();
+    let arguments: Vec<String> =
+        service.arguments().iter().map(|word| format!("    {}\n", string(word))).collect();
+    let environment: Vec<String> =
+        service.environment.iter().map(|(name, value)| variable(name, value)).collect();
     // Restarted when it fails, not when it ends well: a rented machine that has left stays away.
     // Interactive: launchd would slow a standard job down, and its engine with it.
     // No `NumberOfFiles`: in a daemon it also sets the system's `kern.maxfiles`. The process raises its own limit.
@@ -85,9 +75,7 @@ fn plist(service: &Service, label: &str, log: &str) -> String {
 /// Reads the configuration file and the variables from a property list that Pomona wrote.
 pub(super) fn settings(content: &str) -> Settings {
     let mut arguments = between(content, "<array>", "</array>").split("<string>");
-    let file = arguments
-        .find(|word| word.starts_with("--config<"))
-        .and_then(|_| arguments.next());
+    let file = arguments.find(|word| word.starts_with("--config<")).and_then(|_| arguments.next());
     let entries = between(content, "<key>EnvironmentVariables</key>", "</dict>").split("<key>");
     let variable = |entry: &str| {
         let (name, rest) = entry.split_once("</key>")?;
@@ -106,15 +94,11 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
 }
 
 fn unescaped(text: &str) -> String {
-    text.replace("&lt;", "<")
-        .replace("&gt;", ">")
-        .replace("&amp;", "&")
+    text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&")
 }
 
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -134,10 +118,7 @@ mod tests {
     #[test]
     fn a_daemon_runs_as_its_user_with_everything_escaped() {
         let made = installation(&awkward());
-        assert_eq!(
-            made.path,
-            PathBuf::from("/Library/LaunchDaemons/dev.pomona.node.plist")
-        );
+        assert_eq!(made.path, PathBuf::from("/Library/LaunchDaemons/dev.pomona.node.plist"));
         for part in [
             "<key>UserName</key><string>ada</string>",
             "<string>/opt/pomona &amp; co/pomona</string>\n    <string>--config</string>",
@@ -148,14 +129,8 @@ mod tests {
             assert!(made.content.contains(part), "{part}: {}", made.content);
         }
         assert!(!made.content.contains("ResourceLimits"), "{}", made.content);
-        assert_eq!(
-            made.content.matches("<dict>").count(),
-            made.content.matches("</dict>").count()
-        );
-        let last = &made
-            .load
-            .last()
-            .map(|(command, may_fail)| (command.join(" "), *may_fail));
+        assert_eq!(made.content.matches("<dict>").count(), made.content.matches("</dict>").count());
+        let last = &made.load.last().map(|(command, may_fail)| (command.join(" "), *may_fail));
         let bootstrap = "launchctl bootstrap system /Library/LaunchDaemons/dev.pomona.node.plist";
         assert_eq!(*last, Some((bootstrap.to_owned(), false)));
     }

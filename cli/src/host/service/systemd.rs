@@ -33,16 +33,9 @@ pub(super) fn installation(service: &Service) -> Installation {
 }
 
 fn content(service: &Service) -> String {
-    let words: Vec<String> = service
-        .arguments()
-        .iter()
-        .map(|word| command_word(word))
-        .collect();
-    let environment: Vec<String> = service
-        .environment
-        .iter()
-        .map(|(name, value)| variable(name, value))
-        .collect();
+    let words: Vec<String> = service.arguments().iter().map(|word| command_word(word)).collect();
+    let environment: Vec<String> =
+        service.environment.iter().map(|(name, value)| variable(name, value)).collect();
     // Restarted when it fails, not when it ends well: a rented machine that has left stays away.
     format!(
         "[Unit]\n\
@@ -78,11 +71,7 @@ pub(super) fn settings(content: &str) -> Settings {
             let file = words.into_iter().skip_while(|word| word != "--config").nth(1);
             settings.file = file.map(PathBuf::from);
         }
-        for assignment in line
-            .strip_prefix("Environment=")
-            .map(unquoted)
-            .unwrap_or_default()
-        {
+        for assignment in line.strip_prefix("Environment=").map(unquoted).unwrap_or_default() {
             if let Some((name, value)) = assignment.split_once('=') {
                 settings.variables.insert(name.to_owned(), value.to_owned());
             }
@@ -113,11 +102,7 @@ fn unquoted(line: &str) -> Vec<String> {
 
 /// One word, or one assignment: `%` begins a specifier everywhere.
 fn quoted(text: &str) -> String {
-    let inner = text
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('%', "%%")
-        .replace('\n', "\\n");
+    let inner = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('\n', "\\n");
     format!("\"{inner}\"")
 }
 
@@ -143,10 +128,7 @@ mod tests {
     #[test]
     fn a_unit_runs_as_its_user_with_everything_quoted() {
         let made = installation(&awkward());
-        assert_eq!(
-            made.path,
-            PathBuf::from("/etc/systemd/system/pomona-node.service")
-        );
+        assert_eq!(made.path, PathBuf::from("/etc/systemd/system/pomona-node.service"));
         for line in [
             r#"ExecStart="/opt/pomona & co/pomona" "--config" "/etc/pomona \"x\".toml" "node""#,
             r#"Environment="POMONA_NODE_NAME=Ada's <mini> \\ $HOME""#,
@@ -154,11 +136,7 @@ mod tests {
             "User=ada",
             "Restart=on-failure",
         ] {
-            assert!(
-                made.content.lines().any(|own| own == line),
-                "{line}: {}",
-                made.content
-            );
+            assert!(made.content.lines().any(|own| own == line), "{line}: {}", made.content);
         }
     }
 }

@@ -98,12 +98,7 @@ mod tests {
         for (typed, id) in [("12", "batch_12"), ("13", "msgbatch_13"), ("batch_1", "batch_12")] {
             assert_eq!(selected(typed).unwrap(), id);
         }
-        for (typed, cause) in [
-            ("1", "several"),
-            ("", "no job"),
-            ("b", "no job"),
-            ("batch_", "no job"),
-        ] {
+        for (typed, cause) in [("1", "several"), ("", "no job"), ("b", "no job"), ("batch_", "no job")] {
             let error = selected(typed).unwrap_err().to_string();
             assert!(error.contains(cause), "{typed}: {error}");
         }

@@ -46,10 +46,7 @@ pub(super) struct ResultFile<R> {
 
 impl<R: BufRead> ResultFile<R> {
     pub(super) fn new(input: R) -> anyhow::Result<Self> {
-        let mut file = Self {
-            lines: input.lines(),
-            next: None,
-        };
+        let mut file = Self { lines: input.lines(), next: None };
         file.advance()?;
         Ok(file)
     }
@@ -119,10 +116,7 @@ impl<R: BufRead> Results<R> {
         }
         Ok(match self.take(&row.custom_id())? {
             (text, None) => Answer::read(&serde_json::from_str(&text)?, layout),
-            (_, error) => Answer {
-                error,
-                ..Answer::default()
-            },
+            (_, error) => Answer { error, ..Answer::default() },
         })
     }
 
@@ -178,10 +172,7 @@ fn begin_csv<'a>(
         write!(out, "sep={}{line_end}", char::from(layout.delimiter))?;
     }
     let mut header = layout.header.clone();
-    let added = properties
-        .iter()
-        .map(String::as_str)
-        .chain(properties.is_empty().then_some("answer"));
+    let added = properties.iter().map(String::as_str).chain(properties.is_empty().then_some("answer"));
     for name in added.chain(["error"]) {
         let name = unused_name(&as_text(name), |name| {
             header.iter().any(|used| used.trim().eq_ignore_ascii_case(name))
@@ -189,10 +180,7 @@ fn begin_csv<'a>(
         header.push(name);
     }
     let mut builder = csv::WriterBuilder::new();
-    let mut writer = builder
-        .delimiter(layout.delimiter)
-        .terminator(terminator)
-        .from_writer(out);
+    let mut writer = builder.delimiter(layout.delimiter).terminator(terminator).from_writer(out);
     writer.write_record(header)?;
     Ok(writer)
 }
@@ -246,11 +234,7 @@ impl Answer {
         } else {
             value.is_none().then_some("the answer is not JSON")
         };
-        Self {
-            value: value.unwrap_or_default(),
-            error: error.map(str::to_owned),
-            is_cut,
-        }
+        Self { value: value.unwrap_or_default(), error: error.map(str::to_owned), is_cut }
     }
 
     /// The cells that are added to a CSV row.
@@ -275,10 +259,6 @@ impl Answer {
             ["answer", "error"].map(|name| unused_name(name, |name| names.iter().any(|used| used == name)));
         let open = object.trim().strip_suffix('}').unwrap_or(object);
         let comma = if names.is_empty() { "" } else { "," };
-        Ok(format!(
-            r#"{open}{comma}"{answer}":{},"{error}":{}}}"#,
-            self.value,
-            Value::from(self.error)
-        ))
+        Ok(format!(r#"{open}{comma}"{answer}":{},"{error}":{}}}"#, self.value, Value::from(self.error)))
     }
 }

@@ -62,10 +62,7 @@ impl Job {
     /// The metadata that [`Self::file_name`] and [`Self::rows_file`] read.
     pub(super) fn metadata(file_name: &str, rows_file: Option<&str>) -> Value {
         let pairs = [(FILE_NAME_KEY, Some(file_name)), ("pomona_rows", rows_file)];
-        pairs
-            .into_iter()
-            .filter_map(|(key, value)| Some((key, value?)))
-            .collect()
+        pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
     }
 
     pub(super) fn file_name(&self) -> Option<&str> {
@@ -84,10 +81,7 @@ impl Job {
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        matches!(
-            self.status.as_str(),
-            "completed" | "failed" | "expired" | "cancelled"
-        )
+        matches!(self.status.as_str(), "completed" | "failed" | "expired" | "cancelled")
     }
 
     pub(super) fn done(&self) -> u64 {
@@ -132,19 +126,12 @@ impl Job {
     pub(super) fn accounting(&self, prices: &PriceList) -> String {
         let details = &self.details;
         let is_partial = details.metered_tokens < details.input_tokens + details.output_tokens;
-        let partial = if is_partial {
-            " (some machines measure none)"
-        } else {
-            ""
-        };
-        let energy = details
-            .joules
-            .map(|joules| format!("{:.2} Wh{partial}", joules / 3600.0));
+        let partial = if is_partial { " (some machines measure none)" } else { "" };
+        let energy = details.joules.map(|joules| format!("{:.2} Wh{partial}", joules / 3600.0));
         let cost = match (details.own_joules, self.energy_cost(prices)) {
-            (_, Some(cost)) => format!(
-                "{} for energy",
-                format!("{cost:.4} {}", prices.currency()).trim_end()
-            ),
+            (_, Some(cost)) => {
+                format!("{} for energy", format!("{cost:.4} {}", prices.currency()).trim_end())
+            }
             (Some(_), None) => "unknown: give --prices FILE with the price of energy".to_owned(),
             (None, None) => "unknown: no energy was measured on the team's machines".to_owned(),
         };
@@ -170,9 +157,7 @@ impl Job {
 pub(super) fn select(jobs: Vec<Job>, typed: &str) -> anyhow::Result<Job> {
     let start = typed.strip_prefix("batch_").unwrap_or(typed);
     let prefix = format!("batch_{start}");
-    let mut matching = jobs
-        .into_iter()
-        .filter(|job| !start.is_empty() && job.id.starts_with(&prefix));
+    let mut matching = jobs.into_iter().filter(|job| !start.is_empty() && job.id.starts_with(&prefix));
     match (matching.next(), matching.next()) {
         (Some(job), None) => Ok(job),
         (Some(_), Some(_)) => bail!("several jobs begin with `{typed}`: see `pomona batch list`"),
@@ -224,19 +209,11 @@ mod tests {
 
     #[test]
     fn jobs_are_selected_by_a_unique_prefix() {
-        let selected = |typed| {
-            select(
-                vec![job("batch_ab", "expired"), job("batch_ac", "expired")],
-                typed,
-            )
-        };
+        let selected = |typed| select(vec![job("batch_ab", "expired"), job("batch_ac", "expired")], typed);
         assert_eq!(selected("ac").unwrap().id, "batch_ac");
         assert_eq!(selected("batch_ab").unwrap().id, "batch_ab");
         for (typed, cause) in [("a", "several jobs"), ("b", "no job"), ("", "no job")] {
-            assert!(
-                selected(typed).unwrap_err().to_string().contains(cause),
-                "{typed}"
-            );
+            assert!(selected(typed).unwrap_err().to_string().contains(cause), "{typed}");
         }
     }
 }

@@ -36,11 +36,7 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn new(line: u64, cells: Vec<String>) -> Self {
-        Self {
-            line,
-            cells,
-            is_skipped: false,
-        }
+        Self { line, cells, is_skipped: false }
     }
 
     pub(super) fn custom_id(&self) -> String {

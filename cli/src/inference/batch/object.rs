@@ -143,10 +143,7 @@ mod tests {
             ("NaN", ""),
             ("null", ""),
             (r#""NaN, \"}\\""#, r#"NaN, "}\"#),
-            (
-                r#"{"z": [NaN, 0.10], "a": "caf\u00e9"}"#,
-                r#"{"z":[NaN,0.10],"a":"café"}"#,
-            ),
+            (r#"{"z": [NaN, 0.10], "a": "caf\u00e9"}"#, r#"{"z":[NaN,0.10],"a":"café"}"#),
         ] {
             let line = format!(r#" {{"t": 0, "cut": "\ud83d", "\u0074" : {value}, "e": []}} "#);
             let object = Object::parse(&line).unwrap();

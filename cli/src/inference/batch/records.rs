@@ -19,11 +19,7 @@ pub(super) struct Records<'a> {
 
 impl<'a> Records<'a> {
     pub(super) fn new(lines: Lines<'a>, delimiter: u8) -> Self {
-        Self {
-            lines,
-            delimiter: char::from(delimiter),
-            stray_quote: None,
-        }
+        Self { lines, delimiter: char::from(delimiter), stray_quote: None }
     }
 
     /// Skips empty lines, and rows of several columns without any text.
@@ -53,9 +49,7 @@ impl<'a> Records<'a> {
                 quotes = Some((open, self.closing_quote(&mut text, open, line)?));
             }
             let tail = quotes.map_or(start, |(_, close)| close + 1);
-            let end = text[tail..]
-                .find(self.delimiter)
-                .map_or(text.len(), |at| tail + at);
+            let end = text[tail..].find(self.delimiter).map_or(text.len(), |at| tail + at);
             let typed = &text[start..end];
             if let Some((open, close)) = quotes
                 && text[tail..end].trim().is_empty()
@@ -102,9 +96,7 @@ impl<'a> Records<'a> {
     fn check_typed(&mut self, typed: &str, begins_with_quote: bool, line: u64) -> anyhow::Result<()> {
         let ends_in_odd_quote = typed.trim_end().ends_with('"') && typed.matches('"').count() % 2 == 1;
         // A quote at the start of a line begins a new row rather than continuing the last one.
-        let stray = self
-            .stray_quote
-            .filter(|stray| !begins_with_quote || *stray == line);
+        let stray = self.stray_quote.filter(|stray| !begins_with_quote || *stray == line);
         if ends_in_odd_quote && let Some(stray) = stray {
             bail!("line {stray}: a stray quote leaves the end of a cell unclear: {QUOTE_ADVICE}");
         }

@@ -33,10 +33,7 @@ pub(super) struct Prompt {
 
 impl Prompt {
     fn request(&self, row: &Row, text: &str) -> Value {
-        let system = self
-            .system
-            .iter()
-            .map(|text| json!({ "role": "system", "content": text }));
+        let system = self.system.iter().map(|text| json!({ "role": "system", "content": text }));
         let messages = Vec::from_iter(system.chain([json!({ "role": "user", "content": text })]));
         let max_tokens = self.max_tokens.unwrap_or(DEFAULT_MAX_TOKENS);
         let mut body = json!({ "model": self.model, "messages": messages, "max_tokens": max_tokens });
@@ -72,16 +69,7 @@ pub(super) fn parse_schema(bytes: &[u8]) -> anyhow::Result<Value> {
     {
         return Ok(inner);
     }
-    let keywords = [
-        "type",
-        "properties",
-        "enum",
-        "const",
-        "anyOf",
-        "oneOf",
-        "allOf",
-        "$ref",
-    ];
+    let keywords = ["type", "properties", "enum", "const", "anyOf", "oneOf", "allOf", "$ref"];
     ensure!(
         keywords.iter().any(|keyword| schema.contains_key(*keyword)),
         r#"this is not a JSON Schema: write, for example, {{"type": "object", "properties": {{"topic": {{"type": "string"}}}}}}"#
@@ -103,9 +91,7 @@ impl Converted {
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if let Some(line @ 2..) = self.header_line {
-            notes.push(format!(
-                "The header is on line {line}; the lines above it are left out."
-            ));
+            notes.push(format!("The header is on line {line}; the lines above it are left out."));
         }
         if let Some(line) = self.first_skipped_line {
             notes.push(format!(
@@ -174,9 +160,7 @@ impl<W: Write> Conversion<'_, W> {
             first_names.get_or_insert(object.names);
             self.add(Row::new(line, vec![text]), &values)?;
         }
-        prompt
-            .template
-            .require(&found, &first_names.unwrap_or_default())?;
+        prompt.template.require(&found, &first_names.unwrap_or_default())?;
         Ok(())
     }
 
@@ -250,10 +234,7 @@ pub(super) fn from_batch_lines<R: Read + Seek>(
 }
 
 fn needs_prompt<'a>(columns: impl Iterator<Item = &'a String>) -> String {
-    let example = columns
-        .map(|name| name.trim())
-        .filter(|name| !name.is_empty())
-        .last();
+    let example = columns.map(|name| name.trim()).filter(|name| !name.is_empty()).last();
     format!(
         "these are not lines of OpenAI's Batch API: say what to ask about each row, as in --prompt 'Summarise: {{{:.60}}}'",
         pomona_report::document::printable(example.unwrap_or("text"))
@@ -270,12 +251,7 @@ struct JobFile<W> {
 
 impl<W: Write> JobFile<W> {
     fn new(out: W) -> Self {
-        Self {
-            out,
-            lines: 0,
-            bytes: 0,
-            count: 0,
-        }
+        Self { out, lines: 0, bytes: 0, count: 0 }
     }
 
     fn add_request(&mut self, line: u64, text: &str) -> anyhow::Result<()> {

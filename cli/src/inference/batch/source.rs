@@ -26,8 +26,7 @@ impl<R: Read + Seek> Source<R> {
             !encoding::is_workbook(&start),
             "this is a workbook or an archive: save the sheet as CSV UTF-8"
         );
-        file.rewind()
-            .context("a pipe cannot be read twice: save it to a file")?;
+        file.rewind().context("a pipe cannot be read twice: save it to a file")?;
         let mut source = Self {
             encoding: encoding::detect(BufReader::new(&mut file))?,
             file,
@@ -47,10 +46,7 @@ impl<R: Read + Seek> Source<R> {
             (first, is_crlf, is_jsonl)
         };
         let first = source.first_line.trim();
-        if first
-            .strip_prefix('[')
-            .is_some_and(|rest| rest.is_empty() || rest.trim_start().starts_with('{'))
-        {
+        if first.strip_prefix('[').is_some_and(|rest| rest.is_empty() || rest.trim_start().starts_with('{')) {
             bail!("this is a JSON array: put one object on each line, for example with `jq -c '.[]'`");
         }
         Ok(source)
@@ -64,11 +60,7 @@ impl<R: Read + Seek> Source<R> {
             .encoding((self.encoding != UTF_8).then_some(self.encoding))
             .bom_sniffing(false)
             .build(&mut self.file);
-        Ok(Lines {
-            input: Box::new(BufReader::new(decoded)),
-            number: 0,
-            end: "",
-        })
+        Ok(Lines { input: Box::new(BufReader::new(decoded)), number: 0, end: "" })
     }
 }
 
@@ -118,10 +110,7 @@ impl Lines<'_> {
             Some(_) => "\n",
             None => "",
         };
-        ensure!(
-            !bytes.contains(&0),
-            "line {number} is not text: save the file as UTF-8"
-        );
+        ensure!(!bytes.contains(&0), "line {number} is not text: save the file as UTF-8");
         let text = String::from_utf8(bytes).map_err(|_| {
             anyhow!("line {number} is not UTF-8, as the rest of the file is: retype its special characters")
         })?;

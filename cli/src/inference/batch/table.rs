@@ -36,10 +36,7 @@ impl Header {
             let mut records = Records::new(source.lines()?, delimiter);
             // An error may come from the wrong delimiter. A real one recurs when the rows are read.
             let rows = std::iter::from_fn(|| records.next_filled().ok().flatten());
-            let rows = Vec::from_iter(
-                rows.skip(usize::from(declared.is_some()))
-                    .take(HEADER_SEARCH_ROWS),
-            );
+            let rows = Vec::from_iter(rows.skip(usize::from(declared.is_some())).take(HEADER_SEARCH_ROWS));
             let widths = Vec::from_iter(rows.iter().map(|row| row.cells.len()));
             for (index, row) in rows.into_iter().enumerate() {
                 let matches = template.map_or(0, |template| template.matches(&row.cells));
@@ -49,20 +46,12 @@ impl Header {
                     0 => usize::from(filled > 1 && widths.get(index + 1) == Some(&row.cells.len())),
                     _ => filled,
                 };
-                candidates.push((
-                    (Reverse((matches, width)), row.line, Reverse(filled)),
-                    row,
-                    delimiter,
-                ));
+                candidates.push(((Reverse((matches, width)), row.line, Reverse(filled)), row, delimiter));
             }
         }
         let best = candidates.into_iter().min_by_key(|(rank, ..)| *rank);
         let (_, row, delimiter) = best.context("there is no header row, or a quote in it is never closed")?;
-        Ok(Self {
-            row,
-            delimiter,
-            has_sep_line: declared.is_some(),
-        })
+        Ok(Self { row, delimiter, has_sep_line: declared.is_some() })
     }
 
     /// Calls `visit` for each row below the header, except empty rows and repetitions of the header.

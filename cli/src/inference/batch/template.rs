@@ -107,13 +107,8 @@ fn positions(columns: &[String], name: &str) -> Vec<usize> {
 }
 
 fn listed(columns: &[String]) -> String {
-    let names = columns
-        .iter()
-        .map(|name| name.trim())
-        .filter(|name| !name.is_empty());
-    let shown = names
-        .take(MAX_LISTED)
-        .map(|name| String::from_iter(name.chars().take(60)));
+    let names = columns.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
+    let shown = names.take(MAX_LISTED).map(|name| String::from_iter(name.chars().take(60)));
     pomona_report::document::printable(&Vec::from_iter(shown).join(", "))
 }
 
@@ -131,11 +126,7 @@ mod tests {
 
     #[test]
     fn placeholders_are_filled_once_and_doubled_braces_stay() {
-        let text = filled(
-            "{{{a}}} { full name }: {a}!",
-            &["a", " Full  Name"],
-            &["{b}", "Jö"],
-        );
+        let text = filled("{{{a}}} { full name }: {a}!", &["a", " Full  Name"], &["{b}", "Jö"]);
         assert_eq!(text.unwrap(), "{{b}} Jö: {b}!");
         assert_eq!(filled("{A}", &["a", "A"], &["1", "2"]).unwrap(), "2");
     }

@@ -21,12 +21,7 @@ fn prompt(template: &str, schema: Option<Value>) -> Prompt {
 /// Returns the requests and the rows file.
 fn convert(file: &[u8], prompt: &Prompt) -> anyhow::Result<(String, Vec<u8>)> {
     let (mut requests, mut rows) = (Vec::new(), Vec::new());
-    requests::from_rows(
-        &mut Source::open(Cursor::new(file))?,
-        prompt,
-        &mut requests,
-        &mut rows,
-    )?;
+    requests::from_rows(&mut Source::open(Cursor::new(file))?, prompt, &mut requests, &mut rows)?;
     Ok((String::from_utf8(requests)?, rows))
 }
 
@@ -44,22 +39,11 @@ fn answered(file: &[u8], prompt: &Prompt) -> (String, Written) {
         let (id, text) = (&request["custom_id"], &request["body"]["messages"][1]["content"]);
         let choice = json!({ "message": { "content": text }, "finish_reason": if text == "cut" { "length" } else { "stop" } });
         let (file, response, error) = match text.as_str().unwrap() {
-            "fail" => (
-                &mut errors,
-                json!({ "body": { "error": { "message": "too long" } } }),
-                Value::Null,
-            ),
+            "fail" => (&mut errors, json!({ "body": { "error": { "message": "too long" } } }), Value::Null),
             "stop" => (&mut errors, Value::Null, json!({ "message": "cancelled" })),
-            _ => (
-                &mut output,
-                json!({ "body": { "choices": [choice] } }),
-                Value::Null,
-            ),
+            _ => (&mut output, json!({ "body": { "choices": [choice] } }), Value::Null),
         };
-        *file += &format!(
-            "{}\n",
-            json!({ "custom_id": id, "response": response, "error": error })
-        );
+        *file += &format!("{}\n", json!({ "custom_id": id, "response": response, "error": error }));
     }
     let mut out = Vec::new();
     let written = results(&output, &errors).write_rows(&rows, &mut out).unwrap();
@@ -121,22 +105,13 @@ fn output_keeps_delimiter_and_line_ends_and_fills_short_rows() {
 
 #[test]
 fn bad_files_name_the_cause_and_the_line() {
-    let long = format!(
-        "t\n{}",
-        "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1)
-    );
+    let long = format!("t\n{}", "a\n".repeat(pomona_common::limits::JOB_LINES as usize + 1));
     let cases: [(&[u8], &str); 19] = [
         (b"PK\x03\x04\x14\0", "workbook"),
         (b"\n \n", "the file is empty"),
         (b"t,n\n\n", "no rows below the header on line 1"),
-        (
-            b"Title\n\nid;body\n1;a, b, c\n2;d\n",
-            "no column `t`; the columns are: id, body",
-        ),
-        (
-            b"t,n\r\n\r\n\"a\r\nb\",1\r\n\r\nc,d,2\r\n",
-            "line 6: 3 cells, but the header has 2",
-        ),
+        (b"Title\n\nid;body\n1;a, b, c\n2;d\n", "no column `t`; the columns are: id, body"),
+        (b"t,n\r\n\r\n\"a\r\nb\",1\r\n\r\nc,d,2\r\n", "line 6: 3 cells, but the header has 2"),
         (b"t,n\na,1\n\n\"b,2\nc,3\n", "line 4: a quote opens"),
         (b"n,t\n1,\"a\n2,b\n3,\"c\"\n", "line 2: a quote opens"),
         (b"t\n\xc3\xa4\xc3\xb6\n\xe9\n", "line 3 is not UTF-8"),
@@ -190,12 +165,7 @@ fn rows_without_text_keep_their_place_and_have_no_request() {
             "n,t,u,answer,error\n1,,,,\n2,,a,Qa,\n3, \u{a0},\"\n\",,\nTotal,,,,\n".to_owned(),
             3,
         ),
-        (
-            "t\n\"\"\n0\n \n",
-            "Q{t}",
-            "t,answer,error\n,,\n0,Q0,\n ,,\n".to_owned(),
-            2,
-        ),
+        ("t\n\"\"\n0\n \n", "Q{t}", "t,answer,error\n,,\n0,Q0,\n ,,\n".to_owned(), 2),
         (
             "{}\n{\"t\":null}\n{\"t\":0}\n{\"t\":NaN}\n{\"u\":1}\n",
             "Q{t}",
@@ -241,13 +211,7 @@ fn failed_rows_keep_their_place_and_formulas_stay_text() {
     );
     assert_eq!((written.rows, written.errors, written.cut), (5, 3, 0));
     assert_eq!(written.first_error.unwrap(), "line 2: too long");
-    let (_, written) = answered(
-        file,
-        &Prompt {
-            max_tokens: Some(1),
-            ..prompt("{t}", None)
-        },
-    );
+    let (_, written) = answered(file, &Prompt { max_tokens: Some(1), ..prompt("{t}", None) });
     assert_eq!((written.errors, written.cut), (2, 1));
 }
 
@@ -257,10 +221,7 @@ fn schema_properties_become_columns() {
     let schema = requests::parse_schema(wrapped).unwrap();
     let prompt = prompt(r#"{{"tags": [1], "n": {n}, "topic": "-x"}}"#, Some(schema));
     let (out, _) = answered(b"n\n-3\nx\n", &prompt);
-    assert_eq!(
-        out,
-        "n,topic,n_2,tags,error\n-3,'-x,-3,[1],\nx,,,,the answer is not JSON\n"
-    );
+    assert_eq!(out, "n,topic,n_2,tags,error\n-3,'-x,-3,[1],\nx,,,,the answer is not JSON\n");
     assert!(requests::parse_schema(br#"{"topic": "string"}"#).is_err());
 }
 
@@ -291,18 +252,11 @@ fn batch_lines_pass_through_and_their_results_merge_in_order() {
     let file = format!("{a}\n{b}{c}");
     assert_eq!(copy(&file).unwrap(), ("/v1/embeddings".to_owned(), file.clone()));
     for other in ["id,note\n1,a\n", "{\"note\": 1}"] {
-        assert!(
-            copy(other)
-                .unwrap_err()
-                .to_string()
-                .contains("--prompt 'Summarise: {note}'")
-        );
+        assert!(copy(other).unwrap_err().to_string().contains("--prompt 'Summarise: {note}'"));
     }
     for (order, expected) in [(file.as_str(), format!("{a}{b}{c}")), ("", format!("{a}{c}{b}"))] {
         let mut out = Vec::new();
-        let written = results(&format!("{a}{c}"), &b)
-            .write_lines(order.as_bytes(), &mut out)
-            .unwrap();
+        let written = results(&format!("{a}{c}"), &b).write_lines(order.as_bytes(), &mut out).unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), expected);
         assert_eq!((written.rows, written.errors), (3, 1));
     }
@@ -320,10 +274,7 @@ fn default_output_is_a_new_file_in_the_folder() {
 
 #[test]
 fn the_summary_names_the_file_or_standard_output() {
-    let written = Written {
-        rows: 3,
-        ..Written::default()
-    };
+    let written = Written { rows: 3, ..Written::default() };
     for (out, target) in [("-", "standard output"), ("a.csv", "a.csv")] {
         assert_eq!(
             summary("completed", &written, Path::new(out)),

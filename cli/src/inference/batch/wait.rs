@@ -66,9 +66,7 @@ impl Pace {
             return None;
         }
         let (first_done, first_s) = *self.first.get_or_insert((done, now_s));
-        let work = total
-            .saturating_sub(done)
-            .saturating_mul(now_s.saturating_sub(first_s));
+        let work = total.saturating_sub(done).saturating_mul(now_s.saturating_sub(first_s));
         work.checked_div(done.saturating_sub(first_done))
     }
 }

@@ -150,12 +150,9 @@ fn send(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::
             outcome => return outcome,
         };
         let status = admin::status(config).with_context(|| error.to_string())?;
-        let is_coming = status.model(&request.model).is_some_and(|model| {
-            status
-                .nodes
-                .iter()
-                .any(|node| is_loading(node, &model.record.name))
-        });
+        let is_coming = status
+            .model(&request.model)
+            .is_some_and(|model| status.nodes.iter().any(|node| is_loading(node, &model.record.name)));
         if began.elapsed() >= if is_coming { LOAD_TIMEOUT } else { PLANNING_TIMEOUT } {
             return Err(error);
         }
@@ -171,14 +168,8 @@ fn with_nearest_model(error: anyhow::Error, endpoint: &Endpoint, typed: &str) ->
 }
 
 fn is_loading(node: &NodeStatus, model: &ModelName) -> bool {
-    let is_planned = node
-        .target
-        .as_ref()
-        .is_some_and(|target| target.models.contains_key(model));
-    let is_sound = node
-        .report
-        .as_ref()
-        .is_some_and(|report| !report.failed.contains(model));
+    let is_planned = node.target.as_ref().is_some_and(|target| target.models.contains_key(model));
+    let is_sound = node.report.as_ref().is_some_and(|report| !report.failed.contains(model));
     is_planned && is_sound && !node.has_loaded(model)
 }
 
@@ -235,12 +226,8 @@ mod tests {
     fn after_silence(script: Vec<Event>) -> anyhow::Result<String> {
         let (sender, events) = sync_channel(EVENT_QUEUE_CAPACITY);
         let mut script = script.into_iter();
-        follow(
-            &events,
-            || script.by_ref().for_each(|event| sender.send(event).unwrap()),
-            |_| true,
-        )
-        .map(|(text, _)| text)
+        follow(&events, || script.by_ref().for_each(|event| sender.send(event).unwrap()), |_| true)
+            .map(|(text, _)| text)
     }
 
     #[test]
@@ -250,10 +237,7 @@ mod tests {
         let prefills = Event::Checked(Ok("prefill".into()));
         assert_eq!(after_silence(vec![prefills, text(), end()]).unwrap(), "hi");
         assert_eq!(after_silence(vec![text(), frozen(), end()]).unwrap(), "hi");
-        assert_eq!(
-            after_silence(vec![frozen(), end()]).unwrap_err().to_string(),
-            "frozen"
-        );
+        assert_eq!(after_silence(vec![frozen(), end()]).unwrap_err().to_string(), "frozen");
     }
 
     #[test]

@@ -19,11 +19,7 @@ pub(super) fn data_urls(paths: &[PathBuf]) -> anyhow::Result<Vec<String>> {
     for path in paths {
         let bytes = read(path, room).with_context(|| format!("cannot use the image {}", path.display()))?;
         room -= bytes.len();
-        urls.push(format!(
-            "data:{};base64,{}",
-            media_type(&bytes),
-            STANDARD.encode(&bytes)
-        ));
+        urls.push(format!("data:{};base64,{}", media_type(&bytes), STANDARD.encode(&bytes)));
     }
     Ok(urls)
 }

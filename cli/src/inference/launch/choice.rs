@@ -29,9 +29,7 @@ pub(super) fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> 
     models.retain(|model| match model.task {
         Some(task) => task.is_chat(),
         // An adopted server does not say what its models are for.
-        None => !["embed", "rerank"]
-            .iter()
-            .any(|word| model.id.to_lowercase().contains(*word)),
+        None => !["embed", "rerank"].iter().any(|word| model.id.to_lowercase().contains(*word)),
     });
     models.sort_by_key(|model| {
         let weights = |records: &[ModelRecord]| {
@@ -86,12 +84,7 @@ mod tests {
     }
 
     fn entry(id: &str, context_window: u32, task: Option<ModelTask>) -> ModelEntry {
-        ModelEntry {
-            id: id.into(),
-            context_window,
-            task,
-            vision: None,
-        }
+        ModelEntry { id: id.into(), context_window, task, vision: None }
     }
 
     fn best(models: &[(&str, u32)]) -> String {
@@ -101,9 +94,7 @@ mod tests {
             loaded: vec!["small".into(), "on-rack".into()],
             memory_bytes: Some(32 << 30),
         };
-        let listed = models
-            .iter()
-            .map(|(id, context)| entry(id, *context, Some(ModelTask::Chat)));
+        let listed = models.iter().map(|(id, context)| entry(id, *context, Some(ModelTask::Chat)));
         ranked(listed.collect(), &facts, Tool::Claude).remove(0).id
     }
 
@@ -117,10 +108,7 @@ mod tests {
     fn a_model_elsewhere_beats_one_that_is_too_short_or_too_large() {
         assert_eq!(best(&[("large", 16_384), ("on-rack", 65_536)]), "on-rack");
         assert_eq!(best(&[("large", 8192), ("small", 16_384)]), "small");
-        assert_eq!(
-            best(&[("huge", 65_536), ("unplaced", 65_536), ("on-rack", 65_536)]),
-            "on-rack"
-        );
+        assert_eq!(best(&[("huge", 65_536), ("unplaced", 65_536), ("on-rack", 65_536)]), "on-rack");
     }
 
     #[test]
@@ -136,10 +124,7 @@ mod tests {
     #[test]
     fn no_agent_fits_the_first_model() {
         for tool in [Tool::Claude, Tool::Codex, Tool::OpenCode] {
-            assert!(
-                context_warning(tool, "m", 8192).unwrap().contains("refused"),
-                "{tool:?}"
-            );
+            assert!(context_warning(tool, "m", 8192).unwrap().contains("refused"), "{tool:?}");
         }
     }
 

@@ -140,19 +140,9 @@ impl Invocation {
     pub(super) fn shell_line(&self) -> String {
         let mut words = vec!["env".to_owned()];
         words.extend(self.unset.iter().map(|name| format!("-u {name}")));
-        words.extend(
-            self.variables
-                .iter()
-                .map(|(name, value)| format!("{name}={}", quoted(value))),
-        );
-        words.push(format!(
-            "{}=\"${{{API_KEY_VARIABLE}:-{NO_KEY}}}\"",
-            self.key_variable
-        ));
-        let arguments = self
-            .arguments
-            .iter()
-            .map(|argument| format!(" {}", quoted(argument)));
+        words.extend(self.variables.iter().map(|(name, value)| format!("{name}={}", quoted(value))));
+        words.push(format!("{}=\"${{{API_KEY_VARIABLE}:-{NO_KEY}}}\"", self.key_variable));
+        let arguments = self.arguments.iter().map(|argument| format!(" {}", quoted(argument)));
         words.push(format!("{}{}", self.program, String::from_iter(arguments)));
         words.join(" \\\n  ")
     }
@@ -189,10 +179,7 @@ fn codex_arguments(target: &Target) -> Vec<String> {
         format!("model_context_window={}", target.context),
         format!("model_auto_compact_token_limit={longest_prompt}"),
     ];
-    overrides
-        .into_iter()
-        .flat_map(|setting| ["-c".to_owned(), setting])
-        .collect()
+    overrides.into_iter().flat_map(|setting| ["-c".to_owned(), setting]).collect()
 }
 
 /// Keeps the user's other inline settings, which may restrict permissions.
@@ -224,10 +211,7 @@ fn opencode_settings(target: &Target, own: Option<&str>) -> anyhow::Result<Strin
 fn proxy_exceptions(address: SocketAddr, shell: Variables<'_>) -> BTreeMap<&'static str, String> {
     let set = |name: &str| shell(name).filter(|value| !value.is_empty());
     let proxies = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
-    if !proxies
-        .into_iter()
-        .any(|name| set(name).or_else(|| set(&name.to_lowercase())).is_some())
-    {
+    if !proxies.into_iter().any(|name| set(name).or_else(|| set(&name.to_lowercase())).is_some()) {
         return BTreeMap::new();
     }
     let hosts = match set("no_proxy").or_else(|| set("NO_PROXY")) {
@@ -274,10 +258,7 @@ mod tests {
         assert_eq!(settings["env"]["CLAUDE_CODE_MAX_OUTPUT_TOKENS"], "5000");
         let codex = invocation(Tool::Codex, &[]).unwrap().arguments.join(" ");
         assert!(codex.starts_with(r#"-c model="org/coder" -c"#), "{codex}");
-        assert!(
-            codex.ends_with("window=40000 -c model_auto_compact_token_limit=35000"),
-            "{codex}"
-        );
+        assert!(codex.ends_with("window=40000 -c model_auto_compact_token_limit=35000"), "{codex}");
     }
 
     #[test]
@@ -303,14 +284,7 @@ mod tests {
     #[test]
     fn opencode_is_offered_images_only_for_a_model_that_sees() {
         for (has_vision, inputs) in [(true, json!(["text", "image"])), (false, Value::Null)] {
-            let made = opencode_settings(
-                &Target {
-                    has_vision,
-                    ..target()
-                },
-                None,
-            )
-            .unwrap();
+            let made = opencode_settings(&Target { has_vision, ..target() }, None).unwrap();
             let settings: Value = serde_json::from_str(&made).unwrap();
             let model = &settings["provider"]["pomona"]["models"]["org/coder"];
             assert_eq!(model["modalities"]["input"], inputs);

@@ -78,21 +78,11 @@ pub(super) struct Finding {
 }
 
 fn good(what: &'static str, found: impl Into<String>) -> Finding {
-    Finding {
-        what,
-        level: Level::Good,
-        found: found.into(),
-        advice: None,
-    }
+    Finding { what, level: Level::Good, found: found.into(), advice: None }
 }
 
 fn finding(level: Level, what: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Finding {
-    Finding {
-        what,
-        level,
-        found: found.into(),
-        advice: Some(advice.into()),
-    }
+    Finding { what, level, found: found.into(), advice: Some(advice.into()) }
 }
 
 /// What the facts mean, in the order in which one would look.
@@ -139,19 +129,12 @@ fn tls(facts: &Facts) -> Option<Finding> {
         None => good(what, format!("for {hosts}; issued on this machine")),
         Some(left) if left.is_zero() => finding(Level::Bad, what, format!("for {hosts}; expired"), advice),
         Some(left) if left < CERTIFICATE_LOW => {
-            let found = format!(
-                "for {hosts}; expires in {}",
-                counted(left.as_secs().div_ceil(3600), "hour")
-            );
+            let found = format!("for {hosts}; expires in {}", counted(left.as_secs().div_ceil(3600), "hour"));
             finding(Level::Warning, what, found, advice)
         }
-        Some(left) => good(
-            what,
-            format!(
-                "for {hosts}; valid for {}",
-                counted(left.as_secs() / 86_400, "day")
-            ),
-        ),
+        Some(left) => {
+            good(what, format!("for {hosts}; valid for {}", counted(left.as_secs() / 86_400, "day")))
+        }
     })
 }
 
@@ -171,11 +154,7 @@ fn state(facts: &Facts) -> Finding {
 }
 
 fn dangling_link(DanglingLink { link, target }: &DanglingLink) -> Finding {
-    let found = format!(
-        "{} links to {}, which is not there",
-        link.display(),
-        target.display()
-    );
+    let found = format!("{} links to {}, which is not there", link.display(), target.display());
     finding(Level::Bad, "models folder", found, DanglingLink::REMEDY)
 }
 
@@ -214,15 +193,9 @@ fn selftest(facts: &Facts) -> Vec<Finding> {
     let warning = |found: String, advice| finding(Level::Warning, what, found, advice);
     let (switched_off, failures) = match &facts.selftest {
         None => return Vec::new(),
-        Some(Outcome::Tested {
-            switched_off,
-            failures,
-        }) => (switched_off, failures),
+        Some(Outcome::Tested { switched_off, failures }) => (switched_off, failures),
         Some(Outcome::Unsupported) => {
-            return vec![warning(
-                "this engine has none".into(),
-                "install Pomona again, to update it",
-            )];
+            return vec![warning("this engine has none".into(), "install Pomona again, to update it")];
         }
         Some(Outcome::Inconclusive(why)) => {
             return vec![warning(
@@ -292,11 +265,7 @@ fn model_version(problem: &VersionProblem) -> Finding {
 
 fn backlog(facts: &Facts) -> Option<Finding> {
     let backlog = facts.listen_backlog.filter(|backlog| *backlog < BACKLOG_LOW)?;
-    let setting = if facts.macos {
-        "kern.ipc.somaxconn"
-    } else {
-        "net.core.somaxconn"
-    };
+    let setting = if facts.macos { "kern.ipc.somaxconn" } else { "net.core.somaxconn" };
     Some(finding(
         Level::Warning,
         "listen backlog",
@@ -307,9 +276,7 @@ fn backlog(facts: &Facts) -> Option<Finding> {
 
 /// Laptops may sleep; a rack machine that sleeps is missing when the next request comes.
 fn sleep(facts: &Facts) -> Option<Finding> {
-    let minutes = facts
-        .sleep_minutes
-        .filter(|minutes| *minutes > 0 && !facts.is_laptop)?;
+    let minutes = facts.sleep_minutes.filter(|minutes| *minutes > 0 && !facts.is_laptop)?;
     Some(finding(
         Level::Warning,
         "sleep",
@@ -350,12 +317,7 @@ fn place(facts: &Facts) -> Finding {
         let advice = format!(
             "`rm -r {folder}`; then run `pomona token create` on an operator's machine, and the line that it prints here"
         );
-        return finding(
-            Level::Bad,
-            what,
-            format!("its membership is damaged: {why}"),
-            advice,
-        );
+        return finding(Level::Bad, what, format!("its membership is damaged: {why}"), advice);
     }
     match (facts.node, facts.is_coordinator) {
         (Some(node), _) if facts.expired => finding(
@@ -394,12 +356,7 @@ fn services(facts: &Facts) -> Vec<Finding> {
             // Unlike `install-service`, it takes over from a process in the foreground.
             false => "`pomona up --service`",
         };
-        return vec![finding(
-            Level::Warning,
-            what,
-            "none: nothing starts with the machine",
-            advice,
-        )];
+        return vec![finding(Level::Warning, what, "none: nothing starts with the machine", advice)];
     }
     let of_path = |path: &PathBuf| {
         let shown = path.display();

@@ -15,10 +15,7 @@ pub(super) fn all(config: &Config, status: Option<&Status>) -> Vec<VersionProble
     // Without a status the call would only wait for the same coordinators again.
     let stored = status.and_then(|_| local::stored(config)).unwrap_or_default();
     for own in stored {
-        problems.extend(
-            own.taken_name
-                .map(|taken| VersionProblem::StaysLocal(own.model, taken)),
-        );
+        problems.extend(own.taken_name.map(|taken| VersionProblem::StaysLocal(own.model, taken)));
     }
     problems
 }
@@ -55,10 +52,7 @@ mod tests {
         let listed = model("m", 1, 1);
         let mut own = listed.record.clone();
         let name = own.name.clone();
-        let status = Status {
-            models: vec![listed],
-            ..Status::default()
-        };
+        let status = Status { models: vec![listed], ..Status::default() };
         let record_file = models.join("m/pomona.json");
         fs::create_dir(models.join("m")).unwrap();
         fs::write(&record_file, serde_json::to_vec(&own).unwrap()).unwrap();

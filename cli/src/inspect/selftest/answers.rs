@@ -25,10 +25,7 @@ pub(super) fn prompt(seed: usize, tokens: usize) -> String {
 /// The text of an answer, by the way that clients' requests take: log-probabilities would change it.
 pub(super) fn text(endpoint: &Endpoint, prompt: &str, class: Class) -> anyhow::Result<String> {
     let choice = ask(endpoint, request(prompt), class)?;
-    Ok(choice["message"]["content"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned())
+    Ok(choice["message"]["content"].as_str().unwrap_or_default().to_owned())
 }
 
 fn request(prompt: &str) -> Value {
@@ -59,28 +56,18 @@ impl Reference {
         let scored = choice["logprobs"]["content"].as_array().into_iter().flatten();
         let positions: Option<Vec<_>> = scored.map(candidates).collect();
         let positions = positions.context("the answer has log-probabilities that are not numbers")?;
-        ensure!(
-            positions.len() == TOKENS,
-            "the answer has {} tokens instead of {TOKENS}",
-            positions.len()
-        );
+        ensure!(positions.len() == TOKENS, "the answer has {} tokens instead of {TOKENS}", positions.len());
         Ok(Self { prompt, positions })
     }
 
     pub(super) fn text(&self) -> String {
-        self.positions
-            .iter()
-            .filter_map(|tokens| tokens.first())
-            .collect()
+        self.positions.iter().filter_map(|tokens| tokens.first()).collect()
     }
 
     /// The number of tokens in which an answer agrees, up to its end or a tie.
     pub(super) fn compare(&self, answer: &str) -> anyhow::Result<usize> {
         let (count, expected) = (answer.chars().count(), self.positions.len());
-        ensure!(
-            count == expected,
-            "the answer has {count} tokens instead of {expected}"
-        );
+        ensure!(count == expected, "the answer has {count} tokens instead of {expected}");
         for (at, (token, candidates)) in answer.chars().zip(&self.positions).enumerate() {
             ensure!(
                 candidates.contains(&token),
@@ -95,12 +82,7 @@ impl Reference {
 }
 
 fn candidates(scored: &Value) -> Option<Vec<char>> {
-    let read = |entry: &Value| {
-        Some((
-            entry["token"].as_str()?.chars().next()?,
-            entry["logprob"].as_f64()?,
-        ))
-    };
+    let read = |entry: &Value| Some((entry["token"].as_str()?.chars().next()?, entry["logprob"].as_f64()?));
     let (chosen, best) = read(scored)?;
     let top = scored["top_logprobs"].as_array()?.iter().filter_map(read);
     let ties = top.filter(|(token, logprob)| *token != chosen && best - logprob <= TIE);
@@ -127,19 +109,11 @@ mod tests {
             ],
         };
         assert_eq!(reference.text(), "abc");
-        for (answer, agreed) in [
-            ("abc", Some(3)),
-            ("ayQ", Some(1)),
-            ("xbc", None),
-            ("abz", None),
-            ("aQc", None),
-            ("ab", None),
-        ] {
+        for (answer, agreed) in
+            [("abc", Some(3)), ("ayQ", Some(1)), ("xbc", None), ("abz", None), ("aQc", None), ("ab", None)]
+        {
             assert_eq!(reference.compare(answer).ok(), agreed, "{answer}");
         }
-        assert_eq!(
-            candidates(&json!({ "token": "a", "logprob": null, "top_logprobs": [] })),
-            None
-        );
+        assert_eq!(candidates(&json!({ "token": "a", "logprob": null, "top_logprobs": [] })), None);
     }
 }

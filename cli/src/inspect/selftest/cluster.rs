@@ -60,10 +60,7 @@ impl Cluster {
              [engine]\nkv_budget_mib = 64\n[engine.background]\nwindow_ms = 10000\nmax_slots = {ROWS}\n"
         );
         fs::write(&file, &text)?;
-        let config = Config {
-            state: state.clone(),
-            ..Config::load(&text, &BTreeMap::new())?
-        };
+        let config = Config { state: state.clone(), ..Config::load(&text, &BTreeMap::new())? };
 
         let mut command = Command::new(pomona_api::own_program()?);
         let own = VARIABLES.iter().copied();
@@ -79,10 +76,7 @@ impl Cluster {
             .env("POMONA_ENGINE_PROGRAM", engine)
             .env("POMONA_PROBE_SCRIPT", readings)
             .env("POMONA_FIRST_MODEL", "none");
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(File::create(&log)?);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         let child = child.spawn().context("cannot start `pomona up`")?;
         Ok(Self { child, config, log })
     }
@@ -91,18 +85,12 @@ impl Cluster {
     pub(super) async fn ready(&mut self) -> anyhow::Result<()> {
         loop {
             if let Some(status) = self.child.try_wait()? {
-                bail!(
-                    "`pomona up` ended ({status}): {}",
-                    self.last_log_lines().pop().unwrap_or_default()
-                );
+                bail!("`pomona up` ended ({status}): {}", self.last_log_lines().pop().unwrap_or_default());
             }
             // The admin socket shows that the ports are this cluster's.
             if admin::is_running(&self.config) {
                 let endpoint = self.endpoint();
-                if tokio::task::spawn_blocking(move || endpoint.ready())
-                    .await?
-                    .is_ok()
-                {
+                if tokio::task::spawn_blocking(move || endpoint.ready()).await?.is_ok() {
                     return Ok(());
                 }
             }
@@ -132,8 +120,7 @@ impl Cluster {
 
     pub(super) fn engine_pid(&self) -> anyhow::Result<u32> {
         let pid = pomona_node::engine_pid(&self.config.state.join("node"));
-        pid.filter(|pid| pomona_probe::lives(*pid))
-            .context("no engine runs")
+        pid.filter(|pid| pomona_probe::lives(*pid)).context("no engine runs")
     }
 
     pub(super) fn last_log_lines(&self) -> Vec<String> {

@@ -41,10 +41,9 @@ pub(super) async fn steps(program: Option<PathBuf>, kind: &EngineKind) -> ([Step
         let note = |progress| partial.borrow_mut().note(progress);
         let finding = match engine_check::selftest(&program, Form::Full, timeout, note).await {
             Ok(result) => Ok(judge(&result)),
-            Err(fault @ EngineFault::Timeout(_)) => partial
-                .borrow()
-                .judge(timeout, info.compiles_slowly())
-                .ok_or(fault),
+            Err(fault @ EngineFault::Timeout(_)) => {
+                partial.borrow().judge(timeout, info.compiles_slowly()).ok_or(fault)
+            }
             Err(fault) => Err(fault),
         };
         finding.map_err(anyhow::Error::from)
@@ -108,11 +107,7 @@ impl Partial {
         };
         let mut finding = judge(result);
         if finding.verdict == Verdict::Passed {
-            finding.verdict = if compiles_slowly {
-                Verdict::Skipped
-            } else {
-                Verdict::Failed
-            };
+            finding.verdict = if compiles_slowly { Verdict::Skipped } else { Verdict::Failed };
         }
         finding.found = format!(
             "{}\n{} more were not checked within {timeout:?}: {}\nit ended in {running}\n→ {advice}",
@@ -133,14 +128,9 @@ fn judge(result: &EngineSelftest) -> Finding {
     let failed = Vec::from_iter(result.checks.iter().filter(|check| !check.passed));
     let (count, device, mlx) = (result.checks.len(), &result.device, &result.mlx_version);
     let finding = if failed.is_empty() && count > 0 {
-        Finding::passed(format!(
-            "{count} checks agree with their references on {device}, MLX {mlx}"
-        ))
+        Finding::passed(format!("{count} checks agree with their references on {device}, MLX {mlx}"))
     } else {
-        let mut lines = vec![format!(
-            "{} of {count} checks differ on {device}, MLX {mlx}",
-            failed.len()
-        )];
+        let mut lines = vec![format!("{} of {count} checks differ on {device}, MLX {mlx}", failed.len())];
         lines.extend(failed.iter().take(SHOWN_FAILURES).map(ToString::to_string));
         lines.extend(advice(&result.wrong_paths(), result.failures().count()));
         Finding::failed(lines.join("\n"))
@@ -152,9 +142,7 @@ fn advice(wrong_paths: &BTreeSet<FastPath>, failures: usize) -> Vec<String> {
     let mut lines = Vec::new();
     if !wrong_paths.is_empty() {
         let value = disable_value(wrong_paths);
-        lines.push(format!(
-            "→ {DISABLE_VARIABLE}={value} switches the wrong fast paths off"
-        ));
+        lines.push(format!("→ {DISABLE_VARIABLE}={value} switches the wrong fast paths off"));
     }
     if failures > 0 {
         lines.push(format!(
@@ -239,19 +227,11 @@ mod tests {
         assert_eq!(slow.progress(), "1 of 3 checks are done, now product/4 bits");
         let finding = slow.judge(timeout, true).unwrap();
         assert_eq!(finding.verdict, Verdict::Skipped);
-        assert!(
-            finding
-                .found
-                .contains("2 more were not checked within 180s: product (2)"),
-            "{finding:?}"
-        );
+        assert!(finding.found.contains("2 more were not checked within 180s: product (2)"), "{finding:?}");
         assert_eq!(finding.details["unchecked"], json!({ "product": 2 }));
 
         assert_eq!(slow.judge(timeout, false).unwrap().verdict, Verdict::Failed);
-        assert_eq!(
-            partial(&[2.0]).judge(timeout, true).unwrap().verdict,
-            Verdict::Failed
-        );
+        assert_eq!(partial(&[2.0]).judge(timeout, true).unwrap().verdict, Verdict::Failed);
         assert_eq!(partial(&[]).judge(timeout, true), None);
     }
 

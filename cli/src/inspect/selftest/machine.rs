@@ -37,10 +37,7 @@ pub(super) async fn system(engine: Option<PathBuf>) -> anyhow::Result<Finding> {
         )),
         None => {
             let memory = memory.map_or_else(|| "memory unknown".into(), |bytes| format::gib(bytes as f64));
-            Finding::passed(format!(
-                "Pomona {}, {chip}, {memory}, {os}",
-                env!("CARGO_PKG_VERSION")
-            ))
+            Finding::passed(format!("Pomona {}, {chip}, {memory}, {os}", env!("CARGO_PKG_VERSION")))
         }
     };
     Ok(finding.with(json!({

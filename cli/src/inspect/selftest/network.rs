@@ -24,9 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn loopback(folder: &Path) -> anyhow::Result<Finding> {
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let socket = UdpSocket::bind(any_port)
-        .await
-        .context("cannot open a UDP port")?;
+    let socket = UdpSocket::bind(any_port).await.context("cannot open a UDP port")?;
     probe_send(socket.local_addr()?)?;
     socket.recv(&mut [0; 64]).await?;
 
@@ -60,18 +58,13 @@ pub(super) async fn loopback(folder: &Path) -> anyhow::Result<Finding> {
 pub(super) async fn coordinators(config: &Config) -> anyhow::Result<Finding> {
     let membership = belonging(config)?;
     if membership.as_ref().is_some_and(|own| own.dial_back.is_some()) {
-        return Ok(Finding::skipped(
-            "coordinators dial this machine: `pomona doctor` checks that",
-        ));
+        return Ok(Finding::skipped("coordinators dial this machine: `pomona doctor` checks that"));
     }
     let addresses = match &membership {
         Some(membership) => membership.coordinators.clone(),
-        None => BTreeSet::from_iter(
-            resolve(&config.coordinators, LOOKUP_TIMEOUT)
-                .into_iter()
-                .flatten()
-                .flatten(),
-        ),
+        None => {
+            BTreeSet::from_iter(resolve(&config.coordinators, LOOKUP_TIMEOUT).into_iter().flatten().flatten())
+        }
     };
     if addresses.is_empty() {
         return Ok(Finding::skipped("this machine knows of no remote coordinator"));
@@ -110,9 +103,9 @@ async fn reach(membership: Option<&ClusterMembership>, address: SocketAddr) -> F
 fn unreached(address: SocketAddr, error: &LinkError) -> Finding {
     match error {
         LinkError::Send(error) => refused(error),
-        LinkError::NoAnswer(_) | LinkError::Deadline(_) => Finding::skipped(format!(
-            "{address} does not answer: it is off, or on another network"
-        )),
+        LinkError::NoAnswer(_) | LinkError::Deadline(_) => {
+            Finding::skipped(format!("{address} does not answer: it is off, or on another network"))
+        }
         _ => Finding::failed(format!("{address} is unreachable: {error}")),
     }
 }
@@ -131,9 +124,7 @@ pub(super) async fn mdns(config: &Config) -> anyhow::Result<Finding> {
     }
     let seen = tokio::task::spawn_blocking(move || doctor::sightings(cluster)).await?;
     let count = seen.context("discovery does not start")?.len();
-    Ok(Finding::passed(format!(
-        "multicast is sent; coordinators seen: {count}"
-    )))
+    Ok(Finding::passed(format!("multicast is sent; coordinators seen: {count}")))
 }
 
 /// A machine that is offline passes the self-test.

@@ -44,11 +44,7 @@ impl Finding {
     }
 
     fn new(verdict: Verdict, found: String) -> Self {
-        Self {
-            verdict,
-            found,
-            details: Value::Null,
-        }
+        Self { verdict, found, details: Value::Null }
     }
 
     pub(super) fn with(self, details: Value) -> Self {
@@ -67,11 +63,7 @@ pub(super) struct Step {
 impl Step {
     /// A step that did not run.
     pub(super) fn of(name: &str, finding: Finding) -> Self {
-        Self {
-            name: name.to_owned(),
-            elapsed_ms: 0,
-            finding,
-        }
+        Self { name: name.to_owned(), elapsed_ms: 0, finding }
     }
 
     /// Runs a step; an error or a timeout fails it.
@@ -102,10 +94,7 @@ impl Step {
             Ok(Err(error)) => Finding::failed(format!("{error:#}")),
             Err(_) => Finding::failed(format!("no result within {timeout:?}")),
         };
-        Self {
-            elapsed_ms: began.elapsed().as_millis() as u64,
-            ..Self::of(name, finding)
-        }
+        Self { elapsed_ms: began.elapsed().as_millis() as u64, ..Self::of(name, finding) }
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -171,13 +160,8 @@ mod tests {
     async fn errors_and_timeouts_fail_the_report_and_skips_do_not() {
         let skipped = Step::of("skips", Finding::skipped("no network"));
         assert!(Report::new(vec![skipped.clone()], Duration::ZERO).passed);
-        let hangs = Step::within(
-            "hangs",
-            Duration::from_millis(1),
-            String::new,
-            std::future::pending(),
-        )
-        .await;
+        let hangs =
+            Step::within("hangs", Duration::from_millis(1), String::new, std::future::pending()).await;
         let errs = Step::run("errs", async { Err(anyhow::anyhow!("broken")) }).await;
         let report = Report::new(vec![skipped, hangs, errs], Duration::ZERO);
         assert!(!report.passed);

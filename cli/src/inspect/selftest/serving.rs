@@ -25,9 +25,7 @@ pub(super) async fn steps(engine: Option<&Path>, folder: &Path) -> Vec<Step> {
     if let Some(engine) = engine {
         let start = async {
             cluster.insert(Cluster::start(engine, folder)?).ready().await?;
-            Ok(Finding::passed(
-                "coordinator, node and engine serve a tiny random model",
-            ))
+            Ok(Finding::passed("coordinator, node and engine serve a tiny random model"))
         };
         steps.push(Step::run(STEPS[0], start).await);
     }
@@ -48,11 +46,7 @@ pub(super) async fn steps(engine: Option<&Path>, folder: &Path) -> Vec<Step> {
             failed.finding.details = json!({ "log": cluster.last_log_lines() });
         }
     }
-    let why = if steps.is_empty() {
-        NO_ENGINE
-    } else {
-        "the step before did not pass"
-    };
+    let why = if steps.is_empty() { NO_ENGINE } else { "the step before did not pass" };
     let rest = STEPS.into_iter().skip(steps.len());
     steps.extend(rest.map(|name| Step::of(name, Finding::skipped(why))));
     steps
@@ -67,9 +61,7 @@ async fn chat(cluster: &Cluster, references: &mut Vec<Reference>) -> anyhow::Res
     }
     let count = BTreeSet::from_iter(references.iter().map(Reference::text)).len();
     ensure!(count == references.len(), "different prompts get the same answer");
-    Ok(Finding::passed(format!(
-        "{count} prompts get {count} different answers"
-    )))
+    Ok(Finding::passed(format!("{count} prompts get {count} different answers")))
 }
 
 async fn kill(cluster: &Cluster, reference: &Reference) -> anyhow::Result<Finding> {
@@ -79,9 +71,7 @@ async fn kill(cluster: &Cluster, reference: &Reference) -> anyhow::Result<Findin
     let answer = spawn_blocking(move || answers::text(&endpoint, &prompt, Class::Interactive)).await??;
     reference.compare(&answer)?;
     ensure!(cluster.engine_pid()? != killed, "the engine was not replaced");
-    Ok(Finding::passed(
-        "a request waits for the new one, and gets the same answer",
-    ))
+    Ok(Finding::passed("a request waits for the new one, and gets the same answer"))
 }
 
 async fn batch(cluster: &Cluster, references: &[Reference]) -> anyhow::Result<Finding> {
@@ -94,11 +84,7 @@ async fn batch(cluster: &Cluster, references: &[Reference]) -> anyhow::Result<Fi
             reference.compare(&answer).with_context(|| format!("row {row}"))
         });
     }
-    let agreed = requests
-        .join_all()
-        .await
-        .into_iter()
-        .sum::<anyhow::Result<usize>>()?;
+    let agreed = requests.join_all().await.into_iter().sum::<anyhow::Result<usize>>()?;
     let after = cluster.background_report(before.finished + ROWS as u64).await?;
     Ok(batch_finding(&before, &after, agreed))
 }

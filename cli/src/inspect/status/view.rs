@@ -26,11 +26,7 @@ impl View {
             }
             Err(error) => return Err(error),
         };
-        Ok(Self {
-            status: reply.value,
-            json: reply.json,
-            unreachable,
-        })
+        Ok(Self { status: reply.value, json: reply.json, unreachable })
     }
 
     /// Fails without the cluster: scripts must not take one machine's JSON for the cluster's.
@@ -44,9 +40,7 @@ impl View {
     /// Says below a listing that it is this machine's only.
     pub(crate) fn note_unreachable(&self) {
         if let Some(why) = &self.unreachable {
-            tables::say(&format!(
-                "The cluster is unreachable, so this is what this machine knows: {why}"
-            ));
+            tables::say(&format!("The cluster is unreachable, so this is what this machine knows: {why}"));
         }
     }
 }

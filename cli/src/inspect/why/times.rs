@@ -24,10 +24,7 @@ impl TurnTimes {
     pub(super) fn new(turn: LatestTurn, status: &Status, own: &NodeStatus) -> Self {
         let is_target = |node: &&NodeStatus| node.id != own.id && node.role != MachineRole::Laptop;
         let times = status.nodes.iter().filter(is_target).filter_map(|node| {
-            Some(Elsewhere {
-                ms: turn.ms_at(node.model_speeds.get(&turn.model)?)?,
-                name: node.name.clone(),
-            })
+            Some(Elsewhere { ms: turn.ms_at(node.model_speeds.get(&turn.model)?)?, name: node.name.clone() })
         });
         let elsewhere = times.min_by_key(|elsewhere| elsewhere.ms);
         Self { turn, elsewhere }
@@ -37,10 +34,7 @@ impl TurnTimes {
         let turn = &self.turn;
         let elsewhere = match &self.elsewhere {
             Some(Elsewhere { name, ms }) => {
-                format!(
-                    " and {} on {name}, if that is idle and has the same cache",
-                    seconds(*ms)
-                )
+                format!(" and {} on {name}, if that is idle and has the same cache", seconds(*ms))
             }
             None => "; no rack machine has measured the model".to_owned(),
         };
@@ -52,15 +46,8 @@ impl TurnTimes {
         );
         let bound = turn.within_ms.map(|ms| {
             // A slowdown is at least 1.
-            let setting = if ms < turn.here_ms {
-                "prefer_faster"
-            } else {
-                "max_slowdown"
-            };
-            format!(
-                "With `node.{setting}`, it leaves only for a machine that needs at most {}.",
-                seconds(ms)
-            )
+            let setting = if ms < turn.here_ms { "prefer_faster" } else { "max_slowdown" };
+            format!("With `node.{setting}`, it leaves only for a machine that needs at most {}.", seconds(ms))
         });
         [times].into_iter().chain(bound).collect()
     }
@@ -99,10 +86,7 @@ mod tests {
             here_ms: 6000,
             within_ms,
         };
-        let status = Status {
-            nodes,
-            ..Status::default()
-        };
+        let status = Status { nodes, ..Status::default() };
         TurnTimes::new(turn, &status, &status.nodes[0]).lines().join("\n")
     }
 
@@ -122,9 +106,6 @@ mod tests {
         );
         assert!(explained(nodes.clone(), Some(3000)).contains("`node.prefer_faster`"));
         let alone = explained(nodes[..2].to_vec(), None);
-        assert!(
-            alone.ends_with("6.0 s here; no rack machine has measured the model."),
-            "{alone}"
-        );
+        assert!(alone.ends_with("6.0 s here; no rack machine has measured the model."), "{alone}");
     }
 }

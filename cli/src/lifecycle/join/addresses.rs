@@ -82,10 +82,7 @@ fn resolved(given: &[HostPort]) -> anyhow::Result<Vec<(SocketAddr, Option<HostPo
         }
     }
     if addresses.is_empty() {
-        bail!(
-            "{}: check the name, and this machine's network and VPN",
-            failures.join("; ")
-        );
+        bail!("{}: check the name, and this machine's network and VPN", failures.join("; "));
     }
     Ok(addresses)
 }
@@ -122,10 +119,7 @@ mod tests {
             ("203.0.113.7:9000", "forwards UDP port 9000", true),
         ] {
             let text = advice(address.parse().unwrap());
-            assert!(
-                text.contains("pomona listen") && text.contains(expected),
-                "{text}"
-            );
+            assert!(text.contains("pomona listen") && text.contains(expected), "{text}");
             for way in ["node add", "--dial", "VPN"] {
                 assert_eq!(text.contains(way), names_dialling, "{text}");
             }

@@ -99,11 +99,7 @@ fn candidates<'a>(
         is_chat(model) && store::fits(model.weight_bytes, memory) && Some(suits_agents(model)) > best_stored
     }));
     found.sort_by_key(|model| {
-        std::cmp::Reverse((
-            suits_agents(model),
-            loaded.contains(&model.name),
-            model.weight_bytes,
-        ))
+        std::cmp::Reverse((suits_agents(model), loaded.contains(&model.name), model.weight_bytes))
     });
     found.truncate(MAX_CANDIDATES);
     found
@@ -115,9 +111,7 @@ fn is_interactive() -> bool {
         return false;
     }
     let pid = std::process::id().to_string();
-    let groups = std::process::Command::new("ps")
-        .args(["-o", "pgid=", "-o", "tpgid=", "-p", &pid])
-        .output();
+    let groups = std::process::Command::new("ps").args(["-o", "pgid=", "-o", "tpgid=", "-p", &pid]).output();
     groups.is_ok_and(|groups| {
         let groups = String::from_utf8_lossy(&groups.stdout);
         matches!(Vec::from_iter(groups.split_whitespace())[..], [own, foreground] if own == foreground)
@@ -152,12 +146,7 @@ mod tests {
 
     #[test]
     fn a_laptop_is_offered_the_best_model_that_fits_unless_it_has_as_good_a_one() {
-        let catalogue = [
-            model("tiny", 1),
-            model("small", 3),
-            model("medium", 6),
-            model("large", 20),
-        ];
+        let catalogue = [model("tiny", 1), model("small", 3), model("medium", 6), model("large", 20)];
         let offered = |loaded: &str, stored: &[ModelRecord]| {
             let found = candidates(&catalogue, &[loaded.parse().unwrap()], stored, 16 << 30);
             Vec::from_iter(found.into_iter().map(|model| model.name.to_string()))

@@ -58,24 +58,17 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
     // It outlasts a failure, because a used token admits only the same key again.
     let state = config.state.join(format!("joining-{}", token.cluster()));
     create_private(&state).with_context(|| format!("cannot create {}", state.display()))?;
-    Ok(Config {
-        state,
-        ..config.clone()
-    })
+    Ok(Config { state, ..config.clone() })
 }
 
 /// Stops the old cluster, moves it aside, and puts the new membership from `staged` in its place.
 pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
-    let aside = config
-        .state
-        .join(format!("former-cluster-{}", pomona_clocks::wall_s()));
+    let aside = config.state.join(format!("former-cluster-{}", pomona_clocks::wall_s()));
     let swapped = stop(config).and_then(|()| Ok(swap(&config.state, staged, &aside)?));
     swapped.context("joined, but this machine still has its own cluster: run this line again")?;
     let _ = fs::remove_dir_all(staged);
     if let Err(error) = pomona_node::disk_cache::clear(config) {
-        tables::inform(&format!(
-            "The disk cache was not emptied ({error}): run `pomona cache clear`."
-        ));
+        tables::inform(&format!("The disk cache was not emptied ({error}): run `pomona cache clear`."));
     }
     tables::inform(&format!(
         "This machine keeps its models. Its former cluster is in {}: its API keys, aliases, placement, batch jobs and \
@@ -93,10 +86,7 @@ fn stop(config: &Config) -> anyhow::Result<()> {
     }
     process::stop(config, "node")?;
     process::stop(config, "coordinator")?;
-    ensure!(
-        !admin::is_running(config),
-        "an older version of Pomona is running here: stop it with Ctrl-C"
-    );
+    ensure!(!admin::is_running(config), "an older version of Pomona is running here: stop it with Ctrl-C");
     Ok(())
 }
 
@@ -117,33 +107,20 @@ fn other_members(config: &Config) -> anyhow::Result<Vec<String>> {
         let status = admin::status(config)?;
         let others = status.coordinators.into_iter().filter(|other| !other.this);
         (
-            status
-                .nodes
-                .into_iter()
-                .map(|node| (node.id, node.name))
-                .collect(),
+            status.nodes.into_iter().map(|node| (node.id, node.name)).collect(),
             others.map(|other| other.name).collect(),
         )
     } else {
         let (number, state) = pomona_coordinator::stored_state(config)?;
-        let others = state
-            .coordinators
-            .into_iter()
-            .filter(|(other, _)| *other != number);
+        let others = state.coordinators.into_iter().filter(|(other, _)| *other != number);
         (
-            state
-                .nodes
-                .into_iter()
-                .map(|(id, node)| (id, node.name))
-                .collect(),
+            state.nodes.into_iter().map(|(id, node)| (id, node.name)).collect(),
             others.map(|(_, other)| other.name).collect(),
         )
     };
     let own = own_node(config).unwrap_or_default();
     let nodes = nodes.into_iter().filter(|(id, _)| id.to_string() != own);
-    let coordinators = coordinators
-        .into_iter()
-        .map(|name| format!("the coordinator {name}"));
+    let coordinators = coordinators.into_iter().map(|name| format!("the coordinator {name}"));
     Ok(nodes.map(|(_, name)| name).chain(coordinators).collect())
 }
 
@@ -160,11 +137,7 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
     old.extend(folders.filter(|folder| state.join(folder).exists()));
     let mut new = entries(staged, "node")?;
     new.retain(|entry| !is_kept(entry));
-    new.extend(
-        entries(staged, "")?
-            .into_iter()
-            .filter(|entry| !entry.ends_with("node")),
-    );
+    new.extend(entries(staged, "")?.into_iter().filter(|entry| !entry.ends_with("node")));
 
     create_private(&aside.join("node"))?;
     create_private(&state.join("node"))?;
@@ -177,18 +150,10 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
             for (from, to) in moves[..done].iter().rev() {
                 durable::rename(to, from)?;
             }
-            return Err(io::Error::other(format!(
-                "cannot move {}: {error}",
-                from.display()
-            )));
+            return Err(io::Error::other(format!("cannot move {}: {error}", from.display())));
         }
     }
-    let folders = [
-        aside.join("node"),
-        aside.to_owned(),
-        state.join("node"),
-        state.to_owned(),
-    ];
+    let folders = [aside.join("node"), aside.to_owned(), state.join("node"), state.to_owned()];
     folders.iter().try_for_each(|folder| durable::sync(folder))
 }
 
@@ -196,9 +161,7 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
 fn entries(root: &Path, folder: &str) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(root.join(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed?
-            .map(|entry| entry.map(|entry| Path::new(folder).join(entry.file_name())))
-            .collect(),
+        listed => listed?.map(|entry| entry.map(|entry| Path::new(folder).join(entry.file_name()))).collect(),
     }
 }
 
@@ -210,12 +173,8 @@ fn create_private(folder: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    const OLD: [&str; 4] = [
-        "state/cluster/ca.key",
-        "state/node/id",
-        "state/node/keys",
-        "state/node/models/m",
-    ];
+    const OLD: [&str; 4] =
+        ["state/cluster/ca.key", "state/node/id", "state/node/keys", "state/node/models/m"];
 
     /// Files that contain their own first path, and the outcome of a swap.
     fn swapped(further: &[&str]) -> (tempfile::TempDir, io::Result<()>) {
@@ -236,10 +195,7 @@ mod tests {
         let read = |name: &str| fs::read_to_string(root.path().join(name)).ok();
         assert_eq!(read("state/node/id").as_deref(), Some("staged/node/id"));
         assert!(read("state/node/models/m").is_some() && read("aside/cluster/ca.key").is_some());
-        assert_eq!(
-            (read("state/node/keys"), read("state/cluster/ca.key")),
-            (None, None)
-        );
+        assert_eq!((read("state/node/keys"), read("state/cluster/ca.key")), (None, None));
     }
 
     #[test]

@@ -21,10 +21,7 @@ pub(super) async fn watch(state: &Path) {
     loop {
         let by_s = pomona_clocks::jump().map(|jump| jump.by_s);
         if by_s.is_some() && logged_s.is_none() {
-            tracing::warn!(
-                seconds = by_s,
-                "the clock jumped: deletions wait until its new time has lasted"
-            );
+            tracing::warn!(seconds = by_s, "the clock jumped: deletions wait until its new time has lasted");
         }
         logged_s = by_s;
         let record = pomona_clocks::record_jumps();

@@ -118,22 +118,13 @@ fn loaded_models(config: &Config) -> BTreeSet<ModelName> {
     let status = status.or_else(|| Some(admin::own_status(config)?.value));
     let own = own_node(config).unwrap_or_default();
     let mut nodes = status.iter().flat_map(|status| &status.nodes);
-    let engine = nodes
-        .find(|node| node.id.to_string() == own)
-        .and_then(|node| node.engine());
-    engine
-        .iter()
-        .flat_map(|engine| engine.models.keys().cloned())
-        .collect()
+    let engine = nodes.find(|node| node.id.to_string() == own).and_then(|node| node.engine());
+    engine.iter().flat_map(|engine| engine.models.keys().cloned()).collect()
 }
 
 fn store_tiny_model(models: &Path) -> anyhow::Result<ModelRecord> {
     let source = models.with_file_name(TINY_MODEL);
     selftest::model::write(&source)?;
-    let puller = Puller {
-        models: models.to_owned(),
-        engine: None,
-        served: Served::default(),
-    };
+    let puller = Puller { models: models.to_owned(), engine: None, served: Served::default() };
     Ok(puller.import(&TINY_MODEL.parse()?, &source, &mut |_| {})?)
 }

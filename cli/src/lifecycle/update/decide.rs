@@ -34,10 +34,7 @@ pub(super) fn missing_for_majority(coordinators: &[CoordinatorStatus]) -> Option
 pub(super) fn may_drain(status: Option<&Status>, node: &str) -> Result<Availability, &'static str> {
     let status = status.filter(|status| status.raft.leader.is_some());
     let status = status.ok_or("no coordinator can move its work")?;
-    let own = status
-        .nodes
-        .iter()
-        .find(|one| one.id.to_string() == node && one.connected);
+    let own = status.nodes.iter().find(|one| one.id.to_string() == node && one.connected);
     let own = own.ok_or("its node is not connected")?;
     if own.availability.is_draining() {
         return Err("it is drained already, and stays so");
@@ -52,9 +49,7 @@ pub(super) fn may_drain(status: Option<&Status>, node: &str) -> Result<Availabil
 }
 
 pub(super) fn is_downgrade(installed: Option<u8>, staged: Option<u8>) -> bool {
-    installed
-        .zip(staged)
-        .is_some_and(|(installed, staged)| staged < installed)
+    installed.zip(staged).is_some_and(|(installed, staged)| staged < installed)
 }
 
 /// The stored versions of the releases that cannot be asked for theirs.
@@ -70,10 +65,7 @@ pub(super) fn stored_by_release(version: &str) -> Option<u8> {
 /// Judges by the file's name. A renamed archive is judged by whether its programs run.
 pub(super) fn is_for_another_platform(name: &str, own: &str) -> bool {
     let platforms = ["macos-aarch64", "linux-x86_64", "linux-aarch64"];
-    name != own
-        && platforms
-            .iter()
-            .any(|platform| name == format!("pomona-{platform}.tar.gz"))
+    name != own && platforms.iter().any(|platform| name == format!("pomona-{platform}.tar.gz"))
 }
 
 #[cfg(test)]
@@ -87,10 +79,7 @@ mod tests {
     #[test]
     fn state_is_rolled_back_only_before_a_vote_or_an_entry() {
         let at = |term, voted_for, index| {
-            Some(LogPosition {
-                vote: Some((term, Some(voted_for))),
-                last: Some((4, index)),
-            })
+            Some(LogPosition { vote: Some((term, Some(voted_for))), last: Some((4, index)) })
         };
         for (same_bytes, saved, present, expected) in [
             (false, at(4, 1, 9), at(4, 1, 9), true),
@@ -102,11 +91,7 @@ mod tests {
             (false, None, None, false),
             (true, None, None, true),
         ] {
-            let logs = Logs {
-                same_bytes,
-                saved,
-                present,
-            };
+            let logs = Logs { same_bytes, saved, present };
             assert_eq!(may_roll_back(logs), expected, "{logs:?}");
         }
     }
@@ -157,11 +142,8 @@ mod tests {
             (open, node(2, true, draining), false, None),
             (open, node(2, false, open), true, Some(open)),
         ] {
-            let mut status = Status {
-                nodes: vec![node(1, true, availability), other],
-                restricted,
-                ..Status::default()
-            };
+            let mut status =
+                Status { nodes: vec![node(1, true, availability), other], restricted, ..Status::default() };
             assert!(may_drain(Some(&status), &own).is_err(), "no leader");
             status.raft.leader = Some(1);
             assert_eq!(may_drain(Some(&status), &own).ok(), expected);

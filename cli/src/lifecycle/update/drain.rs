@@ -34,28 +34,18 @@ impl Drain {
         let node = own_node(config).ok()?;
         let skip = |why: &&str| tables::inform(&format!("This machine is not drained first: {why}."));
         let before = decide::may_drain(status, &node).inspect_err(skip).ok()?;
-        Some(Self {
-            node,
-            was_cordoned: before == Availability::Cordoned,
-            recorded: None,
-        })
+        Some(Self { node, was_cordoned: before == Availability::Cordoned, recorded: None })
     }
 
     pub(super) fn begin(&mut self, config: &Config, within_s: u64) -> anyhow::Result<()> {
         self.set(config, &AvailabilityChange::Draining { within_s })?;
-        self.recorded = self
-            .availability(config)
-            .ok()
-            .flatten()
-            .filter(|now| now.is_draining());
+        self.recorded = self.availability(config).ok().flatten().filter(|now| now.is_draining());
         Ok(())
     }
 
     /// Last copies are not waited for: they stay on this disk.
     pub(super) fn wait(&self, config: &Config, within_s: u64) {
-        tables::inform(&format!(
-            "Draining, for up to {within_s} s: answers move to other machines."
-        ));
+        tables::inform(&format!("Draining, for up to {within_s} s: answers move to other machines."));
         wait_until(Duration::from_secs(within_s) + GRACE, || {
             let held = last_copies::holdings(config, &self.node).ok();
             held.is_none_or(|(held, _)| held.models.is_empty())

@@ -29,10 +29,7 @@ impl Installation {
     /// As [`Self::at`], for a prefix that the user named.
     pub(crate) fn given(prefix: &Path) -> anyhow::Result<Self> {
         Self::at(prefix).with_context(|| {
-            format!(
-                "install.sh has installed nothing in {}: check --prefix",
-                prefix.display()
-            )
+            format!("install.sh has installed nothing in {}: check --prefix", prefix.display())
         })
     }
 
@@ -62,9 +59,7 @@ impl Installation {
 
     /// The tree that an update is about to install.
     pub(crate) fn staged(&self) -> Self {
-        Self {
-            prefix: self.work().join("new"),
-        }
+        Self { prefix: self.work().join("new") }
     }
 
     /// The tree that an update has replaced.
@@ -211,12 +206,6 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let installation = staged_update(folder.path());
         let _first = installation.lock().unwrap();
-        assert!(
-            installation
-                .lock()
-                .unwrap_err()
-                .to_string()
-                .contains("another update")
-        );
+        assert!(installation.lock().unwrap_err().to_string().contains("another update"));
     }
 }

@@ -43,9 +43,7 @@ pub(super) fn find(state: &Path, package: &Path) -> Option<PathBuf> {
 /// A line for each kept folder, with the command that returns to it.
 pub(super) fn advice(state: &Path) -> String {
     let line = |kept: PathBuf| {
-        let version = package::version(&Installation {
-            prefix: kept.join(PROGRAMS),
-        });
+        let version = package::version(&Installation { prefix: kept.join(PROGRAMS) });
         let quoted = kept.to_string_lossy().replace('\'', "'\\''");
         format!("\nTo go back to {version} and its state: pomona update '{quoted}'")
     };
@@ -69,15 +67,8 @@ fn all(state: &Path) -> Vec<PathBuf> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with(SAVED) && path.join(PROGRAMS).is_dir()
     };
-    let entries = fs::canonicalize(state)
-        .and_then(fs::read_dir)
-        .into_iter()
-        .flatten();
-    let mut folders: Vec<PathBuf> = entries
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(is_kept)
-        .collect();
+    let entries = fs::canonicalize(state).and_then(fs::read_dir).into_iter().flatten();
+    let mut folders: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_kept).collect();
     folders.sort();
     folders
 }

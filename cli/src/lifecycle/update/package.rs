@@ -31,9 +31,7 @@ pub(super) fn stage(package: &Path, installation: &Installation) -> anyhow::Resu
         false => local_folder(&absolute(package), &installation.work())?,
     };
     let mut script = Command::new("sh");
-    script
-        .args(["-c", INSTALL_SCRIPT, "install.sh", "--from"])
-        .arg(from);
+    script.args(["-c", INSTALL_SCRIPT, "install.sh", "--from"]).arg(from);
     script.arg("--prefix").arg(installation.staged().prefix);
     output(&mut script, STAGE_TIMEOUT)?;
     Ok(())
@@ -43,10 +41,7 @@ pub(super) fn stage(package: &Path, installation: &Installation) -> anyhow::Resu
 fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
     let own = format!("pomona-{OS}-{ARCH}.tar.gz");
     let (shown, name) = (package.display(), package.file_name().unwrap_or_default());
-    ensure!(
-        package.exists(),
-        "there is no {shown}: give an archive, or the folder that has it"
-    );
+    ensure!(package.exists(), "there is no {shown}: give an archive, or the folder that has it");
     ensure!(
         package.extension().is_none_or(|extension| extension != "deb"),
         "{shown} is for apt, so nothing was changed: give {own}, or install it with `sudo apt install`"
@@ -85,10 +80,7 @@ pub(super) fn has_same_programs(one: &Installation, other: &Installation) -> boo
 
 /// As `pomona --version` prints it.
 pub(super) fn version(installation: &Installation) -> String {
-    let printed = output(
-        Command::new(installation.pomona()).arg("--version"),
-        QUERY_TIMEOUT,
-    );
+    let printed = output(Command::new(installation.pomona()).arg("--version"), QUERY_TIMEOUT);
     printed.unwrap_or_else(|_| "an unknown version".to_owned())
 }
 
@@ -103,10 +95,7 @@ pub(super) fn stored_version(installation: &Installation) -> Option<u8> {
 /// Returns what a command prints, or fails with its errors.
 pub(super) fn output(command: &mut Command, within: Duration) -> anyhow::Result<String> {
     let (out, errors) = (tempfile::tempfile()?, tempfile::tempfile()?);
-    command
-        .stdin(Stdio::null())
-        .stdout(out.try_clone()?)
-        .stderr(errors.try_clone()?);
+    command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(errors.try_clone()?);
     let mut child = command.spawn().context("cannot start a check of the package")?;
     if !wait_until(within, || !matches!(child.try_wait(), Ok(None))) {
         child.kill()?;

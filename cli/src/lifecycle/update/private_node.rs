@@ -31,12 +31,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The user's settings that concern the network.
 const DROPPED_TABLES: [&str; 3] = ["tls", "discovery", "security"];
-const DROPPED_VARIABLES: [&str; 4] = [
-    "POMONA_COORDINATORS",
-    "POMONA_TLS_CERTIFICATE",
-    "POMONA_TLS_KEY",
-    "POMONA_TLS_ISSUER",
-];
+const DROPPED_VARIABLES: [&str; 4] =
+    ["POMONA_COORDINATORS", "POMONA_TLS_CERTIFICATE", "POMONA_TLS_KEY", "POMONA_TLS_ISSUER"];
 const OWN_VARIABLES: [(&str, &str); 6] = [
     ("POMONA_NODE_QUIC", "127.0.0.1:0"),
     ("POMONA_MDNS", "false"),
@@ -55,10 +51,7 @@ pub(super) struct PrivateNode<'a> {
 pub(super) fn remove_leftover(config: &Config, installation: &Installation) -> anyhow::Result<()> {
     let link = installation.work().join(LINK);
     if let Ok(state) = fs::read_link(&link) {
-        let config = Config {
-            state,
-            ..config.clone()
-        };
+        let config = Config { state, ..config.clone() };
         process::stop(&config, "node")?;
         let _ = fs::remove_dir_all(config.state);
         fs::remove_file(link)?;
@@ -117,19 +110,12 @@ impl<'a> PrivateNode<'a> {
         }
         command.envs(OWN_VARIABLES).env("POMONA_STATE", state);
         command.env("POMONA_CONFIG", state.join(FILE_NAME));
-        let engine = config
-            .engine_program
-            .as_ref()
-            .and_then(|path| path.canonicalize().ok());
+        let engine = config.engine_program.as_ref().and_then(|path| path.canonicalize().ok());
         if engine.is_some_and(|engine| engine.starts_with(self.installation.programs())) {
             command.env("POMONA_ENGINE_PROGRAM", programs.programs().join("pomona-engine"));
         }
         let log = File::create(state.join(LOG))?;
-        command
-            .arg("node")
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
+        command.arg("node").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(command)
     }
 
@@ -143,10 +129,7 @@ impl<'a> PrivateNode<'a> {
         let client = Client::new(http, Instant::now() + within);
         loop {
             if let Some(status) = child.try_wait()? {
-                bail!(
-                    "it ended with {status}: {}",
-                    last_line(&self.state.path().join(LOG))
-                );
+                bail!("it ended with {status}: {}", last_line(&self.state.path().join(LOG)));
             }
             // Its settings show that the port is this node's.
             if Settings::of_running(self.state.path(), "node").is_some()
@@ -154,10 +137,7 @@ impl<'a> PrivateNode<'a> {
             {
                 return Ok(());
             }
-            ensure!(
-                Instant::now() < client.deadline,
-                "no answer came within {within:?}"
-            );
+            ensure!(Instant::now() < client.deadline, "no answer came within {within:?}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -166,15 +146,7 @@ impl<'a> PrivateNode<'a> {
     fn stop(&self, child: &mut Child, config: &Config) {
         let state = self.state.path().to_owned();
         let engine = pomona_node::engine_pid(&state.join("node"));
-        if process::stop(
-            &Config {
-                state,
-                ..config.clone()
-            },
-            "node",
-        )
-        .unwrap_or(false)
-        {
+        if process::stop(&Config { state, ..config.clone() }, "node").unwrap_or(false) {
             wait_until(EXIT_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
         }
         let _ = child.kill();
@@ -203,9 +175,7 @@ struct Client {
 
 impl Client {
     fn new(http: SocketAddr, deadline: Instant) -> Self {
-        let agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .proxy(None);
+        let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
         Self {
             agent: agent.timeout_global(Some(QUERY_TIMEOUT)).build().into(),
             base: format!("http://{http}/v1"),
@@ -245,23 +215,17 @@ impl Client {
     /// `null` after any failure.
     fn get(&self, route: &str) -> Value {
         let response = self.agent.get(format!("{}/{route}", self.base)).call();
-        response
-            .and_then(|mut response| response.body_mut().read_json())
-            .unwrap_or_default()
+        response.and_then(|mut response| response.body_mut().read_json()).unwrap_or_default()
     }
 }
 
 /// The route and body of a least request. Two tokens take a prefill and a decode step.
 fn request(task: ModelTask, model: &str) -> (&'static str, Value) {
     match task {
-        ModelTask::Chat => (
-            "completions",
-            json!({ "model": model, "prompt": "Hello", "max_tokens": 2, "ignore_eos": true }),
-        ),
+        ModelTask::Chat => {
+            ("completions", json!({ "model": model, "prompt": "Hello", "max_tokens": 2, "ignore_eos": true }))
+        }
         ModelTask::Embedding => ("embeddings", json!({ "model": model, "input": "Hello" })),
-        ModelTask::Rerank => (
-            "rerank",
-            json!({ "model": model, "query": "Hello", "documents": ["Hello"] }),
-        ),
+        ModelTask::Rerank => ("rerank", json!({ "model": model, "query": "Hello", "documents": ["Hello"] })),
     }
 }

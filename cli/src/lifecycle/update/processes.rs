@@ -74,10 +74,7 @@ impl Processes {
                 is_service || settings.pid.is_some(),
                 "the running {part} is too old to be stopped from here, so nothing was changed: stop it with Ctrl-C first"
             );
-            match running
-                .last_mut()
-                .filter(|other| other.pid.is_some() && other.pid == settings.pid)
-            {
+            match running.last_mut().filter(|other| other.pid.is_some() && other.pid == settings.pid) {
                 // Services run one part each.
                 Some(both) => (both.command, both.is_service) = ("up".to_owned(), false),
                 None => running.push(Process {
@@ -109,10 +106,7 @@ impl Processes {
     }
 
     pub(super) fn has(&self, part: &str) -> bool {
-        self.running
-            .iter()
-            .flat_map(Process::parts)
-            .any(|own| own == part)
+        self.running.iter().flat_map(Process::parts).any(|own| own == part)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -122,10 +116,7 @@ impl Processes {
     /// The command lines that the user has to type again.
     pub(super) fn to_type(&self, config: &Config) -> Vec<String> {
         let by_hand = self.running.iter().filter(|process| !process.is_service);
-        by_hand
-            .filter(|process| !process.runs(config))
-            .map(Process::line)
-            .collect()
+        by_hand.filter(|process| !process.runs(config)).map(Process::line).collect()
     }
 
     pub(super) fn stop(&self, config: &Config) -> anyhow::Result<()> {
@@ -151,10 +142,7 @@ impl Processes {
 
     /// Starts what does not run yet, and waits until all is healthy.
     pub(super) fn start<'a>(&self, config: &'a Config, pomona: &Path) -> anyhow::Result<Trial<'a>> {
-        let mut trial = Trial {
-            config,
-            children: Vec::new(),
-        };
+        let mut trial = Trial { config, children: Vec::new() };
         let _ = fs::remove_file(config.state.join(TRIAL_LOG));
         for process in self.running.iter().filter(|process| !process.runs(config)) {
             match process.is_service {
@@ -191,9 +179,7 @@ impl Processes {
 
 impl Process {
     fn parts(&self) -> impl Iterator<Item = &'static str> {
-        PARTS
-            .into_iter()
-            .filter(move |part| self.command == "up" || self.command == *part)
+        PARTS.into_iter().filter(move |part| self.command == "up" || self.command == *part)
     }
 
     fn runs(&self, config: &Config) -> bool {
@@ -209,10 +195,7 @@ impl Process {
     }
 
     fn spawn(&self, config: &Config, pomona: &Path) -> anyhow::Result<Child> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(config.state.join(TRIAL_LOG))?;
+        let log = File::options().create(true).append(true).open(config.state.join(TRIAL_LOG))?;
         let mut command = Command::new(pomona);
         for name in VARIABLES.iter().copied().chain(["POMONA_CONFIG"]) {
             command.env_remove(name);
@@ -221,13 +204,9 @@ impl Process {
             command.arg("--config").arg(file);
         }
         command.arg(&self.command).envs(&self.variables);
-        command
-            .env("POMONA_STATE", &config.state)
-            .env("POMONA_FIRST_MODEL", "none");
+        command.env("POMONA_STATE", &config.state).env("POMONA_FIRST_MODEL", "none");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        command
-            .spawn()
-            .with_context(|| format!("cannot run {}", pomona.display()))
+        command.spawn().with_context(|| format!("cannot run {}", pomona.display()))
     }
 }
 
@@ -273,10 +252,7 @@ fn runs(config: &Config, part: &str, may_be_oldest: bool) -> bool {
 
 fn is_connected(config: &Config, status: &Status) -> bool {
     let own = own_node(config).unwrap_or_default();
-    status
-        .nodes
-        .iter()
-        .any(|one| one.connected && one.id.to_string() == own)
+    status.nodes.iter().any(|one| one.connected && one.id.to_string() == own)
 }
 
 /// Whether the condition came to hold in time.

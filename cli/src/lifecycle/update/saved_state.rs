@@ -46,9 +46,7 @@ pub(super) fn bytes(state: &Path) -> io::Result<u64> {
 pub(super) fn is_in_use(state: &Path) -> bool {
     let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
     let databases = backup::DATABASES.iter();
-    databases
-        .filter_map(|name| File::open(state.join(name)).ok())
-        .any(is_locked)
+    databases.filter_map(|name| File::open(state.join(name)).ok()).any(is_locked)
 }
 
 pub(super) fn save(state: &Path) -> io::Result<()> {
@@ -104,10 +102,7 @@ pub(super) fn logs(state: &Path) -> Logs {
 /// False if either file cannot be read.
 pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
     let compare = || -> io::Result<bool> {
-        let (mut one, mut other) = (
-            BufReader::new(File::open(one)?),
-            BufReader::new(File::open(other)?),
-        );
+        let (mut one, mut other) = (BufReader::new(File::open(one)?), BufReader::new(File::open(other)?));
         loop {
             let (left, right) = (one.fill_buf()?, other.fill_buf()?);
             let length = left.len().min(right.len());
@@ -135,10 +130,7 @@ fn names(root: &Path) -> io::Result<BTreeSet<PathBuf>> {
         }
     }
     let files = paths.iter().filter(|path| path.is_file());
-    Ok(files
-        .filter_map(|path| path.strip_prefix(root).ok())
-        .map(Path::to_owned)
-        .collect())
+    Ok(files.filter_map(|path| path.strip_prefix(root).ok()).map(Path::to_owned).collect())
 }
 
 fn overwrite(from: &Path, to: &Path) -> io::Result<()> {
@@ -146,12 +138,7 @@ fn overwrite(from: &Path, to: &Path) -> io::Result<()> {
     if let Some(folder) = to.parent() {
         fs::create_dir_all(folder)?;
     }
-    let mut target = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(to)?;
+    let mut target = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(to)?;
     io::copy(&mut source, &mut target)?;
     to.ancestors().take(2).try_for_each(durable::sync)
 }
@@ -170,12 +157,7 @@ mod tests {
             fs::create_dir_all(state.join(name).parent().unwrap()).unwrap();
             fs::write(state.join(name), text).unwrap();
         };
-        let names = [
-            LOG,
-            "node/membership/node",
-            "node/models/a/weights",
-            "cluster/added",
-        ];
+        let names = [LOG, "node/membership/node", "node/models/a/weights", "cluster/added"];
         for name in &names[..3] {
             write(name, "old");
         }

@@ -69,10 +69,7 @@ impl Clients {
             let shared = shared.clone();
             std::thread::spawn(move || shared.keep_asking(class))
         };
-        Self {
-            threads: classes.map(spawn).collect(),
-            shared,
-        }
+        Self { threads: classes.map(spawn).collect(), shared }
     }
 
     /// One request, which pays for the tokenizer and the engine's first step.
@@ -116,9 +113,7 @@ impl Shared {
             if !self.may_begin(is_measured) {
                 return;
             }
-            let answer = self
-                .ask(class)
-                .with_context(|| format!("a request of the {class} class failed"));
+            let answer = self.ask(class).with_context(|| format!("a request of the {class} class failed"));
             let mut tally = self.tally();
             match answer {
                 Ok(sample) if is_measured => {
@@ -151,18 +146,11 @@ impl Shared {
         // The second header keeps this load away from clouds.
         let response = self.endpoint.chat(
             &body,
-            &[
-                ("x-pomona-class", class.as_str()),
-                (SPILLED_HEADER, "1"),
-                (Pools::HEADER, &self.pools),
-            ],
+            &[("x-pomona-class", class.as_str()), (SPILLED_HEADER, "1"), (Pools::HEADER, &self.pools)],
         )?;
         self.tally().sent += 1;
         ensure!(
-            response
-                .headers()
-                .get("x-pomona-class")
-                .is_some_and(|served| served == class.as_str()),
+            response.headers().get("x-pomona-class").is_some_and(|served| served == class.as_str()),
             "the API key sets another class; use one without --class"
         );
         let (mut first_byte_ms, mut first_token_ms) = (None, None);
@@ -183,10 +171,7 @@ impl Shared {
             if let Some((usage, first_token_ms)) = event.usage.zip(first_token_ms) {
                 let accounting = event.pomona.first().copied().unwrap_or_default();
                 let was_on_trial = accounting.knob_version == Some(TRIAL_VERSION);
-                ensure!(
-                    was_on_trial == self.is_candidate,
-                    "it was answered under other knobs"
-                );
+                ensure!(was_on_trial == self.is_candidate, "it was answered under other knobs");
                 return Ok(Sample {
                     first_byte_ms,
                     first_token_ms,

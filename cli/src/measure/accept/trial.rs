@@ -36,8 +36,7 @@ impl<'a> TrialLease<'a> {
     /// Fails after Ctrl-C, and when a gate has tripped.
     pub(super) fn renew(&self) -> anyhow::Result<TrialView> {
         ensure!(!self.is_interrupted.load(Ordering::Relaxed), "it was interrupted");
-        self.send(self.stage.clone())?
-            .context("the coordinator ended the trial")
+        self.send(self.stage.clone())?.context("the coordinator ended the trial")
     }
 
     fn send(&self, stage: TrialStage) -> anyhow::Result<Option<TrialView>> {

@@ -49,9 +49,7 @@ pub(super) struct Answer {
 
 impl Server {
     fn new(base: String, model: &str) -> Self {
-        let agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .proxy(None);
+        let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
         Self {
             agent: agent.build().into(),
             base,
@@ -80,18 +78,10 @@ impl Server {
         };
         server.check_model()?;
         let ask = |server: &Self| {
-            server.ask(
-                &Prompt::new(0, 0),
-                Task::Review(0),
-                1,
-                (Instant::now(), LOAD_TIMEOUT),
-            )
+            server.ask(&Prompt::new(0, 0), Task::Review(0), 1, (Instant::now(), LOAD_TIMEOUT))
         };
         let mut answer = ask(&server);
-        if answer
-            .as_ref()
-            .is_err_and(|error| format!("{error:#}").contains("ignore_eos"))
-        {
+        if answer.as_ref().is_err_and(|error| format!("{error:#}").contains("ignore_eos")) {
             server.takes_extensions = false;
             answer = ask(&server);
         }
@@ -127,9 +117,7 @@ impl Server {
         let body = json!({ "model": self.model, "system": prompt.system(), "messages": messages });
         let mut response = self.post("messages/count_tokens", &body, LOAD_TIMEOUT)?;
         let count: Value = response.body_mut().read_json()?;
-        let count = count["input_tokens"]
-            .as_u64()
-            .context("the node counted no tokens")?;
+        let count = count["input_tokens"].as_u64().context("the node counted no tokens")?;
         Ok(u32::try_from(count)?)
     }
 
@@ -154,10 +142,7 @@ impl Server {
         }
         let now_s = || epoch.elapsed().as_secs_f64();
         let sent_s = now_s();
-        let events = self
-            .post("chat/completions", &body, timeout)?
-            .into_body()
-            .into_reader();
+        let events = self.post("chat/completions", &body, timeout)?.into_body().into_reader();
         read(BufReader::new(events.take(MAX_STREAM_BYTES)), sent_s, now_s)
     }
 
@@ -197,10 +182,7 @@ fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> an
         let line = line.context("the answer broke off or timed out")?;
         let (at_s, event): (f64, Value) = match sse::data(&line) {
             Some("[DONE]") => break,
-            Some(data) => (
-                now_s(),
-                serde_json::from_str(data).context("an event is no JSON")?,
-            ),
+            Some(data) => (now_s(), serde_json::from_str(data).context("an event is no JSON")?),
             None => continue,
         };
         if !event["error"].is_null() {
@@ -215,10 +197,9 @@ fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> an
     }
     ensure!(!arrivals_s.is_empty(), "the server streamed no answer");
     let (usage, accounting) = (&with_usage["usage"], &with_usage["pomona"][0]);
-    let (Some(prompt_tokens), Some(tokens)) = (
-        usage["prompt_tokens"].as_u64(),
-        usage["completion_tokens"].as_u64(),
-    ) else {
+    let (Some(prompt_tokens), Some(tokens)) =
+        (usage["prompt_tokens"].as_u64(), usage["completion_tokens"].as_u64())
+    else {
         bail!("the stream has no count of tokens (`stream_options.include_usage`)");
     };
     Ok(Answer {
@@ -234,14 +215,8 @@ fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> an
 
 /// Heartbeats have no text, and some servers repeat the role in every event.
 fn has_token(choice: &Value) -> bool {
-    let has_text = |field: &str| {
-        choice["delta"][field]
-            .as_str()
-            .is_some_and(|text| !text.is_empty())
-    };
-    ["content", "reasoning_content", "reasoning"]
-        .into_iter()
-        .any(has_text)
+    let has_text = |field: &str| choice["delta"][field].as_str().is_some_and(|text| !text.is_empty());
+    ["content", "reasoning_content", "reasoning"].into_iter().any(has_text)
         || choice["finish_reason"].is_string()
 }
 
@@ -273,12 +248,8 @@ mod tests {
             json!({ "choices": [{ "delta": {}, "finish_reason": "length" }] }),
             json!({ "choices": [], "usage": { "prompt_tokens": 9, "completion_tokens": 3 } }),
         ]);
-        let expected = Answer {
-            arrivals_s: vec![3.0, 4.0, 5.0],
-            prompt_tokens: 9,
-            tokens: 3,
-            ..Answer::default()
-        };
+        let expected =
+            Answer { arrivals_s: vec![3.0, 4.0, 5.0], prompt_tokens: 9, tokens: 3, ..Answer::default() };
         assert_eq!(answer.unwrap(), expected);
     }
 

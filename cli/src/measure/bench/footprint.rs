@@ -19,10 +19,7 @@ pub(super) struct Footprint {
 impl Footprint {
     pub(super) fn new(folder: &ModelFolder, engine: &EngineInfo, kv_bits: Option<u8>) -> Self {
         let (config, is_tied) = (folder.config.clone(), folder.is_tied());
-        let routed = config
-            .experts
-            .as_ref()
-            .map(|experts| (experts.active, experts.count));
+        let routed = config.experts.as_ref().map(|experts| (experts.active, experts.count));
         let tensors = folder.files.iter().flat_map(|file| &file.tensors);
         let read = tensors.map(|(name, tensor)| read_bytes(name, tensor.bytes, is_tied, routed));
         Self {
@@ -131,11 +128,7 @@ pub(super) mod tests {
             ("model.layers.0.mlp.experts.3.up_proj.weight", false, 100),
             ("model.layers.0.mlp.shared_expert.up_proj.weight", false, 1600),
         ] {
-            assert_eq!(
-                read_bytes(name, 1600, is_tied, Some((8, 128))),
-                expected,
-                "{name}"
-            );
+            assert_eq!(read_bytes(name, 1600, is_tied, Some((8, 128))), expected, "{name}");
         }
     }
 
@@ -143,11 +136,8 @@ pub(super) mod tests {
     fn a_step_reads_kv_only_as_far_as_a_window_reaches() {
         let mut model = small();
         assert_eq!(model.step_bytes(1000), 7000 + 2 * 256 * 1000);
-        model.config.layer_kinds[0] = LayerKind::WindowAttention(SlidingWindow {
-            tokens: 100,
-            room: 100,
-            rope_theta: None,
-        });
+        model.config.layer_kinds[0] =
+            LayerKind::WindowAttention(SlidingWindow { tokens: 100, room: 100, rope_theta: None });
         assert_eq!(model.step_bytes(1000), 7000 + 256 * 1100);
         assert_eq!(model.kv_bytes(50), 256 * 100);
     }

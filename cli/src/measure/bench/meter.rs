@@ -64,11 +64,7 @@ impl Meter {
 impl Samples {
     fn add(&mut self, at_s: f64, machine: MachineReport) {
         let worst = &mut self.conditions;
-        let on_battery = machine
-            .conditions
-            .supply
-            .value()
-            .map(|supply| supply == Supply::Battery);
+        let on_battery = machine.conditions.supply.value().map(|supply| supply == Supply::Battery);
         worst.on_battery = worst.on_battery.max(on_battery);
         worst.low_power = worst.low_power.max(machine.conditions.low_power.value());
         worst.thermal = worst.thermal.max(machine.thermal.value());
@@ -80,9 +76,7 @@ impl Samples {
 }
 
 fn joules(power: &[(f64, f64)], interval: Interval) -> Option<f64> {
-    let inside = power
-        .iter()
-        .filter(|(at_s, _)| (interval.from_s..=interval.to_s).contains(at_s));
+    let inside = power.iter().filter(|(at_s, _)| (interval.from_s..=interval.to_s).contains(at_s));
     let watts = Vec::from_iter(inside.map(|(_, watts)| *watts));
     let is_measured = !watts.is_empty() && interval.seconds() >= MIN_INTERVAL_S;
     is_measured.then(|| watts.iter().sum::<f64>() / watts.len() as f64 * interval.seconds())
@@ -95,16 +89,7 @@ mod tests {
     #[test]
     fn energy_needs_readings_from_within_a_long_enough_interval() {
         let power = [(1.0, 5.0), (3.0, 20.0), (5.0, 40.0), (9.0, 5.0)];
-        let between = |from_s, to_s| {
-            joules(
-                &power,
-                Interval {
-                    from_s,
-                    to_s,
-                    tokens: 1.0,
-                },
-            )
-        };
+        let between = |from_s, to_s| joules(&power, Interval { from_s, to_s, tokens: 1.0 });
         assert_eq!(between(2.0, 6.0), Some(120.0));
         assert_eq!(between(2.5, 3.5), None);
         assert_eq!(between(5.5, 8.5), None);

@@ -63,25 +63,12 @@ impl Plan {
     /// Weights, and the KV of the largest workload that runs. Fails if none does.
     pub(super) fn needed_bytes(&self) -> anyhow::Result<u64> {
         let workloads = self.contexts.iter().flat_map(|context| {
-            [
-                (*context, 1),
-                (self.rewrite_context(*context), 1),
-                (*context, self.streams),
-            ]
+            [(*context, 1), (self.rewrite_context(*context), 1), (*context, self.streams)]
         });
         let possible = workloads.filter(|(context, streams)| self.obstacle(*context, *streams).is_none());
-        let Some(kv) = possible
-            .map(|(context, streams)| self.kv_bytes(context, streams))
-            .max()
-        else {
-            let why = self
-                .contexts
-                .first()
-                .and_then(|context| self.obstacle(*context, 1));
-            bail!(
-                "{}: choose shorter --contexts or fewer --tokens",
-                why.unwrap_or_default()
-            );
+        let Some(kv) = possible.map(|(context, streams)| self.kv_bytes(context, streams)).max() else {
+            let why = self.contexts.first().and_then(|context| self.obstacle(*context, 1));
+            bail!("{}: choose shorter --contexts or fewer --tokens", why.unwrap_or_default());
         };
         Ok(self.footprint.weight_bytes + kv)
     }
@@ -91,20 +78,13 @@ impl Plan {
     }
 
     pub(super) fn rounds(&self, first_took: Duration) -> u32 {
-        let default = if first_took > LONG_ROUND {
-            1
-        } else {
-            DEFAULT_ROUNDS
-        };
+        let default = if first_took > LONG_ROUND { 1 } else { DEFAULT_ROUNDS };
         self.rounds.unwrap_or(default)
     }
 
     /// Seconds that one side's turn takes at these rates.
     pub(super) fn turn_s(&self, prefill_tok_s: f64, decode_tok_s: f64) -> f64 {
-        let possible = self
-            .contexts
-            .iter()
-            .filter(|context| self.obstacle(**context, 1).is_none());
+        let possible = self.contexts.iter().filter(|context| self.obstacle(**context, 1).is_none());
         let seconds = |context: &u32| {
             let has_streams = self.streams > 1 && self.obstacle(*context, self.streams).is_none();
             let answers = if has_streams { 1.0 + STREAMS_COST } else { 1.0 };

@@ -61,9 +61,7 @@ impl NodeLauncher {
     /// Returns once the model is loaded.
     pub(super) fn start(&mut self, drafts: bool) -> anyhow::Result<PrivateNode<'_>> {
         self.starts += 1;
-        let config = self
-            .prepare(drafts)
-            .context("cannot prepare the temporary folder")?;
+        let config = self.prepare(drafts).context("cannot prepare the temporary folder")?;
         self.previous.clone_from(&config.state);
         let node = self.runtime.block_on(Node::start(&config, None));
         let node = PrivateNode {
@@ -145,11 +143,7 @@ impl PrivateNode<'_> {
             if readiness.loaded.iter().any(|name| name == model) {
                 return Ok(());
             }
-            if let Some(why) = readiness
-                .failing
-                .iter()
-                .find_map(|why| why.strip_prefix(&of_model))
-            {
+            if let Some(why) = readiness.failing.iter().find_map(|why| why.strip_prefix(&of_model)) {
                 bail!("{why}");
             }
             ensure!(

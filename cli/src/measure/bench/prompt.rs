@@ -6,12 +6,8 @@ const NOUNS: [&str; 16] = [
     "order", "invoice", "account", "shipment", "session", "ticket", "payment", "report", "customer",
     "product", "message", "device", "booking", "contract", "refund", "coupon",
 ];
-const FIELDS: [&str; 8] = [
-    "total", "weight", "score", "age", "priority", "size", "balance", "retries",
-];
-const VERBS: [&str; 8] = [
-    "merge", "rank", "filter", "archive", "check", "export", "group", "settle",
-];
+const FIELDS: [&str; 8] = ["total", "weight", "score", "age", "priority", "size", "balance", "retries"];
+const VERBS: [&str; 8] = ["merge", "rank", "filter", "archive", "check", "export", "group", "settle"];
 /// In these texts `@n` and `@m` stand for nouns, `@f` for a field, `@v` for a verb and `@d` for a number.
 const NOTES: [&str; 4] = [
     "The nightly job has to @v every @n before the @m service starts. It became slow when the @f passed @d.",
@@ -98,10 +94,8 @@ pub(super) struct Prompt(String);
 impl Prompt {
     /// Prompts with different `session`s differ in their first line, so that no cache has one from another.
     pub(super) fn new(session: u64, bytes: usize) -> Self {
-        let mut text = format!(
-            "Session {:09}. You are a coding agent. The project:\n",
-            session % 1_000_000_000
-        );
+        let mut text =
+            format!("Session {:09}. You are a coding agent. The project:\n", session % 1_000_000_000);
         let length = text.len() + bytes;
         let mut state = 1_u64;
         let mut below = |bound: usize| {

@@ -25,21 +25,12 @@ impl Interval {
 
 /// From the request to its first token, with the tokens that no cache had.
 pub(super) fn prefill(answer: &Answer) -> Result<Interval, &'static str> {
-    let computed = answer
-        .prompt_tokens
-        .saturating_sub(answer.cached_tokens.unwrap_or(0));
+    let computed = answer.prompt_tokens.saturating_sub(answer.cached_tokens.unwrap_or(0));
     if computed <= answer.prompt_tokens / 2 {
         return Err("most of the prompt came from a cache");
     }
-    let first_s = answer
-        .arrivals_s
-        .first()
-        .filter(|first_s| **first_s > answer.sent_s);
-    Ok(Interval {
-        from_s: answer.sent_s,
-        to_s: *first_s.ok_or("no token arrived")?,
-        tokens: computed as f64,
-    })
+    let first_s = answer.arrivals_s.first().filter(|first_s| **first_s > answer.sent_s);
+    Ok(Interval { from_s: answer.sent_s, to_s: *first_s.ok_or("no token arrived")?, tokens: computed as f64 })
 }
 
 /// The time in which all answers were running, so that it holds no prefill.
@@ -55,10 +46,7 @@ pub(super) fn decode(answers: &[Answer]) -> Result<Interval, &'static str> {
     for answer in answers {
         // An event may hold several tokens, and only their sum is reported.
         let (later, later_tokens) = (&answer.arrivals_s[1..], answer.tokens.saturating_sub(1) as f64);
-        let inside = later
-            .iter()
-            .filter(|at_s| **at_s > from_s && **at_s <= to_s)
-            .count();
+        let inside = later.iter().filter(|at_s| **at_s > from_s && **at_s <= to_s).count();
         tokens += later_tokens * inside as f64 / later.len() as f64;
         all += later_tokens;
     }
@@ -85,10 +73,7 @@ mod tests {
     #[test]
     fn cached_tokens_never_count_as_prefill() {
         let rate = |cached_tokens| {
-            let answer = Answer {
-                cached_tokens,
-                ..answer(10..=20, 11)
-            };
+            let answer = Answer { cached_tokens, ..answer(10..=20, 11) };
             prefill(&answer).map(Interval::tok_s)
         };
         assert_eq!((rate(None), rate(Some(100))), (Ok(100.0), Ok(90.0)));

@@ -16,17 +16,8 @@ use super::results::{self, Outcome, Row, Summary};
 use super::variants;
 use crate::terminal::{format, tables};
 
-const HEADER: [&str; 9] = [
-    "WORKLOAD",
-    "SIDE",
-    "TOK/S",
-    "RATIO",
-    "BANDWIDTH",
-    "FROM DRAFTS",
-    "TOK/STEP",
-    "J/TOKEN",
-    "ROUNDS",
-];
+const HEADER: [&str; 9] =
+    ["WORKLOAD", "SIDE", "TOK/S", "RATIO", "BANDWIDTH", "FROM DRAFTS", "TOK/STEP", "J/TOKEN", "ROUNDS"];
 
 pub(super) struct Report {
     title: String,
@@ -72,10 +63,7 @@ impl Report {
     }
 
     pub(super) fn failures(&self) -> usize {
-        self.rows
-            .iter()
-            .filter(|row| matches!(row.outcome, Outcome::Failed { .. }))
-            .count()
+        self.rows.iter().filter(|row| matches!(row.outcome, Outcome::Failed { .. })).count()
     }
 
     /// `error` is what ended the run early.
@@ -98,10 +86,7 @@ impl Report {
             return;
         }
         tables::say(&self.title);
-        tables::table(
-            &HEADER,
-            results::summarize(&self.rows).iter().map(cells).collect(),
-        );
+        tables::table(&HEADER, results::summarize(&self.rows).iter().map(cells).collect());
         if let Some(record) = &self.variants {
             tables::table(&variants::HEADER, variants::rows(record, &self.trials));
         }
@@ -112,10 +97,7 @@ impl Report {
             }
         });
         let notes = BTreeSet::from_iter(without_figures).into_iter();
-        for note in notes
-            .chain(variant_notes(self.variants.as_ref()))
-            .chain(condition_notes(conditions))
-        {
+        for note in notes.chain(variant_notes(self.variants.as_ref())).chain(condition_notes(conditions)) {
             tables::say(&note);
         }
     }
@@ -149,9 +131,7 @@ fn variant_notes(record: Option<&TuningRecord>) -> Vec<String> {
     let mut notes = vec![format!("Variants in use: {}.", names(&record.in_use))];
     if !record.pending.is_empty() {
         let pending = names(&record.pending);
-        notes.push(format!(
-            "Not tuned yet: {pending}. An idle node tunes them on mains power."
-        ));
+        notes.push(format!("Not tuned yet: {pending}. An idle node tunes them on mains power."));
     }
     notes
 }
@@ -160,18 +140,9 @@ fn condition_notes(conditions: &Conditions) -> Vec<String> {
     let notes = [
         (conditions.on_battery == Some(true), "The machine ran on battery."),
         (conditions.low_power == Some(true), "Low Power Mode was on."),
-        (
-            conditions.thermal >= Some(Thermal::Serious),
-            "The chip was throttled by heat.",
-        ),
-        (
-            conditions.power_source.is_none(),
-            "Power is unavailable on this machine.",
-        ),
-        (
-            conditions.power_source.as_deref() == Some("scripted"),
-            "Power is scripted.",
-        ),
+        (conditions.thermal >= Some(Thermal::Serious), "The chip was throttled by heat."),
+        (conditions.power_source.is_none(), "Power is unavailable on this machine."),
+        (conditions.power_source.as_deref() == Some("scripted"), "Power is scripted."),
     ];
     let that_apply = notes.into_iter().filter(|(applies, _)| *applies);
     that_apply.map(|(_, note)| note.to_owned()).collect()

@@ -108,17 +108,13 @@ impl Row {
 
 pub(super) fn summarize(rows: &[Row]) -> Vec<Summary> {
     let by_round = |workload: Workload, side: Side| {
-        let own = rows
-            .iter()
-            .filter(|row| row.workload == workload && row.side == side);
+        let own = rows.iter().filter(|row| row.workload == workload && row.side == side);
         BTreeMap::from_iter(own.filter_map(|row| Some((row.round, row.figures()?))))
     };
     let summary = |(workload, side): (Workload, Side)| {
         let (own, other) = (by_round(workload, side), by_round(workload, Side::Other));
         let of = |figure: fn(&Figures) -> Option<f64>| median(own.values().copied().filter_map(figure));
-        let ratios = own
-            .iter()
-            .filter_map(|(round, own)| Some(own.tok_s / other.get(round)?.tok_s));
+        let ratios = own.iter().filter_map(|(round, own)| Some(own.tok_s / other.get(round)?.tok_s));
         let writes = workload.phase != Phase::Prefill;
         Summary {
             side,
@@ -157,12 +153,9 @@ impl fmt::Display for Workload {
         match self.phase {
             Phase::Prefill => write!(f, "prefill of {}", self.context),
             Phase::Rewrite => write!(f, "rewrite at {}", self.context),
-            Phase::Decode => write!(
-                f,
-                "decode at {}, {}",
-                self.context,
-                format::counted(self.streams, "stream")
-            ),
+            Phase::Decode => {
+                write!(f, "decode at {}, {}", self.context, format::counted(self.streams, "stream"))
+            }
         }
     }
 }
@@ -188,11 +181,7 @@ mod tests {
             let row = Row {
                 round: 1,
                 side: Side::Drafts,
-                workload: Workload {
-                    context: 1000,
-                    phase,
-                    streams: 1,
-                },
+                workload: Workload { context: 1000, phase, streams: 1 },
                 outcome: Outcome::Measured(Figures {
                     answer_tokens: 256,
                     accepted_tokens,
@@ -214,19 +203,10 @@ mod tests {
         let row = |round, side, tok_s: Option<f64>| Row {
             round,
             side,
-            workload: Workload {
-                context: 1000,
-                phase: Phase::Decode,
-                streams: 1,
-            },
+            workload: Workload { context: 1000, phase: Phase::Decode, streams: 1 },
             outcome: match tok_s {
-                Some(tok_s) => Outcome::Measured(Figures {
-                    tok_s,
-                    ..Figures::default()
-                }),
-                None => Outcome::Failed {
-                    reason: "down".into(),
-                },
+                Some(tok_s) => Outcome::Measured(Figures { tok_s, ..Figures::default() }),
+                None => Outcome::Failed { reason: "down".into() },
             },
         };
         let summaries = summarize(&[
@@ -237,10 +217,7 @@ mod tests {
             row(2, Side::Drafts, Some(10.0)),
         ]);
         let found = Vec::from_iter(summaries.iter().map(|one| (one.rounds, one.tok_s, one.ratio)));
-        assert_eq!(
-            found,
-            [(0, None, None), (2, Some(20.0), Some(1.5)), (1, Some(20.0), None)]
-        );
+        assert_eq!(found, [(0, None, None), (2, Some(20.0), Some(1.5)), (1, Some(20.0), None)]);
         assert!(summaries.iter().all(|one| one.joules_per_token.is_none()));
     }
 }

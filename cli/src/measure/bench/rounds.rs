@@ -74,9 +74,7 @@ impl Runner {
         let (Some(trials), Some(record)) = (trials, launcher.variants()) else {
             return Ok(());
         };
-        let outcome = trials.run(&record, launcher.switched_off(), |trial| {
-            self.send(Event::Trial(trial))
-        });
+        let outcome = trials.run(&record, launcher.switched_off(), |trial| self.send(Event::Trial(trial)));
         outcome.context("the variants were not all measured")
     }
 
@@ -91,13 +89,7 @@ impl Runner {
         let session = u64::from(getrandom::u32()?);
         for side in plan::order(round, self.other.is_some()) {
             let turn = |server: &Server, lengths: &BTreeMap<u32, usize>| {
-                Turn {
-                    runner: self,
-                    server,
-                    round,
-                    side,
-                }
-                .run(session, lengths);
+                Turn { runner: self, server, round, side }.run(session, lengths);
             };
             if let Some(other) = self.other.as_ref().filter(|_| side == Side::Other) {
                 turn(other, lengths);
@@ -133,11 +125,7 @@ impl Turn<'_> {
         }
         for ((context, bytes), nth) in lengths.iter().zip(1_u64..) {
             let prompt = Prompt::new(session + nth, *bytes);
-            let workload = |phase, streams| Workload {
-                context: *context,
-                phase,
-                streams,
-            };
+            let workload = |phase, streams| Workload { context: *context, phase, streams };
             let [prefill, decode] = self.one_stream(&prompt, *context);
             let is_cached = matches!(prefill, Outcome::Measured(_));
             let rates = match (&prefill, &decode) {
@@ -159,16 +147,11 @@ impl Turn<'_> {
                 let outcome = match plan.obstacle(*context, plan.streams) {
                     Some(why) => unavailable(why),
                     None if !is_cached => unavailable(NOT_CACHED),
-                    None => self
-                        .streams(&prompt, *context)
-                        .unwrap_or_else(|error| failed(&error)),
+                    None => self.streams(&prompt, *context).unwrap_or_else(|error| failed(&error)),
                 };
                 self.record(workload(Phase::Decode, plan.streams), outcome);
             }
-            self.record(
-                workload(Phase::Rewrite, 1),
-                self.rewrite(&prompt, *context, is_cached),
-            );
+            self.record(workload(Phase::Rewrite, 1), self.rewrite(&prompt, *context, is_cached));
         }
     }
 
@@ -177,9 +160,7 @@ impl Turn<'_> {
         let plan = &self.runner.plan;
         let answer = match plan.obstacle(context, 1) {
             Some(why) => Err(unavailable(why)),
-            None => self
-                .ask(prompt, Task::Review(0), plan.tokens, context)
-                .map_err(|error| failed(&error)),
+            None => self.ask(prompt, Task::Review(0), plan.tokens, context).map_err(|error| failed(&error)),
         };
         let answers = match answer {
             Ok(answer) => [answer],
@@ -214,29 +195,19 @@ impl Turn<'_> {
     fn streams(&self, prompt: &Prompt, context: u32) -> anyhow::Result<Outcome> {
         let (streams, tokens) = (self.runner.plan.streams, self.runner.plan.tokens);
         let probe = self.ask(prompt, Task::Review(streams + 1), 1, context)?;
-        let wait_s = probe
-            .arrivals_s
-            .first()
-            .map_or(0.0, |first_s| first_s - probe.sent_s);
+        let wait_s = probe.arrivals_s.first().map_or(0.0, |first_s| first_s - probe.sent_s);
         if wait_s * f64::from(streams) > MAX_STREAMS_PREFILL_S {
             return Ok(unavailable("the server would prefill each stream for too long"));
         }
-        let (server, clock) = (
-            self.server,
-            (
-                self.runner.meter.epoch,
-                self.runner.plan.timeout(context, streams),
-            ),
-        );
+        let (server, clock) =
+            (self.server, (self.runner.meter.epoch, self.runner.plan.timeout(context, streams)));
         let answers: anyhow::Result<Vec<Answer>> = std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for stream in 1..=streams {
                 threads.push(scope.spawn(move || server.ask(prompt, Task::Review(stream), tokens, clock)));
             }
             let joined = threads.into_iter().map(|thread| thread.join());
-            joined
-                .map(|answer| answer.unwrap_or_else(|_| Err(anyhow!("a client crashed"))))
-                .collect()
+            joined.map(|answer| answer.unwrap_or_else(|_| Err(anyhow!("a client crashed")))).collect()
         });
         let answers = answers?;
         Ok(self.outcome(rates::decode(&answers), &answers))
@@ -252,11 +223,7 @@ impl Turn<'_> {
             Ok(interval) => interval,
             Err(why) => return unavailable(why),
         };
-        let joules = self
-            .runner
-            .meter
-            .joules(interval)
-            .filter(|_| self.server.is_on_this_machine);
+        let joules = self.runner.meter.joules(interval).filter(|_| self.server.is_on_this_machine);
         Outcome::Measured(Figures {
             tok_s: interval.tok_s(),
             seconds: interval.seconds(),
@@ -271,27 +238,18 @@ impl Turn<'_> {
     }
 
     fn record(&self, workload: Workload, outcome: Outcome) {
-        let row = Row {
-            round: self.round,
-            side: self.side,
-            workload,
-            outcome,
-        };
+        let row = Row { round: self.round, side: self.side, workload, outcome };
         tables::inform(&row.to_string());
         self.runner.send(Event::Row(row));
     }
 }
 
 fn unavailable(reason: &str) -> Outcome {
-    Outcome::Unavailable {
-        reason: reason.to_owned(),
-    }
+    Outcome::Unavailable { reason: reason.to_owned() }
 }
 
 /// The causes may name paths, so only the terminal gets them.
 fn failed(error: &anyhow::Error) -> Outcome {
     tables::inform(&format!("warning: {error:#}"));
-    Outcome::Failed {
-        reason: error.to_string(),
-    }
+    Outcome::Failed { reason: error.to_string() }
 }

@@ -76,11 +76,7 @@ pub(super) fn rows(record: &TuningRecord, trials: &[Measurement]) -> Vec<Vec<Str
             (None, Some(verdict)) => ("earlier tuning".to_owned(), verdict.to_string()),
             (None, None) => ("-".to_owned(), "not measured".to_owned()),
         };
-        let in_use = if record.in_use.contains(&variant) {
-            "yes"
-        } else {
-            "no"
-        };
+        let in_use = if record.in_use.contains(&variant) { "yes" } else { "no" };
         vec![variant.to_string(), in_use.to_owned(), workload, result]
     };
     variants.into_iter().map(row).collect()

@@ -32,11 +32,7 @@ fn every_mac_of_the_manual_gets_its_model_and_wait() {
             let Recommendation { choice, too_slow } = agent_model(hardware).unwrap();
             let too_slow = too_slow.map(|slow| format!("{}: {}", size(slow), wait(slow)));
             let first_wait = wait(choice);
-            let found = [
-                size(choice),
-                first_wait.as_str(),
-                too_slow.as_deref().unwrap_or("–"),
-            ];
+            let found = [size(choice), first_wait.as_str(), too_slow.as_deref().unwrap_or("–")];
             assert_eq!(cells[3..6], found, "{hardware:?}");
             assert!(choice.first_wait.unwrap() <= MAX_FIRST_WAIT, "{row}");
             assert_eq!(hardware.speed.unwrap().substitute, None, "{row}");
@@ -56,10 +52,7 @@ fn an_m5_is_judged_without_its_accelerators_before_macos_26_2() {
     ] {
         let speed = MacSpeed::of(chip, os, 32 * GIB);
         assert_eq!(speed.unwrap().needs_os_update, needs_os_update, "{chip}, {os}");
-        let hardware = Hardware {
-            speed,
-            ..mac(chip, 32, 8)
-        };
+        let hardware = Hardware { speed, ..mac(chip, 32, 8) };
         assert_eq!(selected(hardware), Some(expected), "{chip}, {os}");
     }
 }
@@ -79,10 +72,7 @@ fn a_cuda_device_is_judged_by_its_own_memory() {
 
 #[test]
 fn a_configured_kv_budget_bounds_the_context() {
-    let with_budget = |kv_budget| Hardware {
-        kv_budget: Some(kv_budget),
-        ..mac("Apple M4 Max", 64, 9)
-    };
+    let with_budget = |kv_budget| Hardware { kv_budget: Some(kv_budget), ..mac("Apple M4 Max", 64, 9) };
     let choice = agent_model(with_budget(GIB)).unwrap().choice;
     assert_eq!((size(choice), choice.context / 1000), ("35B-A3B", 41));
     assert_eq!(selected(with_budget(GIB / 4)), None);

@@ -16,16 +16,12 @@ fn config(model: &BuiltIn) -> Option<DecoderConfig> {
         return None;
     };
     let judged = preflight::of_config(json.as_bytes());
-    judged
-        .unwrap_or_else(|why| panic!("{}: {why}", model.name))
-        .config
+    judged.unwrap_or_else(|why| panic!("{}: {why}", model.name)).config
 }
 
 #[test]
 fn the_manual_has_exactly_the_built_in_list() {
-    let lines = MANUAL
-        .lines()
-        .skip_while(|line| *line != "| model | for | download |");
+    let lines = MANUAL.lines().skip_while(|line| *line != "| model | for | download |");
     let listed = Vec::from_iter(lines.skip(2).take_while(|line| line.starts_with('|')));
     let rows = BUILT_IN.each_ref().map(|model| {
         let purposes = Vec::from_iter(model.purposes.iter().map(ToString::to_string)).join(", ");
@@ -43,11 +39,7 @@ fn every_model_passes_the_checks_of_a_pull_and_has_the_size_of_its_shape() {
         assert!(model.name.parse::<ModelName>().is_ok(), "{}", model.name);
         let is_decoder = config(model).is_some();
         let bits = 32.0 * model.download_bytes as f64 / model.shape().unwrap().dequantized_bytes as f64;
-        assert!(
-            !is_decoder || (4.2..6.0).contains(&bits),
-            "{}: {bits}",
-            model.name
-        );
+        assert!(!is_decoder || (4.2..6.0).contains(&bits), "{}: {bits}", model.name);
     }
 }
 

@@ -91,12 +91,7 @@ impl Results {
             label: group.label.clone(),
             names: group.members.iter().map(|member| member.name.clone()).collect(),
         });
-        Self {
-            is_cluster: scope.is_cluster,
-            machines: machines.collect(),
-            models,
-            hub_error,
-        }
+        Self { is_cluster: scope.is_cluster, machines: machines.collect(), models, hub_error }
     }
 }
 
@@ -115,10 +110,7 @@ impl Scope<'_> {
             bytes: Some(model.download_bytes),
             shape: model.shape(),
         };
-        Model {
-            is_built_in: true,
-            ..self.model(model.name, judgement)
-        }
+        Model { is_built_in: true, ..self.model(model.name, judgement) }
     }
 
     fn model(&self, name: &str, judgement: Judgement) -> Model {
@@ -173,27 +165,17 @@ mod tests {
             staging: None,
         };
         groups[1].members[0].measured.insert(NINE.parse().unwrap(), speed);
-        let scope = Scope {
-            status: &Status::default(),
-            groups: &groups,
-            is_cluster: true,
-        };
+        let scope = Scope { status: &Status::default(), groups: &groups, is_cluster: true };
         Results::new(&scope, query, purpose, hits)
     }
 
     #[test]
     fn a_measured_speed_replaces_the_estimate_of_its_group_only() {
         let results = found("QWEN 9b", None, Err("offline".to_owned()));
-        assert_eq!(
-            (results.models.len(), results.hub_error.as_deref()),
-            (1, Some("offline"))
-        );
+        assert_eq!((results.models.len(), results.hub_error.as_deref()), (1, Some("offline")));
         let fits = results.models[0].fits.as_ref().unwrap();
         assert_eq!((fits[1].is_measured, fits[1].tokens_per_s), (true, Some(12.5)));
-        assert!(
-            !fits[0].is_measured && fits[0].tokens_per_s > Some(30.0),
-            "{fits:?}"
-        );
+        assert!(!fits[0].is_measured && fits[0].tokens_per_s > Some(30.0), "{fits:?}");
     }
 
     #[test]
@@ -208,16 +190,8 @@ mod tests {
     #[test]
     fn hits_follow_the_built_in_models_with_refusals_last() {
         let hit = |name: &str, runs, purposes: &[Purpose]| {
-            let hit = Hit {
-                name: name.parse().unwrap(),
-                downloads: None,
-                pipeline: None,
-            };
-            let judgement = Judgement {
-                runs,
-                purposes: purposes.to_vec(),
-                ..Judgement::default()
-            };
+            let hit = Hit { name: name.parse().unwrap(), downloads: None, pipeline: None };
+            let judgement = Judgement { runs, purposes: purposes.to_vec(), ..Judgement::default() };
             (hit, judgement)
         };
         let hits = vec![

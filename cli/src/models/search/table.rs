@@ -8,18 +8,13 @@ const MAX_GROUP_ROWS: usize = 4;
 
 pub(super) fn print(results: &Results, is_built_in_only: bool) {
     if let Some(why) = &results.hub_error {
-        tables::inform(&format!(
-            "The hub cannot be searched ({why}), so only built-in models are shown."
-        ));
+        tables::inform(&format!("The hub cannot be searched ({why}), so only built-in models are shown."));
     }
     if results.models.is_empty() {
         return tables::say("No model matches. `pomona model search` without words lists the built-in ones.");
     }
     let rows = results.models.iter().flat_map(|model| rows(model, results));
-    tables::table(
-        &["MODEL", "FOR", "SIZE", "FITS", "CONTEXT", "TOKENS/S"],
-        rows.collect(),
-    );
+    tables::table(&["MODEL", "FOR", "SIZE", "FITS", "CONTEXT", "TOKENS/S"], rows.collect());
     tables::say("");
     for model in results.models.iter().filter(|model| !model.is_built_in) {
         if let Some(note) = &model.note {
@@ -27,10 +22,7 @@ pub(super) fn print(results: &Results, is_built_in_only: bool) {
         }
     }
     let fits = results.models.iter().filter_map(|model| model.fits.as_ref());
-    if fits
-        .flatten()
-        .any(|fit| fit.tokens_per_s.is_some() && !fit.is_measured)
-    {
+    if fits.flatten().any(|fit| fit.tokens_per_s.is_some() && !fit.is_measured) {
         tables::say("A speed with ~ is an estimate from the chip's memory bandwidth.");
     }
     tables::say(match results.is_cluster {
@@ -58,11 +50,7 @@ fn rows(model: &Model, results: &Results) -> Vec<Vec<String>> {
     }
     let purposes = Vec::from_iter(model.purposes.iter().map(ToString::to_string)).join(", ");
     let mut facts = [
-        format!(
-            "{}{}",
-            model.name,
-            if model.in_cluster { " (pulled)" } else { "" }
-        ),
+        format!("{}{}", model.name, if model.in_cluster { " (pulled)" } else { "" }),
         format::or_dash(Some(purposes).filter(|purposes| !purposes.is_empty())),
         format::or_dash(model.bytes.map(|bytes| format::gib(bytes as f64))),
     ];

@@ -9,9 +9,7 @@ use crate::client::admin;
 
 /// This machine's models as a coordinator knows them. `None` if none can say, and on a coordinator's machine.
 pub(crate) fn stored(config: &Config) -> Option<Vec<StoredModel>> {
-    let node = admin::own_node(config)
-        .ok()
-        .filter(|_| admin::is_member(config))?;
+    let node = admin::own_node(config).ok().filter(|_| admin::is_member(config))?;
     admin::call(config, &STORED, [&node], &()).ok()
 }
 

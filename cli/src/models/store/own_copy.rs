@@ -21,13 +21,10 @@ pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool 
     let (Ok(id), Ok(status)) = (own_node(config), admin::status(config)) else {
         return false;
     };
-    arguments
-        .nodes
-        .iter()
-        .all(|text| match status.nodes.iter().find(|node| node.name == *text) {
-            Some(node) => node.id.to_string() == id,
-            None => text.len() >= MIN_ID_PREFIX && id.starts_with(text.as_str()),
-        })
+    arguments.nodes.iter().all(|text| match status.nodes.iter().find(|node| node.name == *text) {
+        Some(node) => node.id.to_string() == id,
+        None => text.len() >= MIN_ID_PREFIX && id.starts_with(text.as_str()),
+    })
 }
 
 /// Shorter texts are more likely misspelt names.
@@ -86,9 +83,7 @@ fn copy(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
     }
     follow(progress, || {
         let own = request(config, model, false);
-        Ok(vec![own.with_context(|| {
-            format!("`pomona pull {model}` resumes the copy")
-        })?])
+        Ok(vec![own.with_context(|| format!("`pomona pull {model}` resumes the copy"))?])
     })
 }
 
@@ -111,10 +106,5 @@ pub(crate) fn would_copy(config: &Config, model: &ModelName) -> bool {
 
 fn request(config: &Config, model: &ModelName, dry_run: bool) -> anyhow::Result<NodeProgress> {
     let node = own_node(config)?;
-    admin::call(
-        config,
-        &api::COPY_TO_NODE,
-        [&node, model],
-        &CopyRequest { dry_run },
-    )
+    admin::call(config, &api::COPY_TO_NODE, [&node, model], &CopyRequest { dry_run })
 }

@@ -53,10 +53,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
     };
     let download = PullRequest {
         source: Some(model.to_string()),
-        token: hub.token.map(|secret| HubToken {
-            endpoint: hub.endpoint,
-            secret,
-        }),
+        token: hub.token.map(|secret| HubToken { endpoint: hub.endpoint, secret }),
         ..copy.clone()
     };
     // The lock keeps a cancellation from overtaking the start.
@@ -107,11 +104,7 @@ fn end_with_input(config: Config, model: ModelName, downloader: Downloader) {
         {
             tables::complain(&error.context("the download could not be stopped"));
         }
-        #[expect(
-            clippy::exit,
-            clippy::disallowed_methods,
-            reason = "a download blocks the main thread"
-        )]
+        #[expect(clippy::exit, clippy::disallowed_methods, reason = "a download blocks the main thread")]
         std::process::exit(1);
     });
 }
@@ -133,16 +126,10 @@ fn other_destination(config: &Config, model: &ModelName) -> anyhow::Result<Optio
     if status.model(model.as_str()).is_some() || members.all(|member| member.is_own) {
         return Ok(None);
     }
-    let hit = Hit {
-        name: model.clone(),
-        downloads: None,
-        pipeline: None,
-    };
+    let hit = Hit { name: model.clone(), downloads: None, pipeline: None };
     let shape = hub_search::judge(&hit, &hub().preview(model)?).shape;
     let member = shape.and_then(|shape| fleet::destination(&shape, &groups));
-    Ok(member
-        .filter(|member| !member.is_own)
-        .map(|member| member.name.clone()))
+    Ok(member.filter(|member| !member.is_own).map(|member| member.name.clone()))
 }
 
 fn store_here(config: &Config, model: &ModelName) -> anyhow::Result<ModelRecord> {

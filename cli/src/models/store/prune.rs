@@ -26,10 +26,7 @@ pub(crate) fn prune(config: &Config, options: &Prune, json: bool) -> anyhow::Res
         report(&spare, options.dry_run, json);
         return Ok(());
     }
-    let question = format!(
-        "Delete these copies, and free {}? [y/N] ",
-        format::gib(bytes(&spare) as f64)
-    );
+    let question = format!("Delete these copies, and free {}? [y/N] ", format::gib(bytes(&spare) as f64));
     if !options.yes && !confirmed(&question)? {
         bail!("cancelled: nothing was deleted");
     }
@@ -60,11 +57,7 @@ fn spare_copies(config: &Config, node: &str) -> anyhow::Result<Vec<SpareCopy>> {
         spare => spare?,
     };
     let settings = running_config(config, "node").models;
-    spare.retain(|copy| {
-        settings
-            .values()
-            .all(|model| model.draft_model.as_ref() != Some(&copy.model))
-    });
+    spare.retain(|copy| settings.values().all(|model| model.draft_model.as_ref() != Some(&copy.model)));
     Ok(spare)
 }
 

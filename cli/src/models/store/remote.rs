@@ -42,22 +42,13 @@ pub(super) fn pull(
     let is_import = !matches!(source, Source::Hub(_));
     if is_import {
         // An import may take minutes, and a misspelt node must leave nothing behind.
-        start(
-            config,
-            &PullRequest {
-                dry_run: true,
-                ..request.clone()
-            },
-        )?;
+        start(config, &PullRequest { dry_run: true, ..request.clone() })?;
         let record = source.store(config, &request.model, progress)?;
         wait_for_catalogue(config, &record)?;
     } else if arguments.source.contains('/') {
         let hub = hub();
         request.source = Some(arguments.source.clone());
-        request.token = hub.token.map(|secret| HubToken {
-            endpoint: hub.endpoint,
-            secret,
-        });
+        request.token = hub.token.map(|secret| HubToken { endpoint: hub.endpoint, secret });
     }
     let pull = start(config, &request)?;
     let model = &pull.model;
@@ -79,9 +70,7 @@ pub(super) fn pull(
         admin::call(config, &api::PULL_PROGRESS, [], &pull)
             .map_err(|error| error.context("cannot read the progress; repeat the command to resume the pull"))
     })?;
-    let has_failed_download = nodes
-        .iter()
-        .any(|node| matches!(node.stage, Stage::Failed { .. }));
+    let has_failed_download = nodes.iter().any(|node| matches!(node.stage, Stage::Failed { .. }));
     if has_failed_download && request.token.is_some() {
         tables::inform(
             "Rented machines never get your hub token. Pull a gated model to your own machine first; they copy it from there.",
@@ -114,11 +103,7 @@ pub(super) fn report(
             _ => failures.push(line),
         }
     }
-    ensure!(
-        failures.is_empty(),
-        "{model} did not arrive on {}",
-        failures.join("\nnor on ")
-    );
+    ensure!(failures.is_empty(), "{model} did not arrive on {}", failures.join("\nnor on "));
     Ok(())
 }
 

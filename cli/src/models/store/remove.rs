@@ -21,9 +21,7 @@ const RESCAN_TIME: Duration = Duration::from_secs(2);
 pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelName> {
     let at_hub = HubSource::parse(text, &hub().endpoint);
     let has_revision = at_hub.is_ok_and(|source| source.has_revision() || text.contains('@'));
-    let name = text
-        .parse::<ModelName>()
-        .or_else(|error| default_name(text).ok_or(error))?;
+    let name = text.parse::<ModelName>().or_else(|error| default_name(text).ok_or(error))?;
     ensure!(
         is_partial || !has_revision,
         "models are not stored by revision: `pomona model remove {name}` removes the stored one, and --partial only a download"
@@ -74,15 +72,9 @@ fn remove_in_cluster(
         });
         tables::say(&remaining(&removal.remaining, !removal.removed.is_empty()));
     }
-    let failures = removal
-        .failed
-        .iter()
-        .map(|one| format!("{}: {}", one.node, one.reason));
+    let failures = removal.failed.iter().map(|one| format!("{}: {}", one.node, one.reason));
     let failures = Vec::from_iter(failures).join("; ");
-    ensure!(
-        failures.is_empty(),
-        "{name} is not removed from {failures}. Repeat the command"
-    );
+    ensure!(failures.is_empty(), "{name} is not removed from {failures}. Repeat the command");
     Ok(())
 }
 
@@ -92,9 +84,7 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     pull::remove_stored(&folder(config), name)?;
     tables::say(&format!("{name} is removed from this machine."));
     if let Err(error) = pomona_node::disk_cache::delete_removed_models(config) {
-        tables::inform(&format!(
-            "Its blocks stay in the disk cache ({error}): run `pomona cache clear`."
-        ));
+        tables::inform(&format!("Its blocks stay in the disk cache ({error}): run `pomona cache clear`."));
     }
     if !admin::is_running(config) {
         return Ok(());
@@ -171,19 +161,14 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
         return Ok(());
     }
     admin::call(config, &api::REMOVE, [name], &())?;
-    tables::say(&format!(
-        "{name} is removed from the catalogue. No weights were deleted."
-    ));
+    tables::say(&format!("{name} is removed from the catalogue. No weights were deleted."));
     Ok(())
 }
 
 fn remove_partial(config: &Config, name: &ModelName) -> anyhow::Result<bool> {
     let freed = pull::remove_partial_downloads(&folder(config), name)?;
     if let Some(bytes) = freed {
-        tables::say(&format!(
-            "the partial download of {name} is removed ({})",
-            format::gib(bytes as f64)
-        ));
+        tables::say(&format!("the partial download of {name} is removed ({})", format::gib(bytes as f64)));
     }
     Ok(freed.is_some())
 }
@@ -193,9 +178,7 @@ fn not_here(name: &ModelName, what: &str, known: impl Iterator<Item = ModelName>
     if let Some(near) = misspelling_of(name.as_str(), known.map(|name| name.to_string())) {
         bail!("`{name}` {what} on this machine: did you mean `{near}`?");
     }
-    tables::inform(&format!(
-        "`{name}` {what} on this machine: `pomona model list` shows what is here"
-    ));
+    tables::inform(&format!("`{name}` {what} on this machine: `pomona model list` shows what is here"));
     Ok(())
 }
 
@@ -236,22 +219,11 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let said = |nodes, disconnected, in_catalogue| {
             let (nodes, disconnected) = (names(nodes), names(disconnected));
-            remaining(
-                &Copies {
-                    nodes,
-                    disconnected,
-                    in_catalogue,
-                    is_replicated: false,
-                },
-                true,
-            )
+            remaining(&Copies { nodes, disconnected, in_catalogue, is_replicated: false }, true)
         };
         assert_eq!(said(&["a", "b"], &[], true), "Copies remain on a, b.");
         assert_eq!(said(&["a"], &[], true), "The last copy is on a.");
-        assert_eq!(
-            said(&[], &[], false),
-            "That was the last copy. It is out of the catalogue."
-        );
+        assert_eq!(said(&[], &[], false), "That was the last copy. It is out of the catalogue.");
         let unsure = said(&[], &["c"], true);
         assert!(
             !unsure.contains("last copy") && unsure.contains("c (not connected)") && unsure.contains("stays")

@@ -50,11 +50,7 @@ fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>
     let store = folder(config);
     let is_local = !options.all && options.nodes.is_empty();
     let mut here = BTreeSet::from_iter(pull::partial_downloads(&store).into_keys());
-    here.extend(
-        pomona_node::store::scan(&store)
-            .into_iter()
-            .map(|record| record.name),
-    );
+    here.extend(pomona_node::store::scan(&store).into_iter().map(|record| record.name));
     // A damaged model is in no scan.
     let is_here = |name: &ModelName| here.contains(name) || store.join(name.as_folder()).exists();
     let listed = match admin::status(config) {

@@ -28,10 +28,7 @@ struct ModelFacts {
 }
 
 pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()> {
-    let status = admin::is_running(config)
-        .then(|| admin::status(config))
-        .transpose()?
-        .unwrap_or_default();
+    let status = admin::is_running(config).then(|| admin::status(config)).transpose()?.unwrap_or_default();
     let listed = status.models.iter().map(|model| model.record.clone());
     let mut stored = pomona_node::store::scan(&folder(config));
     // A model that is listed twice would make its short name ambiguous.
@@ -51,12 +48,8 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
             let entry = Endpoint::new(config).model_entry(record.name.as_str());
             entry.ok()??.vision
         }),
-        usable_context: status
-            .model(record.name.as_str())
-            .and_then(|model| model.usable_context),
-        stored_on: admin::call(config, &api::COPIES, [&record.name], &())
-            .ok()
-            .map(|copies| copies.nodes),
+        usable_context: status.model(record.name.as_str()).and_then(|model| model.usable_context),
+        stored_on: admin::call(config, &api::COPIES, [&record.name], &()).ok().map(|copies| copies.nodes),
         loaded_on: loaded.map(|node| node.name.clone()).collect(),
     };
     if json {
@@ -72,16 +65,10 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         ("sees images", format::or_dash(facts.vision.map(yes_or_no))),
         ("size", format::gib(record.weight_bytes as f64)),
         ("trained context", tokens(record.context)),
-        (
-            "usable context",
-            format::or_dash(facts.usable_context.map(tokens)),
-        ),
+        ("usable context", format::or_dash(facts.usable_context.map(tokens))),
         ("KV cache", format!("{} bytes a token", record.kv_bytes_per_token)),
         ("digest", record.digests.weights.clone()),
-        (
-            "stored on",
-            format::or_dash(facts.stored_on.as_ref().and_then(joined)),
-        ),
+        ("stored on", format::or_dash(facts.stored_on.as_ref().and_then(joined))),
         ("loaded on", format::or_dash(joined(&facts.loaded_on))),
     ] {
         tables::say(&format!("{label:17}{value}"));
@@ -112,11 +99,7 @@ mod tests {
     #[test]
     fn the_endpoint_is_asked_only_about_versions_that_are_not_stored_here() {
         let store = tempfile::tempdir().unwrap();
-        let puller = Puller {
-            models: store.path().to_owned(),
-            engine: None,
-            served: Served::default(),
-        };
+        let puller = Puller { models: store.path().to_owned(), engine: None, served: Served::default() };
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/engine/tests/vision/gemma3_mlx");
         let stored = puller.copy_folder(&"o/m".parse().unwrap(), &fixture, &mut |_| {});
         let mut record = stored.unwrap();

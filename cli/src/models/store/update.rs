@@ -94,23 +94,14 @@ pub(super) fn finish(
     // A laptop that was not awaited follows by itself.
     let has_switched = || !is_pending(config, new) && !is_being_promoted(&folder(config), name);
     let _ = wait_until("", || Ok(has_switched()));
-    progress.inform(&format!(
-        "{name} is updated. Its placement and aliases stay, and other copies follow."
-    ));
+    progress.inform(&format!("{name} is updated. Its placement and aliases stay, and other copies follow."));
     Ok(())
 }
 
 /// The holders' stages, and one for the cluster's switch, so that the wait ends with that.
 fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
-    let cluster = |stage| NodeProgress {
-        node: "the cluster".to_owned(),
-        stage,
-    };
-    let blocked = |reason: &str| {
-        cluster(Stage::Blocked {
-            reason: reason.to_owned(),
-        })
-    };
+    let cluster = |stage| NodeProgress { node: "the cluster".to_owned(), stage };
+    let blocked = |reason: &str| cluster(Stage::Blocked { reason: reason.to_owned() });
     if update.current.digests == new.digests {
         return vec![cluster(Stage::Ready)];
     }
@@ -123,9 +114,7 @@ fn stages(update: UpdateProgress, new: &ModelRecord) -> Vec<NodeProgress> {
     let mut stages = update.nodes;
     let has_failed = |node: &NodeProgress| matches!(node.stage, Stage::Failed { .. });
     if stages.is_empty() || !stages.iter().all(has_failed) {
-        stages.push(blocked(
-            "it switches once its machines are ready and its coordinators run this Pomona",
-        ));
+        stages.push(blocked("it switches once its machines are ready and its coordinators run this Pomona"));
     }
     stages
 }

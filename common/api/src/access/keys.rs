@@ -82,10 +82,7 @@ const METER_BATCH_TOKENS: u64 = 64;
 impl Access {
     /// `instance` is the random id of the process.
     pub fn new(required: bool, instance: u64) -> Self {
-        let inner = Inner {
-            ring: KeyRing::default(),
-            meter: Meter::new(instance),
-        };
+        let inner = Inner { ring: KeyRing::default(), meter: Meter::new(instance) };
         Self {
             required: Arc::new(required.into()),
             tenancy: Arc::default(),
@@ -132,10 +129,7 @@ impl Access {
             // Thousands of lines would evict the conversations of interactive clients.
             return CallerStore::default();
         }
-        CallerStore {
-            store: self.responses.clone(),
-            key: caller.key(),
-        }
+        CallerStore { store: self.responses.clone(), key: caller.key() }
     }
 
     pub(crate) fn origins(&self) -> &[String] {
@@ -236,10 +230,7 @@ impl Access {
             access: self.clone(),
             record: record.clone(),
             line: caller.line.clone(),
-            held: Mutex::new(Held {
-                reserved: Some(reserved),
-                unmetered: 0,
-            }),
+            held: Mutex::new(Held { reserved: Some(reserved), unmetered: 0 }),
         }))
     }
 
@@ -250,10 +241,7 @@ impl Access {
 
 impl Caller {
     fn with_key(id: KeyId, record: KeyRecord) -> Self {
-        Self {
-            key: Some((id, Arc::new(record))),
-            line: None,
-        }
+        Self { key: Some((id, Arc::new(record))), line: None }
     }
 
     /// The same caller for one line of a batch job.
@@ -326,9 +314,7 @@ impl KeyReservation {
         let held = self.held();
         let inner = self.access.inner();
         match &held.reserved {
-            Some(reserved) => inner
-                .meter
-                .check_open_line(&inner.ring, &self.record, reserved, wall_s()),
+            Some(reserved) => inner.meter.check_open_line(&inner.ring, &self.record, reserved, wall_s()),
             None => Ok(()),
         }
     }
@@ -385,10 +371,7 @@ mod tests {
     fn entry(required: bool, terms: KeyTerms) -> Access {
         let access = Access::new(required, 1);
         access.learn(|ring| {
-            let record = KeyRecord {
-                terms,
-                ..KeyRecord::new("ci", key().hash(), 0)
-            };
+            let record = KeyRecord { terms, ..KeyRecord::new("ci", key().hash(), 0) };
             ring.keys.insert(key().id(), record);
         });
         access
@@ -414,9 +397,7 @@ mod tests {
         for required in [true, false] {
             let access = entry(required, KeyTerms::default());
             for all in shown {
-                let found = access
-                    .caller(&headers(all))
-                    .map(|caller| caller.terms().is_some());
+                let found = access.caller(&headers(all)).map(|caller| caller.terms().is_some());
                 assert_eq!(found, Ok(true), "{all:?}");
             }
         }
@@ -433,36 +414,18 @@ mod tests {
             (&[("x-api-key", &wrong)], Denied::Invalid, false),
             (&[("x-api-key", cut)], Denied::Invalid, false),
         ];
-        let (loopback, lan) = (
-            entry(false, KeyTerms::default()),
-            entry(true, KeyTerms::default()),
-        );
+        let (loopback, lan) = (entry(false, KeyTerms::default()), entry(true, KeyTerms::default()));
         for (all, denied, is_open) in cases {
-            let of = |access: &Access| {
-                access
-                    .caller(&headers(all))
-                    .map(|caller| caller.terms().is_some())
-            };
+            let of = |access: &Access| access.caller(&headers(all)).map(|caller| caller.terms().is_some());
             assert_eq!(of(&lan), Err(denied.clone()), "{all:?}");
-            assert_eq!(
-                of(&loopback),
-                if is_open { Ok(false) } else { Err(denied) },
-                "{all:?}"
-            );
+            assert_eq!(of(&loopback), if is_open { Ok(false) } else { Err(denied) }, "{all:?}");
         }
     }
 
     #[test]
     fn finished_request_charges_usage_and_releases_its_reservation() -> Result<(), Denied> {
-        let limits = KeyLimits {
-            concurrency: Some(1),
-            tokens_per_day: Some(100),
-            ..KeyLimits::default()
-        };
-        let terms = KeyTerms {
-            limits,
-            ..KeyTerms::default()
-        };
+        let limits = KeyLimits { concurrency: Some(1), tokens_per_day: Some(100), ..KeyLimits::default() };
+        let terms = KeyTerms { limits, ..KeyTerms::default() };
         let access = entry(true, terms);
         let bearer = format!("Bearer {}", key());
         let caller = access.caller(&headers(&[("authorization", &bearer)]))?;
@@ -475,10 +438,7 @@ mod tests {
             (0..59).for_each(|_| reservation.took(1));
             reservation.took(1);
         }
-        assert!(matches!(
-            access.begin(&caller, &model),
-            Err(Denied::Limited { .. })
-        ));
+        assert!(matches!(access.begin(&caller, &model), Err(Denied::Limited { .. })));
         drop(first);
         let second = access.begin(&caller, &model)?;
         let reservation = second.as_ref().ok_or(Denied::Missing)?;

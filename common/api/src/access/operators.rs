@@ -53,10 +53,7 @@ pub(crate) enum NotOperator {
 /// The state folder cannot be written.
 pub fn invite_operator(state: &Path, name: &str) -> io::Result<String> {
     fs::create_dir_all(state.join(INVITATIONS))?;
-    for old in fs::read_dir(state.join(INVITATIONS))?
-        .flatten()
-        .filter(|old| !is_fresh(&old.path()))
-    {
+    for old in fs::read_dir(state.join(INVITATIONS))?.flatten().filter(|old| !is_fresh(&old.path())) {
         let _ = fs::remove_file(old.path());
     }
     let secret = random_secret()?;
@@ -88,9 +85,7 @@ impl Operators {
             return Ok(None);
         };
         check_source(request)?;
-        self.find(&hash(token.as_bytes()))
-            .map(Some)
-            .ok_or(NotOperator::NoSession)
+        self.find(&hash(token.as_bytes())).map(Some).ok_or(NotOperator::NoSession)
     }
 
     pub(crate) fn is_signed_in(&self, operator: &Operator) -> bool {
@@ -119,9 +114,7 @@ pub(crate) fn check_source(request: &Request) -> Result<(), NotOperator> {
         None => request.method() == Method::GET,
     };
     let is_local = request.extensions().get::<FromThisMachine>().is_some();
-    (is_local && is_same_origin)
-        .then_some(())
-        .ok_or(NotOperator::Foreign)
+    (is_local && is_same_origin).then_some(()).ok_or(NotOperator::Foreign)
 }
 
 impl IntoResponse for NotOperator {
@@ -178,33 +171,19 @@ mod tests {
         let secret = invite_operator(state.path(), "ops").unwrap();
         let token = operators.sign_in(state.path(), &secret).unwrap();
         let refusal = |token: &str, origin: &str, is_local: bool| {
-            let request = Request::post("/")
-                .header("host", "localhost:7711")
-                .header("origin", origin);
-            let request = if is_local {
-                request.extension(FromThisMachine)
-            } else {
-                request
-            };
-            operators
-                .authenticate(&request.header(TOKEN_HEADER, token).body(Body::empty()).unwrap())
-                .err()
+            let request = Request::post("/").header("host", "localhost:7711").header("origin", origin);
+            let request = if is_local { request.extension(FromThisMachine) } else { request };
+            operators.authenticate(&request.header(TOKEN_HEADER, token).body(Body::empty()).unwrap()).err()
         };
         let own = "http://localhost:7711";
         assert_eq!(refusal(&token, own, true), None);
         assert_eq!(refusal(&secret, own, true), Some(NotOperator::NoSession));
         assert_eq!(refusal(&token, own, false), Some(NotOperator::Foreign));
-        assert_eq!(
-            refusal(&token, "http://localhost:3000", true),
-            Some(NotOperator::Foreign)
-        );
+        assert_eq!(refusal(&token, "http://localhost:3000", true), Some(NotOperator::Foreign));
         for (origin, is_own) in [("https://localhost:7711", true), (own, false)] {
             let request = Request::post("/").extension(FromThisMachine).extension(OverTls);
             let request = request.header("host", "localhost:7711").header("origin", origin);
-            assert_eq!(
-                check_source(&request.body(Body::empty()).unwrap()).is_ok(),
-                is_own
-            );
+            assert_eq!(check_source(&request.body(Body::empty()).unwrap()).is_ok(), is_own);
         }
         operators.sessions()[0].expires_s = wall_s();
         assert_eq!(refusal(&token, own, true), Some(NotOperator::NoSession));

@@ -15,9 +15,7 @@ pub(crate) fn narrowed(of_key: Pools, headers: &HeaderMap) -> Result<Pools, Fail
     let mut roles = roles.map_err(|unknown| invalid(unknown.to_string()))?;
     roles.retain(|role| of_key.allow(*role));
     if roles.is_empty() {
-        return Err(invalid(format!(
-            "this API key is limited to these pools: {of_key}"
-        )));
+        return Err(invalid(format!("this API key is limited to these pools: {of_key}")));
     }
     Ok(Pools::only(roles))
 }
@@ -37,11 +35,7 @@ mod tests {
         ] {
             let headers = HeaderMap::from_iter([(Pools::HEADER.parse().unwrap(), header.parse().unwrap())]);
             let pools = narrowed(Pools::only([MachineRole::Laptop, MachineRole::Rack]), &headers);
-            assert_eq!(
-                pools.ok().map(|pools| pools.to_string()).as_deref(),
-                expected,
-                "{header}"
-            );
+            assert_eq!(pools.ok().map(|pools| pools.to_string()).as_deref(), expected, "{header}");
         }
     }
 }

@@ -50,10 +50,7 @@ struct Entry {
 
 impl Default for ResponseStore {
     fn default() -> Self {
-        Self {
-            capacity_bytes: STORE_BYTES,
-            partitions: Mutex::default(),
-        }
+        Self { capacity_bytes: STORE_BYTES, partitions: Mutex::default() }
     }
 }
 
@@ -111,11 +108,7 @@ impl Partition {
         self.uses += 1;
         self.bytes += text.len() + ENTRY_BYTES;
         self.by_use.insert(self.uses, name.clone());
-        let entry = Entry {
-            text,
-            last_use: self.uses,
-            used_s: now_s,
-        };
+        let entry = Entry { text, last_use: self.uses, used_s: now_s };
         self.entries.insert(name, entry);
     }
 
@@ -165,10 +158,7 @@ mod tests {
 
     /// Holds four entries of one byte.
     fn store() -> ResponseStore {
-        ResponseStore {
-            capacity_bytes: 4 * (ENTRY_BYTES + 1),
-            partitions: Mutex::default(),
-        }
+        ResponseStore { capacity_bytes: 4 * (ENTRY_BYTES + 1), partitions: Mutex::default() }
     }
 
     #[test]

@@ -77,10 +77,7 @@ pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, O
 fn resolve(known: &impl Names, name: &str) -> Option<(ModelRecord, Option<Class>)> {
     let name = without_default_tag(known, name);
     let of_class = split_alias(name);
-    let names = [
-        Some((name, None)),
-        of_class.map(|(name, class)| (name, Some(class))),
-    ];
+    let names = [Some((name, None)), of_class.map(|(name, class)| (name, Some(class)))];
     let names = || names.into_iter().flatten();
     let exact = names().find_map(|(name, class)| Some((known.model(name)?, class)));
     exact.or_else(|| {
@@ -124,11 +121,7 @@ fn notations(model: &str) -> Vec<String> {
     let short = model.split_once('/').map(|(_, short)| short);
     let mut names = Vec::new();
     for name in [Some(model), short].into_iter().flatten() {
-        names.extend([
-            name.to_owned(),
-            name.to_lowercase(),
-            format!("{name}{DEFAULT_TAG}"),
-        ]);
+        names.extend([name.to_owned(), name.to_lowercase(), format!("{name}{DEFAULT_TAG}")]);
         names.extend(Class::ALL.map(|class| format!("{name}:{}", class.as_str())));
         names.extend(name.rsplit_once('-').map(|(model, tag)| format!("{model}:{tag}")));
     }
@@ -142,9 +135,7 @@ fn without_default_tag<'a>(known: &impl Names, name: &'a str) -> &'a str {
         known.model(name).is_some() || aliases.names().any(|(alias, _)| alias.as_str() == name)
     };
     let plain = name.strip_suffix(DEFAULT_TAG);
-    plain
-        .filter(|plain| is_listed(plain) && !is_listed(name))
-        .unwrap_or(name)
+    plain.filter(|plain| is_listed(plain) && !is_listed(name)).unwrap_or(name)
 }
 
 /// The only model that matches a name in a client's own notation: `openai/org/Model:latest`, or else `Model` without
@@ -157,9 +148,7 @@ pub fn resolve_model<'a>(name: &str, models: &'a [ModelRecord]) -> Option<&'a Mo
     };
     let name = plain(name);
     let matching = |is_match: &dyn Fn(&str) -> bool| -> Vec<&'a ModelRecord> {
-        let same = models
-            .iter()
-            .filter(|model| is_match(&plain(model.name.as_str())));
+        let same = models.iter().filter(|model| is_match(&plain(model.name.as_str())));
         same.collect()
     };
     let mut same = matching(&|whole| whole == name);
@@ -177,9 +166,7 @@ pub(crate) fn listed(models: Vec<ModelRecord>, aliases: &Aliases) -> Vec<(String
         is_free.then(|| (alias.to_string(), record.clone()))
     };
     let more: Vec<_> = aliases.names().filter_map(of_alias).collect();
-    let own = models
-        .iter()
-        .map(|record| (record.name.to_string(), record.clone()));
+    let own = models.iter().map(|record| (record.name.to_string(), record.clone()));
     own.chain(more).collect()
 }
 
@@ -217,9 +204,7 @@ mod tests {
             ("review:batch", "ours"),
             ("old", "removed"),
         ] {
-            aliases
-                .models
-                .insert(pattern.parse().unwrap(), model.parse().unwrap());
+            aliases.models.insert(pattern.parse().unwrap(), model.parse().unwrap());
         }
         for (new, taken) in [
             ("coder", Some("coder")),
@@ -258,10 +243,7 @@ mod tests {
     #[test]
     fn name_without_publisher_resolves_if_unique() {
         for name in ["model", "openai/Model:latest"] {
-            assert_eq!(
-                resolved(name, &["a/Model", "a/Model-2"]).as_deref(),
-                Some("a/Model")
-            );
+            assert_eq!(resolved(name, &["a/Model", "a/Model-2"]).as_deref(), Some("a/Model"));
         }
         assert_eq!(resolved("model", &["a/Model", "MODEL"]).as_deref(), Some("MODEL"));
         assert_eq!(resolved("model", &["a/Model", "b/Model"]), None);

@@ -61,16 +61,8 @@ impl TextCache {
         L: FnOnce() -> F,
         F: Future<Output = Result<TextBundle, Failure>>,
     {
-        let ModelDigests {
-            weights,
-            tokenizer,
-            template,
-        } = model.digests.clone();
-        let key = (
-            model.name.clone(),
-            model.created_s,
-            [weights, tokenizer, template],
-        );
+        let ModelDigests { weights, tokenizer, template } = model.digests.clone();
+        let key = (model.name.clone(), model.created_s, [weights, tokenizer, template]);
         let cell = self.kept().cell(key);
         let text = cell.get_or_try_init(|| async {
             let bundle = load().await?;
@@ -81,9 +73,8 @@ impl TextCache {
                 Some(alike) => Ok(alike.with_same_tokenizer(bundle)),
                 None => ModelText::new(bundle),
             };
-            let built = tokio::task::spawn_blocking(build)
-                .await
-                .map_err(|error| internal(error.to_string()))?;
+            let built =
+                tokio::task::spawn_blocking(build).await.map_err(|error| internal(error.to_string()))?;
             built.map(Arc::new).map_err(|error| internal(error.to_string()))
         });
         text.await.cloned()
@@ -92,10 +83,7 @@ impl TextCache {
     /// The text side of some model with this tokenizer.
     fn with_tokenizer(&self, digest: &str) -> Option<Arc<ModelText>> {
         let kept = self.kept();
-        let mut alike = kept
-            .cells
-            .iter()
-            .filter(|((_, _, [_, tokenizer, _]), _)| tokenizer == digest);
+        let mut alike = kept.cells.iter().filter(|((_, _, [_, tokenizer, _]), _)| tokenizer == digest);
         alike.find_map(|(_, (cell, _))| cell.get().cloned())
     }
 
@@ -171,9 +159,7 @@ mod tests {
     {
         let cache = TextCache::default();
         for (name, created_s, end) in [("a", 1, 0), ("b", 1, 1), ("a", 2, 1), ("a", 1, 0)] {
-            let text = cache
-                .get(&record(name, created_s)?, || async { Ok(bundle(end)) })
-                .await?;
+            let text = cache.get(&record(name, created_s)?, || async { Ok(bundle(end)) }).await?;
             assert_eq!(text.stop_tokens(), [end], "{name}");
         }
         for i in 0..3 * MAX_TOKENIZERS {

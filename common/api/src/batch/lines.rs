@@ -33,11 +33,7 @@ pub enum LineOutcome {
     Done(LineResult),
     /// Dropping `result` leaves no record and no charge. It is for a caller that gives up, and may be an answer
     /// that a node's usable context has cut.
-    Retry {
-        cause: RetryCause,
-        after: Duration,
-        result: LineResult,
-    },
+    Retry { cause: RetryCause, after: Duration, result: LineResult },
     /// The key is revoked or expired.
     KeyInvalid,
 }
@@ -119,9 +115,7 @@ pub async fn run_line_with<B: Backend>(
     };
     let sink = LineSink::new(options);
     let caller = owner.for_line(sink.clone());
-    let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body))
-        .await
-        .into_parts();
+    let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body)).await.into_parts();
     // The body is in memory, so reading it cannot fail.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let (record, charge) = sink.take();
@@ -159,21 +153,8 @@ async fn respond<B: Backend>(
         Err(failure) => return ErrorReply::of_body(&failure).respond(dialect),
     };
     if protocol == Protocol::Embeddings {
-        let call = Call {
-            route: protocol.path(),
-            dialect,
-            class,
-            caller,
-            headers: &headers,
-        };
+        let call = Call { route: protocol.path(), dialect, class, caller, headers: &headers };
         return vectors::embeddings(backend, call, body).await;
     }
-    Box::pin(complete(
-        backend,
-        Endpoint { protocol, class },
-        caller,
-        &headers,
-        body,
-    ))
-    .await
+    Box::pin(complete(backend, Endpoint { protocol, class }, caller, &headers, body)).await
 }

@@ -20,13 +20,8 @@ use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::OverTls;
 
 /// They describe the body, or mark a repeated request. Credentials are not among them.
-const FORWARDED_HEADERS: [&str; 5] = [
-    "content-type",
-    "content-length",
-    "content-encoding",
-    "idempotency-key",
-    "x-stainless-retry-count",
-];
+const FORWARDED_HEADERS: [&str; 5] =
+    ["content-type", "content-length", "content-encoding", "idempotency-key", "x-stainless-retry-count"];
 
 /// An extension of each request that a coordinator's handlers get.
 #[derive(Debug, Clone)]
@@ -46,10 +41,7 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
         .route("/batches/{id}", get(hand_over::<B>))
         .route("/batches/{id}/cancel", post(hand_over::<B>))
         .route("/messages/batches", get(hand_over::<B>).post(hand_over::<B>))
-        .route(
-            "/messages/batches/{id}",
-            get(hand_over::<B>).delete(hand_over::<B>),
-        )
+        .route("/messages/batches/{id}", get(hand_over::<B>).delete(hand_over::<B>))
         .route("/messages/batches/{id}/cancel", post(hand_over::<B>))
         .route("/messages/batches/{id}/results", get(hand_over::<B>))
 }
@@ -64,10 +56,7 @@ async fn hand_over<B: Backend>(
     let call = BatchCall {
         method: head.method.to_string(),
         // Nesting has removed `/v1` and the class before it.
-        path: format!(
-            "/v1{}",
-            head.uri.path_and_query().map_or("", PathAndQuery::as_str)
-        ),
+        path: format!("/v1{}", head.uri.path_and_query().map_or("", PathAndQuery::as_str)),
         headers: FORWARDED_HEADERS.into_iter().filter_map(header).collect(),
         key: caller.key(),
         base_url: base_url(&head.headers, head.extensions.get::<OverTls>().is_some()),
@@ -86,10 +75,7 @@ pub fn batch_request(call: BatchCall, ingress: IngressId, body: Body) -> Result<
         owner: call.key.map_or(BatchOwner::Keyless(ingress), BatchOwner::Key),
         base_url: call.base_url,
     };
-    let mut request = Request::builder()
-        .method(call.method.as_str())
-        .uri(call.path)
-        .extension(caller);
+    let mut request = Request::builder().method(call.method.as_str()).uri(call.path).extension(caller);
     for (name, value) in call.headers {
         request = request.header(name, value);
     }
@@ -125,19 +111,14 @@ pub(crate) fn base_url(headers: &HeaderMap, is_tls: bool) -> String {
     // Each proxy appends its own element, so the first one is the client's.
     let first = |name: &str| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
     let forwarded = |wanted: &str| {
-        let mut pairs = first("forwarded")?
-            .split(';')
-            .filter_map(|pair| pair.trim().split_once('='));
+        let mut pairs = first("forwarded")?.split(';').filter_map(|pair| pair.trim().split_once('='));
         let (_, value) = pairs.find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
         Some(value.trim_matches('"'))
     };
     let scheme = forwarded("proto").or_else(|| first("x-forwarded-proto"));
     let is_https = is_tls || scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
     let hosts = [forwarded("host"), first("x-forwarded-host"), first("host")];
-    let host = hosts
-        .into_iter()
-        .flatten()
-        .find(|host| host.parse::<Authority>().is_ok());
+    let host = hosts.into_iter().flatten().find(|host| host.parse::<Authority>().is_ok());
     let prefix = first("x-forwarded-prefix").filter(|prefix| prefix.starts_with('/'));
     format!(
         "{}://{}{}",
@@ -157,16 +138,8 @@ mod tests {
             ("", false, "http://mini:7710"),
             ("", true, "https://mini:7710"),
             ("x-forwarded-proto: https, http", false, "https://mini:7710"),
-            (
-                "x-forwarded-host: ai.test, inner\nx-forwarded-prefix: /llm/",
-                false,
-                "http://ai.test/llm",
-            ),
-            (
-                "forwarded: for=a;Proto=https;host=\"ai.test:8443\", host=b",
-                false,
-                "https://ai.test:8443",
-            ),
+            ("x-forwarded-host: ai.test, inner\nx-forwarded-prefix: /llm/", false, "http://ai.test/llm"),
+            ("forwarded: for=a;Proto=https;host=\"ai.test:8443\", host=b", false, "https://ai.test:8443"),
             ("x-forwarded-host: not a host", false, "http://mini:7710"),
         ] {
             let pairs = lines.lines().filter_map(|line| line.split_once(": "));

@@ -39,23 +39,11 @@ const CREATE: &str =
     "use `pomona model pull FILE --name NAME`, and `pomona model sampling` for its parameters";
 /// Routes that manage models, with the command to use instead.
 const REFUSED: [(MethodFilter, &str, &str); 5] = [
-    (
-        MethodFilter::POST,
-        "/api/push",
-        "use `pomona pull MODEL --node NODE` to copy one to another machine",
-    ),
+    (MethodFilter::POST, "/api/push", "use `pomona pull MODEL --node NODE` to copy one to another machine"),
     (MethodFilter::POST, "/api/create", CREATE),
     (MethodFilter::POST, "/api/blobs/{*id}", CREATE),
-    (
-        MethodFilter::POST,
-        "/api/copy",
-        "use `pomona model alias NAME MODEL`",
-    ),
-    (
-        MethodFilter::DELETE,
-        "/api/delete",
-        "use `pomona model remove MODEL`",
-    ),
+    (MethodFilter::POST, "/api/copy", "use `pomona model alias NAME MODEL`"),
+    (MethodFilter::DELETE, "/api/delete", "use `pomona model remove MODEL`"),
 ];
 
 /// The routes that run a model.
@@ -79,11 +67,9 @@ pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
         .route("/api/generate", running::<B>(Route::Generate))
         .route("/api/embed", running::<B>(Route::Embed))
         .route("/api/embeddings", running::<B>(Route::Embeddings));
-    REFUSED
-        .into_iter()
-        .fold(router, |router, (method, path, remedy)| {
-            router.route(path, on(method, move |body: Body| refuse(body, remedy)))
-        })
+    REFUSED.into_iter().fold(router, |router, (method, path, remedy)| {
+        router.route(path, on(method, move |body: Body| refuse(body, remedy)))
+    })
 }
 
 async fn tags<B: Backend>(
@@ -102,16 +88,12 @@ async fn loaded<B: Backend>(
 }
 
 fn running<B: Backend>(route: Route) -> MethodRouter<Arc<B>> {
-    post_route(Dialect::Ollama, move |posted: Posted<B>, body| {
-        run(route, posted, body)
-    })
+    post_route(Dialect::Ollama, move |posted: Posted<B>, body| run(route, posted, body))
 }
 
 async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> Response<Body> {
     let (backend, caller, headers) = (&posted.backend, &posted.caller, &posted.headers);
-    let fields = body
-        .peek(EMPTY_REQUEST_BYTES)
-        .and_then(|bytes| object(bytes).ok());
+    let fields = body.peek(EMPTY_REQUEST_BYTES).and_then(|bytes| object(bytes).ok());
     if let Some((model, answer)) = fields.and_then(|fields| answer_without_work(route, &fields)) {
         let outcome = match (authorize(&**backend, caller, &model), route) {
             (Ok(record), Route::Chat | Route::Generate) if posted.is_direct() => {
@@ -122,10 +104,7 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
         };
         return respond(outcome.map(|()| answer));
     }
-    let endpoint = |protocol| Endpoint {
-        protocol,
-        class: None,
-    };
+    let endpoint = |protocol| Endpoint { protocol, class: None };
     let call = |route| Call::of(&posted, route, Dialect::Ollama);
     match route {
         Route::Chat => complete(backend, endpoint(Protocol::OllamaChat), caller, headers, body).await,

@@ -88,8 +88,5 @@ async fn sign_in<B: Backend>(
     let body = read_small(request.into_body()).await;
     let secret: String = serde_json::from_slice(&body).unwrap_or_default();
     let token = page.backend.access().operators().sign_in(&page.state, &secret);
-    Ok(json_response(
-        StatusCode::OK,
-        &json!({ "token": token.ok_or(NotOperator::NoInvitation)? }),
-    ))
+    Ok(json_response(StatusCode::OK, &json!({ "token": token.ok_or(NotOperator::NoInvitation)? })))
 }

@@ -55,12 +55,7 @@ pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Route
         .merge(page::routes(backend.clone(), state, admin))
         .method_not_allowed_fallback(|uri: Uri| async move {
             let status = StatusCode::METHOD_NOT_ALLOWED;
-            plain(
-                &uri,
-                status,
-                "method_not_allowed",
-                "method not allowed for this path",
-            )
+            plain(&uri, status, "method_not_allowed", "method not allowed for this path")
         })
         .fallback(not_found)
         .layer(middleware::from_fn_with_state(backend.clone(), identify::<B>))
@@ -95,29 +90,20 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
         .route("/rerank", crate::vectors::rerank_route::<B>())
         .route("/responses", generating::<B>(Protocol::Responses))
         .route("/messages", generating::<B>(Protocol::Messages))
-        .route(
-            "/messages/count_tokens",
-            post_route(Dialect::Anthropic, count::<B>),
-        )
+        .route("/messages/count_tokens", post_route(Dialect::Anthropic, count::<B>))
         .merge(batch::routes::routes::<B>())
 }
 
 /// The paths of Cohere's current API and of Text Embeddings Inference, below a prefix.
 fn other_rerank_routes<B: Backend>(prefix: &str) -> Router<Arc<B>> {
     Router::new()
-        .route(
-            &format!("{prefix}/v2/rerank"),
-            crate::vectors::rerank_v2_route::<B>(),
-        )
+        .route(&format!("{prefix}/v2/rerank"), crate::vectors::rerank_v2_route::<B>())
         .route(&format!("{prefix}/rerank"), crate::vectors::rerank_route::<B>())
 }
 
 fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
     post_route(protocol.dialect(), move |posted: Posted<B>, body| async move {
-        let endpoint = Endpoint {
-            protocol,
-            class: posted.class,
-        };
+        let endpoint = Endpoint { protocol, class: posted.class };
         complete(&posted.backend, endpoint, &posted.caller, &posted.headers, body).await
     })
 }
@@ -305,11 +291,7 @@ async fn ready<B: Backend>(
             "no model is loaded yet".clone_into(reason);
         }
     }
-    let status = if failing.is_empty() {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    };
+    let status = if failing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = json!({ "ready": failing.is_empty(), "failing": failing, "loaded": loaded });
     json_response(status, &body)
 }
@@ -318,10 +300,7 @@ async fn batch_stats<B: Backend>(
     State(backend): State<Arc<B>>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    json_response(
-        StatusCode::OK,
-        &engine_stats::batch_stats(&backend.reports(), &caller),
-    )
+    json_response(StatusCode::OK, &engine_stats::batch_stats(&backend.reports(), &caller))
 }
 
 async fn metrics_text<B: Backend>(State(backend): State<Arc<B>>) -> Response<Body> {

@@ -235,10 +235,7 @@ impl ErrorReply {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(wait));
         }
         // The SDKs retry every other 5xx, and would send a whole upload twice more.
-        if matches!(
-            self.status,
-            StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE
-        ) {
+        if matches!(self.status, StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE) {
             headers.insert("x-should-retry", HeaderValue::from_static("false"));
         }
         if self.status == StatusCode::UNAUTHORIZED {
@@ -261,17 +258,12 @@ impl From<&Failure> for ErrorReply {
             _ => None,
         };
         let (message, anthropic_message) = match *failure {
-            Failure::ContextExceeded { tokens, context } => (
-                openai_context_message(tokens, context),
-                Some(anthropic_context_message(tokens, context)),
-            ),
-            Failure::Invalid {
-                code: InvalidCode::ContextLengthExceeded,
-                ..
-            } => (
-                failure.to_string(),
-                Some(format!("prompt is too long: {failure}")),
-            ),
+            Failure::ContextExceeded { tokens, context } => {
+                (openai_context_message(tokens, context), Some(anthropic_context_message(tokens, context)))
+            }
+            Failure::Invalid { code: InvalidCode::ContextLengthExceeded, .. } => {
+                (failure.to_string(), Some(format!("prompt is too long: {failure}")))
+            }
             _ => (failure.to_string(), None),
         };
         Self {
@@ -288,29 +280,21 @@ impl From<&Failure> for ErrorReply {
 impl From<&Denied> for ErrorReply {
     fn from(denied: &Denied) -> Self {
         let (status, kind, code) = match denied {
-            Denied::Missing | Denied::Rented { has_key: false } => (
-                StatusCode::UNAUTHORIZED,
-                "authentication_error",
-                "missing_api_key",
-            ),
-            Denied::Invalid | Denied::Rented { has_key: true } => (
-                StatusCode::UNAUTHORIZED,
-                "authentication_error",
-                "invalid_api_key",
-            ),
+            Denied::Missing | Denied::Rented { has_key: false } => {
+                (StatusCode::UNAUTHORIZED, "authentication_error", "missing_api_key")
+            }
+            Denied::Invalid | Denied::Rented { has_key: true } => {
+                (StatusCode::UNAUTHORIZED, "authentication_error", "invalid_api_key")
+            }
             Denied::Model(_) => (StatusCode::FORBIDDEN, "permission_error", "model_not_allowed"),
             Denied::Class(_) => (StatusCode::FORBIDDEN, "permission_error", "class_not_allowed"),
             Denied::Metrics => (StatusCode::FORBIDDEN, "permission_error", "metrics_not_allowed"),
-            Denied::Limited { .. } => (
-                StatusCode::TOO_MANY_REQUESTS,
-                "rate_limit_error",
-                "rate_limit_exceeded",
-            ),
-            Denied::TooMuch { .. } => (
-                StatusCode::BAD_REQUEST,
-                "invalid_request_error",
-                "key_limit_exceeded",
-            ),
+            Denied::Limited { .. } => {
+                (StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", "rate_limit_exceeded")
+            }
+            Denied::TooMuch { .. } => {
+                (StatusCode::BAD_REQUEST, "invalid_request_error", "key_limit_exceeded")
+            }
         };
         let retry_after_s = match denied {
             Denied::Limited { retry_after_s, .. } => u32::try_from(*retry_after_s).ok(),
@@ -331,11 +315,7 @@ impl From<&Refusal> for ErrorReply {
         match refusal {
             Refusal::Failed(failure) => failure.into(),
             Refusal::Denied(denied) => denied.into(),
-            &Refusal::TooLong {
-                tokens,
-                context,
-                parameter,
-            } => Self {
+            &Refusal::TooLong { tokens, context, parameter } => Self {
                 parameter: Some(parameter.to_owned()),
                 retry_cause: None,
                 ..Self::from(&Failure::ContextExceeded { tokens, context })
@@ -362,55 +342,28 @@ fn anthropic_context_message(tokens: u32, context: u32) -> String {
 /// Status, `type` and `code` of a failure.
 fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
     match failure {
-        Failure::Invalid {
-            code: InvalidCode::BodyTooLarge,
-            ..
-        } => (
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "invalid_request_error",
-            "request_too_large",
-        ),
+        Failure::Invalid { code: InvalidCode::BodyTooLarge, .. } => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "invalid_request_error", "request_too_large")
+        }
         Failure::Invalid { code, .. } => (StatusCode::BAD_REQUEST, "invalid_request_error", code.as_str()),
         Failure::UnknownModel { .. } => (StatusCode::NOT_FOUND, "invalid_request_error", "model_not_found"),
-        Failure::TooLarge { .. } | Failure::ContextExceeded { .. } => (
-            StatusCode::BAD_REQUEST,
-            "invalid_request_error",
-            InvalidCode::ContextLengthExceeded.as_str(),
-        ),
-        Failure::ModelNotLoaded { .. } => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "service_unavailable_error",
-            "model_not_loaded",
-        ),
+        Failure::TooLarge { .. } | Failure::ContextExceeded { .. } => {
+            (StatusCode::BAD_REQUEST, "invalid_request_error", InvalidCode::ContextLengthExceeded.as_str())
+        }
+        Failure::ModelNotLoaded { .. } => {
+            (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "model_not_loaded")
+        }
         Failure::Overloaded { .. } => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", "overloaded"),
-        Failure::EngineLost => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "service_unavailable_error",
-            "engine_lost",
-        ),
-        Failure::NodeLost => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "service_unavailable_error",
-            "node_lost",
-        ),
+        Failure::EngineLost => (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "engine_lost"),
+        Failure::NodeLost => (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "node_lost"),
         Failure::TimedOut { .. } => (StatusCode::REQUEST_TIMEOUT, "timeout_error", "request_timeout"),
-        Failure::NoCloud { .. } => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "service_unavailable_error",
-            "no_cloud",
-        ),
-        Failure::Unreachable { .. } => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "service_unavailable_error",
-            "cluster_unreachable",
-        ),
+        Failure::NoCloud { .. } => (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "no_cloud"),
+        Failure::Unreachable { .. } => {
+            (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "cluster_unreachable")
+        }
         Failure::CloudLost { .. } => (StatusCode::BAD_GATEWAY, "service_unavailable_error", "cloud_lost"),
         Failure::StepFailed { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "step_failed"),
-        Failure::Internal { .. } => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "internal_error",
-            "internal_error",
-        ),
+        Failure::Internal { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error"),
     }
 }
 
@@ -422,9 +375,7 @@ pub(crate) fn code(failure: &Failure) -> &'static str {
 pub fn json_response(status: StatusCode, body: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(body.to_string()));
     *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -435,15 +386,8 @@ mod tests {
     #[test]
     fn context_errors_have_the_wording_of_each_protocol() {
         let (tokens, context) = (70_000, 61_440);
-        let beyond_training = Refusal::TooLong {
-            tokens,
-            context,
-            parameter: "messages",
-        };
-        for refusal in [
-            beyond_training,
-            Failure::ContextExceeded { tokens, context }.into(),
-        ] {
+        let beyond_training = Refusal::TooLong { tokens, context, parameter: "messages" };
+        for refusal in [beyond_training, Failure::ContextExceeded { tokens, context }.into()] {
             let reply = ErrorReply::from(&refusal);
             assert!(reply.status == StatusCode::BAD_REQUEST && !refusal.is_outage());
             let error = &reply.body(Dialect::OpenAi)["error"];
@@ -461,10 +405,7 @@ mod tests {
 
     #[test]
     fn context_and_upstream_errors_use_anthropic_format() {
-        let full = Failure::ContextExceeded {
-            tokens: 8,
-            context: 8,
-        };
+        let full = Failure::ContextExceeded { tokens: 8, context: 8 };
         let of_server = Failure::invalid("", InvalidCode::ContextLengthExceeded, "it refuses");
         for (failure, message) in [
             (full, "prompt is too long: 9 tokens > 8 maximum"),

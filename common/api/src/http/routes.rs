@@ -75,18 +75,8 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/{class}/v1/messages/batches", LOOPBACK, "none"),
     row("GET", "/{class}/v1/messages/batches/{id}", LOOPBACK, "none"),
     row("DELETE", "/{class}/v1/messages/batches/{id}", LOOPBACK, "deletes"),
-    row(
-        "POST",
-        "/{class}/v1/messages/batches/{id}/cancel",
-        LOOPBACK,
-        "cancels",
-    ),
-    row(
-        "GET",
-        "/{class}/v1/messages/batches/{id}/results",
-        LOOPBACK,
-        "none",
-    ),
+    row("POST", "/{class}/v1/messages/batches/{id}/cancel", LOOPBACK, "cancels"),
+    row("GET", "/{class}/v1/messages/batches/{id}/results", LOOPBACK, "none"),
     row("GET", "/api/version", LOOPBACK, "none"),
     row("GET", "/api/tags", LOOPBACK, "none"),
     row("GET", "/api/ps", LOOPBACK, "none"),
@@ -113,12 +103,7 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/gates", OPERATOR, "none"),
     row("GET", "/page/admin/history/{series}/{span_s}", OPERATOR, "none"),
     row("GET", "/page/admin/keys", OPERATOR, "none"),
-    row(
-        "GET",
-        "/page/admin/nodes/{node}/history/{series}/{span_s}",
-        OPERATOR,
-        "none",
-    ),
+    row("GET", "/page/admin/nodes/{node}/history/{series}/{span_s}", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/last-copies", OPERATOR, "none"),
     row("GET", "/page/admin/plan", OPERATOR, "none"),
     row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
@@ -126,12 +111,7 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/plan/moves", OPERATOR, "none"),
     row("GET", "/page/admin/status", OPERATOR, "none"),
     row("GET", "/page/admin/usage", OPERATOR, "none"),
-    row(
-        "GET",
-        "/page/admin/usage/series/{since_s}/{step_s}",
-        OPERATOR,
-        "none",
-    ),
+    row("GET", "/page/admin/usage/series/{since_s}/{step_s}", OPERATOR, "none"),
     row("GET", "/page/admin/whoami", OPERATOR, "none"),
     row("POST", "/page/pulls/{*id}", OPERATOR, "downloads"),
     row("DELETE", "/page/pulls", OPERATOR, "none"),
@@ -139,28 +119,13 @@ pub const ROUTES: &[RouteRow] = &[
     row("PATCH", "/page/admin/aliases", OPERATOR, "changes"),
     row("DELETE", "/page/admin/copies/{*id}", OPERATOR, "deletes"),
     row("PUT", "/page/admin/stops/{*id}", OPERATOR, "changes"),
-    row(
-        "POST",
-        "/page/admin/batches/{id}/cancellation",
-        OPERATOR,
-        "changes",
-    ),
-    row(
-        "DELETE",
-        "/page/admin/gates/tickets/{number}",
-        OPERATOR,
-        "changes",
-    ),
+    row("POST", "/page/admin/batches/{id}/cancellation", OPERATOR, "changes"),
+    row("DELETE", "/page/admin/gates/tickets/{number}", OPERATOR, "changes"),
     row("POST", "/page/admin/keys", OPERATOR, "changes"),
     row("DELETE", "/page/admin/keys/{key}", OPERATOR, "changes"),
     row("POST", "/page/admin/keys/{key}/rotation", OPERATOR, "changes"),
     row("PATCH", "/page/admin/models/{*id}", OPERATOR, "changes"),
-    row(
-        "PUT",
-        "/page/admin/nodes/{node}/availability",
-        OPERATOR,
-        "changes",
-    ),
+    row("PUT", "/page/admin/nodes/{node}/availability", OPERATOR, "changes"),
     row("POST", "/page/admin/nodes/{node}/approval", OPERATOR, "changes"),
     row("PUT", "/page/admin/nodes/{node}/comfort", OPERATOR, "changes"),
     row("POST", "/page/admin/nodes/{node}/eviction", OPERATOR, "changes"),
@@ -174,20 +139,13 @@ const fn row(
     open_to: &'static str,
     effect: &'static str,
 ) -> RouteRow {
-    RouteRow {
-        method,
-        path,
-        open_to,
-        effect,
-    }
+    RouteRow { method, path, open_to, effect }
 }
 
 /// Whether a path belongs to the Batch or Files API, with or without a class before it.
 pub(crate) fn is_batch_api(path: &str) -> bool {
     let rest = path.split_once("/v1/").map_or("", |(_, rest)| rest);
-    ["files", "batches", "messages/batches"]
-        .iter()
-        .any(|root| rest.starts_with(root))
+    ["files", "batches", "messages/batches"].iter().any(|root| rest.starts_with(root))
 }
 
 /// Whether a path of a node only reports that machine's own state.
@@ -198,9 +156,5 @@ pub(crate) fn is_about_machine(path: &str) -> bool {
 /// Whether a path needs no key on any endpoint.
 pub(crate) fn is_open(path: &str) -> bool {
     let mut open = ROUTES.iter().filter(|row| row.open_to == EVERYBODY);
-    open.any(|row| {
-        row.path
-            .strip_suffix("{*id}")
-            .map_or(row.path == path, |folder| path.starts_with(folder))
-    })
+    open.any(|row| row.path.strip_suffix("{*id}").map_or(row.path == path, |folder| path.starts_with(folder)))
 }

@@ -85,11 +85,7 @@ impl HttpServer {
 /// # Errors
 /// The address is taken, or not this machine's.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(limits::HTTP_CONNECTIONS as u32)
@@ -99,9 +95,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 fn same_in_ipv6(listener: &TcpListener) -> Option<TcpListener> {
     let address = listener.local_addr().ok()?;
     let is_loopback = address.ip() == Ipv4Addr::LOCALHOST;
-    is_loopback
-        .then(|| listen((Ipv6Addr::LOCALHOST, address.port()).into()))?
-        .ok()
+    is_loopback.then(|| listen((Ipv6Addr::LOCALHOST, address.port()).into()))?.ok()
 }
 
 /// The address that was meant by one with doubled slashes, a doubled or missing `/v1`, or a slash at its end.
@@ -258,11 +252,8 @@ async fn open(socket: TcpStream, tls: &Tls) -> io::Result<(Box<dyn Transport>, b
     let mut first = [0];
     tokio::time::timeout(limits::HEADER_READ_TIMEOUT, socket.peek(&mut first)).await??;
     let is_tls = first == [TLS_HANDSHAKE_RECORD];
-    let stream: Box<dyn Transport> = if is_tls {
-        Box::new(tls.accept(socket).await?)
-    } else {
-        Box::new(socket)
-    };
+    let stream: Box<dyn Transport> =
+        if is_tls { Box::new(tls.accept(socket).await?) } else { Box::new(socket) };
     Ok((stream, is_tls))
 }
 
@@ -305,10 +296,7 @@ mod tests {
             Box::pin(connection.run(listener.accept().await.unwrap().0)).await;
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
-            assert!(
-                response.starts_with(status) && response.contains(body),
-                "{response}"
-            );
+            assert!(response.starts_with(status) && response.contains(body), "{response}");
         }
     }
 

@@ -38,9 +38,7 @@ fn authorize<B: Backend>(
     let hinted = class_of((caller, endpoint.class, alias), headers, request)?;
     let (class, reason) = fill::class(request, caller, hinted);
     *classified = Some((class, reason));
-    Span::current()
-        .record("model", display(&model.name))
-        .record("class", display(class));
+    Span::current().record("model", display(&model.name)).record("class", display(class));
     caller.may_be(class)?;
     Ok((model, (class, reason)))
 }

@@ -103,10 +103,7 @@ impl Answers {
 
     /// Accounting of finished answers.
     pub(crate) fn accountings(&self) -> Vec<&Accounting> {
-        self.choices
-            .iter()
-            .filter_map(|choice| choice.accounting.as_ref())
-            .collect()
+        self.choices.iter().filter_map(|choice| choice.accounting.as_ref()).collect()
     }
 
     /// What the disk cache and speculation saved for a finished answer.
@@ -266,10 +263,9 @@ impl Answers {
                 Part::Reasoning(text)
             }
             // Invalid JSON reaches the client unchanged.
-            TextPart::Call { name, arguments } => Part::Call(Call {
-                name,
-                arguments: arguments_of(&arguments.into()),
-            }),
+            TextPart::Call { name, arguments } => {
+                Part::Call(Call { name, arguments: arguments_of(&arguments.into()) })
+            }
         };
         let deltas = choice.reader.push_part(part);
         self.advance(index, deltas, Vec::new(), None);
@@ -315,9 +311,7 @@ impl Answers {
         let counted = choice.tokens as usize + 1;
         let (deltas, rest) = choice.read(model, token);
         // The mark that ended the reasoning counts too.
-        self.running
-            .tally
-            .took((choice.tokens as usize).saturating_sub(counted));
+        self.running.tally.took((choice.tokens as usize).saturating_sub(counted));
         self.advance(index, deltas, logprobs, rest);
     }
 
@@ -392,11 +386,9 @@ impl Answers {
         if is_broken {
             return self.fail(broken_call());
         }
-        if let (Ending::Stop, Some(check), Some(output)) = (
-            &ending,
-            self.choices[index].check.take(),
-            &self.running.request.output,
-        ) && let Err(failure) = check.finish(output)
+        if let (Ending::Stop, Some(check), Some(output)) =
+            (&ending, self.choices[index].check.take(), &self.running.request.output)
+            && let Err(failure) = check.finish(output)
         {
             return self.fail(failure);
         }
@@ -418,11 +410,7 @@ impl Answers {
             self.has_text = true;
             self.running.has_first_text();
         }
-        self.ready.push_back(Event::More {
-            choice,
-            deltas,
-            logprobs,
-        });
+        self.ready.push_back(Event::More { choice, deltas, logprobs });
     }
 
     fn fail(&mut self, failure: Failure) {
@@ -441,9 +429,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
-    Failure::Internal {
-        detail: crate::http::error::MALFORMED_CALL.into(),
-    }
+    Failure::Internal { detail: crate::http::error::MALFORMED_CALL.into() }
 }
 
 async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {

@@ -121,23 +121,11 @@ fn body(context: &Context<'_>, request: &CompletionRequest, prompt: &Prompt) -> 
     for (name, value) in [
         ("response_format", format),
         ("reasoning_effort", request.effort.as_deref().map(Value::from)),
-        (
-            "max_tokens",
-            request.max_tokens.map(|_| context.max_tokens.into()),
-        ),
+        ("max_tokens", request.max_tokens.map(|_| context.max_tokens.into())),
         // Signed, as the client wrote it.
-        (
-            "seed",
-            request.seeded.then(|| (request.sampling.seed as i64).into()),
-        ),
-        (
-            "stop",
-            (!request.stops.is_empty()).then(|| request.stops.as_slice().into()),
-        ),
-        (
-            "chat_template_kwargs",
-            (!request.variables.is_empty()).then_some(variables),
-        ),
+        ("seed", request.seeded.then(|| (request.sampling.seed as i64).into())),
+        ("stop", (!request.stops.is_empty()).then(|| request.stops.as_slice().into())),
+        ("chat_template_kwargs", (!request.variables.is_empty()).then_some(variables)),
     ] {
         if let Some(value) = value {
             body[name] = value;
@@ -225,34 +213,19 @@ fn means_the_same(request: &CompletionRequest, is_fill: bool) -> Result<(), &'st
     let usual = Sampling::default();
     let sampling = &request.sampling;
     for (differs, why) in [
-        (
-            sampling.top_k != usual.top_k && !is_fill,
-            "`top_k` is not a standard OpenAI parameter",
-        ),
-        (
-            sampling.min_p != usual.min_p,
-            "`min_p` is not a standard OpenAI parameter",
-        ),
+        (sampling.top_k != usual.top_k && !is_fill, "`top_k` is not a standard OpenAI parameter"),
+        (sampling.min_p != usual.min_p, "`min_p` is not a standard OpenAI parameter"),
         (
             sampling.repetition_penalty != usual.repetition_penalty,
             "`repetition_penalty` is not a standard OpenAI parameter",
         ),
-        (
-            !sampling.logit_bias.is_empty(),
-            "`logit_bias` depends on the server's tokenizer",
-        ),
-        (
-            sampling.top_logprobs.is_some(),
-            "`logprobs` depend on the server's tokenizer",
-        ),
+        (!sampling.logit_bias.is_empty(), "`logit_bias` depends on the server's tokenizer"),
+        (sampling.top_logprobs.is_some(), "`logprobs` depend on the server's tokenizer"),
         (
             matches!(&request.output, Some(Output { format: None, .. })),
             "this form of structured output is not in the standard OpenAI API",
         ),
-        (
-            request.ignore_eos,
-            "`ignore_eos` is not a standard OpenAI parameter",
-        ),
+        (request.ignore_eos, "`ignore_eos` is not a standard OpenAI parameter"),
         (request.echo, "`echo` is not a standard OpenAI chat parameter"),
     ] {
         if differs {

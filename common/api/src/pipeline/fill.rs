@@ -50,10 +50,7 @@ pub(crate) fn is_fill(request: &CompletionRequest) -> bool {
 
 /// The body of a request for an adopted server, if that fills in the middle.
 pub fn fill_body(request: &TextRequest) -> Option<Map<String, Value>> {
-    let body = request
-        .body
-        .as_deref()
-        .filter(|body| body.contains("\"suffix\":"))?;
+    let body = request.body.as_deref().filter(|body| body.contains("\"suffix\":"))?;
     let body: Map<String, Value> = serde_json::from_str(body).ok()?;
     body.contains_key("suffix").then_some(body)
 }

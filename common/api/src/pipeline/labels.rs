@@ -19,11 +19,7 @@ pub(crate) struct Labels {
 
 impl Labels {
     pub(crate) const fn new(id: RequestId) -> Self {
-        Self {
-            id,
-            class: None,
-            target: None,
-        }
+        Self { id, class: None, target: None }
     }
 
     /// At the level of errors, so that a filter keeps it for every line that it lets through.

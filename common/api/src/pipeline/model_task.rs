@@ -5,11 +5,7 @@ use pomona_common::{Failure, ModelRecord, ModelTask};
 
 /// For models of the cluster's engines. The task of an adopted server's model is unknown.
 pub(crate) fn require_task(model: &ModelRecord, wanted: ModelTask) -> Result<(), Failure> {
-    if model.task() == wanted {
-        Ok(())
-    } else {
-        Err(task_mismatch(model, wanted))
-    }
+    if model.task() == wanted { Ok(()) } else { Err(task_mismatch(model, wanted)) }
 }
 
 pub(crate) fn task_mismatch(model: &ModelRecord, wanted: ModelTask) -> Failure {

@@ -22,10 +22,7 @@ pub(crate) fn render(template: Template<'_>, turn: &Conversation<'_>) -> Result<
     }
     // Some templates put every system prompt at the front.
     let messages = [join(turn.messages)];
-    let joined = Conversation {
-        messages: &messages,
-        ..*turn
-    };
+    let joined = Conversation { messages: &messages, ..*turn };
     after_answer(template, &joined).map_or_else(|| template(turn), Ok)
 }
 
@@ -36,25 +33,16 @@ fn join(messages: &[Message]) -> Message {
         if nth > 0 {
             content.text.push_str("\n\n");
         }
-        content.append(Content {
-            text: message.content.clone(),
-            images: message.images.clone(),
-        });
+        content.append(Content { text: message.content.clone(), images: message.images.clone() });
     }
-    Message {
-        images: content.images,
-        ..Message::new("user", content.text)
-    }
+    Message { images: content.images, ..Message::new("user", content.text) }
 }
 
 /// `None` if the template refuses earlier turns, or leaves them out.
 fn after_answer(template: Template<'_>, turn: &Conversation<'_>) -> Option<Rendered> {
     let mut messages = vec![Message::new("user", "Hi"), Message::new("assistant", ANSWER)];
     messages.extend_from_slice(turn.messages);
-    let whole = Conversation {
-        messages: &messages,
-        ..*turn
-    };
+    let whole = Conversation { messages: &messages, ..*turn };
     let mut rendered = template(&whole).ok()?;
     let end = rendered.text.find(ANSWER)? + ANSWER.len();
     rendered.text.replace_range(..end, "");
@@ -80,13 +68,8 @@ mod tests {
             add_bos: false,
             vocab: 1,
         };
-        let turn = Conversation {
-            messages,
-            tools: &[],
-            required: None,
-            variables: &Map::new(),
-            grammar: None,
-        };
+        let turn =
+            Conversation { messages, tools: &[], required: None, variables: &Map::new(), grammar: None };
         let text = ModelText::new(bundle).unwrap();
         render(&|turn| text.render_chat(turn), &turn).unwrap().text
     }
@@ -103,16 +86,7 @@ mod tests {
     fn a_system_prompt_is_kept_where_the_template_moves_it_to_the_front() {
         let template = "{% for m in messages if m.role == 'system' %}[{{ m.content }}]{% endfor %}\
             {% for m in messages if m.role != 'system' %}({{ m.role }}){{ m.content }}{% endfor %}(assistant)";
-        let text = rendered(
-            template,
-            &[
-                Message::new("system", "Be brief."),
-                Message::new("user", "Which?"),
-            ],
-        );
-        assert!(
-            text.contains("Be brief.") && text.ends_with("Which?(assistant)"),
-            "{text}"
-        );
+        let text = rendered(template, &[Message::new("system", "Be brief."), Message::new("user", "Which?")]);
+        assert!(text.contains("Be brief.") && text.ends_with("Which?(assistant)"), "{text}");
     }
 }

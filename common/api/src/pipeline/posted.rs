@@ -15,13 +15,7 @@ use crate::http::server::FromThisMachine;
 use crate::request::body::RequestBody;
 
 /// Headers that proxies add, beside `X-Forwarded-*`.
-const PROXY_HEADERS: [&str; 5] = [
-    "forwarded",
-    "via",
-    "x-real-ip",
-    "cf-connecting-ip",
-    "true-client-ip",
-];
+const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-real-ip", "cf-connecting-ip", "true-client-ip"];
 
 /// A POST request, apart from its body.
 pub(crate) struct Posted<B> {
@@ -60,13 +54,7 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
                 Err(failure) => return ErrorReply::of_body(&failure).respond(dialect),
             };
             let class = class.map(|Extension(class)| class);
-            let posted = Posted {
-                backend,
-                caller,
-                class,
-                headers,
-                is_from_this_machine: local.is_some(),
-            };
+            let posted = Posted { backend, caller, class, headers, is_from_this_machine: local.is_some() };
             handler(posted, body).await
         },
     )

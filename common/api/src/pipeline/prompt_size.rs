@@ -26,11 +26,7 @@ pub(crate) struct PromptSize {
 
 impl PromptSize {
     pub(crate) fn new(model: &ModelRecord, usable_context: u32, parameter: &'static str) -> Self {
-        Self {
-            trained_context: model.context,
-            usable_context,
-            parameter,
-        }
+        Self { trained_context: model.context, usable_context, parameter }
     }
 
     /// Checks a prompt that is about to be tokenised.
@@ -92,9 +88,7 @@ pub(super) fn estimate(prompt: &Prompt, tools: &[serde_json::Value]) -> u32 {
         Prompt::Tokens(ids) => ids.len() * TOKEN_BYTES,
         Prompt::Input(input) => input.to_string().len(),
     };
-    u32::try_from(bytes.div_ceil(TOKEN_BYTES))
-        .unwrap_or(u32::MAX)
-        .max(1)
+    u32::try_from(bytes.div_ceil(TOKEN_BYTES)).unwrap_or(u32::MAX).max(1)
 }
 
 /// Estimates the tokens of a prompt from its beginning, if that alone exceeds the context.

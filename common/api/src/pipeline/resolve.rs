@@ -94,11 +94,7 @@ pub(crate) async fn resolve<B: Backend>(
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        let target = Target {
-            text: &reader,
-            model: &model,
-            usable_context,
-        };
+        let target = Target { text: &reader, model: &model, usable_context };
         let prompts = match files {
             Some(files) => with_images(target, &mut request, &files)?,
             None => with_notes(target, &mut request)?,
@@ -109,14 +105,7 @@ pub(crate) async fn resolve<B: Backend>(
     };
     let (request, prompts) = LANES.run(lane, resolve).await??;
     let text = Some(text);
-    Ok((
-        request,
-        Resolved {
-            text,
-            prompts,
-            is_vision_unknown,
-        },
-    ))
+    Ok((request, Resolved { text, prompts, is_vision_unknown }))
 }
 
 /// The model's vision settings if the messages need them, and whether they are unknown for the moment.
@@ -150,19 +139,9 @@ fn for_adopted(
         let tokens = estimate(prompt, &request.tools.definitions);
         let size = PromptSize::new(model, usable_context, prompt.field());
         size.check_estimate(tokens, tokens as usize * TOKEN_BYTES)?;
-        prompts.push(ResolvedPrompt {
-            tokens,
-            ..ResolvedPrompt::default()
-        });
+        prompts.push(ResolvedPrompt { tokens, ..ResolvedPrompt::default() });
     }
-    Ok((
-        request,
-        Resolved {
-            text: None,
-            prompts,
-            is_vision_unknown: false,
-        },
-    ))
+    Ok((request, Resolved { text: None, prompts, is_vision_unknown: false }))
 }
 
 /// Resolves all prompts as for a model that reads text only.
@@ -172,9 +151,7 @@ fn with_notes(target: Target<'_>, request: &mut CompletionRequest) -> Result<Vec
     request.image_notes += notes;
     let request = &*request;
     let prompts = request.prompts.iter();
-    prompts
-        .map(|prompt| resolve_one(target, request, prompt, None))
-        .collect()
+    prompts.map(|prompt| resolve_one(target, request, prompt, None)).collect()
 }
 
 /// Resolves the one prompt of a chat whose images are `files`.
@@ -199,11 +176,7 @@ fn with_images(
 
 /// The prompt as token ids, with room for at least one more.
 fn resolve_one(
-    Target {
-        text,
-        model,
-        usable_context,
-    }: Target<'_>,
+    Target { text, model, usable_context }: Target<'_>,
     request: &CompletionRequest,
     prompt: &Prompt,
     files: Option<&ImageFiles>,
@@ -260,19 +233,10 @@ fn resolve_one(
     let tokens = u32::try_from(ids.len()).unwrap_or(u32::MAX);
     // Between the usable and the trained context, routing decides: a cloud may take the prompt.
     if tokens >= model.context {
-        return Err(Refusal::TooLong {
-            tokens,
-            context: usable_context,
-            parameter,
-        });
+        return Err(Refusal::TooLong { tokens, context: usable_context, parameter });
     }
     check_grammar(request, prompt, grammar.as_deref())?;
-    Ok(ResolvedPrompt {
-        tokens,
-        ids: ids.into(),
-        grammar: grammar.map(Arc::from),
-        ..resolved
-    })
+    Ok(ResolvedPrompt { tokens, ids: ids.into(), grammar: grammar.map(Arc::from), ..resolved })
 }
 
 /// Puts the token ids of earlier turns before a prompt's.
@@ -330,10 +294,7 @@ fn encode_chat(
         }
         (true, None) => text.encode_chat(&conversation, &rendered.text),
         (false, Some(files)) => text.encode_with_images(&rendered.text, &files.spec, &files.tokens()),
-        (false, None) => text.encode(&rendered.text).map(|ids| EncodedChat {
-            ids,
-            ..EncodedChat::default()
-        }),
+        (false, None) => text.encode(&rendered.text).map(|ids| EncodedChat { ids, ..EncodedChat::default() }),
     };
     Ok((rendered, encoded.map_err(|error| invalid(error.to_string()))?))
 }
@@ -342,9 +303,7 @@ fn encode_chat(
 fn check_grammar(request: &CompletionRequest, prompt: &Prompt, grammar: Option<&str>) -> Result<(), Refusal> {
     if let (Prompt::Chat(messages), Some(output)) = (prompt, &request.output)
         && messages.len() > 1
-        && messages
-            .last()
-            .is_some_and(|last| last.role == "assistant" && last.tool_calls.is_empty())
+        && messages.last().is_some_and(|last| last.role == "assistant" && last.tool_calls.is_empty())
     {
         let text = format!("a prefilled response cannot be combined with `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text).into());

@@ -131,11 +131,7 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
     let mut choices: Vec<WholeAnswer> = (0..count).map(|_| empty()).collect();
     while let Some(event) = answers.next().await {
         match event {
-            Event::More {
-                choice,
-                deltas,
-                logprobs,
-            } => {
+            Event::More { choice, deltas, logprobs } => {
                 let choice = &mut choices[choice];
                 choice.logprobs.extend(logprobs);
                 deltas.into_iter().for_each(|delta| choice.apply(delta));
@@ -152,9 +148,8 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
 fn streamed(answers: Answers, format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
     // Ollama streams lines of JSON, which have no comments.
     let is_ndjson = dialect == Dialect::Ollama;
-    let body = stream::unfold(
-        (answers, format, false),
-        move |(mut answers, mut format, has_begun)| async move {
+    let body =
+        stream::unfold((answers, format, false), move |(mut answers, mut format, has_begun)| async move {
             let mut text = String::new();
             if !has_begun {
                 text = format.begin(&answers.running);
@@ -170,8 +165,7 @@ fn streamed(answers: Answers, format: Box<dyn Format>, dialect: Dialect) -> Resp
                 text.push_str(&format.event(&answers, event));
             }
             Some((Ok::<_, Infallible>(Bytes::from(text)), (answers, format, true)))
-        },
-    );
+        });
     let mut response = event_stream(Body::from_stream(body));
     if is_ndjson {
         let kind = HeaderValue::from_static("application/x-ndjson");
@@ -183,10 +177,7 @@ fn streamed(answers: Answers, format: Box<dyn Format>, dialect: Dialect) -> Resp
 pub(crate) fn event_stream(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/event-stream"),
-    );
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Proxies that buffer would undo streaming.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -57,14 +57,8 @@ pub(crate) struct Running {
 impl Running {
     /// The comment that keeps a silent stream open.
     pub(crate) fn keep_alive(&self) -> String {
-        let reports = if self.class == Class::Batch {
-            (self.reports)()
-        } else {
-            Vec::new()
-        };
-        let reported = reports
-            .iter()
-            .find(|reported| Some(reported.node) == self.source.node());
+        let reports = if self.class == Class::Batch { (self.reports)() } else { Vec::new() };
+        let reported = reports.iter().find(|reported| Some(reported.node) == self.source.node());
         match reported.and_then(Stall::of) {
             Some(stall) => format!(": keep-alive: {stall}\n\n"),
             None => ": keep-alive\n\n".to_owned(),
@@ -108,8 +102,7 @@ impl Running {
     /// Records the wait for the first byte.
     pub(crate) fn has_first_text(&self) {
         if self.request.stream {
-            self.ingress_stats
-                .record_first_byte(self.class, self.began.elapsed());
+            self.ingress_stats.record_first_byte(self.class, self.began.elapsed());
         }
     }
 
@@ -117,8 +110,7 @@ impl Running {
     pub(crate) fn finished(&self, cost: Cost, counted: u32) {
         let accounting = &cost.accounting;
         if self.text.is_none() || accounting.node.is_none() {
-            self.tally
-                .took(accounting.completion_tokens.saturating_sub(counted) as usize);
+            self.tally.took(accounting.completion_tokens.saturating_sub(counted) as usize);
         } else if !accounting.build.is_empty() {
             // Without an engine's own accounting, the sources are unknown.
             self.ingress_stats.count_tokens(accounting, cost.reuse);
@@ -155,10 +147,7 @@ impl Running {
             node: self.source.node(),
             ..Accounting::default()
         };
-        Accounting {
-            completion_tokens,
-            ..reported.unwrap_or_else(known)
-        }
+        Accounting { completion_tokens, ..reported.unwrap_or_else(known) }
     }
 }
 

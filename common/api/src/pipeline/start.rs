@@ -50,11 +50,7 @@ impl Start<'_> {
         if let Some(reservation) = reservation {
             self.reserve(reservation)?;
         }
-        let seed = if self.request.seeded {
-            self.request.sampling.seed
-        } else {
-            random() as u64
-        };
+        let seed = if self.request.seeded { self.request.sampling.seed } else { random() as u64 };
         let mut streams: Vec<GenerationStream> = Vec::new();
         let mut first = None;
         for (nth, prompt) in prompts.iter().enumerate() {
@@ -133,10 +129,7 @@ impl Start<'_> {
     fn reserve(&mut self, reservation: &KeyReservation) -> Result<(), Denied> {
         let (prompts, choices) = (&self.resolved.prompts, u64::from(self.request.choices));
         let reads = if self.request.scores_prompt() { choices } else { 1 };
-        let prompt_tokens: u64 = prompts
-            .iter()
-            .map(|prompt| u64::from(prompt.tokens) * reads)
-            .sum();
+        let prompt_tokens: u64 = prompts.iter().map(|prompt| u64::from(prompt.tokens) * reads).sum();
         let answers = prompts.len() as u64 * choices;
         if let Some(terms) = self.caller.terms().filter(|_| self.caller.is_line()) {
             let longest = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt)));
@@ -145,11 +138,7 @@ impl Start<'_> {
             let tokens = line_reservation(terms, &self.model.name, prompt_tokens, (asked, answers));
             reservation.reserve(tokens)?;
             let is_covered = asked.is_some_and(|asked| tokens >= prompt_tokens + asked);
-            return if is_covered {
-                Ok(())
-            } else {
-                reservation.check_open_line()
-            };
+            return if is_covered { Ok(()) } else { reservation.check_open_line() };
         }
         let is_open = self.request.max_tokens.is_none() || self.request.has_default_length;
         let terms = self.caller.terms().filter(|_| is_open);
@@ -158,10 +147,7 @@ impl Start<'_> {
         let mut reserved = Ok(());
         for longest in lengths.map_or(vec![u32::MAX], Vec::from) {
             self.longest = longest;
-            let answer_tokens: u64 = prompts
-                .iter()
-                .map(|prompt| u64::from(self.max_tokens(prompt)))
-                .sum();
+            let answer_tokens: u64 = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt))).sum();
             reserved = reservation.reserve(prompt_tokens + answer_tokens * choices);
             if reserved.is_ok() {
                 break;
@@ -252,10 +238,7 @@ impl Start<'_> {
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),
-            sampling: Sampling {
-                seed,
-                ..self.sampling.clone()
-            },
+            sampling: Sampling { seed, ..self.sampling.clone() },
             grammar: prompt.grammar.clone(),
             cache_salt: self.caller.cache_salt(),
             pools: self.pools.clone(),

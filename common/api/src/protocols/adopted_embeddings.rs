@@ -26,9 +26,8 @@ pub(crate) fn from_fields(fields: &Map<String, Value>) -> Result<CompletionReque
         return Err(out_of_range("input", "a string or a non-empty list"));
     }
     let mut request = CompletionRequest::new(model, vec![Prompt::Input(input.clone())]);
-    let said = fields
-        .iter()
-        .filter(|(name, value)| FORWARDED_FIELDS.contains(&name.as_str()) && !value.is_null());
+    let said =
+        fields.iter().filter(|(name, value)| FORWARDED_FIELDS.contains(&name.as_str()) && !value.is_null());
     request.said = said.map(|(name, value)| (name.clone(), value.clone())).collect();
     request.service_tier = text(fields, "service_tier")?;
     Ok(request)
@@ -68,13 +67,7 @@ mod tests {
         assert_eq!(said, ["encoding_format"]);
         let many = |item: &str| read(&format!("\"input\":[{}]", vec![item; 3000].join(",")));
         assert!(many("7").is_ok() && many("[7]").is_ok());
-        for bad in [
-            "\"n\":1",
-            "\"input\":\"\"",
-            "\"input\":[]",
-            "\"input\":{}",
-            "\"input\":5",
-        ] {
+        for bad in ["\"n\":1", "\"input\":\"\"", "\"input\":[]", "\"input\":{}", "\"input\":5"] {
             assert!(read(bad).is_err(), "{bad}");
         }
         Ok(())

@@ -51,9 +51,8 @@ async fn complete_request<B: Backend>(
     let (store, body_bytes) = (backend.access().responses(caller), body.len());
     let body = body.expanding(endpoint.protocol == Protocol::Responses);
     let parsed = body.parse(move |body| parse(endpoint.protocol, body, &store));
-    let parsed = parsed
-        .await
-        .and_then(|((request, format), lease)| Ok((lease.fit(&request)?, request, format)));
+    let parsed =
+        parsed.await.and_then(|((request, format), lease)| Ok((lease.fit(&request)?, request, format)));
     let begun = match parsed {
         Ok((lease, mut request, format)) => {
             request.stream &= !caller.is_line();

@@ -39,12 +39,7 @@ mod tests {
     #[test]
     fn only_the_attribution_line_is_stripped() {
         let header = "x-anthropic-billing-header: cc_version=2.1.177.01c; cc_entrypoint=cli; cch=0aaa9;";
-        for (between, rest) in [
-            ("", ""),
-            ("", "You are"),
-            ("\n", "You are; a=b;"),
-            (" ", "Be = brief;"),
-        ] {
+        for (between, rest) in [("", ""), ("", "You are"), ("\n", "You are; a=b;"), (" ", "Be = brief;")] {
             assert_eq!(without(&format!("{header}{between}{rest}")), rest);
         }
         assert_eq!(without("x-anthropic-billing-header: cch=;\n\nYou"), "You");

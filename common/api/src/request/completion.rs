@@ -279,13 +279,7 @@ pub(crate) fn stops(fields: &Map<String, Value>, name: &str) -> Result<Vec<Strin
 
 /// Variables for the chat template: `chat_template_kwargs` of vLLM and SGLang, and what protocols have fields for.
 pub(crate) fn template_variables(fields: &Map<String, Value>) -> Result<Map<String, Value>, Failure> {
-    const OWN: [&str; 5] = [
-        "messages",
-        "tools",
-        "add_generation_prompt",
-        "bos_token",
-        "eos_token",
-    ];
+    const OWN: [&str; 5] = ["messages", "tools", "add_generation_prompt", "bos_token", "eos_token"];
     let name = "chat_template_kwargs";
     let mut variables = match fields.get(name) {
         None | Some(Value::Null) => Map::new(),
@@ -313,19 +307,12 @@ pub(crate) fn effort(value: Option<&Value>) -> Result<Option<String>, Failure> {
 /// Sampling fields that the client gave.
 pub(crate) fn said(fields: &Map<String, Value>) -> Map<String, Value> {
     let names = SamplingDefaults::FIELDS;
-    let fields = fields
-        .iter()
-        .filter(|(name, value)| names.contains(&name.as_str()) && !value.is_null());
+    let fields = fields.iter().filter(|(name, value)| names.contains(&name.as_str()) && !value.is_null());
     let number = |value: &Value| match value {
-        Value::String(text) => text
-            .trim()
-            .parse()
-            .map_or(Value::Null, |number: f64| number.into()),
+        Value::String(text) => text.trim().parse().map_or(Value::Null, |number: f64| number.into()),
         value => value.clone(),
     };
-    fields
-        .map(|(name, value)| (name.clone(), number(value)))
-        .collect()
+    fields.map(|(name, value)| (name.clone(), number(value))).collect()
 }
 
 #[cfg(test)]
@@ -340,10 +327,7 @@ mod tests {
         for (fields, expected) in [
             (json!({}), (0.5, 20, 0.25)),
             (json!({ "temperature": null, "top_k": 5 }), (0.5, 5, 0.25)),
-            (
-                json!({ "temperature": "1", "top_k": -1, "min_p": 0 }),
-                (1.0, 0, 0.0),
-            ),
+            (json!({ "temperature": "1", "top_k": -1, "min_p": 0 }), (1.0, 0, 0.0)),
         ] {
             let fields = fields.as_object().ok_or("no object")?;
             let request = CompletionRequest {

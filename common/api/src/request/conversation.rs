@@ -53,17 +53,13 @@ impl Content {
     pub(crate) fn push_note(&mut self, what: &str, name: &Value) {
         let name = name.as_str().map(|name| format!(" ({})", shown(name)));
         let name = name.unwrap_or_default();
-        self.text
-            .push_str(&format!("[{what}{name}, which this model cannot read]"));
+        self.text.push_str(&format!("[{what}{name}, which this model cannot read]"));
     }
 }
 
 impl From<String> for Content {
     fn from(text: String) -> Self {
-        Self {
-            text,
-            images: Vec::new(),
-        }
+        Self { text, images: Vec::new() }
     }
 }
 
@@ -85,10 +81,7 @@ impl Builder {
             }
             content.cut(content.text.len() - kept);
         }
-        self.messages.push(Message {
-            images: content.images,
-            ..Message::new(role, content.text)
-        });
+        self.messages.push(Message { images: content.images, ..Message::new(role, content.text) });
     }
 
     /// Begins an assistant's turn with its reasoning, or continues one that has no text yet or awaits results.
@@ -109,15 +102,8 @@ impl Builder {
             self.messages.push(Message::new("assistant", ""));
         }
         if let Some(last) = self.messages.last_mut() {
-            for (whole, more) in [
-                (&mut last.reasoning_content, reasoning),
-                (&mut last.content, text),
-            ] {
-                let separator = if whole.is_empty() || more.is_empty() {
-                    ""
-                } else {
-                    "\n\n"
-                };
+            for (whole, more) in [(&mut last.reasoning_content, reasoning), (&mut last.content, text)] {
+                let separator = if whole.is_empty() || more.is_empty() { "" } else { "\n\n" };
                 whole.extend([separator, more]);
             }
         }
@@ -133,10 +119,7 @@ impl Builder {
             last.tool_calls.push(ToolCall {
                 id: short_id(id),
                 kind: "function",
-                function: Call {
-                    name: name.to_owned(),
-                    arguments: as_object(arguments),
-                },
+                function: Call { name: name.to_owned(), arguments: as_object(arguments) },
             });
         }
     }
@@ -166,10 +149,7 @@ impl Builder {
     /// call of a result.
     pub(crate) fn finish(mut self, field: &str) -> Result<Vec<Message>, Failure> {
         if self.messages.is_empty() {
-            return Err(out_of_range(
-                field,
-                "a list with at least one message for the model",
-            ));
+            return Err(out_of_range(field, "a list with at least one message for the model"));
         }
         if self.messages.len() > limits::MESSAGES {
             return Err(too_many(field, self.messages.len(), limits::MESSAGES));
@@ -196,10 +176,7 @@ fn order_results(calls: &[ToolCall], messages: &mut [Message]) {
         let mut message = std::mem::replace(slot, Message::new("", ""));
         let mut rank = usize::MAX;
         if message.role == "tool" {
-            let id = message
-                .tool_call_id
-                .as_ref()
-                .or(calls.get(results).map(|call| &call.id));
+            let id = message.tool_call_id.as_ref().or(calls.get(results).map(|call| &call.id));
             if let Some(nth) = id.and_then(|id| unanswered.get_mut(id.as_str())?.pop_front()) {
                 message.tool_call_id = Some(calls[nth].id.clone());
                 message.name = Some(calls[nth].function.name.clone());
@@ -284,11 +261,7 @@ mod tests {
         builder.push("user", content);
         let mut messages = builder.finish("messages")?;
         assert_eq!(crate::request::images::replace_all(&mut messages), 1);
-        assert!(
-            messages[0].content.starts_with("é See [An image"),
-            "{}",
-            messages[0].content
-        );
+        assert!(messages[0].content.starts_with("é See [An image"), "{}", messages[0].content);
         assert!(messages[0].content.ends_with("] here"));
         Ok(())
     }

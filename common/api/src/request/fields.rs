@@ -14,18 +14,13 @@ pub fn object(body: &[u8]) -> Result<Map<String, Value>, Failure> {
     }
     let value: Value = json(body).map_err(|error| invalid(format!("the body is not valid JSON: {error}")))?;
     if depth(&value) > limits::JSON_DEPTH {
-        return Err(invalid(format!(
-            "the body is nested deeper than {}",
-            limits::JSON_DEPTH
-        )));
+        return Err(invalid(format!("the body is nested deeper than {}", limits::JSON_DEPTH)));
     }
     match value {
         Value::Object(fields) if fields.len() <= limits::JSON_OBJECT_KEYS => Ok(fields),
         Value::Object(fields) => {
             let (count, most) = (fields.len(), limits::JSON_OBJECT_KEYS);
-            Err(invalid(format!(
-                "the body has {count} fields, and the limit is {most}"
-            )))
+            Err(invalid(format!("the body has {count} fields, and the limit is {most}")))
         }
         _ => Err(invalid("the body is not a JSON object".into())),
     }
@@ -47,10 +42,7 @@ fn without_lone_surrogates(text: &[u8]) -> Option<Vec<u8>> {
         u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
     };
     let (mut repaired, mut at) = (None, 0);
-    while let Some(skipped) = text
-        .get(at..)
-        .and_then(|rest| rest.iter().position(|byte| *byte == b'\\'))
-    {
+    while let Some(skipped) = text.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
         at += skipped;
         let end = at + REPLACEMENT.len();
         at = match (unit(at), unit(end)) {
@@ -127,10 +119,7 @@ pub fn integer(fields: &Map<String, Value>, name: &str, min: i64, max: i64) -> R
         Some(_) => return Err(wrong_type(name, "an integer")),
     };
     // 4.0 is an integer to most clients' JSON libraries.
-    let whole = value
-        .as_f64()
-        .filter(|f| f.fract() == 0.0 && f.abs() < 9.0e15)
-        .map(|f| f as i64);
+    let whole = value.as_f64().filter(|f| f.fract() == 0.0 && f.abs() < 9.0e15).map(|f| f as i64);
     match value.as_i64().or(whole) {
         Some(n) if (min..=max).contains(&n) => Ok(Some(n)),
         Some(_) => Err(out_of_range(name, &format!("between {min} and {max}"))),
@@ -167,10 +156,7 @@ pub fn unsupported(name: &str, message: &str) -> Failure {
 /// Refuses a part, block, item or tool whose `type` is not offered, or is missing.
 pub(crate) fn unknown_type(name: &str, what: &str, kind: Option<&str>) -> Failure {
     match kind {
-        Some(kind) => unsupported(
-            name,
-            &format!("{what} of type `{}` are not supported", shown(kind)),
-        ),
+        Some(kind) => unsupported(name, &format!("{what} of type `{}` are not supported", shown(kind))),
         None => wrong_type(name, &format!("{what} with a `type`")),
     }
 }
@@ -180,19 +166,11 @@ pub fn missing(name: &str) -> Failure {
 }
 
 pub fn wrong_type(name: &str, expected: &str) -> Failure {
-    Failure::invalid(
-        name,
-        InvalidCode::InvalidType,
-        format!("`{name}` must be {expected}"),
-    )
+    Failure::invalid(name, InvalidCode::InvalidType, format!("`{name}` must be {expected}"))
 }
 
 pub fn out_of_range(name: &str, expected: &str) -> Failure {
-    Failure::invalid(
-        name,
-        InvalidCode::InvalidValue,
-        format!("`{name}` must be {expected}"),
-    )
+    Failure::invalid(name, InvalidCode::InvalidValue, format!("`{name}` must be {expected}"))
 }
 
 pub(crate) fn too_many(name: &str, count: usize, most: usize) -> Failure {

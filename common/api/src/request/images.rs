@@ -101,9 +101,7 @@ pub(crate) fn check_for_text_model(messages: &[Message]) -> Result<(), Failure> 
 
 /// The refusal of a file that a user has just sent, where `update` names the machines that are too old for it.
 pub(crate) fn needs_update(update: &str) -> Failure {
-    unsupported(&format!(
-        "this model reads text only for now, and the last message has an image; {update}"
-    ))
+    unsupported(&format!("this model reads text only for now, and the last message has an image; {update}"))
 }
 
 fn unsupported(text: &str) -> Failure {
@@ -139,9 +137,7 @@ pub(crate) fn replace_all(messages: &mut [Message]) -> u32 {
 
 /// Prepares a conversation for another program's server, which knows no uploads of ours. Returns the number of notes.
 pub(crate) fn replace_uploaded(messages: &mut [Message]) -> u32 {
-    replace(messages, |_, image| {
-        (image.url == UPLOADED).then(|| NOTE.to_owned())
-    })
+    replace(messages, |_, image| (image.url == UPLOADED).then(|| NOTE.to_owned()))
 }
 
 #[cfg(test)]
@@ -155,10 +151,7 @@ mod tests {
             content.push_image((*url).to_owned(), Detail::Auto);
             content.text.push('.');
         }
-        Message {
-            images: content.images,
-            ..Message::new(role, content.text)
-        }
+        Message { images: content.images, ..Message::new(role, content.text) }
     }
 
     #[test]
@@ -200,11 +193,7 @@ mod tests {
             (vec![with_images("tool", &["a"])], false),
             (vec![with_images("tool", &[]), user(&["a"])], false),
         ] {
-            assert_eq!(
-                check_for_text_model(&messages).is_err(),
-                is_refused,
-                "{messages:?}"
-            );
+            assert_eq!(check_for_text_model(&messages).is_err(), is_refused, "{messages:?}");
         }
     }
 }

@@ -97,9 +97,7 @@ impl Lanes {
             let _permit = permit;
             work()
         });
-        done.await.map_err(|error| Failure::Internal {
-            detail: error.to_string(),
-        })
+        done.await.map_err(|error| Failure::Internal { detail: error.to_string() })
     }
 }
 
@@ -133,11 +131,7 @@ mod tests {
             release
         };
         let releases = jobs.iter().map(spawn).collect();
-        Blocked {
-            _releases: releases,
-            tasks,
-            started,
-        }
+        Blocked { _releases: releases, tasks, started }
     }
 
     #[test]
@@ -146,18 +140,10 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().max_blocking_threads(TOKENIZER_THREADS);
         runtime.build().unwrap().block_on(async {
-            let jobs = [
-                (Class::Interactive, LONG),
-                (Class::Batch, LONG),
-                (Class::Batch, 50),
-            ];
+            let jobs = [(Class::Interactive, LONG), (Class::Batch, LONG), (Class::Batch, 50)];
             let blocked = block(&LANES, &jobs.repeat(10));
             let running = blocked.started.acquire_many(4);
-            tokio::time::timeout(HANG, running)
-                .await
-                .unwrap()
-                .unwrap()
-                .forget();
+            tokio::time::timeout(HANG, running).await.unwrap().unwrap().forget();
             for job in [
                 (Class::Interactive, 50),
                 (Class::Interactive, 400_000),

@@ -22,10 +22,7 @@ pub(crate) struct LineCutter {
 
 impl LineCutter {
     pub(crate) fn new(limits: LineLimits) -> Self {
-        Self {
-            limits,
-            ..Self::default()
-        }
+        Self { limits, ..Self::default() }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -79,10 +76,7 @@ mod tests {
     #[test]
     fn late_answer_finishes_its_line() {
         let time = Duration::from_millis(500);
-        let mut cutter = LineCutter::new(LineLimits {
-            indent: 0,
-            time: Some(time),
-        });
+        let mut cutter = LineCutter::new(LineLimits { indent: 0, time: Some(time) });
         assert_eq!(cutter.push("a\nb", time), "a\nb");
         assert_eq!(cutter.push("c", 2 * time), "c");
         assert_eq!(cutter.push("d\ne", 2 * time), "d");

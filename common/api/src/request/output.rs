@@ -20,11 +20,7 @@ pub(crate) struct Output {
 
 impl Output {
     fn of_grammar(field: &str, grammar: String) -> Self {
-        Self {
-            grammar,
-            format: None,
-            field: field.to_owned(),
-        }
+        Self { grammar, format: None, field: field.to_owned() }
     }
 
     fn of_schema(field: &str, schema: &Value) -> Result<Self, Failure> {
@@ -42,10 +38,7 @@ impl Output {
 
 /// Output format of a chat or completion.
 pub(crate) fn output(fields: &Map<String, Value>) -> Result<Option<Output>, Failure> {
-    let mut found = of_format(
-        "response_format",
-        fields.get("response_format").unwrap_or(&Value::Null),
-    )?;
+    let mut found = of_format("response_format", fields.get("response_format").unwrap_or(&Value::Null))?;
     let nested = fields.get("structured_outputs").and_then(Value::as_object);
     for (prefix, fields) in [("guided_", Some(fields)), ("", nested)] {
         for kind in ["json", "choice", "regex"] {
@@ -110,19 +103,13 @@ fn of_kind(name: &str, kind: &str, value: &Value) -> Result<Output, Failure> {
             }
             Ok(Output::of_grammar(name, choice(&texts)))
         }
-        _ => Err(wrong_type(
-            name,
-            "a schema, a regular expression, or a list of strings",
-        )),
+        _ => Err(wrong_type(name, "a schema, a regular expression, or a list of strings")),
     }
 }
 
 /// The grammar for the schema of an answer; `null` is any object.
 fn grammar(schema: &Value) -> String {
-    pomona_grammar::json(Schema {
-        schema,
-        is_lenient: needs_validation(schema),
-    })
+    pomona_grammar::json(Schema { schema, is_lenient: needs_validation(schema) })
 }
 
 /// Refuses a schema that is too large, or that needs validation and does not allow it.
@@ -132,12 +119,10 @@ pub(crate) fn prepare(output: &Output) -> Result<(), Failure> {
         let text = format!("`{field}` is {bytes} bytes, over the limit of {most}");
         return Err(Failure::invalid(field, InvalidCode::InvalidValue, text));
     }
-    approximated(output)
-        .map_or(Ok(()), check_validation)
-        .map_err(|error| {
-            let text = format!("cannot enforce `{field}`: {error}");
-            Failure::invalid(field, InvalidCode::Unsupported, text)
-        })
+    approximated(output).map_or(Ok(()), check_validation).map_err(|error| {
+        let text = format!("cannot enforce `{field}`: {error}");
+        Failure::invalid(field, InvalidCode::Unsupported, text)
+    })
 }
 
 /// The schema, if its grammar only approximates it.

@@ -11,11 +11,7 @@ const VALUE_BYTES: usize = 384;
 /// Bytes on top for an object or array: the smallest one has room for several values.
 const CONTAINER_BYTES: usize = 1024;
 /// Largest body of the first tier: an agent's conversation without images.
-pub(super) const ORDINARY: Size = Size {
-    bytes: 2 * 1024 * 1024,
-    values: 64 * 1024,
-    containers: 16 * 1024,
-};
+pub(super) const ORDINARY: Size = Size { bytes: 2 * 1024 * 1024, values: 64 * 1024, containers: 16 * 1024 };
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Size {
@@ -43,9 +39,7 @@ impl Size {
         let (depth, size) = scan(text);
         if depth > limits::JSON_DEPTH {
             let most = limits::JSON_DEPTH;
-            return Err(invalid(format!(
-                "the body is nested {depth} levels deep, and the limit is {most}"
-            )));
+            return Err(invalid(format!("the body is nested {depth} levels deep, and the limit is {most}")));
         }
         for (count, most, what) in [
             (size.values, limits::JSON_VALUES, "values"),
@@ -109,11 +103,7 @@ fn scan(text: &str) -> (usize, Size) {
             _ => {}
         }
     }
-    let size = Size {
-        bytes: text.len(),
-        values: 1 + commas + containers,
-        containers,
-    };
+    let size = Size { bytes: text.len(), values: 1 + commas + containers, containers };
     (deepest, size)
 }
 

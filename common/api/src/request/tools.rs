@@ -49,10 +49,7 @@ impl Tools {
         }
         for tool in &definitions {
             let function = &tool["function"];
-            if function["parameters"]["type"]
-                .as_str()
-                .is_some_and(|kind| kind != "object")
-            {
+            if function["parameters"]["type"].as_str().is_some_and(|kind| kind != "object") {
                 let name = shown(function["name"].as_str().unwrap_or_default());
                 return Err(out_of_range(
                     "tools",
@@ -72,12 +69,7 @@ impl Tools {
             ToolChoice::Named(name) if names.contains(&name) => Some(RequiredTool::Named(name)),
             ToolChoice::Named(_) => return Err(out_of_range(field, "a function that is in `tools`")),
         };
-        Ok(Self {
-            definitions: definitions.into(),
-            required,
-            is_single,
-            raw: BTreeSet::new(),
-        })
+        Ok(Self { definitions: definitions.into(), required, is_single, raw: BTreeSet::new() })
     }
 }
 
@@ -92,11 +84,8 @@ pub(crate) fn arguments_text(arguments: &Value) -> String {
 /// A definition of `tool` as OpenAI's chats have it.
 pub(crate) fn function(name: &str, tool: &Value, parameters: &Value) -> Value {
     let mut function = json!({ "name": name });
-    let fields = [
-        ("description", &tool["description"]),
-        ("parameters", parameters),
-        ("strict", &tool["strict"]),
-    ];
+    let fields =
+        [("description", &tool["description"]), ("parameters", parameters), ("strict", &tool["strict"])];
     for (field, value) in fields {
         if !value.is_null() && *value != false {
             function[field] = value.clone();

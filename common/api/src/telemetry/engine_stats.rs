@@ -22,16 +22,8 @@ pub(crate) fn batch_stats(reports: &[Reported], caller: &Caller) -> Value {
         let classes = &engine.classes;
         let requests: u64 = classes.values().map(|class| class.finished).sum();
         let batches: u64 = classes.values().map(|class| class.batches).sum();
-        for (model, loaded) in engine
-            .models
-            .iter()
-            .filter(|(model, _)| caller.may_ask(model).is_ok())
-        {
-            let key = if engines.len() == 1 {
-                model.to_string()
-            } else {
-                format!("{model}@{}", id.short())
-            };
+        for (model, loaded) in engine.models.iter().filter(|(model, _)| caller.may_ask(model).is_ok()) {
+            let key = if engines.len() == 1 { model.to_string() } else { format!("{model}@{}", id.short()) };
             coordinators.insert(
                 key,
                 json!({

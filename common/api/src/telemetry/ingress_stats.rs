@@ -110,10 +110,7 @@ impl IngressStats {
     /// Adds one wait, from the request's arrival to its first event with content.
     pub(crate) fn record_first_byte(&self, class: Class, waited: Duration) {
         let mut counted = self.counted();
-        let histogram = counted
-            .first_bytes
-            .entry(class)
-            .or_insert_with(Histogram::for_millis);
+        let histogram = counted.first_bytes.entry(class).or_insert_with(Histogram::for_millis);
         histogram.record(waited.as_secs_f64() * 1e3);
     }
 
@@ -129,11 +126,8 @@ impl IngressStats {
         let cached = accounting.cached_tokens.min(accounting.prompt_tokens);
         let mut counted = self.counted();
         let tokens = &mut counted.tokens;
-        tokens.memory += u64::from(
-            cached
-                .saturating_sub(reuse.disk_tokens)
-                .saturating_sub(reuse.peer_tokens),
-        );
+        tokens.memory +=
+            u64::from(cached.saturating_sub(reuse.disk_tokens).saturating_sub(reuse.peer_tokens));
         tokens.disk += u64::from(reuse.disk_tokens);
         tokens.peer += u64::from(reuse.peer_tokens);
         tokens.prefill += u64::from(accounting.prompt_tokens - cached);
@@ -155,14 +149,9 @@ impl IngressStats {
 
     /// Records that a model refused a long input, and returns whether to log it.
     pub(crate) fn note_length_refusal(&self, model: &ModelName, at_s: u64) -> bool {
-        let refusal = LengthRefusal {
-            at_s,
-            machine: String::new(),
-        };
+        let refusal = LengthRefusal { at_s, machine: String::new() };
         let mut counted = self.counted();
-        counted
-            .length_refusals
-            .merge(LengthRefusals([(model.clone(), refusal)].into()), at_s);
+        counted.length_refusals.merge(LengthRefusals([(model.clone(), refusal)].into()), at_s);
         let logged = &mut counted.logged_refusals_s;
         logged.retain(|_, logged_s| logged_s.abs_diff(at_s) < REFUSAL_LOG_INTERVAL_S);
         if logged.contains_key(model) {

@@ -98,11 +98,7 @@ fn machine(out: &mut Samples, node: &[String], machine: &MachineReport) {
         out.value(&families::NODE_POWER_WATTS, &labels, f64::from(watts.get()));
     }
     if let Some(pressure) = machine.pressure.value() {
-        out.value(
-            &families::NODE_MEMORY_PRESSURE_PERCENT,
-            node,
-            f64::from(pressure.get()),
-        );
+        out.value(&families::NODE_MEMORY_PRESSURE_PERCENT, node, f64::from(pressure.get()));
     }
 }
 
@@ -127,10 +123,7 @@ fn conditions(out: &mut Samples, node: &[String], conditions: &Conditions) {
     let activity = &conditions.activity;
     let supply = conditions.supply.value();
     let states = [
-        (
-            &families::NODE_ON_BATTERY,
-            supply.map(|supply| supply == Supply::Battery),
-        ),
+        (&families::NODE_ON_BATTERY, supply.map(|supply| supply == Supply::Battery)),
         (&families::NODE_LOW_POWER, conditions.low_power.value()),
         (&families::NODE_INDEXING, activity.indexing.value()),
         (&families::NODE_VIDEO, activity.video.value()),
@@ -149,14 +142,8 @@ fn conditions(out: &mut Samples, node: &[String], conditions: &Conditions) {
 
 fn engine(out: &mut Samples, node: &[String], engine: &EngineReport) {
     let build = &engine.build;
-    let build = [
-        &build.backend,
-        &build.precision,
-        &build.mlx_version,
-        &build.build,
-        &build.scheduler,
-    ]
-    .map(String::clone);
+    let build = [&build.backend, &build.precision, &build.mlx_version, &build.build, &build.scheduler]
+        .map(String::clone);
     let labels = [node, &build[..]].concat();
     out.value(&families::ENGINE_INFO, &labels, 1.0);
     out.value(&families::ENGINE_KV_BYTES, node, engine.kv_used as f64);
@@ -164,11 +151,7 @@ fn engine(out: &mut Samples, node: &[String], engine: &EngineReport) {
     if let Some(steps) = &engine.step_ms {
         out.histogram(&families::ENGINE_STEP_SECONDS, node, steps, 1e-3);
     }
-    out.value(
-        &families::SEQUENCES_STANDING,
-        &with(node, "batch"),
-        f64::from(engine.standing()),
-    );
+    out.value(&families::SEQUENCES_STANDING, &with(node, "batch"), f64::from(engine.standing()));
     for (class, report) in &engine.classes {
         let labels = with(node, class);
         let gauges = [
@@ -179,26 +162,13 @@ fn engine(out: &mut Samples, node: &[String], engine: &EngineReport) {
         for (family, value) in gauges {
             out.value(family, &labels, f64::from(value));
         }
-        out.value(
-            &families::SEQUENCES_FINISHED_TOTAL,
-            &labels,
-            report.finished as f64,
-        );
-        out.value(
-            &families::SEQUENCES_CANCELLED_TOTAL,
-            &labels,
-            report.cancelled as f64,
-        );
+        out.value(&families::SEQUENCES_FINISHED_TOTAL, &labels, report.finished as f64);
+        out.value(&families::SEQUENCES_CANCELLED_TOTAL, &labels, report.cancelled as f64);
         out.value(&families::TOKENS_TOTAL, &labels, report.tokens as f64);
         out.histogram(&families::TTFT_SECONDS, &labels, &report.ttft_ms, 1e-3);
         out.histogram(&families::BATCH_WINDOW_SECONDS, &labels, &report.window_ms, 1e-3);
         out.histogram(&families::BATCH_SIZE, &labels, &report.batch_size, 1.0);
-        out.histogram(
-            &families::SLOT_TOKENS_PER_SECOND,
-            &labels,
-            &report.slot_tok_s,
-            1.0,
-        );
+        out.histogram(&families::SLOT_TOKENS_PER_SECOND, &labels, &report.slot_tok_s, 1.0);
     }
     for (model, loaded) in &engine.models {
         let labels = with(node, model);
@@ -222,11 +192,7 @@ fn capacity(out: &mut Samples, node: &[String], capacity: &EngineCapacity) {
     }
     for (model, tokens) in &capacity.contexts {
         let labels = with(node, model);
-        out.value(
-            &families::MODEL_USABLE_CONTEXT_TOKENS,
-            &labels,
-            f64::from(*tokens),
-        );
+        out.value(&families::MODEL_USABLE_CONTEXT_TOKENS, &labels, f64::from(*tokens));
     }
 }
 

@@ -21,46 +21,26 @@ impl<'a> Stall<'a> {
         let requests = reported.report.engine.as_ref()?.standing();
         let seconds = reported.stalled_for.filter(|_| requests > 0)?.as_secs();
         let machine = &reported.report.machine;
-        let has_memory = machine
-            .pressure
-            .value()
-            .is_none_or(|percent| percent.get() <= PRESSURE_MAX);
+        let has_memory = machine.pressure.value().is_none_or(|percent| percent.get() <= PRESSURE_MAX);
         let (reason, detail) = match machine.power.value() {
             _ if has_memory && reported.shed_level >= ShedLevel::Pause => {
                 ("shedding", "it sheds batch work".to_owned())
             }
-            Some(watts) if has_memory => (
-                "power",
-                format!("its power budget is exhausted at {:.0} W", watts.get()),
-            ),
+            Some(watts) if has_memory => {
+                ("power", format!("its power budget is exhausted at {:.0} W", watts.get()))
+            }
             _ => ("memory", "it is low on memory".to_owned()),
         };
-        Some(Self {
-            node: &reported.name,
-            requests,
-            seconds,
-            reason,
-            detail,
-        })
+        Some(Self { node: &reported.name, requests, seconds, reason, detail })
     }
 }
 
 impl fmt::Display for Stall<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            node,
-            requests,
-            seconds,
-            detail,
-            ..
-        } = self;
+        let Self { node, requests, seconds, detail, .. } = self;
         // A line break in the name would end the comment.
         let node = node.escape_debug();
-        let have = if *requests == 1 {
-            "request has"
-        } else {
-            "requests have"
-        };
+        let have = if *requests == 1 { "request has" } else { "requests have" };
         write!(
             f,
             "{requests} batch {have} been stalled on {node} for {seconds} s: {detail}; batch work resumes \

@@ -30,10 +30,7 @@ pub(crate) use tally::{RequestInfo, Tally};
 /// The outcome of a record that stands for all refusals of its minute.
 const REFUSED: &str = "refused";
 /// 256 MiB: half a million requests and more.
-const BOUNDS: Bounds = Bounds {
-    file_bytes: 8 << 20,
-    files: 32,
-};
+const BOUNDS: Bounds = Bounds { file_bytes: 8 << 20, files: 32 };
 /// Records that wait for the disk; further ones are dropped and counted.
 const MAX_QUEUED_RECORDS: usize = 1024;
 /// Interval at which an idle writer retries saving the counts of lost records.
@@ -92,10 +89,7 @@ struct Record {
 #[serde(untagged)]
 enum AnswerRecord {
     Whole(Box<Whole>),
-    CutOff {
-        prompt_tokens: u32,
-        completion_tokens: u64,
-    },
+    CutOff { prompt_tokens: u32, completion_tokens: u64 },
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -144,16 +138,13 @@ impl UsageLog {
                 latest.lock().add(record);
             }
         };
-        std::thread::Builder::new()
-            .name("usage".into())
-            .spawn(write)
-            .map(|_| Self {
-                queue,
-                lost,
-                losses,
-                recent,
-                refusals: Arc::default(),
-            })
+        std::thread::Builder::new().name("usage".into()).spawn(write).map(|_| Self {
+            queue,
+            lost,
+            losses,
+            recent,
+            refusals: Arc::default(),
+        })
     }
 
     /// Records that could not be written since the start.
@@ -238,13 +229,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let log = UsageLog::start(folder.path()).unwrap();
         let class = (Class::Interactive, ClassReason::Default);
-        log.refused(
-            RequestId::from_bits(1),
-            None,
-            &"m".parse().unwrap(),
-            class,
-            Duration::ZERO,
-        );
+        log.refused(RequestId::from_bits(1), None, &"m".parse().unwrap(), class, Duration::ZERO);
         let is_listed = (0..1000).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
             log.recent(|_| true)["requests"][0]["outcome"] == REFUSED

@@ -17,21 +17,14 @@ const PROMPT_TOKENS: u64 = 300;
 
 /// Two tokens, and then `last`.
 fn script(last: Option<GenerationEvent>) -> Script {
-    let chunk = GenerationEvent::Chunk(Chunk {
-        position: 0,
-        tokens: vec![0, 0],
-        logprobs: Vec::new(),
-    });
+    let chunk = GenerationEvent::Chunk(Chunk { position: 0, tokens: vec![0, 0], logprobs: Vec::new() });
     let events = [GenerationEvent::Granted, chunk].into_iter().chain(last);
     events.map(|event| (0, event)).collect()
 }
 
 fn with_key(script: Result<Script, Failure>, terms: KeyTerms) -> Arc<Scripted> {
     let backend = scripted(script);
-    let record = KeyRecord {
-        terms,
-        ..KeyRecord::new("night", KeyHash([0; 32]), 0)
-    };
+    let record = KeyRecord { terms, ..KeyRecord::new("night", KeyHash([0; 32]), 0) };
     backend.access().learn(|ring| {
         ring.keys.insert(KEY, record);
     });
@@ -68,10 +61,7 @@ fn tokens_today(backend: &Scripted) -> u64 {
 
 #[tokio::test]
 async fn a_line_is_batch_work_without_a_stream_whatever_its_body_and_key_say() {
-    let terms = KeyTerms {
-        class: Some(Class::Interactive),
-        ..KeyTerms::default()
-    };
+    let terms = KeyTerms { class: Some(Class::Interactive), ..KeyTerms::default() };
     let backend = with_key(Ok(script(Some(finished()))), terms);
     for (endpoint, protocol) in [
         (BatchEndpoint::Chat, Protocol::Chat),
@@ -89,23 +79,13 @@ async fn a_line_is_batch_work_without_a_stream_whatever_its_body_and_key_say() {
         assert_eq!([&record["class"], &record["outcome"]], ["batch", "finished"]);
         assert_eq!(record["request"], json!(result.request));
     }
-    assert_eq!(
-        backend.access().batch(),
-        None,
-        "the endpoint reports nothing itself"
-    );
+    assert_eq!(backend.access().batch(), None, "the endpoint reports nothing itself");
 }
 
 #[tokio::test]
 async fn uncommitted_lines_count_against_the_quota_until_they_are_dropped() {
-    let limits = KeyLimits {
-        tokens_per_day: Some(700),
-        ..KeyLimits::default()
-    };
-    let terms = KeyTerms {
-        limits,
-        ..KeyTerms::default()
-    };
+    let limits = KeyLimits { tokens_per_day: Some(700), ..KeyLimits::default() };
+    let terms = KeyTerms { limits, ..KeyTerms::default() };
     let backend = with_key(Ok(script(Some(finished()))), terms);
     let mut charge = done(run_chat(&backend).await).charge;
     charge.merge(done(run_chat(&backend).await).charge);
@@ -122,29 +102,17 @@ async fn uncommitted_lines_count_against_the_quota_until_they_are_dropped() {
 
 #[tokio::test]
 async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
-    let overloaded = Failure::Overloaded {
-        detail: String::new(),
-        retry_after_s: 7,
-    };
+    let overloaded = Failure::Overloaded { detail: String::new(), retry_after_s: 7 };
     let midway = |failure| Ok(script(Some(GenerationEvent::Failed(failure))));
-    let too_long = Failure::ContextExceeded {
-        tokens: 9,
-        context: 8,
-    };
+    let too_long = Failure::ContextExceeded { tokens: 9, context: 8 };
     for (script, cause) in [
         (Err(overloaded), Some(RetryCause::Overloaded)),
         (midway(Failure::NodeLost), Some(RetryCause::NodeLost)),
         (midway(Failure::EngineLost), Some(RetryCause::Interrupted)),
-        (
-            midway(Failure::StepFailed { detail: "NaN".into() }),
-            Some(RetryCause::Interrupted),
-        ),
+        (midway(Failure::StepFailed { detail: "NaN".into() }), Some(RetryCause::Interrupted)),
         (Err(too_long), Some(RetryCause::TooSmall(9))),
         (Err(Failure::unknown_model("m")), Some(RetryCause::ModelNotLoaded)),
-        (
-            midway(Failure::Internal { detail: "bug".into() }),
-            Some(RetryCause::Interrupted),
-        ),
+        (midway(Failure::Internal { detail: "bug".into() }), Some(RetryCause::Interrupted)),
     ] {
         let backend = with_key(script, KeyTerms::default());
         let outcome = run_chat(&backend).await;
@@ -177,24 +145,15 @@ fn check_line_refuses_what_could_never_run() {
         let checked = check_line(&*backend, Some(KEY), endpoint, body);
         checked.map_or_else(|error| error.code.to_owned(), |model| model.to_string())
     };
-    let other_model = KeyTerms {
-        models: ["other".parse().unwrap()].into(),
-        ..KeyTerms::default()
-    };
-    let other_class = KeyTerms {
-        classes: [Class::Interactive].into(),
-        ..KeyTerms::default()
-    };
+    let other_model = KeyTerms { models: ["other".parse().unwrap()].into(), ..KeyTerms::default() };
+    let other_class = KeyTerms { classes: [Class::Interactive].into(), ..KeyTerms::default() };
     let (any, to_chat) = (KeyTerms::default, BatchEndpoint::Chat);
     assert_eq!(check(any(), to_chat, &chat()), "m");
     assert_eq!(check(any(), to_chat, b"{"), "invalid_json");
     assert_eq!(check(other_model, to_chat, &chat()), "model_not_allowed");
     assert_eq!(check(other_class, to_chat, &chat()), "class_not_allowed");
     let input = br#"{"model":"m","input":"a"}"#;
-    assert_eq!(
-        check(any(), BatchEndpoint::Embeddings, input),
-        "unsupported_parameter"
-    );
+    assert_eq!(check(any(), BatchEndpoint::Embeddings, input), "unsupported_parameter");
 }
 
 #[tokio::test]
@@ -229,10 +188,7 @@ async fn only_a_fault_of_its_own_fails_a_line() {
         terms.set_limit(name, Some(limit)).unwrap();
         terms
     };
-    let other_model = KeyTerms {
-        models: ["other".parse().unwrap()].into(),
-        ..KeyTerms::default()
-    };
+    let other_model = KeyTerms { models: ["other".parse().unwrap()].into(), ..KeyTerms::default() };
     for (terms, prompt_tokens, expected) in [
         (other_model, 300, Err(RetryCause::Forbidden)),
         (limited("tokens_per_day", 100), 300, Err(RetryCause::Forbidden)),

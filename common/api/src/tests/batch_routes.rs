@@ -18,9 +18,7 @@ use crate::{Backend, HttpServer, ROUTES, listen};
 
 async fn send(router: &mut Router, method: &str, path: &str) -> (u16, Value) {
     let request = Request::builder().method(method).uri(path);
-    let request = request
-        .header("host", "localhost:1")
-        .header("authorization", "Bearer sk-dummy");
+    let request = request.header("host", "localhost:1").header("authorization", "Bearer sk-dummy");
     let response = router.call(request.body(Body::empty()).unwrap()).await.unwrap();
     let status = response.status().as_u16();
     let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
@@ -48,11 +46,7 @@ async fn every_batch_route_needs_a_key_and_reaches_the_backend_without_class_or_
         assert_eq!((status, &answer["call"]), (200, &call), "{answer}");
         backend.access().set_required(true);
         let (status, answer) = send(&mut router, row.method, &path).await;
-        assert_eq!(
-            (status, answer["type"] == "error"),
-            (401, path.contains("messages")),
-            "{path}"
-        );
+        assert_eq!((status, answer["type"] == "error"), (401, path.contains("messages")), "{path}");
     }
 }
 
@@ -65,10 +59,9 @@ async fn a_large_upload_passes_and_its_refusal_reaches_a_client_that_is_still_se
     let _server = HttpServer::start(listener, router, None);
     let body = vec![0; limits::CHAT_BODY_BYTES + 1];
     let length = body.len();
-    for (is_key_required, expected) in [
-        (false, format!("\"bytes\":{length}")),
-        (true, "missing_api_key".into()),
-    ] {
+    for (is_key_required, expected) in
+        [(false, format!("\"bytes\":{length}")), (true, "missing_api_key".into())]
+    {
         backend.access().set_required(is_key_required);
         let mut client = TcpStream::connect(address).await.unwrap();
         let head = format!(

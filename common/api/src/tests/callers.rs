@@ -32,10 +32,7 @@ fn endpoint(is_required: bool, tenancy: Tenancy, models: &[&str]) -> Arc<Reciter
         models: models.iter().map(|model| model.parse().unwrap()).collect(),
         ..KeyTerms::default()
     };
-    let record = KeyRecord {
-        terms,
-        ..KeyRecord::new("ci", key(1).hash(), 0)
-    };
+    let record = KeyRecord { terms, ..KeyRecord::new("ci", key(1).hash(), 0) };
     if tenancy == Tenancy::Team {
         backend.access().learn(|ring| {
             ring.keys.insert(key(1).id(), record);
@@ -66,11 +63,7 @@ fn body(path: &str) -> String {
 
 /// The status, and the text of a refusal.
 async fn call(backend: &Arc<Reciter>, row: &RouteRow, shown: Option<&str>) -> (u16, String) {
-    let path = row
-        .path
-        .replace("{class}", "batch")
-        .replace("{*id}", "m")
-        .replace("{id}", "a");
+    let path = row.path.replace("{class}", "batch").replace("{*id}", "m").replace("{id}", "a");
     let mut request = Request::builder().method(row.method).uri(&path);
     if let Some(shown) = shown {
         request = request.header("authorization", format!("Bearer {shown}"));
@@ -83,9 +76,7 @@ async fn call(backend: &Arc<Reciter>, row: &RouteRow, shown: Option<&str>) -> (u
     if status < 400 {
         return (status, String::new());
     }
-    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX)
-        .await
-        .unwrap();
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
     (status, String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -93,12 +84,7 @@ async fn call(backend: &Arc<Reciter>, row: &RouteRow, shown: Option<&str>) -> (u
 async fn every_route_admits_only_the_callers_of_its_endpoint() {
     let valid = key(1).to_string();
     let unknown = key(2).to_string();
-    let callers = [
-        None,
-        Some("sk-other"),
-        Some(valid.as_str()),
-        Some(unknown.as_str()),
-    ];
+    let callers = [None, Some("sk-other"), Some(valid.as_str()), Some(unknown.as_str())];
     let rented = |needs_keys| Tenancy::Rented { needs_keys };
     for (is_required, tenancy, admitted) in [
         (false, Tenancy::Team, [true, true, true, false]),
@@ -110,21 +96,13 @@ async fn every_route_admits_only_the_callers_of_its_endpoint() {
         let backend = endpoint(is_required, tenancy, &[]);
         for row in keyed_routes() {
             let is_own_state = tenancy == rented(true) && OWN_STATE.contains(&row.path);
-            let admitted = if is_own_state {
-                [true, true, false, false]
-            } else {
-                admitted
-            };
+            let admitted = if is_own_state { [true, true, false, false] } else { admitted };
             for (shown, is_admitted) in callers.into_iter().zip(admitted) {
                 let (status, text) = call(&backend, row, shown).await;
                 let case = format!("{is_required} {tenancy:?} {shown:?} {row:?}: {status} {text}");
                 assert_eq!(status != 401, is_admitted, "{case}");
                 let names_the_way_out = text.contains("team's own machines");
-                assert_eq!(
-                    names_the_way_out,
-                    !is_admitted && tenancy != Tenancy::Team,
-                    "{case}"
-                );
+                assert_eq!(names_the_way_out, !is_admitted && tenancy != Tenancy::Team, "{case}");
             }
         }
         let has_worked = !backend.requests.lock().unwrap().is_empty();

@@ -116,18 +116,11 @@ async fn custom_tools_are_answered_as_functions_with_raw_text() {
                 text.push_str(call["function"]["arguments"].as_str().unwrap());
             }
         }
-        assert_eq!(
-            calls[0],
-            ("ApplyPatch".to_owned(), PATCH.to_owned()),
-            "{events:?}"
-        );
+        assert_eq!(calls[0], ("ApplyPatch".to_owned(), PATCH.to_owned()), "{events:?}");
         let arguments: Value = serde_json::from_str(&calls[1].1).unwrap();
         assert_eq!(arguments, json!({ "input": PATCH }));
         assert_eq!(calls[2], ("ApplyPatch".to_owned(), "a".to_owned()));
-        assert_eq!(
-            events.last().unwrap()["choices"][0]["finish_reason"],
-            "tool_calls"
-        );
+        assert_eq!(events.last().unwrap()["choices"][0]["finish_reason"], "tool_calls");
     }
 }
 
@@ -137,18 +130,9 @@ async fn bad_shapes_are_refused_with_their_field() {
         (json!({ "input": 5 }), "input"),
         (json!({ "input": [{ "type": "pear" }] }), "input[0]"),
         (json!({ "input": "Hi", "conversation": "c" }), "conversation"),
-        (
-            json!({ "input": "Hi", "previous_response_id": "r" }),
-            "previous_response_id",
-        ),
-        (
-            json!({ "input": "Hi", "tools": [7, { "type": "custom", "name": "a" }] }),
-            "tools[0].type",
-        ),
-        (
-            json!({ "input": "Hi", "tools": [apply_patch()], "tool_choice": 7 }),
-            "tool_choice",
-        ),
+        (json!({ "input": "Hi", "previous_response_id": "r" }), "previous_response_id"),
+        (json!({ "input": "Hi", "tools": [7, { "type": "custom", "name": "a" }] }), "tools[0].type"),
+        (json!({ "input": "Hi", "tools": [apply_patch()], "tool_choice": 7 }), "tool_choice"),
     ] {
         fields["messages"] = Value::Null;
         let answer = Reciter::new("").ask(Protocol::Chat, &fields).await;

@@ -49,16 +49,13 @@ fn events(request: &Request) -> Vec<GenerationEvent> {
     let lengths = encoding.inputs.iter().map(|input| input.tokens as f32);
     let (width, values) = match request.digests.task() {
         ModelTask::Rerank => (1, lengths.map(|length| length - 5.0).collect()),
-        _ if request.model.as_str() == "wide" => (
-            WIDE,
-            lengths.flat_map(|length| vec![length; WIDE as usize]).collect(),
-        ),
+        _ if request.model.as_str() == "wide" => {
+            (WIDE, lengths.flat_map(|length| vec![length; WIDE as usize]).collect())
+        }
         _ => (4, lengths.flat_map(|length| [3.0, 4.0, length, 0.0]).collect()),
     };
-    let accounting = Accounting {
-        node: Some(NodeId::from_bits((request.choice % 2).into())),
-        ..Accounting::default()
-    };
+    let accounting =
+        Accounting { node: Some(NodeId::from_bits((request.choice % 2).into())), ..Accounting::default() };
     let reason = FinishReason::Stop;
     vec![
         GenerationEvent::Vectors(Vectors { width, values }),
@@ -148,11 +145,7 @@ impl Encoders {
         let response = router.call(request.body(Body::from(body.to_string())).unwrap());
         let (head, body) = response.await.unwrap().into_parts();
         let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
-        (
-            head.status.as_u16(),
-            head.headers,
-            serde_json::from_slice(&bytes).unwrap(),
-        )
+        (head.status.as_u16(), head.headers, serde_json::from_slice(&bytes).unwrap())
     }
 
     async fn post(self: &Arc<Self>, path: &str, body: &Value) -> (u16, HeaderMap, Value) {
@@ -162,9 +155,7 @@ impl Encoders {
 
 /// Texts of different lengths, in no order. Their sizes keep these tests out of the lanes of tests with a paused clock.
 fn texts(count: usize, longest: usize) -> Vec<String> {
-    (0..count)
-        .map(|index| "a".repeat(1 + index * 97 % longest))
-        .collect()
+    (0..count).map(|index| "a".repeat(1 + index * 97 % longest)).collect()
 }
 
 fn lengths(answer: &Value) -> Vec<usize> {
@@ -178,9 +169,7 @@ fn lengths(answer: &Value) -> Vec<usize> {
 
 #[tokio::test]
 async fn a_batch_line_is_embedded_and_returns_its_record() {
-    let body = json!({ "model": "embedding", "input": "aaa" })
-        .to_string()
-        .into_bytes();
+    let body = json!({ "model": "embedding", "input": "aaa" }).to_string().into_bytes();
     let endpoint = pomona_common::BatchEndpoint::Embeddings;
     let outcome = crate::run_line(&Encoders::new(), None, endpoint, body).await;
     let crate::LineOutcome::Done(result) = outcome else {
@@ -228,24 +217,15 @@ async fn long_list_is_batch_work_in_bounded_parts_and_counts_as_one_request() {
     backend.access().learn(|ring| {
         ring.keys.insert(secret.id(), record);
     });
-    let (key, body) = (
-        secret.to_string(),
-        json!({ "model": "embedding", "input": input }),
-    );
+    let (key, body) = (secret.to_string(), json!({ "model": "embedding", "input": input }));
     let (status, headers, answer) = backend.send("/v1/embeddings", &key, &body).await;
     assert_eq!(status, 200, "{answer}");
     assert_eq!(headers["x-pomona-class"], "batch");
     assert_eq!(lengths(&answer), Vec::from_iter(input.iter().map(String::len)));
     assert!(backend.requests.lock().unwrap().len() > limits::BATCH_PARTS_IN_FLIGHT);
     let in_flight = backend.most_in_flight.load(Ordering::Relaxed);
-    assert!(
-        (2..=limits::BATCH_PARTS_IN_FLIGHT).contains(&in_flight),
-        "{in_flight}"
-    );
-    assert_eq!(
-        Vec::from_iter(backend.ingress_stats().requests().into_values()),
-        [1]
-    );
+    assert!((2..=limits::BATCH_PARTS_IN_FLIGHT).contains(&in_flight), "{in_flight}");
+    assert_eq!(Vec::from_iter(backend.ingress_stats().requests().into_values()), [1]);
 
     let records = || backend.usage().recent(|_| true)["requests"].clone();
     for _ in 0..9000 {
@@ -255,15 +235,9 @@ async fn long_list_is_batch_work_in_bounded_parts_and_counts_as_one_request() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let records = records();
-    assert!(
-        records[0]["outcome"] == "finished" && records[1].is_null(),
-        "{records}"
-    );
+    assert!(records[0]["outcome"] == "finished" && records[1].is_null(), "{records}");
     let of_nodes = records[0]["answers"].as_array().unwrap();
-    let counted: u64 = of_nodes
-        .iter()
-        .filter_map(|node| node["prompt_tokens"].as_u64())
-        .sum();
+    let counted: u64 = of_nodes.iter().filter_map(|node| node["prompt_tokens"].as_u64()).sum();
     assert_eq!((of_nodes.len(), counted), (2, tokens as u64));
 
     let (status, _, answer) = backend.send("/v1/embeddings", &key, &body).await;
@@ -272,10 +246,7 @@ async fn long_list_is_batch_work_in_bounded_parts_and_counts_as_one_request() {
 
 #[tokio::test(start_paused = true)]
 async fn full_queues_delay_a_list_within_a_bound_and_refuse_a_single_query() {
-    let full = Failure::Overloaded {
-        detail: "the queue is full".to_owned(),
-        retry_after_s: 3,
-    };
+    let full = Failure::Overloaded { detail: "the queue is full".to_owned(), retry_after_s: 3 };
     let brief = [Err(full.clone()), Ok(full.clone()), Err(full.clone())];
     for (input, faults, expected) in [
         (texts(100, 400), brief.to_vec(), 200),
@@ -301,11 +272,7 @@ async fn rerank_returns_the_best_documents_under_both_names() {
     let documents = json!(["a", { "text": "aaaaaa" }, "aaa"]);
     let mut body = json!({ "model": "rerank", "query": "aa", "documents": documents });
     let (_, _, answer) = backend.post("/v1/rerank", &body).await;
-    assert_eq!(
-        answer["results"][1],
-        json!({ "index": 2, "relevance_score": 0.5 }),
-        "{answer}"
-    );
+    assert_eq!(answer["results"][1], json!({ "index": 2, "relevance_score": 0.5 }), "{answer}");
     assert_eq!(answer["results"][2]["index"], 0);
     assert_eq!(answer["results"], answer["data"]);
     assert_eq!(answer["usage"]["total_tokens"], 16);
@@ -334,16 +301,8 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
         ("embeddings", json!({ "input": [[0], []] }), "`input[1]` is empty"),
         ("embeddings", json!({ "input": [[9]] }), "below 1, not 9"),
         // In OpenAI's tokenizer this is "!".
-        (
-            "embeddings",
-            json!({ "input": [0] }),
-            "check_embedding_ctx_length=False",
-        ),
-        (
-            "embeddings",
-            json!({ "input": ["a", null] }),
-            "`input[1]` must be",
-        ),
+        ("embeddings", json!({ "input": [0] }), "check_embedding_ctx_length=False"),
+        ("embeddings", json!({ "input": ["a", null] }), "`input[1]` must be"),
         ("embeddings", json!({ "dimensions": 5 }), "the model's 4, not 5"),
         ("embeddings", json!({ "encoding_format": "int8" }), "`base64`"),
         ("embeddings", json!({ "input_type": "query" }), "`input_type`"),
@@ -352,16 +311,8 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
         ("rerank", json!({}), "does not support reranking"),
         ("rerank", json!({ "query": "" }), "`query` must be"),
         ("rerank", json!({ "documents": [] }), "`documents` must be"),
-        (
-            "rerank",
-            json!({ "documents": ["a", {}] }),
-            "`documents[1]` must be",
-        ),
-        (
-            "rerank",
-            json!({ "model": "rerank", "query": long }),
-            "514 tokens with the query",
-        ),
+        ("rerank", json!({ "documents": ["a", {}] }), "`documents[1]` must be"),
+        ("rerank", json!({ "model": "rerank", "query": long }), "514 tokens with the query"),
         ("chat/completions", json!({}), "for /v1/embeddings"),
         ("completions", json!({ "prompt": "a" }), "for /v1/embeddings"),
         ("responses", json!({}), "for /v1/embeddings"),
@@ -379,10 +330,7 @@ async fn bad_inputs_and_mismatched_models_are_refused_with_their_cause() {
         }
         let (status, _, answer) = backend.post(&format!("/v1/{route}"), &body).await;
         let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(
-            status == 400 && message.contains(expected),
-            "{expected}: {answer}"
-        );
+        assert!(status == 400 && message.contains(expected), "{expected}: {answer}");
         assert_eq!(answer["type"] == "error", route == "messages");
     }
     assert!(backend.requests.lock().unwrap().is_empty());
@@ -418,10 +366,7 @@ async fn adopted_servers_get_whole_lists_and_judge_their_own_fields() {
     body["model"] = "adopted".into();
     body["truncate"] = "END".into();
     let (status, headers, answer) = backend.post("/v1/embeddings", &body).await;
-    assert!(
-        status == 200 && answer["more"] == 1 && answer["model"] == "adopted",
-        "{answer}"
-    );
+    assert!(status == 200 && answer["more"] == 1 && answer["model"] == "adopted", "{answer}");
     assert_eq!(headers["x-pomona-class"], "interactive");
     assert_eq!(sent(), forwarded);
 

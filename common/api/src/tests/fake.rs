@@ -114,10 +114,7 @@ impl<T: Fake> Backend for T {
     fn model(&self, name: &str) -> Option<ModelRecord> {
         Some(ModelRecord {
             name: name.parse().ok()?,
-            digests: ModelDigests {
-                weights: T::weights_digest(name),
-                ..ModelDigests::default()
-            },
+            digests: ModelDigests { weights: T::weights_digest(name), ..ModelDigests::default() },
             weight_bytes: 1,
             dequantized_bytes: 1,
             kv_bytes_per_token: 1,
@@ -164,10 +161,7 @@ impl<T: Fake> Backend for T {
         while let Some(part) = parts.next().await {
             bytes += part.unwrap().len();
         }
-        Ok(json_response(
-            StatusCode::OK,
-            &json!({ "call": call, "bytes": bytes }),
-        ))
+        Ok(json_response(StatusCode::OK, &json!({ "call": call, "bytes": bytes })))
     }
 
     fn reports(&self) -> Vec<Reported> {
@@ -179,11 +173,7 @@ impl<T: Fake> Backend for T {
     }
 
     fn timeouts(&self) -> ProgressTimeouts {
-        ProgressTimeouts {
-            progress_s: 100,
-            batch_progress_s: 100,
-            min_prefill_tok_s: 2,
-        }
+        ProgressTimeouts { progress_s: 100, batch_progress_s: 100, min_prefill_tok_s: 2 }
     }
 
     fn ingress_stats(&self) -> &Arc<IngressStats> {

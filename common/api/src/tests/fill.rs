@@ -35,19 +35,13 @@ async fn infill(model: &Arc<Reciter>, fields: Value) -> Vec<Value> {
 async fn suffix_and_written_marks_make_an_editors_request() {
     let model = Reciter::with_marks("x");
     let written = "<|fim_prefix|>a<|fim_suffix|>b<|fim_middle|>";
-    for mut fields in [
-        json!({ "prompt": "a", "suffix": "b" }),
-        json!({ "prompt": written }),
-    ] {
+    for mut fields in [json!({ "prompt": "a", "suffix": "b" }), json!({ "prompt": written })] {
         let answer = model.ask(Protocol::Text, &fields).await;
         assert_eq!(answer[0]["choices"][0]["text"], "x", "{answer:?}");
         let asked = last(&model);
         assert_eq!(*asked.prompt, [PREFIX, 97, SUFFIX, 98, MIDDLE]);
         assert_eq!(asked.stop_tokens, [PREFIX, SUFFIX, MIDDLE]);
-        assert_eq!(
-            (asked.class, asked.class_reason),
-            (Class::Interactive, ClassReason::Client)
-        );
+        assert_eq!((asked.class, asked.class_reason), (Class::Interactive, ClassReason::Client));
         assert_eq!(asked.sampling.temperature, 0.2);
         fields["temperature"] = 0.9.into();
         fields["service_tier"] = "flex".into();
@@ -58,35 +52,17 @@ async fn suffix_and_written_marks_make_an_editors_request() {
     let plain = json!({ "prompt": "a", "suffix": "", "stop": ["<|end|>", "b"] });
     model.ask(Protocol::Text, &plain).await;
     let asked = last(&model);
-    assert_eq!(
-        (&asked.prompt[..], &asked.stop_tokens[..]),
-        (&[97][..], &[END][..])
-    );
-    assert_eq!(
-        (asked.sampling.temperature, asked.class_reason),
-        (1.0, ClassReason::Default)
-    );
+    assert_eq!((&asked.prompt[..], &asked.stop_tokens[..]), (&[97][..], &[END][..]));
+    assert_eq!((asked.sampling.temperature, asked.class_reason), (1.0, ClassReason::Default));
 }
 
 #[tokio::test]
 async fn infill_answers_in_llama_servers_shapes() {
     let model = Reciter::with_marks("xyz");
     let whole = infill(&model, json!({})).await.remove(0);
-    assert_eq!(
-        whole["prompt"], "<|fim_prefix|>a\nb<|fim_suffix|>c<|fim_middle|>",
-        "{whole}"
-    );
-    assert_eq!(
-        (&whole["model"], &whole["stop_type"]),
-        (&json!("m"), &json!("eos"))
-    );
-    let names = [
-        "content",
-        "timings/prompt_n",
-        "timings/predicted_n",
-        "truncated",
-        "unknown",
-    ];
+    assert_eq!(whole["prompt"], "<|fim_prefix|>a\nb<|fim_suffix|>c<|fim_middle|>", "{whole}");
+    assert_eq!((&whole["model"], &whole["stop_type"]), (&json!("m"), &json!("eos")));
+    let names = ["content", "timings/prompt_n", "timings/predicted_n", "truncated", "unknown"];
     let selected = infill(&model, json!({ "response_fields": names, "n_cmpl": 2 })).await;
     let one =
         json!({ "content": "xyz", "timings/prompt_n": 7, "timings/predicted_n": 3, "truncated": false });
@@ -101,15 +77,11 @@ async fn infill_answers_in_llama_servers_shapes() {
 #[tokio::test(start_paused = true)]
 async fn infill_ends_at_less_indentation_or_after_its_time() {
     let model = Reciter::with_marks(&format!("a\n  b{PAUSE}c\n  d\ne"));
-    for (fields, content) in [
-        (json!({ "n_indent": 2 }), "a\n  bc\n  d\n"),
-        (json!({ "t_max_predict_ms": 5000 }), "a\n  bc"),
-    ] {
+    for (fields, content) in
+        [(json!({ "n_indent": 2 }), "a\n  bc\n  d\n"), (json!({ "t_max_predict_ms": 5000 }), "a\n  bc")]
+    {
         let answer = infill(&model, fields).await.remove(0);
-        assert_eq!(
-            (&answer["content"], &answer["stop_type"]),
-            (&json!(content), &json!("limit"))
-        );
+        assert_eq!((&answer["content"], &answer["stop_type"]), (&json!(content), &json!("limit")));
     }
 }
 
@@ -127,13 +99,8 @@ async fn only_infill_shortens_a_prompt_beyond_the_context() {
     let (model, long) = (Reciter::with_marks("x"), "a".repeat(3000));
     let answer = infill(&model, json!({ "input_prefix": long })).await;
     assert_eq!(answer[0]["truncated"], true, "{answer:?}");
-    let answer = model
-        .ask(Protocol::Text, &json!({ "prompt": long, "suffix": "b" }))
-        .await;
-    assert_eq!(
-        answer[0]["error"]["code"], "context_length_exceeded",
-        "{answer:?}"
-    );
+    let answer = model.ask(Protocol::Text, &json!({ "prompt": long, "suffix": "b" })).await;
+    assert_eq!(answer[0]["error"]["code"], "context_length_exceeded", "{answer:?}");
 }
 
 #[tokio::test]
@@ -143,31 +110,19 @@ async fn bad_requests_and_models_without_marks_are_refused_with_the_cause() {
         (json!({}), "no model was found"),
         (json!({ "model": "m" }), "`m` cannot fill in the middle"),
         (json!({ "input_suffix": null }), "`input_suffix` is missing"),
-        (
-            json!({ "input_extra": [{ "filename": "f" }] }),
-            "`input_extra` must be",
-        ),
+        (json!({ "input_extra": [{ "filename": "f" }] }), "`input_extra` must be"),
         (json!({ "n_cmpl": 9 }), "`n_cmpl` must be"),
         (json!({ "grammar": "root" }), "`grammar` is not supported"),
         (json!({ "top_n_sigma": 1 }), "`top_n_sigma` is not supported"),
-        (
-            json!({ "repeat_penalty": 1.2, "repeat_last_n": 8 }),
-            "`repeat_last_n` is not supported",
-        ),
+        (json!({ "repeat_penalty": 1.2, "repeat_last_n": 8 }), "`repeat_last_n` is not supported"),
     ] {
         let answer = infill(&model, fields).await.remove(0);
         assert!(answer["error"]["message"].to_string().contains(cause), "{answer}");
     }
     for (fields, cause) in [
-        (
-            json!({ "prompt": "a", "suffix": "b" }),
-            "cannot fill in the middle",
-        ),
+        (json!({ "prompt": "a", "suffix": "b" }), "cannot fill in the middle"),
         (json!({ "prompt": [1], "suffix": "b" }), "`prompt` must be text"),
-        (
-            json!({ "prompt": "a", "suffix": "b", "echo": true }),
-            "`echo` must be",
-        ),
+        (json!({ "prompt": "a", "suffix": "b", "echo": true }), "`echo` must be"),
     ] {
         let answer = model.ask(Protocol::Text, &fields).await.remove(0);
         assert!(answer["error"]["message"].to_string().contains(cause), "{answer}");

@@ -11,12 +11,8 @@ use crate::request::completion::Protocol;
 use crate::request::images::NOTE;
 use crate::{LineOutcome, run_line};
 
-const PROTOCOLS: [Protocol; 4] = [
-    Protocol::Chat,
-    Protocol::Responses,
-    Protocol::Messages,
-    Protocol::OllamaChat,
-];
+const PROTOCOLS: [Protocol; 4] =
+    [Protocol::Chat, Protocol::Responses, Protocol::Messages, Protocol::OllamaChat];
 const CHAT: &str = "/v1/chat/completions";
 const COUNT: &str = "/v1/messages/count_tokens";
 
@@ -113,10 +109,9 @@ async fn images_beyond_the_context_are_refused_by_their_headers_and_detail() {
     let seer = Seer::new(Cluster::Current);
     // A decoder would find this file damaged.
     let large = with_header(4096, 4096);
-    for (protocol, image) in [
-        (Protocol::Chat, "/messages/0/content/0/image_url"),
-        (Protocol::Responses, "/input/0/content/0"),
-    ] {
+    for (protocol, image) in
+        [(Protocol::Chat, "/messages/0/content/0/image_url"), (Protocol::Responses, "/input/0/content/0")]
+    {
         for (detail, part) in [("high", "context_length_exceeded"), ("low", "damaged")] {
             let mut body = conversation(protocol, Turn::Last, &large);
             body.pointer_mut(image).unwrap()["detail"] = detail.into();
@@ -136,8 +131,7 @@ async fn an_unreadable_image_is_refused_when_just_sent_and_else_becomes_a_note()
             assert!(status == 400 && text.contains(remedy), "{remedy}: {text}");
             assert!(seer.take().is_empty());
             for turn in [Turn::Earlier, Turn::ToolResult] {
-                seer.ask(protocol.path(), &conversation(protocol, turn, &url))
-                    .await;
+                seer.ask(protocol.path(), &conversation(protocol, turn, &url)).await;
                 let request = seer.take().remove(0);
                 assert_images(&request, &[]);
                 assert!(prompt_text(&request).contains(remedy), "{protocol:?} {turn:?}");
@@ -150,11 +144,7 @@ async fn an_unreadable_image_is_refused_when_just_sent_and_else_becomes_a_note()
 async fn every_protocol_counts_its_notes_beside_the_images_that_are_seen() {
     let seer = Seer::new(Cluster::Current);
     let mixed = |protocol: Protocol| {
-        let field = if protocol == Protocol::Responses {
-            "input"
-        } else {
-            "messages"
-        };
+        let field = if protocol == Protocol::Responses { "input" } else { "messages" };
         let mut body = conversation(protocol, Turn::Earlier, &unreadable()[0].0);
         body[field][2] = conversation(protocol, Turn::Last, &url("b.png"))[field][0].clone();
         body
@@ -162,11 +152,7 @@ async fn every_protocol_counts_its_notes_beside_the_images_that_are_seen() {
     for protocol in PROTOCOLS {
         let mut body = mixed(protocol);
         let answer = seer.ask(protocol.path(), &body).await;
-        assert_eq!(
-            answer.get("usage").unwrap_or(&answer)["unseen_images"],
-            1,
-            "{answer}"
-        );
+        assert_eq!(answer.get("usage").unwrap_or(&answer)["unseen_images"], 1, "{answer}");
         assert_images(seer.take().last().unwrap(), &["b.png"]);
         body["stream"] = true.into();
         body["stream_options"] = json!({ "include_usage": true });
@@ -271,14 +257,8 @@ async fn ollamas_context_continues_after_an_image_and_never_has_its_ids() {
 async fn clients_cannot_send_image_ids() {
     let (seer, ids) = (Seer::new(Cluster::Current), [5, (1u32 << 31) | 5]);
     for (protocol, body) in [
-        (
-            Protocol::Text,
-            json!({ "model": "m", "prompt": ids, "echo": true }),
-        ),
-        (
-            Protocol::OllamaGenerate,
-            json!({ "model": "m", "prompt": "Hi", "context": ids }),
-        ),
+        (Protocol::Text, json!({ "model": "m", "prompt": ids, "echo": true })),
+        (Protocol::OllamaGenerate, json!({ "model": "m", "prompt": "Hi", "context": ids })),
     ] {
         assert_eq!(seer.send(protocol.path(), &body).await.0, 400, "{protocol:?}");
     }
@@ -290,26 +270,11 @@ async fn lists_say_which_models_see() {
     let seer = Seer::new(Cluster::Current);
     let models = seer.ask("/v1/models", &Value::Null).await;
     let tags = seer.ask("/api/tags", &Value::Null).await;
-    let has_vision = |model: &Value| {
-        model["capabilities"]
-            .as_array()
-            .unwrap()
-            .contains(&json!("vision"))
-    };
-    for (nth, (name, sees)) in [("m", true), ("blind", false), ("adopted", false)]
-        .into_iter()
-        .enumerate()
-    {
+    let has_vision = |model: &Value| model["capabilities"].as_array().unwrap().contains(&json!("vision"));
+    for (nth, (name, sees)) in [("m", true), ("blind", false), ("adopted", false)].into_iter().enumerate() {
         let one = seer.ask(&format!("/v1/models/{name}"), &Value::Null).await;
-        assert!(
-            models["data"][nth]["vision"] == sees && one["vision"] == sees,
-            "{name}"
-        );
+        assert!(models["data"][nth]["vision"] == sees && one["vision"] == sees, "{name}");
         let shown = seer.ask("/api/show", &json!({ "model": name })).await;
-        assert_eq!(
-            [has_vision(&tags["models"][nth]), has_vision(&shown)],
-            [sees; 2],
-            "{name}"
-        );
+        assert_eq!([has_vision(&tags["models"][nth]), has_vision(&shown)], [sees; 2], "{name}");
     }
 }

@@ -29,10 +29,7 @@ async fn schema_violation_never_finishes_successfully() {
         for stream in [false, true] {
             let fields = with_schema(protocol, &schema, stream);
             let (status, text) = ask("3", protocol, &fields).await;
-            assert!(
-                status == 200 && !text.contains("violates"),
-                "{protocol:?}: {text}"
-            );
+            assert!(status == 200 && !text.contains("violates"), "{protocol:?}: {text}");
             let (status, text) = ask("7", protocol, &fields).await;
             assert!(text.contains("`#` violates `oneOf`"), "{protocol:?}: {text}");
             assert!(stream || status == 400, "{protocol:?}: {status}");
@@ -59,11 +56,7 @@ async fn the_context_bounds_long_conversations_and_huge_texts() {
     let huge = json!([{ "role": "user", "content": "a".repeat(9 << 20) }]);
     for protocol in CHATS {
         for messages in [&many, &huge] {
-            let field = if protocol == Protocol::Responses {
-                "input"
-            } else {
-                "messages"
-            };
+            let field = if protocol == Protocol::Responses { "input" } else { "messages" };
             let (status, text) = ask("Yes.", protocol, &json!({ field: messages, "store": false })).await;
             let has_numbers =
                 text.contains("However, your messages resulted in") || text.contains("tokens > ");

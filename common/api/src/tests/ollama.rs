@@ -37,22 +37,12 @@ impl Reply {
 
     fn joined(&self, pointer: &str) -> String {
         let lines = self.lines();
-        lines
-            .iter()
-            .filter_map(|line| line.pointer(pointer)?.as_str())
-            .collect()
+        lines.iter().filter_map(|line| line.pointer(pointer)?.as_str()).collect()
     }
 
     fn assert_error(&self, status: u16, part: &str) {
-        let has_part = self.last()["error"]
-            .as_str()
-            .is_some_and(|error| error.contains(part));
-        assert!(
-            self.status == status && has_part,
-            "{part}: {} {}",
-            self.status,
-            self.text
-        );
+        let has_part = self.last()["error"].as_str().is_some_and(|error| error.contains(part));
+        assert!(self.status == status && has_part, "{part}: {} {}", self.status, self.text);
     }
 }
 
@@ -124,16 +114,9 @@ async fn calls_arrive_whole_with_objects_as_arguments() {
     let tools =
         json!([{ "function": { "name": "write", "parameters": { "type": "", "properties": null } } }]);
     for stream in [true, false] {
-        let reply = post(
-            &model,
-            "chat",
-            greeting(json!({ "tools": tools, "stream": stream })),
-        )
-        .await;
+        let reply = post(&model, "chat", greeting(json!({ "tools": tools, "stream": stream }))).await;
         let lines = reply.lines();
-        let calls = lines
-            .iter()
-            .filter_map(|line| line["message"]["tool_calls"].as_array());
+        let calls = lines.iter().filter_map(|line| line["message"]["tool_calls"].as_array());
         let calls: Value = calls.flatten().map(|call| call["function"].clone()).collect();
         let expected = json!([
             { "index": 0, "name": "write", "arguments": { "text": "short" } },
@@ -174,18 +157,12 @@ async fn generate_applies_the_template_unless_the_prompt_is_raw() {
         (json!({ "prompt": "Hi", "raw": true }), "Hi"),
         (json!({ "prompt": "Hi", "template": "{{ .Prompt }}" }), "Hi"),
     ] {
-        assert_eq!(
-            post(&model, "generate", fields).await.joined("/response"),
-            "Twelve."
-        );
+        assert_eq!(post(&model, "generate", fields).await.joined("/response"), "Twelve.");
         assert_eq!(model.last_prompt(), prompt);
     }
     assert_eq!(last_request(&model).max_tokens, limits::SHORT_MAX_TOKENS);
     let (request, _) = parse_generate(br#"{"model":"m","prompt":"","suffix":"b","system":"Be"}"#).unwrap();
-    assert_eq!(
-        request.prompts,
-        [Prompt::Fill(Fill::new(String::new(), "b".into()))]
-    );
+    assert_eq!(request.prompts, [Prompt::Fill(Fill::new(String::new(), "b".into()))]);
 }
 
 fn context_text(reply: &Reply) -> String {
@@ -217,9 +194,7 @@ async fn generate_continues_from_the_context_that_it_returns() {
     let chat = post(&model, "chat", greeting(json!({}))).await;
     assert!(raw.last()["context"].is_null() && chat.last()["context"].is_null());
     let full = json!({ "prompt": "Hi", "context": vec![97; 2048] });
-    post(&model, "generate", full)
-        .await
-        .assert_error(400, "maximum context length");
+    post(&model, "generate", full).await.assert_error(400, "maximum context length");
 }
 
 #[tokio::test]
@@ -245,12 +220,7 @@ async fn options_and_format_reach_the_engine() {
     let fields = json!({ "options": options, "keep_alive": "5m", "format": "json" });
     let reply = post(&model, "chat", greeting(fields)).await;
     assert_eq!(reply.last()["done_reason"], "length", "{}", reply.text);
-    let Request {
-        sampling,
-        max_tokens,
-        grammar,
-        ..
-    } = last_request(&model);
+    let Request { sampling, max_tokens, grammar, .. } = last_request(&model);
     assert_eq!((sampling.temperature, sampling.top_k, sampling.seed), (0.5, 7, 3));
     assert_eq!((sampling.repetition_penalty, max_tokens), (1.5, 4));
     assert!(grammar.is_some());
@@ -276,11 +246,7 @@ fn think_is_a_switch_or_a_level() {
 async fn only_a_load_request_without_input_runs_the_model() {
     let model = Reciter::new("Twelve.");
     for (route, pointer) in [("chat", "/message/content"), ("generate", "/response")] {
-        for (keep_alive, reason) in [
-            (json!("10m"), "load"),
-            (json!(0), "unload"),
-            (json!("0s"), "unload"),
-        ] {
+        for (keep_alive, reason) in [(json!("10m"), "load"), (json!(0), "unload"), (json!("0s"), "unload")] {
             let reply = post(&model, route, json!({ "keep_alive": keep_alive })).await;
             assert_eq!(reply.last()["done_reason"], reason, "{}", reply.text);
             assert_eq!(reply.last().pointer(pointer), Some(&json!("")));
@@ -296,19 +262,11 @@ async fn only_a_load_request_without_input_runs_the_model() {
 async fn the_catalogue_has_what_the_cli_and_editors_read() {
     let model = Reciter::new("");
     assert_eq!(send(&model, "HEAD /", &[], "").await.status, 200);
-    assert_eq!(
-        send(&model, "GET /api/version", &[], "").await.last()["version"],
-        "0.24.0"
-    );
+    assert_eq!(send(&model, "GET /api/version", &[], "").await.last()["version"], "0.24.0");
     let tags = send(&model, "GET /api/tags", &[], "").await.last();
     assert_eq!(tags["models"][0]["model"], "m:latest");
-    assert_eq!(
-        send(&model, "GET /api/ps", &[], "").await.last()["models"],
-        json!([])
-    );
-    let shown = post(&model, "show", json!({ "model": "", "name": "m:latest" }))
-        .await
-        .last();
+    assert_eq!(send(&model, "GET /api/ps", &[], "").await.last()["models"], json!([]));
+    let shown = post(&model, "show", json!({ "model": "", "name": "m:latest" })).await.last();
     assert_eq!(shown["capabilities"], json!(["completion", "tools", "thinking"]));
     let info = &shown["model_info"];
     let architecture = info["general.architecture"].as_str().unwrap();
@@ -321,11 +279,7 @@ async fn fields_that_cannot_be_honoured_are_refused_by_name() {
     for (name, value, part) in [
         ("options", json!({ "mirostat": 2 }), "`mirostat`"),
         ("options", json!({ "typical_p": 0.5 }), "`typical_p`"),
-        (
-            "options",
-            json!({ "repeat_penalty": 1.2, "repeat_last_n": 8 }),
-            "`repeat_last_n`",
-        ),
+        ("options", json!({ "repeat_penalty": 1.2, "repeat_last_n": 8 }), "`repeat_last_n`"),
         ("options", json!({ "num_predict": "many" }), "`num_predict`"),
         ("options", json!([]), "`options`"),
         ("context", json!([1, 128]), "another model's"),
@@ -395,10 +349,7 @@ async fn a_failure_in_a_stream_is_its_last_line() {
 async fn keys_apply_to_every_route() {
     let model = Reciter::new("");
     let key = KeySecret::new(KeyId::from_bits(5), 7);
-    let terms = KeyTerms {
-        models: ["other".parse().unwrap()].into(),
-        ..KeyTerms::default()
-    };
+    let terms = KeyTerms { models: ["other".parse().unwrap()].into(), ..KeyTerms::default() };
     model.access().set_required(true);
     model.access().learn(|ring| {
         let record = KeyRecord::new("ci", key.hash(), 0);
@@ -410,18 +361,9 @@ async fn keys_apply_to_every_route() {
     }
     let bearer = format!("Bearer {key}");
     let headers = [("authorization", bearer.as_str())];
-    assert_eq!(
-        send(&model, "GET /api/tags", &headers, "").await.last()["models"],
-        json!([])
-    );
+    assert_eq!(send(&model, "GET /api/tags", &headers, "").await.last()["models"], json!([]));
     for route in ["show", "pull", "chat", "generate", "embed", "embeddings"] {
-        let reply = send(
-            &model,
-            &format!("POST /api/{route}"),
-            &headers,
-            r#"{"model":"m"}"#,
-        )
-        .await;
+        let reply = send(&model, &format!("POST /api/{route}"), &headers, r#"{"model":"m"}"#).await;
         reply.assert_error(403, "`m`");
     }
 }

@@ -30,9 +30,7 @@ async fn without_keys_only_local_pages_applications_and_listed_origins_are_serve
         ("http://other.test", true, 200),
     ] {
         access.set_required(is_key_required);
-        let request = Request::get("/healthz")
-            .header("host", "0.0.0.0:7710")
-            .header("origin", origin);
+        let request = Request::get("/healthz").header("host", "0.0.0.0:7710").header("origin", origin);
         let response = router.call(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(response.status().as_u16(), status, "{origin}");
     }

@@ -82,12 +82,8 @@ fn accumulate(events: &[Value]) -> Value {
 async fn stream_events_match_final_output_across_heartbeats() {
     let call = call(&format!("{{\"text\": \"{ROWS}{PAUSE}!\"}}"));
     let model = Reciter::new(&format!("<think>Co{PAUSE}unt.</think>Twe{PAUSE}lve.{call}"));
-    let events = model
-        .ask(Protocol::Responses, &with_tool(Protocol::Responses))
-        .await;
-    let heartbeats = events
-        .iter()
-        .filter(|event| event["type"] == "response.in_progress");
+    let events = model.ask(Protocol::Responses, &with_tool(Protocol::Responses)).await;
+    let heartbeats = events.iter().filter(|event| event["type"] == "response.in_progress");
     assert_eq!(heartbeats.count(), 1 + 3);
     let output = &events.last().unwrap()["response"]["output"];
     assert_eq!(&accumulate(&events), output);
@@ -101,17 +97,8 @@ async fn response_has_the_required_open_responses_fields() {
     let mut fields = with_tool(Protocol::Responses);
     (fields["stream"], fields["top_p"]) = (false.into(), 0.7.into());
     fields["reasoning"] = json!({ "effort": "low" });
-    let response = Reciter::new("Yes.")
-        .ask(Protocol::Responses, &fields)
-        .await
-        .remove(0);
-    for number in [
-        "completed_at",
-        "temperature",
-        "presence_penalty",
-        "frequency_penalty",
-        "top_logprobs",
-    ] {
+    let response = Reciter::new("Yes.").ask(Protocol::Responses, &fields).await.remove(0);
+    for number in ["completed_at", "temperature", "presence_penalty", "frequency_penalty", "top_logprobs"] {
         assert!(response[number].is_number(), "{number}: {response}");
     }
     for null in [
@@ -137,10 +124,7 @@ async fn long_arguments_stream_as_deltas_in_every_protocol() {
         let events = model.ask(protocol, &with_tool(protocol)).await;
         let deltas = argument_deltas(protocol, &events);
         assert!(deltas.len() > 3 && completes_a_call(&events), "{events:?}");
-        assert_eq!(
-            serde_json::from_str::<Value>(&deltas.concat()).unwrap(),
-            arguments
-        );
+        assert_eq!(serde_json::from_str::<Value>(&deltas.concat()).unwrap(), arguments);
     }
 }
 
@@ -175,10 +159,9 @@ async fn truncated_or_malformed_tool_call_is_never_completed() {
         (Protocol::Messages, "max_tokens", r#""stop_reason":"max_tokens""#),
         (Protocol::Responses, "max_output_tokens", "response.incomplete"),
     ] {
-        for (say, max_tokens, ending) in [
-            (&whole[..], 180, at_limit),
-            (&whole[..180], 400, "malformed tool call"),
-        ] {
+        for (say, max_tokens, ending) in
+            [(&whole[..], 180, at_limit), (&whole[..180], 400, "malformed tool call")]
+        {
             let mut fields = with_tool(protocol);
             fields[limit] = max_tokens.into();
             let events = Reciter::new(say).ask(protocol, &fields).await;
@@ -194,10 +177,7 @@ async fn truncated_or_malformed_tool_call_is_never_completed() {
 async fn stop_strings_ignore_reasoning_and_tool_calls() {
     let model = Reciter::new("<think>An END is near.</think>Pick.END Made up.");
     let chat = model.ask(Protocol::Chat, &json!({ "stop": "END" })).await;
-    assert_eq!(
-        strings(&chat, "/choices/0/message/reasoning_content"),
-        ["An END is near."]
-    );
+    assert_eq!(strings(&chat, "/choices/0/message/reasoning_content"), ["An END is near."]);
     assert_eq!(strings(&chat, "/choices/0/message/content"), ["Pick."]);
     let fields = json!({ "stop_sequences": ["END"], "stream": true });
     let events = model.ask(Protocol::Messages, &fields).await;
@@ -210,10 +190,7 @@ async fn stop_strings_ignore_reasoning_and_tool_calls() {
     fields["stop"] = "END".into();
     let events = model.ask(Protocol::Chat, &fields).await;
     assert_eq!(strings(&events, "/choices/0/delta/content").concat(), "EN");
-    assert_eq!(
-        argument_deltas(Protocol::Chat, &events),
-        [r#"{"text":"THE END"}"#]
-    );
+    assert_eq!(argument_deltas(Protocol::Chat, &events), [r#"{"text":"THE END"}"#]);
 }
 
 #[tokio::test]
@@ -232,10 +209,7 @@ async fn reasoning_ends_at_its_budget_and_is_counted_once() {
             assert!((20..=21).contains(&reasoning.len()), "{reasoning}");
             assert_eq!(text_of(&rest.resume), format!("<think>{reasoning}</think>"));
             assert_eq!(message["usage"]["input_tokens"], rest.prompt.len());
-            assert_eq!(
-                message["usage"]["output_tokens"],
-                rest.resume.len() + RESUMED.len()
-            );
+            assert_eq!(message["usage"]["output_tokens"], rest.resume.len() + RESUMED.len());
         }
     }
 }
@@ -253,10 +227,7 @@ async fn references_and_previous_response_id_rebuild_the_prompt() {
         let first = ask(json!({ "instructions": "Only now." })).await;
         assert_eq!(first["store"], true);
         let [reasoning, text] = [0, 1].map(|index| first["output"][index]["id"].clone());
-        let items = [
-            json!({ "type": "item_reference", "id": reasoning }),
-            json!({ "id": text }),
-        ];
+        let items = [json!({ "type": "item_reference", "id": reasoning }), json!({ "id": text })];
         ask(json!({ "input": [user("Hi"), items[0], items[1], user("More")] })).await;
         let prompt = "(user)Hi(assistant)Twelve.(user)More(assistant)";
         assert_eq!(model.last_prompt(), prompt);
@@ -264,32 +235,21 @@ async fn references_and_previous_response_id_rebuild_the_prompt() {
         assert_eq!(second["previous_response_id"], first["id"]);
         assert_eq!(model.last_prompt(), prompt);
         ask(json!({ "previous_response_id": second["id"], "input": "Bye" })).await;
-        assert_eq!(
-            model.last_prompt(),
-            format!("{prompt}Twelve.(user)Bye(assistant)")
-        );
+        assert_eq!(model.last_prompt(), format!("{prompt}Twelve.(user)Bye(assistant)"));
     }
 }
 
 #[tokio::test]
 async fn missing_stored_response_is_rejected_with_a_hint() {
     let model = Reciter::new("Twelve.");
-    let first = model
-        .ask(Protocol::Responses, &json!({ "store": false }))
-        .await
-        .remove(0);
+    let first = model.ask(Protocol::Responses, &json!({ "store": false })).await.remove(0);
     assert_eq!(first["store"], false);
     for fields in [
         json!({ "previous_response_id": first["id"] }),
         json!({ "input": [{ "type": "item_reference", "id": first["output"][0]["id"] }] }),
     ] {
         let refusal = model.ask(Protocol::Responses, &fields).await;
-        assert!(
-            strings(&refusal, "/error/message")
-                .concat()
-                .contains("`store: false`"),
-            "{refusal:?}"
-        );
+        assert!(strings(&refusal, "/error/message").concat().contains("`store: false`"), "{refusal:?}");
     }
 }
 
@@ -324,9 +284,7 @@ async fn only_the_input_of_an_accepted_request_is_stored() {
 async fn only_ignore_eos_lifts_the_loop_guard_of_a_model_without_stop_tokens() {
     for ignore_eos in [false, true] {
         let model = Reciter::new("abc");
-        model
-            .ask(Protocol::Chat, &json!({ "ignore_eos": ignore_eos }))
-            .await;
+        model.ask(Protocol::Chat, &json!({ "ignore_eos": ignore_eos })).await;
         let request = model.requests.lock().unwrap().remove(0);
         assert!(request.stop_tokens.is_empty());
         assert_eq!(request.hints.loop_guard, !ignore_eos);

@@ -55,11 +55,7 @@ impl Reciter {
 
     /// One with marks that sends `width` tokens at once.
     pub(super) fn speculating(say: &str, width: usize, reuse: Reuse) -> Arc<Self> {
-        Arc::new(Self {
-            width,
-            reuse: Some(reuse),
-            ..Self::with_added(say, MARKS)
-        })
+        Arc::new(Self { width, reuse: Some(reuse), ..Self::with_added(say, MARKS) })
     }
 
     fn with_added(say: &str, added: &'static [&'static str]) -> Self {
@@ -87,19 +83,9 @@ impl Reciter {
         for (name, value) in fields.as_object().unwrap() {
             body[name] = value.clone();
         }
-        let endpoint = Endpoint {
-            protocol,
-            class: None,
-        };
+        let endpoint = Endpoint { protocol, class: None };
         let (caller, headers) = (Caller::default(), HeaderMap::new());
-        Box::pin(complete(
-            self,
-            endpoint,
-            &caller,
-            &headers,
-            body.to_string().into(),
-        ))
-        .await
+        Box::pin(complete(self, endpoint, &caller, &headers, body.to_string().into())).await
     }
 
     /// The data of a stream's events, or the one body.
@@ -138,11 +124,7 @@ async fn recite(
         if count > 0 {
             let scored = tokens.iter().filter(|_| request.sampling.top_logprobs.is_some());
             let logprobs = scored.map(|token| logprob_of(*token)).collect();
-            let chunk = Chunk {
-                position,
-                tokens,
-                logprobs,
-            };
+            let chunk = Chunk { position, tokens, logprobs };
             let _ = sender.send(GenerationEvent::Chunk(chunk)).await;
             position += count as u32;
         }
@@ -154,11 +136,7 @@ async fn recite(
     let prompt_tokens = request.prompt.len() as u32;
     let mut accounting = Accounting {
         prompt_tokens,
-        cached_tokens: if request.resume.is_empty() {
-            0
-        } else {
-            prompt_tokens
-        },
+        cached_tokens: if request.resume.is_empty() { 0 } else { prompt_tokens },
         completion_tokens: position,
         ..Accounting::default()
     };
@@ -168,16 +146,11 @@ async fn recite(
         accounting.build = "reciter".into();
         let _ = sender.send(GenerationEvent::Reuse(reuse)).await;
     }
-    let _ = sender
-        .send(GenerationEvent::Finished { reason, accounting })
-        .await;
+    let _ = sender.send(GenerationEvent::Finished { reason, accounting }).await;
 }
 
 fn logprob_of(token: u32) -> TokenLogprob {
-    TokenLogprob {
-        logprob: -(token as f32),
-        top: Vec::new(),
-    }
+    TokenLogprob { logprob: -(token as f32), top: Vec::new() }
 }
 
 impl Fake for Reciter {
@@ -207,8 +180,6 @@ impl Fake for Reciter {
             true => self.say.clone(),
             false => RESUMED.to_owned(),
         };
-        Ok(self
-            .base
-            .spawn(1, |sender| recite(say, self.width, self.reuse, request, sender)))
+        Ok(self.base.spawn(1, |sender| recite(say, self.width, self.reuse, request, sender)))
     }
 }

@@ -10,12 +10,7 @@ use crate::Backend;
 use crate::request::completion::Protocol;
 use crate::telemetry::metrics;
 
-const REUSE: Reuse = Reuse {
-    disk_tokens: 3,
-    drafted_tokens: 5,
-    accepted_tokens: 2,
-    peer_tokens: 1,
-};
+const REUSE: Reuse = Reuse { disk_tokens: 3, drafted_tokens: 5, accepted_tokens: 2, peer_tokens: 1 };
 
 fn reuse_of(entry: &Value) -> [&Value; 4] {
     ["disk_tokens", "peer_tokens", "drafted_tokens", "accepted_tokens"].map(|name| &entry[name])
@@ -51,9 +46,7 @@ async fn events_and_usage_do_not_depend_on_the_tokens_in_a_chunk() {
             let last = events.last().unwrap();
             assert_eq!(last["usage"]["completion_tokens"], 7, "{last}");
             assert_eq!(reuse_of(&last["pomona"][0]), [3, 1, 5, 2]);
-            answers.push(Vec::from_iter(
-                events.iter().map(|event| event["choices"].clone()),
-            ));
+            answers.push(Vec::from_iter(events.iter().map(|event| event["choices"].clone())));
         }
         let first = &answers[0][0][0];
         assert_eq!(first["text"], if stream { "a" } else { "abcd" });
@@ -92,9 +85,7 @@ async fn reasoning_budget_ends_inside_a_chunk_and_drafts_of_both_parts_add_up() 
 #[tokio::test(start_paused = true)]
 async fn metrics_count_prompt_tokens_by_source_and_drafts() {
     let model = Reciter::speculating("abcdef", 4, REUSE);
-    model
-        .ask(Protocol::Text, &json!({ "prompt": "0123456789", "n": 2 }))
-        .await;
+    model.ask(Protocol::Text, &json!({ "prompt": "0123456789", "n": 2 })).await;
     let expected = [
         r#"pomona_prompt_tokens_total{source="memory"} 10"#,
         r#"pomona_prompt_tokens_total{source="peer"} 2"#,
@@ -109,16 +100,10 @@ async fn metrics_count_prompt_tokens_by_source_and_drafts() {
 #[tokio::test(start_paused = true)]
 async fn reported_reuse_is_limited_to_the_prompt_and_the_answer() {
     for (disk_tokens, expected) in [(u32::MAX, [9, 0, 100, 6]), (2, [2, 7, 100, 6])] {
-        let impossible = Reuse {
-            disk_tokens,
-            drafted_tokens: 100,
-            accepted_tokens: u32::MAX,
-            peer_tokens: u32::MAX,
-        };
+        let impossible =
+            Reuse { disk_tokens, drafted_tokens: 100, accepted_tokens: u32::MAX, peer_tokens: u32::MAX };
         let model = Reciter::speculating("abcdef", 4, impossible);
-        let answer = model
-            .ask(Protocol::Text, &json!({ "prompt": "0123456789" }))
-            .await;
+        let answer = model.ask(Protocol::Text, &json!({ "prompt": "0123456789" })).await;
         assert_eq!(reuse_of(&answer[0]["pomona"][0]), expected);
         assert_metrics(&model, &[r#"pomona_prompt_tokens_total{source="memory"} 0"#]);
     }

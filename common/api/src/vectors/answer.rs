@@ -88,21 +88,13 @@ fn forwarded_vectors(body: &Value) -> Option<Vec<Vec<f32>>> {
 /// Each document's index and score.
 fn forwarded_scores(body: &Value) -> Option<Vec<(usize, f64)>> {
     let items = body["results"].as_array().or(body["data"].as_array())?;
-    let score = |item: &Value| {
-        Some((
-            item["index"].as_u64()? as usize,
-            item["relevance_score"].as_f64()?,
-        ))
-    };
+    let score = |item: &Value| Some((item["index"].as_u64()? as usize, item["relevance_score"].as_f64()?));
     items.iter().map(score).collect()
 }
 
 /// Turns an engine's logits into scores, or shortens its vectors.
 pub(super) fn finish(rows: &mut [Vec<f32>], spec: &EncoderSpec, options: Options) {
-    let spec = EncoderSpec {
-        has_sigmoid: options.has_sigmoid.unwrap_or(spec.has_sigmoid),
-        ..spec.clone()
-    };
+    let spec = EncoderSpec { has_sigmoid: options.has_sigmoid.unwrap_or(spec.has_sigmoid), ..spec.clone() };
     for row in rows {
         match spec.task {
             ModelTask::Rerank => row.iter_mut().for_each(|logit| *logit = spec.score(*logit)),
@@ -145,12 +137,8 @@ mod tests {
 
     #[test]
     fn responses_of_adopted_servers_are_translated() {
-        let translated = || {
-            Writer::Vectors(VectorForm::Ollama {
-                model: "m".to_owned(),
-                began: Instant::now(),
-            })
-        };
+        let translated =
+            || Writer::Vectors(VectorForm::Ollama { model: "m".to_owned(), began: Instant::now() });
         let data = json!([{ "index": 1, "embedding": [0, 0] }, { "index": 0, "embedding": [3, 4] }]);
         let body = json!({ "data": data, "usage": { "prompt_tokens": 7 } });
         let answer = written(translated(), body.clone()).unwrap();
@@ -169,9 +157,6 @@ mod tests {
         let results =
             json!([{ "index": 0, "relevance_score": -2.5 }, { "index": 1, "relevance_score": 0.5 }]);
         let best = json!([{ "index": 1, "relevance_score": 0.5, "document": { "text": "b" } }]);
-        assert_eq!(
-            written(ranking, json!({ "results": results })).unwrap()["data"],
-            best
-        );
+        assert_eq!(written(ranking, json!({ "results": results })).unwrap()["data"], best);
     }
 }

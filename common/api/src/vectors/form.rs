@@ -80,10 +80,7 @@ impl VectorForm {
             Self::Ollama { model, began } => {
                 let took_ns = began.elapsed().as_nanos() as u64;
                 let tokens = summary.prompt_tokens;
-                (
-                    "]",
-                    json!({ "model": model, "total_duration": took_ns, "prompt_eval_count": tokens }),
-                )
+                ("]", json!({ "model": model, "total_duration": took_ns, "prompt_eval_count": tokens }))
             }
             Self::OllamaSingle => ("", json!({})),
         };
@@ -100,9 +97,5 @@ fn embedding(index: usize, row: &[f32], is_base64: bool) -> Embedding<'_> {
     } else {
         Numbers::Float(row)
     };
-    Embedding {
-        object: "embedding",
-        index,
-        embedding,
-    }
+    Embedding { object: "embedding", index, embedding }
 }

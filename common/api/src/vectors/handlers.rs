@@ -54,13 +54,7 @@ pub(crate) struct Call<'a> {
 
 impl<'a> Call<'a> {
     pub(crate) fn of<B>(posted: &'a Posted<B>, route: &'static str, dialect: Dialect) -> Self {
-        Self {
-            route,
-            dialect,
-            class: posted.class,
-            caller: &posted.caller,
-            headers: &posted.headers,
-        }
+        Self { route, dialect, class: posted.class, caller: &posted.caller, headers: &posted.headers }
     }
 }
 
@@ -85,13 +79,7 @@ pub(crate) fn check_rerank(body: &[u8]) -> Result<(), Failure> {
 
 fn route<B: Backend>(route: &'static str, parse: fn(&[u8]) -> Parsed) -> MethodRouter<Arc<B>> {
     post_route(Dialect::OpenAi, move |posted: Posted<B>, body| async move {
-        serve(
-            &posted.backend,
-            Call::of(&posted, route, Dialect::OpenAi),
-            body,
-            parse,
-        )
-        .await
+        serve(&posted.backend, Call::of(&posted, route, Dialect::OpenAi), body, parse).await
     })
 }
 
@@ -133,9 +121,7 @@ async fn serve<B: Backend>(
         Ok((body, truncated_inputs)) => {
             let mut response = Response::new(body);
             if let Some(count) = truncated_inputs {
-                response
-                    .headers_mut()
-                    .insert("x-pomona-truncated-inputs", HeaderValue::from(count));
+                response.headers_mut().insert("x-pomona-truncated-inputs", HeaderValue::from(count));
             }
             let kind = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
@@ -204,10 +190,7 @@ async fn forward<B: Backend>(
     labels: &mut Labels,
 ) -> Result<Outcome, Refusal> {
     instruction::checked(&request.completion, None)?;
-    let endpoint = Endpoint {
-        protocol: Protocol::Embeddings,
-        class: call.class,
-    };
+    let endpoint = Endpoint { protocol: Protocol::Embeddings, class: call.class };
     let asked = (labels.id, endpoint, request.completion, body_bytes, lease);
     let running = begin(backend, asked, call.caller, call.headers, &mut labels.class).await?;
     labels.set_source(&running.source);
@@ -320,15 +303,8 @@ async fn encode<B: Backend>(
         prompt_tokens,
         truncated_inputs: Some(truncated_inputs),
     };
-    let remainder = Remainder {
-        backend: backend.clone(),
-        template,
-        spec,
-        options,
-        sections,
-        tally,
-        _permit: permit,
-    };
+    let remainder =
+        Remainder { backend: backend.clone(), template, spec, options, sections, tally, _permit: permit };
     Ok((rows, summary, remainder))
 }
 
@@ -356,17 +332,11 @@ async fn tokenize<B: Backend>(
     // The model's setting would not help a request that has decided for itself.
     if options.truncate.is_none()
         && !truncate
-        && let Err(Failure::Invalid {
-            message,
-            code: InvalidCode::ContextLengthExceeded,
-            ..
-        }) = &mut tokenized
+        && let Err(Failure::Invalid { message, code: InvalidCode::ContextLengthExceeded, .. }) =
+            &mut tokenized
     {
         *message = format!("{message}; `pomona model truncate {model} on` makes that the model's default");
-        if backend
-            .ingress_stats()
-            .note_length_refusal(model, pomona_clocks::wall_s())
-        {
+        if backend.ingress_stats().note_length_refusal(model, pomona_clocks::wall_s()) {
             tracing::warn!(
                 reason = message.as_str(),
                 "refused a long input; logged once a minute for each model"

@@ -52,10 +52,7 @@ fn selected_prompt(text: &ModelText, request: &EncodeRequest) -> Result<Option<S
     };
     let prompt = choice.among(&text.prompts())?;
     match request.inputs().iter().any(Value::is_array) {
-        true => Err(out_of_range(
-            choice.field(),
-            "left out with token ids, which get no prefix",
-        )),
+        true => Err(out_of_range(choice.field(), "left out with token ids, which get no prefix")),
         false => Ok(prompt),
     }
 }
@@ -112,11 +109,7 @@ fn bounded<'a>(name: &str, input: &'a str, truncate: bool) -> Result<&'a str, Fa
     let (bytes, most) = (input.len(), limits::ENCODER_INPUT_BYTES);
     if bytes > most && !truncate {
         let message = format!("`{name}` has {bytes} bytes, and the limit is {most}: {REMEDY}");
-        return Err(Failure::invalid(
-            name,
-            InvalidCode::ContextLengthExceeded,
-            message,
-        ));
+        return Err(Failure::invalid(name, InvalidCode::ContextLengthExceeded, message));
     }
     Ok(&input[..input.floor_char_boundary(most)])
 }
@@ -164,19 +157,11 @@ fn fitted_ids(text: &ModelText, mut ids: Vec<u32>, options: Options, truncate: b
     }
     if is_cut {
         let closing = text.special_tokens().closing;
-        let kept_end = if ids.ends_with(&closing) {
-            closing.len().min(max as usize)
-        } else {
-            0
-        };
+        let kept_end = if ids.ends_with(&closing) { closing.len().min(max as usize) } else { 0 };
         ids.drain(max as usize - kept_end..tokens - kept_end);
     }
     let first_segment = ids.len() as u32;
-    Ok(InputTokens {
-        ids,
-        first_segment,
-        is_cut,
-    })
+    Ok(InputTokens { ids, first_segment, is_cut })
 }
 
 #[cfg(test)]

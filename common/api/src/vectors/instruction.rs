@@ -56,10 +56,7 @@ mod tests {
 
     #[test]
     fn instruction_is_bounded_and_only_for_a_model_that_reads_it() {
-        let qwen3 = EncoderSpec {
-            asks_yes_no: true,
-            ..EncoderSpec::default()
-        };
+        let qwen3 = EncoderSpec { asks_yes_no: true, ..EncoderSpec::default() };
         let request = request_with(json!("Find code")).unwrap();
         assert_eq!(checked(&request, Some(&qwen3)), Ok(Some("Find code")));
         assert!(checked(&request, Some(&EncoderSpec::default())).is_err());

@@ -27,19 +27,11 @@ pub(super) fn split(inputs: &[InputTokens], class: Class) -> Vec<Part> {
     let lengths: Vec<usize> = inputs.iter().map(|input| input.ids.len()).collect();
     let part = |indices: Vec<usize>| {
         let members = || indices.iter().map(|index| &inputs[*index]);
-        let described = members().map(|input| EncoderInput {
-            tokens: input.ids.len() as u32,
-            first_segment: input.first_segment,
-        });
-        let encoding = Arc::new(Encoding {
-            inputs: described.collect(),
-        });
+        let described = members()
+            .map(|input| EncoderInput { tokens: input.ids.len() as u32, first_segment: input.first_segment });
+        let encoding = Arc::new(Encoding { inputs: described.collect() });
         let prompt = members().flat_map(|input| input.ids.iter().copied()).collect();
-        Part {
-            indices,
-            prompt,
-            encoding,
-        }
+        Part { indices, prompt, encoding }
     };
     let groups = group(&lengths, class);
     groups.into_iter().map(part).collect()

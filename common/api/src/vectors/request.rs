@@ -102,12 +102,7 @@ pub(super) fn parse_embeddings(body: &[u8]) -> Result<(EncodeRequest, Writer), F
         Ok(prompt) => (prompt, Options::parse(&fields)),
         Err(failure) => (None, Err(failure)),
     };
-    let request = EncodeRequest {
-        completion,
-        options,
-        prompt,
-        is_model_implied: false,
-    };
+    let request = EncodeRequest { completion, options, prompt, is_model_implied: false };
     let is_base64 = fields.get("encoding_format").and_then(Value::as_str) == Some("base64");
     Ok((request, Writer::Vectors(VectorForm::OpenAi { is_base64 })))
 }

@@ -56,11 +56,7 @@ fn parse_form(mut fields: Map<String, Value>, form: Form) -> Result<(EncodeReque
     let returns_documents = boolean(&fields, if is_tei { "return_text" } else { "return_documents" })?;
     let writer = Writer::Ranking(Ranking {
         top_n: top_n.map_or(usize::MAX, |count| count as usize),
-        documents: if returns_documents == Some(true) {
-            documents.clone()
-        } else {
-            Vec::new()
-        },
+        documents: if returns_documents == Some(true) { documents.clone() } else { Vec::new() },
         is_bare_list: is_tei,
     });
     let mut completion =
@@ -135,8 +131,7 @@ fn documents(fields: &Map<String, Value>, field: &str) -> Result<Vec<String>, Fa
     let text_of = |(index, document): (usize, &Value)| {
         let text = document.get("text").unwrap_or(document).as_str();
         let expected = "a string, or an object with a `text`";
-        text.map(str::to_owned)
-            .ok_or_else(|| wrong_type(&format!("{field}[{index}]"), expected))
+        text.map(str::to_owned).ok_or_else(|| wrong_type(&format!("{field}[{index}]"), expected))
     };
     documents.iter().enumerate().map(text_of).collect()
 }

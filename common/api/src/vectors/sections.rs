@@ -67,10 +67,7 @@ impl<B: Backend> Remainder<B> {
             span: Span::current(),
             _lease: lease,
         };
-        Body::from_stream(futures_util::stream::try_unfold(
-            response,
-            StreamedResponse::next_piece,
-        ))
+        Body::from_stream(futures_util::stream::try_unfold(response, StreamedResponse::next_piece))
     }
 
     async fn run(&self, parts: &[Part]) -> Result<Vec<Vec<f32>>, Failure> {
@@ -137,10 +134,7 @@ mod tests {
     fn only_large_responses_have_sections_and_a_batch_line_has_none() {
         assert_eq!(section_inputs(2048, 8192, true), Ok(2048));
         assert_eq!(section_inputs(10_000, 384, true), Ok(10_000));
-        assert_eq!(
-            section_inputs(limits::JSON_VALUES, 1, false),
-            Ok(limits::JSON_VALUES)
-        );
+        assert_eq!(section_inputs(limits::JSON_VALUES, 1, false), Ok(limits::JSON_VALUES));
         assert_eq!(section_inputs(2049, 4096, false), Ok(1025));
         assert!(section_inputs(2049, 4096, true).is_err());
     }

@@ -96,10 +96,7 @@ impl<'a, B: Backend> Spread<'a, B> {
             let finished = finished?;
             *self.last_progress.lock() = Instant::now();
             let part = &self.parts[finished.number];
-            let accounting = Accounting {
-                prompt_tokens: part.tokens(),
-                ..finished.accounting
-            };
+            let accounting = Accounting { prompt_tokens: part.tokens(), ..finished.accounting };
             tally.finished_part(accounting, finished.energy);
             for (index, row) in part.indices.iter().zip(finished.vectors.rows()) {
                 rows[*index] = row.to_vec();
@@ -151,12 +148,7 @@ impl<'a, B: Backend> Spread<'a, B> {
                     let vectors = vectors.ok_or_else(|| Failure::Internal {
                         detail: "the engine returned no valid vectors".to_owned(),
                     })?;
-                    return Ok(FinishedPart {
-                        number,
-                        vectors,
-                        accounting,
-                        energy,
-                    });
+                    return Ok(FinishedPart { number, vectors, accounting, energy });
                 }
                 _ => {}
             }

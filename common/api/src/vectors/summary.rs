@@ -24,7 +24,5 @@ impl Summary {
 }
 
 pub(super) fn unwritable(error: serde_json::Error) -> Failure {
-    Failure::Internal {
-        detail: error.to_string(),
-    }
+    Failure::Internal { detail: error.to_string() }
 }

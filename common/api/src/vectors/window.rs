@@ -24,11 +24,7 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(class: Class) -> Self {
-        Self {
-            class,
-            machines: BTreeSet::new(),
-            extra_parts: 0,
-        }
+        Self { class, machines: BTreeSet::new(), extra_parts: 0 }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -69,10 +65,7 @@ mod tests {
     fn batch_window_grows_with_its_machines_up_to_the_limit() {
         let sizes = [1, 2, 7, 50].map(|machines| with_machines(Class::Batch, machines).size());
         assert_eq!(sizes, [3, 5, 15, limits::BATCH_PARTS_IN_FLIGHT]);
-        assert_eq!(
-            with_machines(Class::Interactive, 50).size(),
-            limits::PARTS_IN_FLIGHT
-        );
+        assert_eq!(with_machines(Class::Interactive, 50).size(), limits::PARTS_IN_FLIGHT);
     }
 
     #[test]

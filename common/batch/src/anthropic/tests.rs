@@ -26,23 +26,16 @@ fn an_indented_body_becomes_valid_lines_wherever_a_read_ends() {
         .map(|id| json!({ "custom_id": id, "method": "POST", "url": "/v1/messages", "body": params }));
     for cut in 0..body.len() {
         let (summary, output) = convert(body[..cut].chain(&body[cut..])).unwrap();
-        let lines: Vec<Value> = output
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect();
+        let lines: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines, expected, "{cut}");
-        let again = validate(&mut output.as_bytes(), Some(BatchEndpoint::Messages), &mut |_| {
-            Ok(())
-        });
+        let again = validate(&mut output.as_bytes(), Some(BatchEndpoint::Messages), &mut |_| Ok(()));
         assert_eq!(again.unwrap(), Ok(summary));
     }
 }
 
 #[test]
 fn a_cut_body_is_never_accepted() {
-    let body = json!({ "requests": [request("a"), request("b")] })
-        .to_string()
-        .into_bytes();
+    let body = json!({ "requests": [request("a"), request("b")] }).to_string().into_bytes();
     assert_eq!(convert(body.as_slice()).unwrap().0.lines, 2);
     for length in 0..body.len() {
         assert!(convert(&body[..length]).is_err(), "{length}");
@@ -58,30 +51,15 @@ fn faults_of_a_body_name_their_cause_and_request() {
         (r#"{"requests":{}}"#.to_owned(), None, "not an array"),
         (r#"{"requests":[ ]}"#.to_owned(), None, "no requests"),
         (format!(r#"{{"requests":[{a}],"requests":[]}}"#), None, "twice"),
-        (
-            format!(r#"{{"requests":[{a}],"x":nope}}"#),
-            None,
-            "not valid JSON",
-        ),
+        (format!(r#"{{"requests":[{a}],"x":nope}}"#), None, "not valid JSON"),
         (format!(r#"{{"requests":[{a}]}} {{}}"#), None, "goes on"),
         (format!(r#"{{"requests":[{a},]}}"#), Some(2), "not a JSON object"),
         (format!(r#"{{"requests":[{a} {a}]}}"#), Some(1), "not valid JSON"),
-        (
-            format!(r#"{{"requests":[{a},{a}]}}"#),
-            Some(2),
-            "requests.0 and requests.1",
-        ),
-        (
-            r#"{"requests":[{"custom_id":"a","params":{}}]}"#.to_owned(),
-            Some(1),
-            "`params.model` is missing",
-        ),
+        (format!(r#"{{"requests":[{a},{a}]}}"#), Some(2), "requests.0 and requests.1"),
+        (r#"{"requests":[{"custom_id":"a","params":{}}]}"#.to_owned(), Some(1), "`params.model` is missing"),
     ] {
         let faults = convert(body.as_bytes()).unwrap_err();
-        assert!(
-            faults.len() == 1 && faults[0].message.contains(cause),
-            "{body}: {faults:?}"
-        );
+        assert!(faults.len() == 1 && faults[0].message.contains(cause), "{body}: {faults:?}");
         assert_eq!(faults[0].line, line, "{body}");
     }
 }

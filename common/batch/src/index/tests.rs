@@ -9,13 +9,7 @@ use crate::request::write_request;
 fn index_of(bodies: impl Iterator<Item = Value>) -> Index {
     let mut input = Vec::new();
     for (id, body) in bodies.enumerate() {
-        write_request(
-            &mut input,
-            &id.to_string(),
-            BatchEndpoint::Chat,
-            &body.to_string(),
-        )
-        .unwrap();
+        write_request(&mut input, &id.to_string(), BatchEndpoint::Chat, &body.to_string()).unwrap();
     }
     Index::build(&mut input.as_slice()).unwrap()
 }
@@ -27,22 +21,14 @@ fn runs(index: &Index, divisor: u32) -> usize {
 
 #[test]
 fn entries_locate_the_bodies_in_the_file_as_it_was_saved() {
-    let bodies = [
-        r#"{"model":"b", "input":"ü"}"#,
-        r#"{"model":"a"}"#,
-        r#"{"model":"b"}"#,
-    ];
+    let bodies = [r#"{"model":"b", "input":"ü"}"#, r#"{"model":"a"}"#, r#"{"model":"b"}"#];
     let [a, b, c] = bodies.map(|body| {
         format!(r#"{{"body" : {body} ,"custom_id":"ä","method":"POST","url":"/v1/embeddings"}}"#)
     });
     let mut input = Cursor::new(format!("\u{feff}{a}\r\n\r\n  {b}\r{c}"));
     let index = Index::build(&mut input).unwrap();
     assert_eq!(index.models, ["b", "a"]);
-    let places: Vec<_> = index
-        .entries
-        .iter()
-        .map(|entry| (entry.line, entry.model))
-        .collect();
+    let places: Vec<_> = index.entries.iter().map(|entry| (entry.line, entry.model)).collect();
     assert_eq!(places, [(1, 0), (3, 1), (4, 0)]);
     for (entry, body) in index.entries.iter().zip(bodies) {
         assert_eq!(entry.read_body(&mut input).unwrap(), body.as_bytes());
@@ -78,10 +64,7 @@ fn documents_inside_one_message_are_adjacent_under_their_tools() {
 
 #[test]
 fn equal_prompts_keep_their_input_order_within_a_model() {
-    let index = index_of(
-        ["a", "b", "a"]
-            .into_iter()
-            .map(|model| json!({ "model": model, "prompt": "text" })),
-    );
+    let index =
+        index_of(["a", "b", "a"].into_iter().map(|model| json!({ "model": model, "prompt": "text" })));
     assert_eq!(index.order, [0, 2, 1]);
 }

@@ -23,22 +23,11 @@ fn write(ending: Ending, files: ResultFiles<'_>) {
         (1, 3, 200, r#"{"text":"repeated"}"#),
         (1, 0, 200, r#"{"text":"y"}"#),
     ] {
-        let line = FinishedLine {
-            index,
-            status,
-            body: body.into(),
-            usage: b"usage".to_vec(),
-        };
+        let line = FinishedLine { index, status, body: body.into(), usage: b"usage".to_vec() };
         line.write(&mut segments[segment]).unwrap();
     }
-    let counts = write_results(
-        BatchId::from_bits(7),
-        &mut input.as_slice(),
-        &mut segments,
-        ending,
-        files,
-    )
-    .unwrap();
+    let counts =
+        write_results(BatchId::from_bits(7), &mut input.as_slice(), &mut segments, ending, files).unwrap();
     assert_eq!((counts.succeeded, counts.failed, counts.unfinished), (2, 2, 1));
 }
 
@@ -46,9 +35,7 @@ fn lines(file: &[u8]) -> Vec<Value> {
     let text = std::str::from_utf8(file).unwrap();
     assert!(text.ends_with('\n'));
     let lines = text.split_terminator(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
-    lines
-        .map(|line| serde_json::from_str(line).expect(line))
-        .collect()
+    lines.map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
 #[test]
@@ -64,13 +51,7 @@ fn openai_files_have_each_request_once_in_input_order() {
         (Ending::Completed, "result_lost"),
     ] {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
-        write(
-            ending,
-            ResultFiles::OpenAi {
-                output: &mut output,
-                errors: &mut errors,
-            },
-        );
+        write(ending, ResultFiles::OpenAi { output: &mut output, errors: &mut errors });
         assert_eq!(
             lines(&output),
             [
@@ -95,29 +76,18 @@ fn openai_files_have_each_request_once_in_input_order() {
 
 #[test]
 fn anthropic_results_have_each_request_once_in_input_order() {
-    for (ending, kind) in [
-        (Ending::Cancelled, "canceled"),
-        (Ending::Expired, "expired"),
-        (Ending::Completed, "errored"),
-    ] {
+    for (ending, kind) in
+        [(Ending::Cancelled, "canceled"), (Ending::Expired, "expired"), (Ending::Completed, "errored")]
+    {
         let mut file = Vec::new();
         write(ending, ResultFiles::Anthropic(&mut file));
         let lines = lines(&file);
         let texts = |pointer: &str| -> Vec<&str> {
-            lines
-                .iter()
-                .filter_map(|line| line.pointer(pointer)?.as_str())
-                .collect()
+            lines.iter().filter_map(|line| line.pointer(pointer)?.as_str()).collect()
         };
         assert_eq!(texts("/custom_id"), CUSTOM_IDS);
-        assert_eq!(
-            texts("/result/type"),
-            ["succeeded", "errored", kind, "succeeded", "errored"]
-        );
+        assert_eq!(texts("/result/type"), ["succeeded", "errored", kind, "succeeded", "errored"]);
         assert_eq!(lines[0]["result"]["message"], json!({ "text": "y" }));
-        assert_eq!(
-            lines[1]["result"]["error"],
-            json!({ "error": { "message": "no" } })
-        );
+        assert_eq!(lines[1]["result"]["error"], json!({ "error": { "message": "no" } }));
     }
 }

@@ -28,11 +28,8 @@ fn marks_line_ends_blank_lines_and_other_members_change_nothing() {
         format!("\u{feff}{a} \n\u{feff}{b}\n\n"),
         format!("{a}\n{}", b.replacen('{', r#"{"row":{"url":1},"#, 1)),
     ] {
-        let expected = Summary {
-            lines: 2,
-            endpoint: BatchEndpoint::Chat,
-            models: [("m".to_owned(), 1)].into(),
-        };
+        let expected =
+            Summary { lines: 2, endpoint: BatchEndpoint::Chat, models: [("m".to_owned(), 1)].into() };
         assert_eq!(verdict(file.as_bytes()), Ok(expected), "{file:?}");
     }
 }
@@ -65,10 +62,7 @@ fn a_bad_line_is_named_with_its_number_and_never_quoted() {
     let good = line("secret");
     for (bad, cause) in [
         (line("first"), "lines 1 and 3 have the same `custom_id`"),
-        (
-            good.replace(r#""id-secret""#, "7"),
-            "`custom_id` must be a string",
-        ),
+        (good.replace(r#""id-secret""#, "7"), "`custom_id` must be a string"),
         (good.replace("id-secret", ""), "`custom_id` has 0 bytes"),
         (line("secret".repeat(100)), "`custom_id` has 603 bytes"),
         (good.replace("custom_id", "secret"), "`custom_id` is missing"),
@@ -76,35 +70,23 @@ fn a_bad_line_is_named_with_its_number_and_never_quoted() {
         (good.replace("chat/", ""), "must be /v1/chat/completions"),
         (good.replace("chat/", "secret/"), "must be /v1/chat/completions"),
         (good.replace("body", "params"), "`body` is missing"),
-        (
-            good.replace("]}", r#"]},"body":"secret""#),
-            "`body` must be a JSON object",
-        ),
+        (good.replace("]}", r#"]},"body":"secret""#), "`body` must be a JSON object"),
         (good.replace(r#""m""#, "null"), "`body.model` is missing"),
         (good.replace("[]", r#"[],"stream": true"#), "remove `body.stream`"),
         (good[..40].to_owned(), "cut off"),
         (format!("{good},"), "remove the comma"),
         (good.repeat(2), "trailing characters at column"),
         (good.replace('"', "'"), "double quotes"),
-        (
-            r#"{"messages":["secret"]}"#.to_owned(),
-            "neither `custom_id` nor `body`",
-        ),
+        (r#"{"messages":["secret"]}"#.to_owned(), "neither `custom_id` nor `body`"),
         ("secret, too".to_owned(), "not a JSON object"),
     ] {
         let file = format!("{}\r\n\r\n{bad}\r\n{}", line("first"), line("last"));
         let text = only_fault(file.as_bytes()).to_string();
-        assert!(
-            text.starts_with("line 3: ") && text.contains(cause),
-            "{cause}: {text}"
-        );
+        assert!(text.starts_with("line 3: ") && text.contains(cause), "{cause}: {text}");
         assert!(!text.contains("secret") && !text.contains("first"), "{text}");
     }
     let fault = only_fault(b"{\"a\":\"caf\xe9\"}".as_slice());
-    assert!(
-        fault.message.contains("byte 10 of the request is not UTF-8"),
-        "{fault}"
-    );
+    assert!(fault.message.contains("byte 10 of the request is not UTF-8"), "{fault}");
 }
 
 #[test]
@@ -114,11 +96,7 @@ fn the_callers_faults_get_their_lines() {
     let mut bodies = Vec::new();
     let verdict = validate(&mut file.as_bytes(), None, &mut |request| {
         bodies.push(request.body.to_owned());
-        if request.model == "m" {
-            Ok(())
-        } else {
-            Err(unknown.clone())
-        }
+        if request.model == "m" { Ok(()) } else { Err(unknown.clone()) }
     });
     assert_eq!(verdict.unwrap(), Err(vec![unknown.at(2)]));
     assert_eq!(bodies[2], r#"{"model":"m","messages":[]}"#);
@@ -127,52 +105,28 @@ fn the_callers_faults_get_their_lines() {
 #[test]
 fn the_first_request_decides_an_unknown_endpoint() {
     let file = [line(1).replace("chat/completions", "embeddings"), line(2)].join("\n");
-    let faults = validate(&mut file.as_bytes(), None, &mut |_| Ok(()))
-        .unwrap()
-        .unwrap_err();
-    assert!(
-        faults[0]
-            .to_string()
-            .starts_with("line 2: `url` must be /v1/embeddings"),
-        "{faults:?}"
-    );
+    let faults = validate(&mut file.as_bytes(), None, &mut |_| Ok(())).unwrap().unwrap_err();
+    assert!(faults[0].to_string().starts_with("line 2: `url` must be /v1/embeddings"), "{faults:?}");
 }
 
 #[test]
 fn requests_models_and_faults_are_bounded() {
     let mut lines: Vec<String> = (0..limits::JOB_LINES).map(line).collect();
-    assert_eq!(
-        verdict(lines.join("\n").as_bytes()).unwrap().lines,
-        limits::JOB_LINES
-    );
+    assert_eq!(verdict(lines.join("\n").as_bytes()).unwrap().lines, limits::JOB_LINES);
     lines.extend([line("a"), line("b")]);
     let fault = only_fault(lines.join("\n").as_bytes());
-    assert_eq!(
-        (fault.code.as_str(), fault.line),
-        ("too_many_requests", Some(limits::JOB_LINES + 1))
-    );
+    assert_eq!((fault.code.as_str(), fault.line), ("too_many_requests", Some(limits::JOB_LINES + 1)));
 
     let models = (0..=limits::JOB_MODELS).map(|n| line(n).replace(r#""m""#, &format!(r#""m{n}""#)));
-    assert_eq!(
-        only_fault(models.collect::<Vec<_>>().join("\n").as_bytes()).code,
-        "too_many_models"
-    );
-    assert_eq!(
-        verdict("{}\n".repeat(1000).as_bytes()).unwrap_err().len(),
-        limits::JOB_FAULTS
-    );
+    assert_eq!(only_fault(models.collect::<Vec<_>>().join("\n").as_bytes()).code, "too_many_models");
+    assert_eq!(verdict("{}\n".repeat(1000).as_bytes()).unwrap_err().len(), limits::JOB_FAULTS);
 }
 
 #[test]
 fn reading_goes_on_after_a_long_line_and_stops_in_an_endless_one() {
-    let long = b"{"
-        .as_slice()
-        .chain(repeat(b'a').take(limits::JOB_LINE_BYTES as u64));
+    let long = b"{".as_slice().chain(repeat(b'a').take(limits::JOB_LINE_BYTES as u64));
     let faults = verdict(long.chain(b"\n{}\n{".as_slice()).chain(repeat(b'a'))).unwrap_err();
-    let faults: Vec<_> = faults
-        .iter()
-        .map(|fault| (fault.line, fault.code.as_str()))
-        .collect();
+    let faults: Vec<_> = faults.iter().map(|fault| (fault.line, fault.code.as_str())).collect();
     assert_eq!(
         faults,
         [
@@ -191,10 +145,7 @@ fn embedding_inputs_are_bounded_across_lines() {
             r#"{{"custom_id":"{id}","method":"POST","url":"/v1/embeddings","body":{{"model":"m","input":{input}}}}}"#
         )
     };
-    let list = format!(
-        "[{}]",
-        vec![r#""""#; limits::JOB_EMBEDDING_INPUTS as usize / 100 - 1].join(",")
-    );
+    let list = format!("[{}]", vec![r#""""#; limits::JOB_EMBEDDING_INPUTS as usize / 100 - 1].join(","));
     let almost = Vec::from_iter((0..100).map(|id| line(id, &list))).join("\n");
     let many = |element: &str, count: usize| format!("[ {} ]", vec![element; count].join(", "));
     for (last, fits) in [

@@ -45,10 +45,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let engines = Engines {
-            cached: [(0, PROMPT)].into(),
-            ..Engines::default()
-        };
+        let engines = Engines { cached: [(0, PROMPT)].into(), ..Engines::default() };
         Self {
             engines: Arc::new(Mutex::new(engines)),
             is_draining: watch::Sender::new(false),
@@ -74,9 +71,7 @@ impl Cluster {
     fn requests(&self) -> Vec<(u8, bool)> {
         let engines = self.engines.lock();
         let requests = engines.requests.iter();
-        requests
-            .map(|(target, request)| (*target, request.task.is_warm_up()))
-            .collect()
+        requests.map(|(target, request)| (*target, request.task.is_warm_up())).collect()
     }
 
     /// Generates an answer whose tokens are their positions.
@@ -92,11 +87,7 @@ impl Cluster {
         self.engines.lock().cached.insert(target, known);
         for position in resumed..request.max_tokens {
             sleep(STEP).await;
-            let chunk = Chunk {
-                position,
-                tokens: vec![position],
-                logprobs: Vec::new(),
-            };
+            let chunk = Chunk { position, tokens: vec![position], logprobs: Vec::new() };
             if events.try_send(GenerationEvent::Chunk(chunk)).is_err() {
                 return;
             }
@@ -106,11 +97,8 @@ impl Cluster {
             peer_tokens: if is_fetched { PROMPT } else { 0 },
             ..Reuse::default()
         }));
-        let accounting = Accounting {
-            cached_tokens: cached,
-            node: Some(node(target)),
-            ..Accounting::default()
-        };
+        let accounting =
+            Accounting { cached_tokens: cached, node: Some(node(target)), ..Accounting::default() };
         let reason = FinishReason::Length;
         let _ = events.try_send(GenerationEvent::Finished { reason, accounting });
     }
@@ -126,9 +114,7 @@ impl Targets for Cluster {
         let is_sought = |target: &u8| request.seek.node().is_none_or(|only| only == node(*target));
         let target = (0..3).filter(is_free).find(is_sought).ok_or(Failure::NodeLost)?;
         let (events, receiver) = mpsc::channel(limits::STREAM_EVENTS);
-        let task = engines
-            .tasks
-            .spawn(self.clone().answer(target, request.clone(), events));
+        let task = engines.tasks.spawn(self.clone().answer(target, request.clone(), events));
         engines.running.push((target, task));
         engines.requests.push((target, request.clone()));
         Ok((target, GrantedStream::here(node(target), receiver, stop_pair().0)))
@@ -144,9 +130,7 @@ impl Targets for Cluster {
 
     async fn drains(&self, target: u8) {
         let mut is_draining = self.is_draining.subscribe();
-        let _ = is_draining
-            .wait_for(|is_draining| *is_draining && target == 0)
-            .await;
+        let _ = is_draining.wait_for(|is_draining| *is_draining && target == 0).await;
     }
 
     fn migrations(&self) -> &Semaphore {
@@ -155,11 +139,7 @@ impl Targets for Cluster {
 }
 
 fn request(prompt: u32, max_tokens: u32) -> Request {
-    Request {
-        prompt: (0..prompt).collect(),
-        max_tokens,
-        ..Request::new("m".parse().unwrap())
-    }
+    Request { prompt: (0..prompt).collect(), max_tokens, ..Request::new("m".parse().unwrap()) }
 }
 
 /// An answer as its client saw it.
@@ -207,17 +187,11 @@ async fn drained(cluster: &Cluster, request: &Request, script: impl Future<Outpu
 async fn tokens_flow_while_the_target_warms_up() {
     for class in Class::ALL {
         let cluster = Cluster::new();
-        let request = Request {
-            class,
-            ..request(PROMPT, 1000)
-        };
+        let request = Request { class, ..request(PROMPT, 1000) };
         let received = drained(&cluster, &request, async {}).await;
         assert_eq!(cluster.requests(), [(0, false), (1, true), (1, true), (1, false)]);
         assert!(received.longest_pause < PREFILL * PROMPT / 20, "{received:?}");
-        assert_eq!(
-            (received.peer_tokens, received.last_node),
-            (PROMPT, Some(node(1)))
-        );
+        assert_eq!((received.peer_tokens, received.last_node), (PROMPT, Some(node(1))));
     }
 }
 
@@ -231,10 +205,7 @@ async fn the_target_continues_exactly_what_the_client_has() {
         cluster.is_draining.send_replace(true);
     }
     let (_, switch) = cluster.engines.lock().requests.pop().unwrap();
-    assert_eq!(
-        (switch.seek, switch.resume.len()),
-        (Seek::At(node(1)), from_source)
-    );
+    assert_eq!((switch.seek, switch.resume.len()), (Seek::At(node(1)), from_source));
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,10 +231,7 @@ async fn a_target_that_dies_in_its_warm_up_causes_no_pause() {
         cluster.kill(1);
     };
     let received = drained(&cluster, &request(PROMPT, 1000), script).await;
-    assert_eq!(
-        cluster.requests(),
-        [(0, false), (1, true), (2, true), (2, true), (2, false)]
-    );
+    assert_eq!(cluster.requests(), [(0, false), (1, true), (2, true), (2, true), (2, false)]);
     assert!(received.longest_pause < PREFILL * PROMPT / 20, "{received:?}");
 }
 

@@ -29,10 +29,7 @@ fn step_failed() -> GenerationEvent {
 }
 
 fn finished() -> GenerationEvent {
-    GenerationEvent::Finished {
-        reason: FinishReason::Length,
-        accounting: Accounting::default(),
-    }
+    GenerationEvent::Finished { reason: FinishReason::Length, accounting: Accounting::default() }
 }
 
 impl Targets for Cluster {
@@ -44,29 +41,19 @@ impl Targets for Cluster {
         let mut nodes = (0u8..).zip(&self.nodes);
         let Some((target, node)) = nodes.find(|(target, _)| !request.hints.excluded.contains(&id(*target)))
         else {
-            return Err(Failure::ModelNotLoaded {
-                model: "m".into(),
-                detail: "no node".into(),
-            });
+            return Err(Failure::ModelNotLoaded { model: "m".into(), detail: "no node".into() });
         };
         let (end, last) = match *node {
             Node::Healthy => (TOKENS, finished()),
             Node::FailsAt(position) => (position, step_failed()),
             Node::Full => {
-                return Err(Failure::Overloaded {
-                    detail: "full".into(),
-                    retry_after_s: 1,
-                });
+                return Err(Failure::Overloaded { detail: "full".into(), retry_after_s: 1 });
             }
         };
         self.granted.lock().push(target);
         let (sender, events) = mpsc::channel(16);
         for position in request.resume.len() as u32..end {
-            let chunk = Chunk {
-                position,
-                tokens: vec![position],
-                logprobs: Vec::new(),
-            };
+            let chunk = Chunk { position, tokens: vec![position], logprobs: Vec::new() };
             sender.try_send(GenerationEvent::Chunk(chunk)).unwrap();
         }
         sender.try_send(last).unwrap();
@@ -88,15 +75,9 @@ impl Targets for Cluster {
 
 /// The tokens and the last event of an answer, and the nodes that granted it.
 async fn answer(nodes: &[Node]) -> (Vec<u32>, GenerationEvent, Vec<u8>) {
-    let cluster = Cluster {
-        nodes: nodes.to_vec(),
-        granted: Arc::default(),
-        migrations: crate::migration_permits(),
-    };
-    let request = Request {
-        max_tokens: TOKENS,
-        ..Request::new("m".parse().unwrap())
-    };
+    let cluster =
+        Cluster { nodes: nodes.to_vec(), granted: Arc::default(), migrations: crate::migration_permits() };
+    let request = Request { max_tokens: TOKENS, ..Request::new("m".parse().unwrap()) };
     let mut stream = generate(&cluster, &request).await.unwrap();
     let (mut tokens, mut last) = (Vec::new(), None);
     while let Some(event) = stream.events.recv().await {

@@ -146,11 +146,7 @@ impl Stages {
             let both = self.energy.take().zip(cost.energy);
             self.energy = both.map(|(sum, more)| Energy {
                 joules: sum.joules + more.joules,
-                source: if more.source == SCRIPTED {
-                    more.source
-                } else {
-                    sum.source
-                },
+                source: if more.source == SCRIPTED { more.source } else { sum.source },
             });
         }
         let energy = self.energy.take().map(GenerationEvent::Energy);
@@ -195,13 +191,9 @@ async fn run((node, grant): StageGrant, mut stop: watch::Receiver<bool>) -> Stag
                 stream.finish();
                 let step_share_ms = accounting.step_share_ms;
                 let has_worked = step_share_ms.is_finite() && step_share_ms > 0.0;
-                let cost = has_worked.then_some(Cost {
-                    step_share_ms,
-                    energy,
-                });
-                let failure = (reason == FinishReason::Cancelled).then(|| Failure::Internal {
-                    detail: "the engine gave the stage up".to_owned(),
-                });
+                let cost = has_worked.then_some(Cost { step_share_ms, energy });
+                let failure = (reason == FinishReason::Cancelled)
+                    .then(|| Failure::Internal { detail: "the engine gave the stage up".to_owned() });
                 return end(cost, failure);
             }
             Some(_) => {}

@@ -25,11 +25,8 @@ fn retry_after(outcome: &Result<impl Sized, Denied>) -> Option<u64> {
 #[test]
 fn concurrency_and_per_minute_limits_apply() -> Result<(), IdError> {
     let model = "org/m".parse()?;
-    let record = record(KeyLimits {
-        concurrency: Some(2),
-        requests_per_minute: Some(3),
-        ..KeyLimits::default()
-    });
+    let record =
+        record(KeyLimits { concurrency: Some(2), requests_per_minute: Some(3), ..KeyLimits::default() });
     let (mut meter, ring) = (Meter::new(1), KeyRing::default());
     let begin = |meter: &mut Meter, at_s| meter.begin(&ring, (KEY, &record), &model, at_s);
     let held: Vec<Reserved> = (0..2).filter_map(|_| begin(&mut meter, 30).ok()).collect();
@@ -65,10 +62,7 @@ fn tokens_are_reserved_then_charged_as_used() -> Result<(), IdError> {
             }
         }
     };
-    assert!(matches!(
-        ask(&mut meter, 1001, 0),
-        Err(Denied::TooMuch { needed: 1001, .. })
-    ));
+    assert!(matches!(ask(&mut meter, 1001, 0), Err(Denied::TooMuch { needed: 1001, .. })));
     let take = |meter: &mut Meter, tokens, at_s| match ask(meter, tokens, at_s) {
         Ok(one) => {
             meter.end(one, tokens, at_s);
@@ -95,10 +89,7 @@ fn tokens_are_reserved_then_charged_as_used() -> Result<(), IdError> {
 #[test]
 fn per_model_limits_affect_only_that_model() -> Result<(), IdError> {
     let (one, other): (ModelName, ModelName) = ("org/m".parse()?, "org/other".parse()?);
-    let mut record = record(KeyLimits {
-        concurrency: Some(3),
-        ..KeyLimits::default()
-    });
+    let mut record = record(KeyLimits { concurrency: Some(3), ..KeyLimits::default() });
     let of_model = KeyLimits {
         concurrency: Some(1),
         requests_per_minute: Some(2),
@@ -114,9 +105,7 @@ fn per_model_limits_affect_only_that_model() -> Result<(), IdError> {
     };
     let first = begin(&mut meter, &one, 30);
     assert_eq!(bound_of(&begin(&mut meter, &one, 30)), Some(Some(one.clone())));
-    let more: Vec<_> = (0..2)
-        .filter_map(|_| begin(&mut meter, &other, 30).ok())
-        .collect();
+    let more: Vec<_> = (0..2).filter_map(|_| begin(&mut meter, &other, 30).ok()).collect();
     assert_eq!(more.len(), 2, "the other model is not bound");
     assert_eq!(bound_of(&begin(&mut meter, &other, 30)), Some(None), "the key is");
     let ends = first.into_iter().chain(more);
@@ -128,11 +117,7 @@ fn per_model_limits_affect_only_that_model() -> Result<(), IdError> {
     assert!(meter.reserve(&ring, &record, &mut second, 61, 31).is_err());
     assert!(meter.reserve(&ring, &record, &mut second, 60, 31).is_ok());
     meter.end(second, 60, 31);
-    assert_eq!(
-        bound_of(&begin(&mut meter, &one, 32)),
-        Some(Some(one)),
-        "two a minute"
-    );
+    assert_eq!(bound_of(&begin(&mut meter, &one, 32)), Some(Some(one)), "two a minute");
     assert!(begin(&mut meter, &other, 32).is_ok());
     Ok(())
 }
@@ -151,12 +136,7 @@ fn usage_batches_rotate_through_accounts() -> Result<(), IdError> {
             }
         }
         let batch = meter.batch();
-        reported.extend(
-            batch
-                .into_iter()
-                .flat_map(|batch| batch.spent)
-                .map(|one| one.account),
-        );
+        reported.extend(batch.into_iter().flat_map(|batch| batch.spent).map(|one| one.account));
         meter.counted(Some((1, round)), 30);
     }
     assert_eq!(reported.len(), 600, "nobody waits for others who spend more");
@@ -177,36 +157,16 @@ fn usage_batch_is_resent_until_acknowledged() -> Result<(), IdError> {
     assert_eq!(meter.batch(), first, "one at a time");
     meter.counted(Some((8, 7)), 1);
     assert_eq!(meter.batch(), first, "another process's number says nothing");
-    let account = Account {
-        key: KEY,
-        model: None,
-    };
-    let request = Amount {
-        requests: 1,
-        tokens: 0,
-    };
+    let account = Account { key: KEY, model: None };
+    let request = Amount { requests: 1, tokens: 0 };
     ring.spent.entry(account.clone()).or_default().add(0, 1, request);
     meter.counted(Some((9, 1)), 1);
     let second = meter.batch().map(|batch| (batch.number, batch.spent));
-    let rest = Amount {
-        requests: 0,
-        tokens: 50,
-    };
-    let rest = Spent {
-        account: account.clone(),
-        at_s: 0,
-        amount: rest,
-    };
+    let rest = Amount { requests: 0, tokens: 50 };
+    let rest = Spent { account: account.clone(), at_s: 0, amount: rest };
     assert_eq!(second, Some((2, vec![rest])));
-    let all = Amount {
-        requests: 1,
-        tokens: 50,
-    };
-    assert_eq!(
-        meter.known(&ring, &account, Windows::minute, 1),
-        all,
-        "neither lost nor twice"
-    );
+    let all = Amount { requests: 1, tokens: 50 };
+    assert_eq!(meter.known(&ring, &account, Windows::minute, 1), all, "neither lost nor twice");
     Ok(())
 }
 
@@ -237,10 +197,7 @@ fn a_line_beyond_the_minute_runs_when_half_of_it_is_free() -> Result<(), IdError
 fn no_more_open_lines_run_at_once_than_the_rest_of_the_day_may_hold() -> Result<(), Box<dyn std::error::Error>>
 {
     let model = "org/m".parse()?;
-    let record = record(KeyLimits {
-        tokens_per_day: Some(50_000),
-        ..KeyLimits::default()
-    });
+    let record = record(KeyLimits { tokens_per_day: Some(50_000), ..KeyLimits::default() });
     for (spent, expected) in [(0, 7), (30_000, 3), (49_000, 1)] {
         let (mut meter, ring) = (Meter::new(1), KeyRing::default());
         let earlier = meter.begin_deferred(&ring, (KEY, &record), &model, 0)?;

@@ -133,11 +133,7 @@ impl BlobFolder {
 
     /// Moves a synced file into place. It replaces an equal blob, which may be damaged.
     pub(super) fn insert(&self, file: &TemporaryFile, digest: BlobDigest) -> io::Result<()> {
-        let entry = Entry {
-            generation: temporary::random()?,
-            stored: Instant::now(),
-            is_verified: true,
-        };
+        let entry = Entry { generation: temporary::random()?, stored: Instant::now(), is_verified: true };
         {
             let mut entries = self.0.entries.lock();
             durable::rename_unsynced(file.path(), &self.path_of(digest))?;
@@ -187,10 +183,7 @@ impl BlobFolder {
 
     fn delete_generation(&self, digest: BlobDigest, generation: u64) -> io::Result<()> {
         let mut entries = self.0.entries.lock();
-        if entries
-            .get(&digest)
-            .is_none_or(|entry| entry.generation != generation)
-        {
+        if entries.get(&digest).is_none_or(|entry| entry.generation != generation) {
             return Ok(());
         }
         entries.remove(&digest);
@@ -201,11 +194,7 @@ impl BlobFolder {
     }
 
     fn found(&self) -> Entry {
-        Entry {
-            generation: self.0.found_generation,
-            stored: Instant::now(),
-            is_verified: false,
-        }
+        Entry { generation: self.0.found_generation, stored: Instant::now(), is_verified: false }
     }
 
     fn path_of(&self, digest: BlobDigest) -> PathBuf {

@@ -23,11 +23,7 @@ impl Pins {
         // Only a leader lists them regularly.
         remove_ended(&mut pins);
         pins.entry(blob).or_insert(Pinned { guards: 0, until }).guards += 1;
-        Pin {
-            pins: self.clone(),
-            blob,
-            linger,
-        }
+        Pin { pins: self.clone(), blob, linger }
     }
 
     pub(super) fn list(&self) -> Vec<BlobRef> {

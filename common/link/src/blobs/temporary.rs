@@ -19,19 +19,13 @@ pub(super) struct Hasher {
 
 impl Hasher {
     pub(super) fn new() -> Self {
-        Self {
-            context: Context::new(&SHA256),
-            bytes: 0,
-        }
+        Self { context: Context::new(&SHA256), bytes: 0 }
     }
 
     pub(super) fn finish(self) -> BlobRef {
         let mut digest = [0; 32];
         digest.copy_from_slice(self.context.finish().as_ref());
-        BlobRef {
-            digest: BlobDigest(digest),
-            bytes: self.bytes,
-        }
+        BlobRef { digest: BlobDigest(digest), bytes: self.bytes }
     }
 }
 
@@ -65,16 +59,8 @@ impl TemporaryFile {
             }
         }
         let path = folder.join(format!("{:016x}.{EXTENSION}", random()?));
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
-        Ok(Self {
-            file,
-            path,
-            hasher: Hasher::new(),
-        })
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(Self { file, path, hasher: Hasher::new() })
     }
 
     pub(super) fn path(&self) -> &Path {

@@ -47,13 +47,7 @@ async fn a_blob_is_a_private_file_named_by_its_sha256() {
     let restarted = BlobFolder::open(&path, |_| None).unwrap();
     let blob = restarted.list().await.unwrap()[0].blob;
     let mut read = Vec::new();
-    restarted
-        .read(blob)
-        .await
-        .unwrap()
-        .unwrap()
-        .read_to_end(&mut read)
-        .unwrap();
+    restarted.read(blob).await.unwrap().unwrap().read_to_end(&mut read).unwrap();
     assert!(read == content);
 }
 

@@ -67,11 +67,7 @@ impl BlobWriter {
         blocking(move || {
             self.flush()?;
             let file = self.file.take().ok_or_else(broken)?;
-            Ok(SealedBlob {
-                blob: file.sync()?,
-                file,
-                folder: self.folder,
-            })
+            Ok(SealedBlob { blob: file.sync()?, file, folder: self.folder })
         })
         .await
     }

@@ -23,18 +23,12 @@ pub(super) struct Acceptor {
 
 impl Acceptor {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self {
-            config: Mutex::new(None),
-            handshakes: Semaphore::new(limits::TLS_HANDSHAKES),
-        })
+        Arc::new(Self { config: Mutex::new(None), handshakes: Semaphore::new(limits::TLS_HANDSHAKES) })
     }
 
     /// Applies to new connections. The session cache is new too, so no client resumes under the old certificate.
     pub(super) fn install(&self, certificates: Certificates) -> Result<(), TlsError> {
-        if certificates
-            .expires_s()
-            .is_some_and(|end| end < pomona_clocks::wall_s())
-        {
+        if certificates.expires_s().is_some_and(|end| end < pomona_clocks::wall_s()) {
             tracing::warn!("the TLS certificate has expired, so clients will refuse it");
         }
         let mut config = ServerConfig::builder_with_provider(provider())

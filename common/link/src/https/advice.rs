@@ -48,11 +48,7 @@ pub(super) fn check_formats(chain: &[u8], key: &[u8]) -> Result<(), TlsError> {
     }
     let is_encrypted_pem = contains(key, b"BEGIN ENCRYPTED") || contains(key, b"4,ENCRYPTED");
     if is_encrypted_pem || contains(key, PBES2) {
-        let command = if is_encrypted_pem {
-            "pkey"
-        } else {
-            "pkcs8 -inform DER"
-        };
+        let command = if is_encrypted_pem { "pkey" } else { "pkcs8 -inform DER" };
         return Err(TlsError::Key(format!(
             "it has a password; write a copy without one: openssl {command} -in FILE -out new-key.pem"
         )));

@@ -49,20 +49,14 @@ impl Certificates {
     pub(super) fn of_chain(chain: &[u8], key: &[u8]) -> Result<Self, TlsError> {
         advice::check_formats(chain, key)?;
         let pair = pair(parse(chain)?, key)?;
-        Ok(Self {
-            by_name: pair.clone(),
-            by_address: pair,
-        })
+        Ok(Self { by_name: pair.clone(), by_address: pair })
     }
 
     /// Parses a key followed by the two certificates of `Authority::certify_endpoint`.
     pub(super) fn of_issued(pem: &[u8]) -> Result<Self, TlsError> {
         let [by_name, by_address] = <[CertificateDer<'static>; 2]>::try_from(parse(pem)?)
             .map_err(|all| TlsError::NotIssued(format!("{} certificates instead of two", all.len())))?;
-        Ok(Self {
-            by_name: pair(vec![by_name], pem)?,
-            by_address: pair(vec![by_address], pem)?,
-        })
+        Ok(Self { by_name: pair(vec![by_name], pem)?, by_address: pair(vec![by_address], pem)? })
     }
 
     /// The DNS names of the certificate.
@@ -74,15 +68,9 @@ impl Certificates {
     /// The end of its validity, in seconds since 1970.
     pub fn expires_s(&self) -> Option<u64> {
         // webpki reveals the date only in this error, and checks it before it looks for an issuer.
-        let (at, usage) = (
-            UnixTime::since_unix_epoch(END_OF_TIME),
-            webpki::KeyUsage::server_auth(),
-        );
+        let (at, usage) = (UnixTime::since_unix_epoch(END_OF_TIME), webpki::KeyUsage::server_auth());
         let leaf = self.leaf()?;
-        match leaf
-            .verify_for_usage(&[], &[], &[], at, usage, None, None)
-            .err()?
-        {
+        match leaf.verify_for_usage(&[], &[], &[], at, usage, None, None).err()? {
             webpki::Error::CertExpired { not_after, .. } => Some(not_after.as_secs()),
             _ => None,
         }
@@ -115,10 +103,7 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
         file.read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    read().map_err(|error| TlsError::Read {
-        path: path.to_owned(),
-        cause: error.to_string(),
-    })
+    read().map_err(|error| TlsError::Read { path: path.to_owned(), cause: error.to_string() })
 }
 
 fn is_der(file: &[u8]) -> bool {
@@ -138,9 +123,9 @@ fn parse(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match chain {
         Ok(chain) if chain.is_empty() => Err(advice::no_certificate(file)),
         Ok(chain) => Ok(chain),
-        Err(_) => Err(TlsError::Certificate(
-            "the file is cut off or damaged; give a complete PEM file".into(),
-        )),
+        Err(_) => {
+            Err(TlsError::Certificate("the file is cut off or damaged; give a complete PEM file".into()))
+        }
     }
 }
 

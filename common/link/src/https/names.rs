@@ -49,9 +49,7 @@ pub fn local_name(machine: &str) -> Option<String> {
     let label = machine.split('.').next()?.to_ascii_lowercase();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let label = label.trim_matches('-');
-    (1..=LABEL_BYTES)
-        .contains(&label.len())
-        .then(|| format!("{label}.local"))
+    (1..=LABEL_BYTES).contains(&label.len()).then(|| format!("{label}.local"))
 }
 
 /// The addresses of this machine's interfaces that can be certified.

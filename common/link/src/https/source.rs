@@ -43,17 +43,11 @@ impl Tls {
     /// # Errors
     /// The files are invalid now.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let files = Files {
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
-        };
+        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let acceptor = Acceptor::new();
         let content = files.read();
         install_files(&acceptor, &content)?;
-        Ok(Self::with_task(
-            acceptor.clone(),
-            reload(acceptor, files, content),
-        ))
+        Ok(Self::with_task(acceptor.clone(), reload(acceptor, files, content)))
     }
 
     /// Issues its own certificates, for this machine's name and addresses.
@@ -99,10 +93,7 @@ impl Tls {
             let _lasting = EndOnPanic;
             upkeep.await;
         });
-        Self {
-            acceptor,
-            _task: Arc::new(task),
-        }
+        Self { acceptor, _task: Arc::new(task) }
     }
 }
 

@@ -22,9 +22,7 @@ const A_WHILE: Duration = Duration::from_secs(60);
 /// Connects in memory; `name` is only what the client verifies.
 async fn connect(tls: &Tls, root: &str, name: &'static str) -> Result<(), String> {
     let mut roots = RootCertStore::empty();
-    roots
-        .add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap())
-        .unwrap();
+    roots.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(crate::tls::provider())
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -181,10 +179,7 @@ async fn issued_certificates_verify_for_their_names_only_and_survive_a_restart()
 async fn the_root_does_not_vouch_for_public_sites_even_if_its_key_signs_them() {
     let folder = tempfile::tempdir().unwrap();
     let root = authority(folder.path()).https_root(folder.path()).unwrap();
-    let names = Names {
-        hosts: vec!["example.com".to_owned()],
-        addresses: addresses(["203.0.113.7"]).into(),
-    };
+    let names = Names { hosts: vec!["example.com".to_owned()], addresses: addresses(["203.0.113.7"]).into() };
     let tls = issued_for(folder.path(), names).await;
     for name in ["example.com", "203.0.113.7"] {
         let error = connect(&tls, &root, name).await.unwrap_err();
@@ -218,10 +213,7 @@ async fn a_silent_handshake_times_out_without_delaying_others() {
     let began = tokio::time::Instant::now();
     let other = async { (connect(&tls, &root, "localhost").await, began.elapsed()) };
     let (silent, (other, waited)) = tokio::join!(Box::pin(tls.accept(socket)), Box::pin(other));
-    assert_eq!(
-        silent.err().map(|error| error.kind()),
-        Some(io::ErrorKind::TimedOut)
-    );
+    assert_eq!(silent.err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
     assert!(other.is_ok() && waited < limits::TLS_HANDSHAKE_TIMEOUT);
 }
 

@@ -6,10 +6,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn ask(prompt: impl IntoIterator<Item = u32>) -> Request {
     let name: ModelName = "m".parse().unwrap_or_else(|_| unreachable!("a name"));
-    Request {
-        prompt: prompt.into_iter().collect(),
-        ..Request::new(name)
-    }
+    Request { prompt: prompt.into_iter().collect(), ..Request::new(name) }
 }
 
 fn node(bits: u128) -> NodeId {
@@ -33,33 +30,15 @@ fn next_turn_hits_the_prefix_on_the_same_node() {
     let mut affinity = Affinity::default();
     let (one, other) = (node(1), node(2));
     let system = 0..100;
-    affinity.note(
-        &PrefixHashes::of(&ask(system.clone().chain(500..700))),
-        one,
-        SECOND,
-    );
-    affinity.note(
-        &PrefixHashes::of(&ask(system.clone().chain(900..1200))),
-        other,
-        SECOND,
-    );
+    affinity.note(&PrefixHashes::of(&ask(system.clone().chain(500..700))), one, SECOND);
+    affinity.note(&PrefixHashes::of(&ask(system.clone().chain(900..1200))), other, SECOND);
     let next = PrefixHashes::of(&ask(system.clone().chain(500..900)));
     // 300 tokens are the same at one, and a hundred at the other: whole blocks of them count.
     let warm = affinity.warm(&next, 2 * SECOND);
     let all_own = |tokens| PrefixHit { tokens, own: tokens };
     assert_eq!(warm, BTreeMap::from([(one, all_own(256)), (other, all_own(64))]));
-    assert!(
-        affinity.warm(&next, SECOND + PREFIX_TTL).is_empty(),
-        "after a while"
-    );
-    for foreign in [
-        Request {
-            cache_salt: 1,
-            ..ask(system.chain(500..900))
-        },
-        ask(1..900),
-        ask(0..63),
-    ] {
+    assert!(affinity.warm(&next, SECOND + PREFIX_TTL).is_empty(), "after a while");
+    for foreign in [Request { cache_salt: 1, ..ask(system.chain(500..900)) }, ask(1..900), ask(0..63)] {
         assert!(affinity.warm(&PrefixHashes::of(&foreign), SECOND).is_empty());
     }
 }
@@ -75,10 +54,7 @@ fn shared_prefix_creates_no_conversation_affinity() {
     }
     let next = PrefixHashes::of(&ask(template.clone().chain(10_000..17_000)));
     let warm = |affinity: &Affinity| affinity.warm(&next, 9 * SECOND)[&node(1)];
-    let whole = PrefixHit {
-        tokens: 6400,
-        own: 6400,
-    };
+    let whole = PrefixHit { tokens: 6400, own: 6400 };
     assert_eq!(warm(&affinity), whole);
     // Asked anew in other words, and gone on with for some turns, it still is one.
     for turn in 1..4 {
@@ -96,19 +72,9 @@ fn shared_prefix_creates_no_conversation_affinity() {
     assert_eq!(of_both[&node(1)], PrefixHit { own: 5760, ..whole });
     // Once expired, the prefix no longer counts as shared.
     let document = template.chain(900_000..900_900);
-    affinity.note(
-        &PrefixHashes::of(&ask(document)),
-        node(3),
-        9 * SECOND + PREFIX_TTL,
-    );
+    affinity.note(&PrefixHashes::of(&ask(document)), node(3), 9 * SECOND + PREFIX_TTL);
     let later = affinity.warm(&next, 9 * SECOND + PREFIX_TTL);
-    assert_eq!(
-        later[&node(3)],
-        PrefixHit {
-            own: 640,
-            ..of_template
-        }
-    );
+    assert_eq!(later[&node(3)], PrefixHit { own: 640, ..of_template });
 }
 
 /// Also where what comes after the template is shorter than a block.
@@ -154,22 +120,13 @@ fn kv_sources_have_a_long_prefix_and_no_less_than_the_target() {
     assert_eq!(sources(&next, Some(2)), [3, 4]);
     assert_eq!(sources(&next, Some(3)), [4]);
     let naming = |bits| Request {
-        hints: pomona_common::Hints {
-            kv_source: Some(node(bits)),
-            ..pomona_common::Hints::default()
-        },
+        hints: pomona_common::Hints { kv_source: Some(node(bits)), ..pomona_common::Hints::default() },
         ..next.clone()
     };
     assert_eq!(sources(&naming(9), Some(3)), [9, 4]);
     assert_eq!(sources(&naming(3), Some(3)), [4]);
-    let other_key = Request {
-        cache_salt: 1,
-        ..next.clone()
-    };
-    let scored = Request {
-        task: pomona_common::Task::Score,
-        ..next.clone()
-    };
+    let other_key = Request { cache_salt: 1, ..next.clone() };
+    let scored = Request { task: pomona_common::Task::Score, ..next.clone() };
     for without_source in [other_key, scored, ask(0..1000)] {
         assert!(sources(&without_source, None).is_empty());
     }
@@ -207,10 +164,7 @@ fn agent_turn(conversation: u32, tokens: u32) -> Request {
 
 /// Sources for node 9, if nodes 7 and 8 are the replicas and node 5 is gone.
 fn sources_among(affinity: &Affinity, request: &Request) -> Vec<u128> {
-    let holders = Holders {
-        replicas: &[node(7), node(9), node(8)],
-        is_live: &|id| id != node(5),
-    };
+    let holders = Holders { replicas: &[node(7), node(9), node(8)], is_live: &|id| id != node(5) };
     let sources = affinity.kv_sources_among((request, &PrefixHashes::of(request)), node(9), holders, SECOND);
     sources.into_iter().map(NodeId::bits).collect()
 }
@@ -230,25 +184,15 @@ fn replicas_are_guessed_unless_a_live_node_has_most_of_the_prompt() {
     assert!(sources(&[(9, 1, 96_000)], 100_000).is_empty(), "at the target");
     assert_eq!(sources(&[(5, 1, 96_000)], 100_000), [7, 8], "lost");
     let other = [(1, 2, 50_000)];
-    assert_eq!(
-        sources(&other, 100_000),
-        [7, 8, 1],
-        "only its system prompt is known"
-    );
+    assert_eq!(sources(&other, 100_000), [7, 8, 1], "only its system prompt is known");
     assert_eq!(sources(&other, 15_000), [1, 7, 8], "which is most of it");
     assert_eq!(sources(&[(9, 2, 50_000)], 15_000), [7, 8], "and at the target");
 }
 
 #[test]
 fn nothing_is_guessed_for_batch_scores_and_short_prompts() {
-    let batch = Request {
-        class: Class::Batch,
-        ..ask(0..9000)
-    };
-    let scored = Request {
-        task: pomona_common::Task::Score,
-        ..ask(0..9000)
-    };
+    let batch = Request { class: Class::Batch, ..ask(0..9000) };
+    let scored = Request { task: pomona_common::Task::Score, ..ask(0..9000) };
     for request in [batch, scored, ask(0..1023)] {
         assert!(sources_among(&Affinity::default(), &request).is_empty());
     }
@@ -273,10 +217,7 @@ fn a_holder_is_remembered_after_a_night_but_not_for_its_system_prompt() {
         let hits = affinity.hits(class, &PrefixHashes::of(&next), NIGHT);
         hits.get(&node(1)).map(|hit| hit.tokens)
     };
-    assert_eq!(
-        [Class::Interactive, Class::Batch].map(at_holder),
-        [Some(96_000), None]
-    );
+    assert_eq!([Class::Interactive, Class::Batch].map(at_holder), [Some(96_000), None]);
 }
 
 #[test]
@@ -298,10 +239,7 @@ fn an_old_system_prompt_makes_only_rack_machines_sources() {
     for bits in [1, 8] {
         affinity.note(&PrefixHashes::of(&agent_turn(1, 20_000)), node(bits), SECOND);
     }
-    let holders = Holders {
-        replicas: &[node(8), node(9)],
-        is_live: &|_| true,
-    };
+    let holders = Holders { replicas: &[node(8), node(9)], is_live: &|_| true };
     let other = agent_turn(2, 13_000);
     let sources = |now| affinity.kv_sources_among((&other, &PrefixHashes::of(&other)), node(9), holders, now);
     assert_eq!(sources(SECOND), [node(8), node(1)]);

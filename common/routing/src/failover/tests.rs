@@ -7,11 +7,7 @@ use super::*;
 fn request(max_tokens: u32) -> Result<Request, pomona_common::id::IdError> {
     Ok(Request {
         id: RequestId::from_bits(1),
-        digests: ModelDigests {
-            weights: "w".into(),
-            tokenizer: "t".into(),
-            template: "c".into(),
-        },
+        digests: ModelDigests { weights: "w".into(), tokenizer: "t".into(), template: "c".into() },
         class_reason: ClassReason::Default,
         prompt: [1, 2, 3].into(),
         max_tokens,
@@ -113,16 +109,9 @@ fn a_target_that_exceeds_max_tokens_is_abandoned() -> Result<(), pomona_common::
 
 #[test]
 fn prompt_logprobs_are_not_repeated_after_failover() -> Result<(), pomona_common::id::IdError> {
-    let asked = Request {
-        prompt: [5, 6, 7, 8].into(),
-        task: Task::Score,
-        ..request(3)?
-    };
+    let asked = Request { prompt: [5, 6, 7, 8].into(), task: Task::Score, ..request(3)? };
     let scores = |position: u32, tokens: &[u32]| {
-        let logprob = |token: &u32| TokenLogprob {
-            logprob: -(*token as f32),
-            top: Vec::new(),
-        };
+        let logprob = |token: &u32| TokenLogprob { logprob: -(*token as f32), top: Vec::new() };
         GenerationEvent::Prompt(Chunk {
             position,
             tokens: tokens.to_vec(),
@@ -150,10 +139,7 @@ fn reuse_is_that_of_the_last_target_and_within_its_accounting() -> Result<(), po
         accepted_tokens,
         peer_tokens: 0,
     };
-    let accounting = Accounting {
-        cached_tokens: 2,
-        ..Accounting::default()
-    };
+    let accounting = Accounting { cached_tokens: 2, ..Accounting::default() };
     let mut relay = FailoverStream::new(request(9)?, 0, NodeId::from_bits(0));
     assert_eq!(relay.on_event(GenerationEvent::Reuse(reuse(1, 1))), Next::Wait);
     relay.failed_over(1, NodeId::from_bits(1));
@@ -166,18 +152,12 @@ fn reuse_is_that_of_the_last_target_and_within_its_accounting() -> Result<(), po
 /// The stream of an encoding of two inputs.
 fn encoding_stream() -> Result<FailoverStream<u8>, pomona_common::id::IdError> {
     let inputs = [1, 2].map(EncoderInput::single).into();
-    let asked = Request {
-        task: Task::Encode(Encoding { inputs }.into()),
-        ..request(1)?
-    };
+    let asked = Request { task: Task::Encode(Encoding { inputs }.into()), ..request(1)? };
     Ok(FailoverStream::new(asked, 0, NodeId::from_bits(0)))
 }
 
 fn vectors_of(values: &[f32]) -> GenerationEvent {
-    GenerationEvent::Vectors(Vectors {
-        width: 1,
-        values: values.to_vec(),
-    })
+    GenerationEvent::Vectors(Vectors { width: 1, values: values.to_vec() })
 }
 
 #[test]
@@ -203,21 +183,10 @@ fn an_encoding_is_repeated_until_its_vectors_are_passed_on_once() -> Result<(), 
 
 #[test]
 fn a_target_without_valid_vectors_is_abandoned() -> Result<(), pomona_common::id::IdError> {
-    let finished = GenerationEvent::Finished {
-        reason: FinishReason::Stop,
-        accounting: Accounting::default(),
-    };
-    for event in [
-        vectors_of(&[0.5]),
-        vectors_of(&[0.5, f32::NAN]),
-        chunk(0, 1),
-        finished,
-    ] {
-        assert_eq!(
-            encoding_stream()?.on_event(event.clone()),
-            Next::Move,
-            "{event:?}"
-        );
+    let finished =
+        GenerationEvent::Finished { reason: FinishReason::Stop, accounting: Accounting::default() };
+    for event in [vectors_of(&[0.5]), vectors_of(&[0.5, f32::NAN]), chunk(0, 1), finished] {
+        assert_eq!(encoding_stream()?.on_event(event.clone()), Next::Move, "{event:?}");
     }
     let mut chat = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
     assert_eq!(chat.on_event(vectors_of(&[0.5])), Next::Move);
@@ -235,24 +204,15 @@ fn client_errors_are_passed_through() -> Result<(), pomona_common::id::IdError> 
 #[test]
 fn progress_is_not_output_and_context_overflow_fails_over() -> Result<(), pomona_common::id::IdError> {
     let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
-    assert_eq!(
-        relay.on_event(GenerationEvent::Progress),
-        Next::Pass(GenerationEvent::Progress)
-    );
+    assert_eq!(relay.on_event(GenerationEvent::Progress), Next::Pass(GenerationEvent::Progress));
     assert!(relay.is_silent());
-    let exceeded = Failure::ContextExceeded {
-        tokens: 3,
-        context: 2,
-    };
+    let exceeded = Failure::ContextExceeded { tokens: 3, context: 2 };
     assert_eq!(relay.on_event(GenerationEvent::Failed(exceeded)), Next::Move);
     Ok(())
 }
 
 fn long_generation() -> Result<Request, pomona_common::id::IdError> {
-    Ok(Request {
-        prompt: (0..limits::KV_TRANSFER_TOKENS as u32).collect(),
-        ..request(9)?
-    })
+    Ok(Request { prompt: (0..limits::KV_TRANSFER_TOKENS as u32).collect(), ..request(9)? })
 }
 
 #[test]
@@ -262,11 +222,7 @@ fn the_node_of_the_last_token_is_the_kv_source_of_a_long_context() -> Result<(),
     assert_eq!(stream.rest().hints.kv_source, None);
     stream.on_event(chunk(0, 1));
     stream.failed_over(1, second);
-    assert_eq!(
-        stream.rest().hints.kv_source,
-        Some(first),
-        "the second has nothing yet"
-    );
+    assert_eq!(stream.rest().hints.kv_source, Some(first), "the second has nothing yet");
     stream.on_event(chunk(1, 1));
     assert_eq!(stream.rest().hints.kv_source, Some(second));
     stream.forwarded_to(third);
@@ -281,27 +237,17 @@ fn the_node_of_the_last_token_is_the_kv_source_of_a_long_context() -> Result<(),
 
 #[test]
 fn a_warm_up_neither_fails_over_nor_migrates() -> Result<(), pomona_common::id::IdError> {
-    let warm_up = Request {
-        task: Task::WarmUp { max_tokens: 9 },
-        seek: Seek::Better,
-        ..long_generation()?
-    };
+    let warm_up = Request { task: Task::WarmUp { max_tokens: 9 }, seek: Seek::Better, ..long_generation()? };
     let mut stream = FailoverStream::new(warm_up, 0, NodeId::from_bits(0));
     assert!(!stream.may_migrate());
-    assert_eq!(
-        stream.on_lost(),
-        Next::Last(GenerationEvent::Failed(Failure::NodeLost))
-    );
+    assert_eq!(stream.on_lost(), Next::Last(GenerationEvent::Failed(Failure::NodeLost)));
     Ok(())
 }
 
 #[test]
 fn a_reported_loop_does_not_outlast_its_target() -> Result<(), pomona_common::id::IdError> {
     let mut stream = FailoverStream::new(request(9)?, 0, NodeId::from_bits(0));
-    assert_eq!(
-        stream.on_event(GenerationEvent::Looped { cycle_tokens: 4 }),
-        Next::Wait
-    );
+    assert_eq!(stream.on_event(GenerationEvent::Looped { cycle_tokens: 4 }), Next::Wait);
     assert_eq!(stream.cycle_tokens(), Some(4));
     stream.failed_over(1, NodeId::from_bits(1));
     assert_eq!(stream.cycle_tokens(), None);

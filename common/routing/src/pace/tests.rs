@@ -12,32 +12,19 @@ fn chip(id: u128, prefill_ms: u64, decode_ms: u64) -> Candidate {
         decode_ns_per_token: Some(decode_ms * 1_000_000),
         staging: None,
     };
-    Candidate {
-        speed: Some(speed),
-        ..Candidate::idle(id)
-    }
+    Candidate { speed: Some(speed), ..Candidate::idle(id) }
 }
 
 fn learning(id: u128) -> Candidate {
-    Candidate {
-        speed: Some(ModelSpeed::default()),
-        ..Candidate::idle(id)
-    }
+    Candidate { speed: Some(ModelSpeed::default()), ..Candidate::idle(id) }
 }
 
 fn running(rivals: u32, node: Candidate) -> Candidate {
-    Candidate {
-        rivals,
-        in_flight: rivals,
-        ..node
-    }
+    Candidate { rivals, in_flight: rivals, ..node }
 }
 
 fn holding(tokens: u32, own: u32, node: Candidate) -> Candidate {
-    Candidate {
-        warm: PrefixHit { tokens, own },
-        ..node
-    }
+    Candidate { warm: PrefixHit { tokens, own }, ..node }
 }
 
 fn request(conversation: u64, tokens: u32, max_tokens: u32) -> Request {
@@ -52,9 +39,7 @@ fn request(conversation: u64, tokens: u32, max_tokens: u32) -> Request {
 /// How many of 100 conversations go to node 1.
 fn share(nodes: &[Candidate], tokens: u32, max_tokens: u32) -> usize {
     let first = |conversation| route(nodes, &request(conversation, tokens, max_tokens))[0].node;
-    (0..100)
-        .filter(|conversation| first(*conversation).bits() == 1)
-        .count()
+    (0..100).filter(|conversation| first(*conversation).bits() == 1).count()
 }
 
 #[track_caller]
@@ -89,15 +74,9 @@ fn a_fast_node_takes_requests_until_it_is_no_sooner() {
 
 #[test]
 fn batch_ignores_speeds_and_other_kinds_are_no_yardstick() {
-    let batch = Request {
-        class: Class::Batch,
-        ..request(0, 20, 50)
-    };
+    let batch = Request { class: Class::Batch, ..request(0, 20, 50) };
     assert_eq!(route(&[chip(1, 9, 80), chip(2, 1, 10)], &batch)[0].node.bits(), 1);
-    let rented = Candidate {
-        rank: 1,
-        ..chip(2, 1, 10)
-    };
+    let rented = Candidate { rank: 1, ..chip(2, 1, 10) };
     assert_eq!(share(&[chip(1, 9, 80), rented], 20, 50), 100);
 }
 
@@ -108,10 +87,7 @@ fn a_conversation_leaves_its_cache_only_to_save_a_quarter_and_two_seconds() {
         share(&nodes, tokens, max_tokens)
     };
     // 20 s at home; elsewhere 5 s and the prefill.
-    assert_eq!(
-        [9000, 11_000, 100_000].map(|tokens| stays(tokens, 500)),
-        [0, 100, 100]
-    );
+    assert_eq!([9000, 11_000, 100_000].map(|tokens| stays(tokens, 500)), [0, 100, 100]);
     // 30 ms saved for each token, less 128 ms of prefill.
     assert_eq!([64, 80].map(|max_tokens| stays(128, max_tokens)), [100, 0]);
 }

@@ -14,10 +14,7 @@ fn own(tokens: u32) -> PrefixHit {
 }
 
 fn order_of(class: Class, candidates: &[Candidate]) -> Vec<u128> {
-    let request = Request {
-        class,
-        ..Request::new("org/a".parse().unwrap())
-    };
+    let request = Request { class, ..Request::new("org/a".parse().unwrap()) };
     let routes = route(candidates, &request).into_iter();
     routes.map(|route| route.node.bits()).collect()
 }
@@ -28,11 +25,7 @@ fn order(candidates: &[Candidate]) -> Vec<u128> {
 
 #[test]
 fn parts_of_a_list_spread_evenly_despite_stale_reports() {
-    let reported_full = Candidate {
-        queued: 16,
-        full: true,
-        ..idle(1)
-    };
+    let reported_full = Candidate { queued: 16, full: true, ..idle(1) };
     let mut nodes = [reported_full, idle(2)];
     for _ in 0..16 {
         let seen = |node: Candidate| {
@@ -49,10 +42,7 @@ fn parts_of_a_list_spread_evenly_despite_stale_reports() {
 
 #[test]
 fn only_batch_migrates_to_other_laptops() {
-    let personal = Candidate {
-        is_personal: true,
-        ..idle(1)
-    };
+    let personal = Candidate { is_personal: true, ..idle(1) };
     for class in Class::ALL {
         assert!(idle(1).is_better(class));
         assert_eq!(personal.is_better(class), class == Class::Batch, "{class}");
@@ -67,17 +57,9 @@ fn only_batch_migrates_to_other_laptops() {
 
 #[test]
 fn only_batch_queues_for_its_cached_prefix() {
-    let at = |id, warm, full, in_flight| Candidate {
-        warm: own(warm),
-        full,
-        in_flight,
-        ..idle(id)
-    };
+    let at = |id, warm, full, in_flight| Candidate { warm: own(warm), full, in_flight, ..idle(id) };
     let of = |class, warm: [u32; 2], in_flight| {
-        order_of(
-            class,
-            &[at(1, warm[0], false, 3), at(2, warm[1], true, in_flight)],
-        )
+        order_of(class, &[at(1, warm[0], false, 3), at(2, warm[1], true, in_flight)])
     };
     let batch = Class::Batch;
     assert_eq!(of(batch, [0, 1024], 4), [2, 1]);
@@ -87,10 +69,7 @@ fn only_batch_queues_for_its_cached_prefix() {
     assert_eq!(of(batch, [512, 9000], 7), [2, 1]);
     assert_eq!(of(batch, [512, 9000], 8), [1, 2], "too much busier");
     let waiting = |in_flight| {
-        let behind_rack = Candidate {
-            rank: 1,
-            ..at(2, 9000, true, in_flight)
-        };
+        let behind_rack = Candidate { rank: 1, ..at(2, 9000, true, in_flight) };
         order_of(batch, &[at(1, 0, true, 20), behind_rack])
     };
     assert_eq!(waiting(7), [2, 1]);
@@ -99,10 +78,7 @@ fn only_batch_queues_for_its_cached_prefix() {
         assert_eq!(of(class, [0, 9000], 4), [1, 2]);
     }
     // If all are full, it waits where its prefix is, or else in the order of machine kinds.
-    let laptop = |warm| Candidate {
-        rank: 1,
-        ..at(1, warm, true, 4)
-    };
+    let laptop = |warm| Candidate { rank: 1, ..at(1, warm, true, 4) };
     assert_eq!(order_of(batch, &[laptop(9000), at(2, 0, true, 4)]), [1, 2]);
     assert_eq!(order_of(batch, &[laptop(1000), at(2, 0, true, 4)]), [2, 1]);
     assert_eq!(order_of(batch, &[laptop(9000), at(2, 1024, true, 4)]), [1, 2]);
@@ -127,28 +103,15 @@ fn only_batch_queues_for_its_cached_prefix() {
 #[test]
 fn batch_tolerates_a_longer_rack_queue_for_a_prefix_hit() {
     let of = |minis: [(u32, PrefixHit); 2], laptop: u32| {
-        let mini = |id, (in_flight, warm)| Candidate {
-            warm,
-            in_flight,
-            full: in_flight >= 4,
-            ..idle(id)
-        };
-        let laptop = Candidate {
-            rank: 1,
-            in_flight: laptop,
-            ..idle(3)
-        };
+        let mini = |id, (in_flight, warm)| Candidate { warm, in_flight, full: in_flight >= 4, ..idle(id) };
+        let laptop = Candidate { rank: 1, in_flight: laptop, ..idle(3) };
         let nodes = [mini(1, minis[0]), mini(2, minis[1]), laptop];
         order_of(Class::Batch, &nodes)
     };
     let (its, none) = (own(9000), PrefixHit::default());
     assert_eq!(of([(25, its), (22, none)], 2), [1, 3, 2]);
     assert_eq!(of([(28, its), (27, none)], 2), [3, 1, 2], "too many wait there");
-    assert_eq!(
-        of([(25, its), (20, none)], 2),
-        [3, 2, 1],
-        "much busier than the other one"
-    );
+    assert_eq!(of([(25, its), (20, none)], 2), [3, 2, 1], "much busier than the other one");
     assert_eq!(of([(5, its), (0, none)], 2), [2, 3, 1], "that is free");
     // If a laptop is idle, it waits only in a short queue.
     assert_eq!(of([(7, its), (5, none)], 0), [1, 3, 2]);
@@ -164,10 +127,7 @@ fn batch_tolerates_a_longer_rack_queue_for_a_prefix_hit() {
 #[test]
 fn fresh_and_idle_nodes_come_first() {
     let node = |id, age_ms, queued, in_flight| Candidate {
-        report_age: ReportAge {
-            age_ms,
-            ..ReportAge::NOW
-        },
+        report_age: ReportAge { age_ms, ..ReportAge::NOW },
         queued,
         in_flight,
         draining: id == 5,
@@ -190,11 +150,7 @@ fn fresh_and_idle_nodes_come_first() {
     assert_eq!(order(&nodes), [4, 3, 1, 7, 9, 8, 2, 6, 5]);
     // A cached prefix outweighs none of that.
     let warm = nodes.map(|node| Candidate {
-        warm: own(if matches!(node.node.bits(), 2 | 5..=9) {
-            900
-        } else {
-            0
-        }),
+        warm: own(if matches!(node.node.bits(), 2 | 5..=9) { 900 } else { 0 }),
         ..node
     });
     assert_eq!(order(&warm), [4, 3, 1, 7, 9, 8, 2, 6, 5]);
@@ -202,40 +158,23 @@ fn fresh_and_idle_nodes_come_first() {
 
 #[test]
 fn prefix_affinity_holds_unless_the_node_is_much_busier() {
-    let at = |id, warm, in_flight| Candidate {
-        warm: own(warm),
-        in_flight,
-        ..idle(id)
-    };
+    let at = |id, warm, in_flight| Candidate { warm: own(warm), in_flight, ..idle(id) };
     assert_eq!(order(&[at(1, 0, 0), at(2, 64, 0), at(3, 512, 2)]), [3, 2, 1]);
     assert_eq!(order(&[at(1, 0, 0), at(2, 64, 0), at(3, 512, 3)]), [2, 1, 3]);
     // Load is compared with nodes that would be asked as soon, not with draining ones.
-    let drained = Candidate {
-        draining: true,
-        ..at(1, 0, 0)
-    };
+    let drained = Candidate { draining: true, ..at(1, 0, 0) };
     assert_eq!(order(&[drained, at(2, 0, 5), at(3, 512, 7)]), [3, 2, 1]);
 }
 
 #[test]
 fn small_contexts_are_skipped_and_output_headroom_is_preferred() {
-    let at = |id, context, in_flight| Candidate {
-        context,
-        in_flight,
-        ..idle(id)
-    };
-    let exceeded = ContextFit::Exceeded {
-        tokens: 9,
-        context: 8,
-    };
+    let at = |id, context, in_flight| Candidate { context, in_flight, ..idle(id) };
+    let exceeded = ContextFit::Exceeded { tokens: 9, context: 8 };
     let (whole, partial, tight) = (ContextFit::Whole, ContextFit::Partial, ContextFit::Tight);
     assert_eq!(order(&[at(1, exceeded, 0), at(2, tight, 3)]), [2]);
     assert_eq!(order(&[at(1, partial, 0), at(2, whole, 0)]), [2, 1]);
     assert_eq!(order(&[at(1, partial, 0), at(2, whole, 1)]), [1, 2]);
-    let outgrown = Candidate {
-        warm: own(9000),
-        ..at(1, tight, 0)
-    };
+    let outgrown = Candidate { warm: own(9000), ..at(1, tight, 0) };
     assert!(!outgrown.is_better(Class::Batch));
     assert_eq!(order(&[outgrown.clone(), at(2, partial, 3)]), [2, 1]);
     assert_eq!(order(&[at(0, tight, 0), outgrown]), [1, 0]);

@@ -60,9 +60,7 @@ impl DueCopy {
     pub fn request(&self) -> Request {
         let turn = &self.turn.request;
         Request {
-            task: Task::Copy {
-                source: self.turn.holder,
-            },
+            task: Task::Copy { source: self.turn.holder },
             class: Class::Background,
             // The target's context has to hold only what is there.
             max_tokens: turn.resume.len() as u32 + 1,
@@ -96,11 +94,7 @@ impl CopyQueue {
             }
             stays
         });
-        self.add(Entry {
-            turn,
-            ended: now,
-            due,
-        });
+        self.add(Entry { turn, ended: now, due });
     }
 
     /// Starts the copy that has been due the longest, of those whose holder is free. It has to be [finished](Self::finish).
@@ -109,14 +103,8 @@ impl CopyQueue {
         let (index, _) = self.first().filter(|(_, due)| *due <= now)?;
         let entry = self.waiting.remove(index);
         let idle_at = entry.ended + IDLE_TIME;
-        let copy = DueCopy {
-            turn: entry.turn.clone(),
-            is_final: now >= idle_at,
-        };
-        let repetition = (!copy.is_final).then_some(Entry {
-            due: idle_at,
-            ..entry
-        });
+        let copy = DueCopy { turn: entry.turn.clone(), is_final: now >= idle_at };
+        let repetition = (!copy.is_final).then_some(Entry { due: idle_at, ..entry });
         self.running.insert(copy.turn.holder, repetition);
         Some(copy)
     }

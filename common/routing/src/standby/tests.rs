@@ -27,12 +27,7 @@ fn chat(conversation: u32, tokens: u32) -> Request {
 }
 
 fn turn(holder: NodeId, conversation: u32, tokens: u32) -> Turn {
-    Turn {
-        request: chat(conversation, tokens),
-        holder,
-        ingress: None,
-        is_asked: false,
-    }
+    Turn { request: chat(conversation, tokens), holder, ingress: None, is_asked: false }
 }
 
 /// Runs all copies that are due, and returns the length of each with whether it was final.
@@ -58,11 +53,7 @@ fn editors_and_batch_are_never_copied_and_laptops_only_on_request() {
         (Interactive, ClassReason::Key, [editor; 4]),
         (Batch, ClassReason::Header, [Some(NoCopy::Batch); 4]),
     ] {
-        let request = Request {
-            class,
-            class_reason,
-            ..chat(1, 2000)
-        };
+        let request = Request { class, class_reason, ..chat(1, 2000) };
         let holders = [
             (MachineRole::Rack, false),
             (MachineRole::Rented, false),
@@ -86,10 +77,7 @@ fn only_long_answers_that_the_rack_may_see_are_copied() {
     assert_eq!(changed(1023, |turn| turn.resume.push(1)), None);
     assert_eq!(changed(4095, |turn| turn.hints.boundaries.clear()), short);
     assert_eq!(changed(4096, |turn| turn.hints.boundaries.clear()), None);
-    assert_eq!(
-        changed(5000, |turn| turn.task = Task::WarmUp { max_tokens: 9 }),
-        short
-    );
+    assert_eq!(changed(5000, |turn| turn.task = Task::WarmUp { max_tokens: 9 }), short);
     assert_eq!(
         changed(5000, |turn| turn.pools = Pools::only([MachineRole::Rented])),
         Some(NoCopy::OutsidePools)
@@ -108,10 +96,7 @@ fn an_unknown_key_counts_as_private() {
     private.terms.private = true;
     let keys = [open, private];
     let verdicts = [0, 1, 2, 3].map(|cache_salt| {
-        let request = Request {
-            cache_salt,
-            ..chat(1, 2000)
-        };
+        let request = Request { cache_salt, ..chat(1, 2000) };
         has_private_key(&request, (1..).map(KeyId::from_bits).zip(&keys))
     });
     assert_eq!(verdicts, [false, false, true, true]);
@@ -124,10 +109,7 @@ fn each_holder_sends_one_copy_at_a_time() {
         queue.push(turn(holder, conversation, 2000), START);
     }
     let started = [(); 3].map(|()| queue.next(START).map(|copy| copy.turn));
-    assert_eq!(
-        started,
-        [Some(turn(MINI, 1, 2000)), Some(turn(STUDIO, 3, 2000)), None]
-    );
+    assert_eq!(started, [Some(turn(MINI, 1, 2000)), Some(turn(STUDIO, 3, 2000)), None]);
     assert_eq!(queue.next_due(), None);
     queue.finish(MINI, CopyOutcome::Done);
     assert_eq!(queue.next(START).map(|copy| copy.turn), Some(turn(MINI, 2, 2000)));
@@ -172,10 +154,7 @@ fn a_pending_copy_is_repeated_once_when_its_conversation_is_idle() {
     assert_eq!(queue.next_due(), Some(IDLE_TIME));
 
     queue.push(turn(MINI, 1, 3000), 10 * SECOND);
-    assert_eq!(
-        drain(&mut queue, IDLE_TIME, CopyOutcome::Pending),
-        [(3000, false)]
-    );
+    assert_eq!(drain(&mut queue, IDLE_TIME, CopyOutcome::Pending), [(3000, false)]);
     let idle_at = IDLE_TIME + 10 * SECOND;
     assert_eq!(drain(&mut queue, idle_at, CopyOutcome::Pending), [(3000, true)]);
     assert_eq!(queue.next_due(), None);
@@ -188,10 +167,7 @@ fn a_running_copy_is_not_repeated_after_a_later_turn_elsewhere() {
     assert!(queue.next(START).is_some());
     queue.push(turn(STUDIO, 1, 3000), SECOND);
     queue.finish(MINI, CopyOutcome::Pending);
-    assert_eq!(
-        drain(&mut queue, 2 * IDLE_TIME, CopyOutcome::Done),
-        [(3000, true)]
-    );
+    assert_eq!(drain(&mut queue, 2 * IDLE_TIME, CopyOutcome::Done), [(3000, true)]);
 }
 
 #[test]
@@ -213,13 +189,7 @@ fn a_copy_has_the_turns_tokens_but_no_files() {
     let mut answered = turn(MINI, 1, 2000);
     answered.request.resume = vec![4, 5];
     answered.request.hints.kv_source = Some(STUDIO);
-    answered.request.images.push(PromptImage {
-        start: 0,
-        end: 8,
-        width: 64,
-        height: 128,
-        file: [0].into(),
-    });
+    answered.request.images.push(PromptImage { start: 0, end: 8, width: 64, height: 128, file: [0].into() });
     let mut queue = CopyQueue::default();
     queue.push(answered.clone(), START);
     let request = queue.next(IDLE_TIME).unwrap().request();

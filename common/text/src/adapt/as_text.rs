@@ -86,8 +86,5 @@ pub(super) fn message(turn: &Message) -> Message {
         let call = python_json(&json!({ "name": call.function.name, "arguments": call.function.arguments }));
         text.push_str(&format!("{separator}{OPEN}\n{call}\n{CLOSE}"));
     }
-    Message {
-        reasoning_content: turn.reasoning_content.clone(),
-        ..Message::new(&turn.role, text)
-    }
+    Message { reasoning_content: turn.reasoning_content.clone(), ..Message::new(&turn.role, text) }
 }

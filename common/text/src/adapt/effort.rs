@@ -6,9 +6,7 @@ use serde_json::{Map, Value};
 
 const VARIABLE: &str = "reasoning_effort";
 /// Ascending.
-const EFFORTS: [&str; 8] = [
-    "none", "no_think", "minimal", "low", "medium", "high", "xhigh", "max",
-];
+const EFFORTS: [&str; 8] = ["none", "no_think", "minimal", "low", "medium", "high", "xhigh", "max"];
 /// The first so many efforts turn reasoning off.
 const OFF: usize = 2;
 /// gpt-oss's template takes any word, but the model is trained on these.
@@ -18,19 +16,10 @@ const STRENGTHS: [&str; 4] = ["low", "medium", "high", "xhigh"];
 
 /// The variables with the nearest effort as Muse-Glimmer's `reasoning_strength`, unless the client has set that.
 pub(super) fn as_strength(variables: &Map<String, Value>) -> Cow<'_, Map<String, Value>> {
-    let asked = variables
-        .get(VARIABLE)
-        .and_then(Value::as_str)
-        .unwrap_or_default();
+    let asked = variables.get(VARIABLE).and_then(Value::as_str).unwrap_or_default();
     let mut variables = Cow::Borrowed(variables);
-    if let Some(strength) = by_distance(asked)
-        .into_iter()
-        .find(|effort| STRENGTHS.contains(effort))
-    {
-        variables
-            .to_mut()
-            .entry("reasoning_strength")
-            .or_insert(strength.into());
+    if let Some(strength) = by_distance(asked).into_iter().find(|effort| STRENGTHS.contains(effort)) {
+        variables.to_mut().entry("reasoning_strength").or_insert(strength.into());
     }
     variables
 }
@@ -61,10 +50,7 @@ pub(super) fn nearest(
 
 /// A request for some reasoning never gets none.
 fn by_distance(effort: &str) -> Vec<&'static str> {
-    let Some(asked) = EFFORTS
-        .iter()
-        .position(|known| known.eq_ignore_ascii_case(effort))
-    else {
+    let Some(asked) = EFFORTS.iter().position(|known| known.eq_ignore_ascii_case(effort)) else {
         return Vec::new();
     };
     let mut ranks: Vec<usize> = (if asked < OFF { 0 } else { OFF }..EFFORTS.len()).collect();

@@ -10,20 +10,11 @@ use crate::conversation::Message;
 use crate::image_tags;
 
 /// Texts that templates write for an image: Qwen's, Gemma 4's, Gemma 3's, Mistral's and SmolVLM's.
-const MARKS: [&str; 5] = [
-    "<|vision_start|><|image_pad|><|vision_end|>",
-    "<|image|>",
-    "<start_of_image>",
-    "[IMG]",
-    "<image>",
-];
+const MARKS: [&str; 5] =
+    ["<|vision_start|><|image_pad|><|vision_end|>", "<|image|>", "<start_of_image>", "[IMG]", "<image>"];
 /// For each role, a probe's turns and the position of that role in them.
-const PROBES: [(&str, &str, usize); 4] = [
-    ("system", "su", 0),
-    ("user", "u", 0),
-    ("assistant", "uau", 1),
-    ("tool", "ucr", 2),
-];
+const PROBES: [(&str, &str, usize); 4] =
+    [("system", "su", 0), ("user", "u", 0), ("assistant", "uau", 1), ("tool", "ucr", 2)];
 /// Marks the text after a probe's image.
 const AFTER_IMAGE: usize = 8;
 

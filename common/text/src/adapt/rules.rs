@@ -102,15 +102,9 @@ pub(super) fn conversation(turns: &str) -> Vec<Message> {
     let call = |nth: usize, position: usize| ToolCall {
         id: id(nth),
         kind: "function",
-        function: Call {
-            name: "read".into(),
-            arguments: json!({ "path": marker(position) }),
-        },
+        function: Call { name: "read".into(), arguments: json!({ "path": marker(position) }) },
     };
-    let calls = |tool_calls| Message {
-        tool_calls,
-        ..Message::new("assistant", "")
-    };
+    let calls = |tool_calls| Message { tool_calls, ..Message::new("assistant", "") };
     let message = |(at, letter)| match letter {
         's' => Message::new("system", marker(at)),
         'u' => Message::new("user", marker(at)),

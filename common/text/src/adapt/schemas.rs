@@ -49,9 +49,7 @@ fn complete(function: &mut Map<String, Value>) {
 /// Leaves each parameter a type and a description, which quotes the rest of its schema.
 fn flatten(function: &mut Map<String, Value>) {
     for property in properties(function) {
-        let description = property
-            .as_object_mut()
-            .and_then(|schema| schema.shift_remove("description"));
+        let description = property.as_object_mut().and_then(|schema| schema.shift_remove("description"));
         let description = description.as_ref().and_then(Value::as_str).unwrap_or_default();
         let description = format!("{description} JSON schema: {}", python_json(property));
         let kind = property["type"].as_str().unwrap_or("any");

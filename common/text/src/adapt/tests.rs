@@ -23,11 +23,7 @@ fn adapter(source: &str, has_channels: bool) -> Adapter {
         add_bos: false,
         vocab: 1,
     };
-    let calls = if has_channels {
-        CallFormat::Channels
-    } else {
-        CallFormat::Tagged
-    };
+    let calls = if has_channels { CallFormat::Channels } else { CallFormat::Tagged };
     Adapter::new(&bundle, source.contains("tools"), calls).unwrap()
 }
 
@@ -36,34 +32,23 @@ fn messages(turns: &str) -> Vec<Message> {
     let call = |id: &str| ToolCall {
         id: id.into(),
         kind: "function",
-        function: Call {
-            name: "read".into(),
-            arguments: json!({ "path": id }),
-        },
+        function: Call { name: "read".into(), arguments: json!({ "path": id }) },
     };
     let message = |turn: &str| match turn.split_once(':').unwrap() {
         ("s", text) => Message::new("system", text),
         ("u", text) => Message::new("user", text),
         ("a", text) => Message::new("assistant", text),
-        ("c", ids) => Message {
-            tool_calls: ids.split(',').map(call).collect(),
-            ..Message::new("assistant", "")
-        },
-        (_, id) => Message {
-            tool_call_id: Some(id.into()),
-            ..Message::new("tool", id)
-        },
+        ("c", ids) => {
+            Message { tool_calls: ids.split(',').map(call).collect(), ..Message::new("assistant", "") }
+        }
+        (_, id) => Message { tool_call_id: Some(id.into()), ..Message::new("tool", id) },
     };
     turns.split(' ').map(message).collect()
 }
 
 fn render(adapter: &Adapter, messages: &[Message], tools: &[Value], variables: &Value) -> String {
-    let input = Input {
-        messages,
-        tools,
-        variables: variables.as_object().unwrap(),
-        add_generation_prompt: true,
-    };
+    let input =
+        Input { messages, tools, variables: variables.as_object().unwrap(), add_generation_prompt: true };
     adapter.render(input).unwrap()
 }
 
@@ -130,10 +115,7 @@ fn system_messages_are_neither_lost_nor_moved() {
 fn unprobed_template_rule_falls_back_to_plain_text() {
     let rules = "{% for m in messages[4:] if m.tool_calls %}{{ raise_exception('late call') }}{% endfor %}";
     let text = prompt(rules, "u:1 a:2 u:3 a:4 c:x t:x");
-    assert!(
-        text.contains("4\n\n<tool_call>") && text.ends_with("x\n</tool_response>"),
-        "{text}"
-    );
+    assert!(text.contains("4\n\n<tool_call>") && text.ends_with("x\n</tool_response>"), "{text}");
 }
 
 #[test]
@@ -147,13 +129,9 @@ fn the_nearest_known_effort_is_used() {
         render(&adapter(&source, has_channels), &messages("u:1"), &[], &variables)
     };
     let qwen = "['low', 'medium', 'xhigh']";
-    for (asked, used) in [
-        ("medium", "medium"),
-        ("high", "xhigh"),
-        ("max", "xhigh"),
-        ("minimal", "low"),
-        ("wild", ""),
-    ] {
+    for (asked, used) in
+        [("medium", "medium"), ("high", "xhigh"), ("max", "xhigh"), ("minimal", "low"), ("wild", "")]
+    {
         assert_eq!(with(qwen, false, asked), used);
     }
     assert_eq!(with("['none', 'high']", false, "minimal"), "high");
@@ -185,10 +163,7 @@ fn only_tools_that_break_the_template_are_simplified() {
 fn channel_format_renders_text_beside_a_call_as_reasoning() {
     let mut turns = messages("u:1 c:x t:x");
     (turns[1].reasoning_content, turns[1].content) = ("Hm.".into(), "Look.".into());
-    let adapter = adapter(
-        "{# tools #}{{ messages[1].thinking }}|{{ messages[1].content }}",
-        true,
-    );
+    let adapter = adapter("{# tools #}{{ messages[1].thinking }}|{{ messages[1].content }}", true);
     assert_eq!(render(&adapter, &turns, &[], &json!({})), "Hm.\n\nLook.|");
 }
 
@@ -196,8 +171,5 @@ fn channel_format_renders_text_beside_a_call_as_reasoning() {
 fn absent_tools_render_as_none_unless_the_template_fails() {
     let with = |source: &str| render(&adapter(source, false), &messages("u:1"), &[], &json!({}));
     assert_eq!(with("{{ tools is none }}"), "True");
-    assert_eq!(
-        with("{{ tools | length if tools is defined else 'absent' }}"),
-        "absent"
-    );
+    assert_eq!(with("{{ tools | length if tools is defined else 'absent' }}"), "absent");
 }

@@ -61,8 +61,7 @@ fn place_system(mut messages: Vec<Message>, rules: &Rules) -> Vec<Message> {
     let mut leading = messages.iter().take_while(|turn| turn.role == "system").count();
     if rules.no_late_system {
         let late = messages[leading..].iter_mut();
-        late.filter(|turn| turn.role == "system")
-            .for_each(|turn| "user".clone_into(&mut turn.role));
+        late.filter(|turn| turn.role == "system").for_each(|turn| "user".clone_into(&mut turn.role));
     }
     let is_tool_loop = messages.last().is_some_and(|turn| turn.role != "user");
     let is_folded = leading > 0 && (rules.no_system || (rules.no_system_in_tool_loops && is_tool_loop));

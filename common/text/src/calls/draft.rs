@@ -46,19 +46,12 @@ pub(super) struct Draft {
 
 impl Draft {
     pub(super) fn new(tools: Arc<[Value]>) -> Self {
-        Self {
-            tools,
-            ..Self::default()
-        }
+        Self { tools, ..Self::default() }
     }
 
     /// Names the tool: one of the request's, or anything that looks like a name.
     pub(super) fn set_name(&mut self, name: &str) -> Result<(), Halt> {
-        let find = |name: &str| {
-            self.tools
-                .iter()
-                .position(|tool| tool["function"]["name"] == name)
-        };
+        let find = |name: &str| self.tools.iter().position(|tool| tool["function"]["name"] == name);
         let name = match name.split_once('.') {
             // Muse-Glimmer's prompt offers the tool `read` as `read.*`.
             Some((namespace, own)) if namespace == own && find(name).is_none() && find(own).is_some() => own,
@@ -102,9 +95,9 @@ impl Draft {
     fn types_at(&self, depth: usize) -> Types<'_> {
         let tool = self.tool.map_or(&Value::Null, |at| &self.tools[at]);
         let root = Types::of(&tool["function"]["parameters"]);
-        self.frames[..depth].iter().fold(root, |types, frame| {
-            types.child(frame.member.as_ref().map(|(key, _)| key.as_str()))
-        })
+        self.frames[..depth]
+            .iter()
+            .fold(root, |types, frame| types.child(frame.member.as_ref().map(|(key, _)| key.as_str())))
     }
 
     /// Whether the innermost object has this key already.
@@ -117,10 +110,7 @@ impl Draft {
     pub(super) fn open(&mut self, is_object: bool) -> Result<(), Halt> {
         require(self.frames.len() < MAX_DEPTH)?;
         self.value(if is_object { "{" } else { "[" });
-        self.frames.push(Frame {
-            is_object,
-            ..Frame::default()
-        });
+        self.frames.push(Frame { is_object, ..Frame::default() });
         Ok(())
     }
 

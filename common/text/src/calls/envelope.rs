@@ -46,10 +46,7 @@ pub(super) struct Envelope {
 
 impl Envelope {
     pub(super) fn new(evidence: Evidence) -> Self {
-        Self {
-            evidence,
-            state: State::Key,
-        }
+        Self { evidence, state: State::Key }
     }
 
     /// Whether no member has begun that is incomplete.

@@ -48,21 +48,13 @@ pub(super) struct JsonReader {
 
 impl JsonReader {
     pub(super) fn with_bare_strings() -> Self {
-        Self {
-            has_bare_strings: true,
-            ..Self::default()
-        }
+        Self { has_bare_strings: true, ..Self::default() }
     }
 
     /// Reads `key=value, key=value)` as an object.
     pub(super) fn of_keywords(draft: &mut Draft) -> Result<Self, Halt> {
         draft.open(true)?;
-        Ok(Self {
-            state: State::Key,
-            open: vec![(')', true)],
-            has_keywords: true,
-            ..Self::default()
-        })
+        Ok(Self { state: State::Key, open: vec![(')', true)], has_keywords: true, ..Self::default() })
     }
 
     /// The character behind a key, if the innermost container has keys.
@@ -90,11 +82,7 @@ impl JsonReader {
                 require(text.eat(",")? || self.follows_token_quote)?;
                 let (_, has_comma) = self.open.last_mut().ok_or(Halt::Broken)?;
                 *has_comma = true;
-                self.state = if self.key_end().is_some() {
-                    State::Key
-                } else {
-                    State::Value
-                };
+                self.state = if self.key_end().is_some() { State::Key } else { State::Value };
             }
             State::Key | State::Value => self.begin(text, draft)?,
         }
@@ -272,9 +260,7 @@ fn literal(token: &str) -> Option<&str> {
 }
 
 fn hex(text: &mut Cursor<'_>, digits: usize) -> Result<u32, Halt> {
-    (0..digits).try_fold(0, |code, _| {
-        Ok(code << 4 | text.take()?.to_digit(16).ok_or(Halt::Broken)?)
-    })
+    (0..digits).try_fold(0, |code, _| Ok(code << 4 | text.take()?.to_digit(16).ok_or(Halt::Broken)?))
 }
 
 /// Reads the digits of `\u`, and the second half of a surrogate pair.
@@ -284,18 +270,12 @@ fn unicode(text: &mut Cursor<'_>) -> Result<char, Halt> {
         text.expect("\\u")?;
         units.push(hex(text, 4)? as u16);
     }
-    char::decode_utf16(units)
-        .next()
-        .and_then(Result::ok)
-        .ok_or(Halt::Broken)
+    char::decode_utf16(units).next().and_then(Result::ok).ok_or(Halt::Broken)
 }
 
 /// Reads a complete text that holds one value and nothing else.
 pub(super) fn read_into(text: &str, draft: &mut Draft) -> Result<(), Halt> {
-    let mut text = Cursor {
-        rest: text,
-        is_last: true,
-    };
+    let mut text = Cursor { rest: text, is_last: true };
     let mut reader = JsonReader::default();
     while !reader.step(&mut text, draft)? {}
     require(text.rest.trim().is_empty())

@@ -42,14 +42,8 @@ const OPENINGS: [(&str, Opening); 9] = [
 ];
 
 /// Tags behind the last of some calls.
-const CLOSINGS: [&str; 6] = [
-    CLOSE,
-    MINIMAX.outer[1],
-    ATEM.outer[1],
-    gemma::CLOSE,
-    python::CLOSE,
-    NEMOTRON_LIST[1],
-];
+const CLOSINGS: [&str; 6] =
+    [CLOSE, MINIMAX.outer[1], ATEM.outer[1], gemma::CLOSE, python::CLOSE, NEMOTRON_LIST[1]];
 
 impl Opening {
     fn tags(self) -> Option<[&'static str; 2]> {
@@ -120,18 +114,12 @@ impl CallReader {
 
     /// A reader for an answer that may be JSON of the client's own schema.
     pub(crate) fn beside_typed_answer(tools: Arc<[Value]>) -> Self {
-        Self {
-            unmarked: Evidence::Typed,
-            ..Self::new(tools)
-        }
+        Self { unmarked: Evidence::Typed, ..Self::new(tools) }
     }
 
     /// A reader that takes JSON as a call only behind a tag.
     pub(crate) fn of_marked_calls(tools: Arc<[Value]>) -> Self {
-        Self {
-            state: State::Text,
-            ..Self::new(tools)
-        }
+        Self { state: State::Text, ..Self::new(tools) }
     }
 
     /// A reader for a text that is the arguments of this tool.
@@ -178,8 +166,7 @@ impl CallReader {
             State::Envelope(envelope) if !envelope.may_end() => true,
             State::Envelope(_) | State::Arguments(_) => {
                 // What is unread may be half a closing tag.
-                self.unread
-                    .truncate(self.unread.find('<').unwrap_or(self.unread.len()));
+                self.unread.truncate(self.unread.find('<').unwrap_or(self.unread.len()));
                 !(self.draft.is_closed() && self.draft.has_name() && !self.unread.contains(','))
             }
             State::Tagged(tagged) => {
@@ -198,10 +185,7 @@ impl CallReader {
     }
 
     fn is_in_call(&self) -> bool {
-        matches!(
-            self.state,
-            State::Header | State::Envelope(_) | State::Tagged(_) | State::Arguments(_)
-        )
+        matches!(self.state, State::Header | State::Envelope(_) | State::Tagged(_) | State::Arguments(_))
     }
 
     fn read(&mut self, is_last: bool, parts: &mut Vec<Part>) {
@@ -343,10 +327,7 @@ impl CallReader {
             Opening::Function => &[],
         };
         // Llama separates calls by semicolons, and small models close a bracket too many.
-        if text
-            .peek()?
-            .is_some_and(|next| next.is_whitespace() || ";,}]".contains(next))
-        {
+        if text.peek()?.is_some_and(|next| next.is_whitespace() || ";,}]".contains(next)) {
             text.take()?;
         } else if text.sees_any(next_call)? {
             self.state = State::Header;

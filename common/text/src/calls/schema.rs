@@ -35,9 +35,7 @@ impl<'a> Types<'a> {
     /// Those of an object's member, or without a key of an array's items.
     pub(super) fn child(&self, key: Option<&str>) -> Self {
         let children = self.schemas.iter().filter_map(|&schema| match key {
-            Some(key) => schema["properties"]
-                .get(key)
-                .or(schema.get("additionalProperties")),
+            Some(key) => schema["properties"].get(key).or(schema.get("additionalProperties")),
             None => schema.get("items"),
         });
         Self::resolve(self.root, children.collect())
@@ -45,18 +43,12 @@ impl<'a> Types<'a> {
 
     /// Whether a property has this name; `None` if the schema lists no properties.
     pub(super) fn declares(&self, key: &str) -> Option<bool> {
-        let lists = self
-            .schemas
-            .iter()
-            .filter_map(|schema| schema["properties"].as_object());
+        let lists = self.schemas.iter().filter_map(|schema| schema["properties"].as_object());
         lists.map(|properties| properties.contains_key(key)).max()
     }
 
     pub(super) fn requires(&self, key: &str) -> bool {
-        let lists = self
-            .schemas
-            .iter()
-            .filter_map(|schema| schema["required"].as_array());
+        let lists = self.schemas.iter().filter_map(|schema| schema["required"].as_array());
         lists.flatten().any(|name| name == key)
     }
 
@@ -80,9 +72,7 @@ impl<'a> Types<'a> {
 
     /// Whether grammars write its strings without quotes.
     fn is_unquoted(&self) -> bool {
-        self.schemas
-            .first()
-            .is_some_and(|schema| may_be_text(schema, self.root))
+        self.schemas.first().is_some_and(|schema| may_be_text(schema, self.root))
     }
 
     /// Whether a text without quotes is a string, although it also reads as `value`.
@@ -103,13 +93,8 @@ impl<'a> Types<'a> {
     }
 
     fn constants(&self) -> impl Iterator<Item = &'a Value> {
-        let of = |&schema: &&'a Value| {
-            schema["enum"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .chain(schema.get("const"))
-        };
+        let of =
+            |&schema: &&'a Value| schema["enum"].as_array().into_iter().flatten().chain(schema.get("const"));
         self.schemas.iter().flat_map(of)
     }
 

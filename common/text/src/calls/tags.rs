@@ -144,12 +144,7 @@ impl Tagged {
         // Any word between the outer tags would be a call of GLM's.
         require(has_arguments || draft.is_known() || dialect.call != dialect.outer)?;
         draft.open(true)?;
-        Ok(Self {
-            dialect,
-            is_enclosed,
-            state: State::Between,
-            value: Scan::default(),
-        })
+        Ok(Self { dialect, is_enclosed, state: State::Between, value: Scan::default() })
     }
 
     /// The length of the unread text up to the call's closing tag, if that text closes the last value and the call.
@@ -204,22 +199,12 @@ impl Tagged {
         if matches!(self.state, State::Text) {
             draft.open_string();
         }
-        self.value = Scan {
-            begins_on_new_line,
-            is_at_line_start: begins_on_new_line,
-            ..Scan::default()
-        };
+        self.value = Scan { begins_on_new_line, is_at_line_start: begins_on_new_line, ..Scan::default() };
         Ok(())
     }
 
     fn is_short(&self, mut text: Cursor<'_>) -> Result<bool, Halt> {
-        let Dialect {
-            outer,
-            call,
-            key,
-            value,
-            ..
-        } = self.dialect;
+        let Dialect { outer, call, key, value, .. } = self.dialect;
         let length = text.rest.len();
         while length - text.rest.len() < SHORT_VALUE_BYTES {
             if text.peek()?.is_none() || text.sees_any(&[value[1], key[0], call[1], outer[1]])? {
@@ -255,13 +240,7 @@ impl Tagged {
 
     /// Follows the calls that a value quotes, as a file about them does. Returns whether it has read a tag.
     fn skip_quoted_tag(&mut self, text: &mut Cursor<'_>) -> Result<bool, Halt> {
-        let Dialect {
-            outer,
-            call,
-            key,
-            value,
-            ..
-        } = self.dialect;
+        let Dialect { outer, call, key, value, .. } = self.dialect;
         self.value.needs_end_tag |= call != outer && text.sees(call[0])?;
         let mut ahead = *text;
         if ahead.eat(call[0])? && self.dialect.name(&mut ahead)?.is_some() && ahead.eat_after_blank(key[0])? {

@@ -34,9 +34,7 @@ fn tools() -> Arc<[Value]> {
         "required": ["path"],
         "$defs": { "zip": { "type": "string" } },
     });
-    ["read", "write"]
-        .map(|name| json!({ "function": { "name": name, "parameters": schema } }))
-        .into()
+    ["read", "write"].map(|name| json!({ "function": { "name": name, "parameters": schema } })).into()
 }
 
 /// A parser for the family whose marks the answer has.
@@ -73,10 +71,7 @@ fn delivered(events: Vec<Part>) -> Vec<Part> {
                 assert!(serde_json::from_str::<Value>(&json).is_err(), "{json}")
             }
             (Part::Call(whole), Some((name, json))) => {
-                assert_eq!(
-                    call(&name, serde_json::from_str(&json).unwrap()),
-                    Part::Call(whole.clone())
-                );
+                assert_eq!(call(&name, serde_json::from_str(&json).unwrap()), Part::Call(whole.clone()));
                 parts.push(Part::Call(whole));
             }
             (part @ (Part::Reasoning(_) | Part::Text(_) | Part::Call(_)), None) => append(&mut parts, part),
@@ -99,10 +94,7 @@ fn parse(answer: &str, is_cut: bool) -> Vec<Part> {
 }
 
 fn call(name: &str, arguments: Value) -> Part {
-    Part::Call(Call {
-        name: name.into(),
-        arguments,
-    })
+    Part::Call(Call { name: name.into(), arguments })
 }
 
 fn read() -> Part {

@@ -59,15 +59,9 @@ fn long_input_is_refused_or_cut_before_its_closing_token() {
     assert_eq!(whole.ids, [CLS, A, B, A, B, A, SEP]);
     assert_eq!(whole.first_segment, 7);
     assert!(!whole.is_cut);
-    let cut = InputTokens {
-        is_cut: true,
-        ..whole
-    };
+    let cut = InputTokens { is_cut: true, ..whole };
     assert_eq!(text.encode_input("a b a b a b", true), Ok(cut));
-    assert_eq!(
-        text.encode_input("a b a b a b", false),
-        Err(InputError::TooLong { tokens: 8, max: 7 })
-    );
+    assert_eq!(text.encode_input("a b a b a b", false), Err(InputError::TooLong { tokens: 8, max: 7 }));
     assert_eq!(text.encode_input("a", false).unwrap().ids, [CLS, A, SEP]);
 }
 
@@ -87,12 +81,7 @@ fn pair_has_two_segments_and_loses_the_end_of_its_longer_text() {
 
 #[test]
 fn prefix_case_and_token_types_follow_the_spec() {
-    let spec = EncoderSpec {
-        has_segments: false,
-        lowercase: true,
-        prefix: "b ".into(),
-        ..spec()
-    };
+    let spec = EncoderSpec { has_segments: false, lowercase: true, prefix: "b ".into(), ..spec() };
     let text = model(&bert(), spec.as_template());
     let pair = text.encode_pair("A", "A", false).unwrap();
     assert_eq!(pair.ids, [CLS, B, A, SEP, A, SEP]);
@@ -111,17 +100,8 @@ fn input_without_tokens_and_chat_model_are_refused() {
 #[test]
 fn request_lowers_the_context_or_cuts_a_document() {
     let text = model(&bert(), spec().as_template());
-    assert_eq!(
-        text.encode_input_within("a b a", 4, true).unwrap().ids,
-        [CLS, A, B, SEP]
-    );
-    assert_eq!(
-        text.encode_input_within("a b a b a b", 99, true)
-            .unwrap()
-            .ids
-            .len(),
-        7
-    );
+    assert_eq!(text.encode_input_within("a b a", 4, true).unwrap().ids, [CLS, A, B, SEP]);
+    assert_eq!(text.encode_input_within("a b a b a b", 99, true).unwrap().ids.len(), 7);
     assert_eq!(text.first_tokens("ä  b a", 2), Ok("ä  b"));
     assert_eq!(text.first_tokens("a b ", 2), Ok("a b "));
 }

@@ -21,14 +21,8 @@ pub(crate) fn encode(
     max: u32,
     truncate: bool,
 ) -> Result<InputTokens, InputError> {
-    let tokenise = |part: &str| {
-        text.encode(part)
-            .map_err(|error| InputError::Tokenizer(error.to_string()))
-    };
-    let start = tokenise(&format!(
-        "{BEFORE_INSTRUCTION}{}{BEFORE_QUERY}",
-        text.as_plain_text(instruction)
-    ))?;
+    let tokenise = |part: &str| text.encode(part).map_err(|error| InputError::Tokenizer(error.to_string()));
+    let start = tokenise(&format!("{BEFORE_INSTRUCTION}{}{BEFORE_QUERY}", text.as_plain_text(instruction)))?;
     let mut query = tokenise(&format!(" {}\n", text.as_plain_text(query)))?;
     let middle = tokenise(BEFORE_DOCUMENT)?;
     let mut document = tokenise(&format!(" {}", text.as_plain_text(document)))?;
@@ -53,11 +47,7 @@ pub(crate) fn encode(
     let mut ids = [start, query, middle, document].concat();
     let first_segment = ids.len() as u32;
     ids.extend(suffix);
-    Ok(InputTokens {
-        ids,
-        first_segment,
-        is_cut,
-    })
+    Ok(InputTokens { ids, first_segment, is_cut })
 }
 
 #[cfg(test)]

@@ -79,9 +79,8 @@ impl Marks {
 
 /// Ids of all marks in a vocabulary.
 pub(super) fn ends(tokenizer: &Tokenizer) -> Vec<u32> {
-    let of_gap = FAMILIES
-        .into_iter()
-        .flat_map(|(prefix, suffix, middle)| [prefix, suffix].into_iter().chain(middle));
+    let of_gap =
+        FAMILIES.into_iter().flat_map(|(prefix, suffix, middle)| [prefix, suffix].into_iter().chain(middle));
     let all = of_gap.chain(REPOSITORY_MARKS).chain(FILE_MARKS).chain(END_MARKS);
     all.filter_map(|mark| tokenizer.token_to_id(mark)).collect()
 }

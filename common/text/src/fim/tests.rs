@@ -3,14 +3,8 @@ use serde_json::{Map, Value, json};
 
 use super::*;
 
-const QWEN: [&str; 6] = [
-    "<|fim_prefix|>",
-    "<|fim_suffix|>",
-    "<|fim_middle|>",
-    "<|repo_name|>",
-    "<|file_sep|>",
-    "<|fim_pad|>",
-];
+const QWEN: [&str; 6] =
+    ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|repo_name|>", "<|file_sep|>", "<|fim_pad|>"];
 const BOS: u32 = 128;
 
 /// A token for each ASCII character, a special `<s>`, and these added tokens, which are not special.
@@ -48,15 +42,10 @@ fn encode(model: &ModelText, fill: &Fill, context: u32) -> EncodedFill {
 }
 
 fn in_editor(prefix: &str, line: &str, suffix: &str, files: &[(&str, &str)]) -> Fill {
-    let file = |(name, text): &(&str, &str)| ContextFile {
-        name: (*name).to_owned(),
-        text: (*text).to_owned(),
-    };
+    let file =
+        |(name, text): &(&str, &str)| ContextFile { name: (*name).to_owned(), text: (*text).to_owned() };
     Fill {
-        context: Some(EditorContext {
-            line: line.to_owned(),
-            files: files.iter().map(file).collect(),
-        }),
+        context: Some(EditorContext { line: line.to_owned(), files: files.iter().map(file).collect() }),
         ..Fill::new(prefix.to_owned(), suffix.to_owned())
     }
 }
@@ -73,16 +62,8 @@ fn each_family_gets_its_marks_in_its_order() {
             "<|code_prefix|>p<|code_suffix|>s<|code_middle|>",
         ),
         ("starcoder", &starcoder, "<fim_prefix>p<fim_suffix>s<fim_middle>"),
-        (
-            "org/Mellum-4b",
-            &starcoder,
-            "<fim_suffix>s<fim_prefix>p<fim_middle>",
-        ),
-        (
-            "codestral",
-            &["[PREFIX]", "[SUFFIX]", "[MIDDLE]"],
-            "[SUFFIX]s[PREFIX]p",
-        ),
+        ("org/Mellum-4b", &starcoder, "<fim_suffix>s<fim_prefix>p<fim_middle>"),
+        ("codestral", &["[PREFIX]", "[SUFFIX]", "[MIDDLE]"], "[SUFFIX]s[PREFIX]p"),
         (
             "deepseek",
             &["<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"],
@@ -95,9 +76,7 @@ fn each_family_gets_its_marks_in_its_order() {
         assert_eq!(model.fill_end_tokens().len(), marks.len(), "{name}");
         assert!(has_fill_marks(expected), "{name}");
     }
-    assert!(!has_fill_marks(
-        "What are <|fim_prefix|>, <|fim_suffix|> and <|fim_middle|> for?"
-    ));
+    assert!(!has_fill_marks("What are <|fim_prefix|>, <|fim_suffix|> and <|fim_middle|> for?"));
 }
 
 #[test]
@@ -164,16 +143,10 @@ fn oldest_files_are_dropped_whole() {
     let model = model(&QWEN);
     let text = "x".repeat(500);
     let fill = in_editor("p", "", "s", &[("old", &text), ("mid", &text), ("new", &text)]);
-    for (context, expected) in [
-        (8192, &["old", "mid", "new"][..]),
-        (4096, &["mid", "new"]),
-        (2048, &[]),
-    ] {
+    for (context, expected) in [(8192, &["old", "mid", "new"][..]), (4096, &["mid", "new"]), (2048, &[])] {
         let encoded = encode(&model, &fill, context);
         let prompt = model.text_of(&encoded.ids);
-        let names = prompt
-            .split("<|file_sep|>")
-            .filter_map(|file| file.strip_suffix(text.as_str()));
+        let names = prompt.split("<|file_sep|>").filter_map(|file| file.strip_suffix(text.as_str()));
         assert_eq!(Vec::from_iter(names.map(str::trim_end)), expected);
         assert_eq!(encoded.is_truncated, expected.len() < 3);
     }

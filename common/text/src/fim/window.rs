@@ -58,11 +58,7 @@ mod tests {
 
     #[test]
     fn every_context_keeps_room_for_the_answer() {
-        let expected = Window {
-            prefix: 1536,
-            suffix: 510,
-            files: 29_696,
-        };
+        let expected = Window { prefix: 1536, suffix: 510, files: 29_696 };
         assert_eq!(Window::of(32_768), expected);
         for context in [0, 1, 64, 512, 2048, 4096] {
             let window = Window::of(context);

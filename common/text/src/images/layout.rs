@@ -21,10 +21,7 @@ impl Layout {
             VisionFamily::Gemma3 { .. } => (whole("<start_of_image>"), "<end_of_image>"),
             VisionFamily::Pixtral { .. } => {
                 let breaks = (0..rows).map(|row| if row == 0 { "" } else { "[IMG_BREAK]" });
-                (
-                    breaks.map(|text| (text.to_owned(), columns)).collect(),
-                    "[IMG_END]",
-                )
+                (breaks.map(|text| (text.to_owned(), columns)).collect(), "[IMG_END]")
             }
             VisionFamily::SmolVlm { tile_tokens, .. } => {
                 let tiles = tile_marks(rows, columns).into_iter();

@@ -19,13 +19,8 @@ fn template(source: &str, special: &[&str]) -> Result<Template, TemplateError> {
 
 /// The prompt for a conversation.
 fn render(source: &str, messages: &[Message], tools: &[serde_json::Value]) -> Result<String, TemplateError> {
-    let conversation = Conversation {
-        messages,
-        tools,
-        required: None,
-        variables: &Map::new(),
-        grammar: None,
-    };
+    let conversation =
+        Conversation { messages, tools, required: None, variables: &Map::new(), grammar: None };
     Ok(template(source, &[])?.render(&conversation)?.text)
 }
 
@@ -46,26 +41,13 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     let call = ToolCall {
         id: "1".into(),
         kind: "function",
-        function: Call {
-            name: "read".into(),
-            arguments: serde_json::json!({ "path": "a" }),
-        },
+        function: Call { name: "read".into(), arguments: serde_json::json!({ "path": "a" }) },
     };
-    let asked = Message {
-        tool_calls: vec![call],
-        ..Message::new("assistant", "")
-    };
-    let messages = [
-        Message::new("user", "hi"),
-        asked,
-        Message::new("tool", "text of a"),
-        Message::new("user", "and?"),
-    ];
+    let asked = Message { tool_calls: vec![call], ..Message::new("assistant", "") };
+    let messages =
+        [Message::new("user", "hi"), asked, Message::new("tool", "text of a"), Message::new("user", "and?")];
     let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}{% for c in m.tool_calls %} {{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
-    assert_eq!(
-        render(knows, &messages, &tools)?,
-        "read|user|assistant {\"path\": \"a\"}|tool|user"
-    );
+    assert_eq!(render(knows, &messages, &tools)?, "read|user|assistant {\"path\": \"a\"}|tool|user");
     let plain = "{% for m in messages %}|{{ m.role }}: {{ m.content }}{% endfor %}";
     let rendered = render(plain, &messages, &tools)?;
     let mut turns = rendered.split('|').skip(1);
@@ -76,11 +58,7 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     );
     assert_eq!(turns.next(), Some("user: hi"));
     assert!(turns.next().is_some_and(|turn| turn.contains("<tool_call>\n{")));
-    assert!(
-        turns
-            .next()
-            .is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?"))
-    );
+    assert!(turns.next().is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?")));
     let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}{{ m.tool_calls | length }}{% endfor %}{{ tools | length }}";
     let twice = Message {
         tool_calls: [&messages[1].tool_calls[..], &messages[1].tool_calls[..]].concat(),
@@ -98,22 +76,8 @@ fn reasoning_precedes_structured_output_and_constrained_calls() -> Result<(), Bo
     let typed = pomona_grammar::regex("[0-9]");
     let tool = serde_json::json!({ "type": "function", "function": { "name": "read", "strict": true } });
     for (source, special, grammar, tools, is_reasoning, has_grammar) in [
-        (
-            &*format!("{thinks}{{# </think> #}}"),
-            None,
-            Some(&*typed),
-            0,
-            true,
-            true,
-        ),
-        (
-            &*format!("{thinks}{{# </think> #}}"),
-            Some("</think>"),
-            Some(&*typed),
-            0,
-            false,
-            true,
-        ),
+        (&*format!("{thinks}{{# </think> #}}"), None, Some(&*typed), 0, true, true),
+        (&*format!("{thinks}{{# </think> #}}"), Some("</think>"), Some(&*typed), 0, false, true),
         (asks, None, Some(&*typed), 1, false, true),
         (asks, None, None, 1, false, true),
         (asks, Some("<tool_call>"), None, 1, false, false),
@@ -155,13 +119,7 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
         (hello(), 1, Some(&*typed), None, "assistant"),
         (continued, 1, None, None, "<|channel|>final<|message|>It is"),
         (hello(), 1, None, Some(&any), "commentary to=functions."),
-        (
-            hello(),
-            1,
-            None,
-            Some(&named),
-            "to=functions.read <|constrain|>json<|message|>",
-        ),
+        (hello(), 1, None, Some(&named), "to=functions.read <|constrain|>json<|message|>"),
     ] {
         let tools = vec![tool.clone(); tools];
         let rendered = template(source, &[])?.render(&Conversation {
@@ -173,10 +131,7 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
         })?;
         assert!(rendered.text.ends_with(end), "{}", rendered.text);
         assert_eq!(rendered.start.is_call, required.is_some());
-        assert_eq!(
-            rendered.grammar.is_some(),
-            grammar.is_some() || required.is_some()
-        );
+        assert_eq!(rendered.grammar.is_some(), grammar.is_some() || required.is_some());
         if let Some(grammar) = rendered.grammar {
             pomona_grammar::check(&grammar).map_err(|error| format!("{grammar}: {error}"))?;
         }
@@ -194,12 +149,7 @@ fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), Templa
         (None, true, None, ""),
         (None, false, None, "<think></think>"),
         (None, true, Some(&any), "<think></think><tool_call>"),
-        (
-            Some("<arg_key>"),
-            true,
-            Some(&any),
-            "<think></think><tool_call>\n{\"name\": \"",
-        ),
+        (Some("<arg_key>"), true, Some(&any), "<think></think><tool_call>\n{\"name\": \""),
     ] {
         let rendered = template(source, special.as_slice())?.render(&Conversation {
             messages: &hello(),
@@ -230,8 +180,5 @@ fn a_template_that_raises_refuses_the_conversation() {
 #[test]
 fn an_endless_template_runs_out_of_fuel() {
     let source = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}x{% endfor %}{% endfor %}{% endfor %}";
-    assert!(matches!(
-        render(source, &hello(), &[]),
-        Err(TemplateError::OutOfFuel(_))
-    ));
+    assert!(matches!(render(source, &hello(), &[]), Err(TemplateError::OutOfFuel(_))));
 }

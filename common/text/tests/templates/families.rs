@@ -24,14 +24,8 @@ const FAMILIES: [(&str, &str); 10] = [
     ("poolside-Laguna-XS-2.1", "</assistant>"),
 ];
 /// Special tokens within answers.
-const MARKS: [&str; 6] = [
-    "<|start|>",
-    "<|message|>",
-    "<|eom|>",
-    "<|tool_call_start|>",
-    "<|tool_call_end|>",
-    "<|tool_call|>",
-];
+const MARKS: [&str; 6] =
+    ["<|start|>", "<|message|>", "<|eom|>", "<|tool_call_start|>", "<|tool_call_end|>", "<|tool_call|>"];
 /// Tags that a vocabulary may have as special tokens too.
 const TAGS: [&str; 8] = [
     "<think>",
@@ -89,10 +83,7 @@ impl Model {
     fn new(name: &str, special: &[&str]) -> Self {
         let mut letters: Vec<char> = ByteLevel::alphabet().into_iter().collect();
         letters.sort_unstable();
-        let vocab = letters
-            .iter()
-            .zip(0u32..)
-            .map(|(letter, id)| (letter.to_string(), id.into()));
+        let vocab = letters.iter().zip(0u32..).map(|(letter, id)| (letter.to_string(), id.into()));
         let vocab: Map<String, Value> = vocab.collect();
         let added = special.iter().zip(256u32..).map(|(content, id)| {
             json!({ "id": id, "content": content, "special": true,
@@ -111,11 +102,7 @@ impl Model {
             add_bos: false,
             vocab: 256 + special.len() as u32,
         });
-        Self {
-            text: text.unwrap(),
-            tokenizer_json,
-            tools: list(&golden()["tools"]).to_vec(),
-        }
+        Self { text: text.unwrap(), tokenizer_json, tools: list(&golden()["tools"]).to_vec() }
     }
 
     fn render(&self, messages: &[Message], variables: &Value, required: Option<&RequiredTool>) -> Rendered {
@@ -162,19 +149,12 @@ impl Model {
         let vocabulary = Vocabulary::new(&self.tokenizer_json).unwrap();
         let mut constraint = Constraint::new(&vocabulary, prompt.grammar.as_ref().unwrap(), &[]).unwrap();
         let tokens = |letter: &char| self.text.encode(&letter.to_string()).unwrap();
-        answer
-            .chars()
-            .take_while(|letter| constraint.accept(&tokens(letter)).is_ok())
-            .collect()
+        answer.chars().take_while(|letter| constraint.accept(&tokens(letter)).is_ok()).collect()
     }
 }
 
 fn calls_of(message: &Message) -> Vec<Call> {
-    message
-        .tool_calls
-        .iter()
-        .map(|call| call.function.clone())
-        .collect()
+    message.tool_calls.iter().map(|call| call.function.clone()).collect()
 }
 
 fn fnv1a(text: &str) -> String {
@@ -191,9 +171,7 @@ fn prompts_equal_those_of_transformers() {
         for (case, hash) in list(&golden["cases"]).iter().zip(list(hashes)) {
             let count = |key: &str| case[key].as_u64().unwrap() as usize;
             model.tools = list(&golden["tools"])[..count("tools")].to_vec();
-            let text = model
-                .render(&messages[..count("messages")], &case["variables"], None)
-                .text;
+            let text = model.render(&messages[..count("messages")], &case["variables"], None).text;
             assert_eq!(*hash, fnv1a(&text), "{name}, {case}:\n{text}");
         }
     }
@@ -204,10 +182,7 @@ fn prompts_equal_those_of_transformers() {
 fn calls_and_reasoning_that_a_template_writes_are_read_back() {
     let messages = messages();
     // These templates show no calls, so the adapter writes them.
-    let adapted = [
-        ("LFM2-8B-A1B", "<|im_end|>"),
-        ("ibm-granite-granite-3.3-2B-Instruct", "<|end_of_text|>"),
-    ];
+    let adapted = [("LFM2-8B-A1B", "<|im_end|>"), ("ibm-granite-granite-3.3-2B-Instruct", "<|end_of_text|>")];
     for (name, end) in FAMILIES.into_iter().chain(adapted) {
         let reasons = !name.contains("granite") && name != "LFM2-8B-A1B";
         let reasoning = if reasons { "Two files may tell." } else { "" };
@@ -244,11 +219,7 @@ fn forced_calls_have_the_format_of_the_template() {
             assert!(answer.contains(opening), "{name}: {opening} in {answer}");
             let (_, rest) = answer.rsplit_once(opening).unwrap();
             let allowed = model.allowed(&prompt, rest);
-            assert_eq!(
-                model.parse(&prompt, &allowed).2,
-                calls_of(&messages[2]),
-                "{name}: {allowed}"
-            );
+            assert_eq!(model.parse(&prompt, &allowed).2, calls_of(&messages[2]), "{name}: {allowed}");
             let wrong = model.allowed(&prompt, &rest.replace("735", "many"));
             assert!(!wrong.contains("many"), "{name}: {wrong}");
         }
@@ -262,9 +233,7 @@ fn a_forced_call_keeps_the_cached_prefix() {
     for (name, _) in FAMILIES {
         let model = Model::new(name, &MARKS);
         let free = model.render(&messages, &thinking(true), None).text;
-        let forced = model
-            .render(&messages, &thinking(true), Some(&RequiredTool::Any))
-            .text;
+        let forced = model.render(&messages, &thinking(true), Some(&RequiredTool::Any)).text;
         let (history, _) = free.rsplit_once("Sure?").unwrap();
         let rest = forced.strip_prefix(history);
         let is_closed = |rest: &str| rest.contains("</think>") || !rest.contains("<think>");
@@ -293,27 +262,13 @@ fn muse_glimmer_gets_its_effort_and_its_tools_once() {
     let mut model = Model::new("muse-glimmer", &MARKS);
     let mut messages = messages();
     messages.push(Message::new("system", "A reminder."));
-    for (effort, strength) in [
-        ("none", "low"),
-        ("medium", "medium"),
-        ("max", "xhigh"),
-        ("other", "high"),
-    ] {
-        let text = model
-            .render(&messages, &json!({ "reasoning_effort": effort }), None)
-            .text;
-        assert!(
-            text.contains(&format!("Reasoning strength: {strength}.")),
-            "{effort}: {text}"
-        );
+    for (effort, strength) in [("none", "low"), ("medium", "medium"), ("max", "xhigh"), ("other", "high")] {
+        let text = model.render(&messages, &json!({ "reasoning_effort": effort }), None).text;
+        assert!(text.contains(&format!("Reasoning strength: {strength}.")), "{effort}: {text}");
         assert_eq!(text.matches("// Function schemas").count(), 1, "{text}");
     }
     model.tools.clear();
     let prompt = model.render(&messages[..2], &thinking(false), None);
-    assert!(
-        prompt.text.ends_with("<|start|>assistant to=user<|message|>"),
-        "{}",
-        prompt.text
-    );
+    assert!(prompt.text.ends_with("<|start|>assistant to=user<|message|>"), "{}", prompt.text);
     assert_eq!(model.parse(&prompt, "Both.").1, "Both.");
 }

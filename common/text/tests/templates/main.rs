@@ -30,10 +30,7 @@ fn agent_messages() -> [Message; 5] {
     let call = |id: &str, path: &str| ToolCall {
         id: id.into(),
         kind: "function",
-        function: Call {
-            name: "read_file".into(),
-            arguments: json!({ "path": path }),
-        },
+        function: Call { name: "read_file".into(), arguments: json!({ "path": path }) },
     };
     let result = |id: &str, text: &str| Message {
         tool_call_id: Some(id.into()),
@@ -75,9 +72,7 @@ fn agent_requests_render_in_every_template() {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let Some(name) = name
-            .strip_suffix(".jinja")
-            .filter(|name| !UNSUPPORTED_TEMPLATES.contains(name))
+        let Some(name) = name.strip_suffix(".jinja").filter(|name| !UNSUPPORTED_TEMPLATES.contains(name))
         else {
             continue;
         };
@@ -112,10 +107,8 @@ fn agent_requests_render_in_every_template() {
                     "Conference",
                     "Boskoop",
                 ];
-                let lost: Vec<&str> = parts
-                    .into_iter()
-                    .filter(|part| !rendered.text.contains(part))
-                    .collect();
+                let lost: Vec<&str> =
+                    parts.into_iter().filter(|part| !rendered.text.contains(part)).collect();
                 if !lost.is_empty() {
                     failed.push(format!("{name} without {lost:?}"));
                 }
@@ -131,9 +124,8 @@ fn agent_requests_render_in_every_template() {
 fn with_template(chat_template: String) -> ModelText {
     let characters: BTreeSet<char> = ('\0'..='~').chain(chat_template.chars()).collect();
     let numbered = characters.iter().zip(0u32..);
-    let vocab: Map<String, Value> = numbered
-        .map(|(character, id)| (character.to_string(), id.into()))
-        .collect();
+    let vocab: Map<String, Value> =
+        numbered.map(|(character, id)| (character.to_string(), id.into())).collect();
     let tokenizer = json!({ "version": "1.0", "decoder": { "type": "Fuse" },
         "model": { "type": "BPE", "vocab": vocab, "merges": [] } });
     ModelText::new(TextBundle {
@@ -171,27 +163,15 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
     let next_question = [&tool_loop[..], &answered].concat();
     let next_call = [&tool_loop[..], &tool_loop[2..]].concat();
     for (name, answer_start, generation_prompt) in [
-        (
-            "Qwen3.5-4B",
-            "<|im_start|>assistant",
-            "<|im_start|>assistant\n<think>\n",
-        ),
+        ("Qwen3.5-4B", "<|im_start|>assistant", "<|im_start|>assistant\n<think>\n"),
         ("Qwen3-Coder", "<|im_start|>assistant", "<|im_start|>assistant\n"),
         ("openai-gpt-oss-120b", "<|start|>assistant", "<|start|>assistant"),
         ("muse-glimmer", "<|start|>assistant", "<|start|>assistant"),
         ("GLM-4.7-Flash", "<|assistant|>", "<|assistant|><think>"),
         ("poolside-Laguna-XS-2.1", "<assistant>", "<assistant>\n</think>"),
-        (
-            "LFM2.5-8B-A1B",
-            "<|im_start|>assistant",
-            "<|im_start|>assistant\n",
-        ),
+        ("LFM2.5-8B-A1B", "<|im_start|>assistant", "<|im_start|>assistant\n"),
         // It folds the system prompt into the first user turn.
-        (
-            "google-gemma-2-2b-it",
-            "<start_of_turn>model",
-            "<start_of_turn>model\n",
-        ),
+        ("google-gemma-2-2b-it", "<start_of_turn>model", "<start_of_turn>model\n"),
         // Its turn goes on after a result, so only the last token is left.
         ("google-gemma-4-31B-it", "<|turn>model", ">"),
     ] {
@@ -199,20 +179,13 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
         let EncodedChat { ids, boundaries, .. } = encode(&model, &tool_loop);
         assert_eq!(boundaries.len(), 3, "{name}: {boundaries:?}");
         let after = |nth: usize| model.text_of(&ids[boundaries[nth] as usize..]);
-        assert!(
-            after(0).trim_start().starts_with("Which pears"),
-            "{name}: {}",
-            after(0)
-        );
+        assert!(after(0).trim_start().starts_with("Which pears"), "{name}: {}", after(0));
         assert!(after(1).starts_with(answer_start), "{name}: {}", after(1));
         assert_eq!(after(2), generation_prompt, "{name}");
         let later: [&[Message]; 3] = [&other_conversation, &next_question, &next_call];
         for (boundary, later) in boundaries.iter().zip(later) {
             let prefix = &ids[..*boundary as usize];
-            assert!(
-                encode(&model, later).ids.starts_with(prefix),
-                "{name}: {boundary}"
-            );
+            assert!(encode(&model, later).ids.starts_with(prefix), "{name}: {boundary}");
         }
         let first_turn = encode(&model, &tool_loop[..2]);
         assert_eq!(first_turn.boundaries, boundaries[..2], "{name}");
@@ -222,10 +195,7 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
 /// Turns of a session with interruptions, reminders, and answers that were cut.
 fn untidy_session() -> Vec<Message> {
     let [system, question, calls, first, second] = agent_messages();
-    let only_reasoning = Message {
-        reasoning_content: "Hm.".into(),
-        ..Message::new("assistant", "")
-    };
+    let only_reasoning = Message { reasoning_content: "Hm.".into(), ..Message::new("assistant", "") };
     let tool_loop = [calls, first, second];
     [
         &[system, question][..],
@@ -233,14 +203,8 @@ fn untidy_session() -> Vec<Message> {
         &[Message::new("user", "Stop, take plums."), only_reasoning],
         &[Message::new("user", "Go on."), Message::new("user", "Quickly.")],
         &tool_loop,
-        &[
-            Message::new("system", "A reminder."),
-            Message::new("assistant", "Done."),
-        ],
-        &[
-            Message::new("assistant", "Really."),
-            Message::new("user", "Thanks."),
-        ],
+        &[Message::new("system", "A reminder."), Message::new("assistant", "Done.")],
+        &[Message::new("assistant", "Really."), Message::new("user", "Thanks.")],
     ]
     .concat()
 }
@@ -263,13 +227,7 @@ fn untidy_tools() -> [Value; 2] {
 
 fn prompt(model: &ModelText, messages: &[Message], tools: &[Value]) -> Result<String, TemplateError> {
     let variables = Map::from_iter([("reasoning_effort".to_owned(), "xhigh".into())]);
-    let conversation = Conversation {
-        messages,
-        tools,
-        required: None,
-        variables: &variables,
-        grammar: None,
-    };
+    let conversation = Conversation { messages, tools, required: None, variables: &variables, grammar: None };
     Ok(model.render_chat(&conversation)?.text)
 }
 

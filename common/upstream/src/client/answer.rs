@@ -146,9 +146,8 @@ impl CompletionStream {
             let phase = if self.begun { Phase::Text } else { Phase::FirstText };
             let body = self.body.as_mut().ok_or(UpstreamError::BrokeOff)?;
             // Comments and empty events do not count: they come from servers that hang as well.
-            let frame = timeout_at(self.deadline, body.frame())
-                .await
-                .map_err(|_| UpstreamError::Silent(phase))?;
+            let frame =
+                timeout_at(self.deadline, body.frame()).await.map_err(|_| UpstreamError::Silent(phase))?;
             match frame {
                 Some(Ok(frame)) => {
                     let bytes = frame.into_data().unwrap_or_default();
@@ -176,10 +175,8 @@ fn embeddings(read: &[u8]) -> Result<VecDeque<Piece>, UpstreamError> {
         pieces.push_back(Piece::Text(piece.to_owned()));
         rest = after;
     }
-    let usage = document["usage"]["prompt_tokens"].as_u64().map(|prompt| Usage {
-        prompt,
-        ..Usage::default()
-    });
+    let usage =
+        document["usage"]["prompt_tokens"].as_u64().map(|prompt| Usage { prompt, ..Usage::default() });
     let reason = FinishReason::Stop;
     pieces.push_back(Piece::End { reason, usage });
     Ok(pieces)
@@ -205,20 +202,14 @@ async fn refusal(response: Response<Incoming>) -> UpstreamError {
     let retry_after = retry_after(response.headers(), SystemTime::now());
     let mut body = response.into_body();
     let body = tokio::time::timeout(BODY_TIMEOUT, read_some(&mut body, REFUSAL_BYTES)).await;
-    UpstreamError::Refused {
-        status,
-        code: body.ok().and_then(|body| code(&body)),
-        retry_after,
-    }
+    UpstreamError::Refused { status, code: body.ok().and_then(|body| code(&body)), retry_after }
 }
 
 /// When a server wants to be asked again: in seconds, whole or not, or at a date; OpenAI's also say milliseconds.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name: &str| Some(headers.get(name)?.to_str().ok()?.trim());
     let number = |name: &str| text(name)?.parse::<f64>().ok();
-    let seconds = number("retry-after-ms")
-        .map(|milliseconds| milliseconds / 1e3)
-        .or(number("retry-after"));
+    let seconds = number("retry-after-ms").map(|milliseconds| milliseconds / 1e3).or(number("retry-after"));
     match seconds {
         Some(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         None => {
@@ -243,17 +234,13 @@ async fn read_some(body: &mut Incoming, most: usize) -> Vec<u8> {
 fn code(body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).ok()?;
     let error = &body["error"];
-    let message = [error, &error["message"], &body["message"]]
-        .into_iter()
-        .find_map(Value::as_str);
+    let message = [error, &error["message"], &body["message"]].into_iter().find_map(Value::as_str);
     if message.is_some_and(|message| CONTEXT_PHRASES.iter().any(|phrase| message.contains(phrase))) {
         return Some("context_length_exceeded".to_owned());
     }
     let code = error["code"].as_str().or(error["type"].as_str())?;
     let is_word = code.len() <= CODE_CHARS
-        && code
-            .bytes()
-            .all(|byte| byte.is_ascii_alphabetic() || matches!(byte, b'_' | b'-' | b'.'));
+        && code.bytes().all(|byte| byte.is_ascii_alphabetic() || matches!(byte, b'_' | b'-' | b'.'));
     is_word.then(|| code.to_owned())
 }
 

@@ -43,10 +43,7 @@ pub(crate) fn decode_start(tag: u8, fields: &[u8]) -> Result<EngineCommand, Wire
     let mut request = generation.into_request(extensions)?;
     // A released node does not know the event with which the guard ends an answer.
     request.hints.loop_guard = false;
-    Ok(EngineCommand::Start {
-        sequence,
-        request: Box::new(request),
-    })
+    Ok(EngineCommand::Start { sequence, request: Box::new(request) })
 }
 
 /// The fields with which every start begins: the sequence and its generation.

@@ -36,19 +36,10 @@ mod tests {
 
     #[test]
     fn released_peers_get_byte_context_errors_and_no_progress() {
-        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded {
-            tokens: 9,
-            context: 8,
-        });
+        let exceeded = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 9, context: 8 });
         assert_eq!(event_for(exceeded.clone(), 21, 100), exceeded);
         let translated = event_for(exceeded, 17, 100);
-        assert_eq!(
-            translated,
-            GenerationEvent::Failed(Failure::TooLarge {
-                needed: 1000,
-                budget: 800
-            })
-        );
+        assert_eq!(translated, GenerationEvent::Failed(Failure::TooLarge { needed: 1000, budget: 800 }));
         assert_eq!(translated.since(), None);
         assert_eq!(event_for(GenerationEvent::Progress, 17, 100).since(), Some(18));
     }

@@ -165,10 +165,7 @@ impl Generation {
             resume: self.resume,
             max_tokens: self.max_tokens,
             // Releases express `ignore_eos` only as a lack of stop tokens.
-            hints: Hints {
-                loop_guard: !self.stop_tokens.is_empty(),
-                ..Hints::default()
-            },
+            hints: Hints { loop_guard: !self.stop_tokens.is_empty(), ..Hints::default() },
             stop_tokens: self.stop_tokens,
             sampling: self.sampling,
             cache_salt: self.cache_salt,

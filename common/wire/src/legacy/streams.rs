@@ -171,10 +171,9 @@ fn extensions(request: &Request, release: Release) -> Vec<Extension> {
 fn refined_seek(request: &Request) -> Option<SeekShape> {
     match (&request.task, request.seek) {
         (_, Seek::Any) => None,
-        (Task::WarmUp { max_tokens }, seek) => Some(SeekShape::WarmUp {
-            max_tokens: *max_tokens,
-            node: seek.node(),
-        }),
+        (Task::WarmUp { max_tokens }, seek) => {
+            Some(SeekShape::WarmUp { max_tokens: *max_tokens, node: seek.node() })
+        }
         (_, Seek::Better) => None,
         (_, Seek::At(node)) => Some(SeekShape::At(node)),
     }
@@ -182,10 +181,7 @@ fn refined_seek(request: &Request) -> Option<SeekShape> {
 
 /// Whether 0.1.0, which has no extensions, has a request for it.
 fn has_own_tag(extension: &Extension) -> bool {
-    matches!(
-        extension,
-        Extension::Pools(_) | Extension::Text(_) | Extension::Better
-    )
+    matches!(extension, Extension::Pools(_) | Extension::Text(_) | Extension::Better)
 }
 
 fn encode_without_extensions(

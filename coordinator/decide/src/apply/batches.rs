@@ -56,11 +56,7 @@ pub(super) fn give_to_coordinator(state: &mut ClusterState, node: NodeId) -> Rep
 }
 
 fn done_if(has_changed: bool) -> Reply {
-    if has_changed {
-        Reply::Done
-    } else {
-        Reply::Unchanged
-    }
+    if has_changed { Reply::Done } else { Reply::Unchanged }
 }
 
 /// The owner may have been revoked during a long upload.
@@ -199,11 +195,7 @@ fn new_record(new: &NewJob, number: u64) -> JobRecord {
         Err(errors) => {
             job.status = JobStatus::Failed;
             job.times.ended_s = Some(new.spec.created_s);
-            job.errors = errors
-                .iter()
-                .take(limits::JOB_ERRORS)
-                .map(shortened_error)
-                .collect();
+            job.errors = errors.iter().take(limits::JOB_ERRORS).map(shortened_error).collect();
         }
     }
     job
@@ -219,10 +211,9 @@ fn cancel(book: &mut BatchBook, id: BatchId, now_s: u64) -> Outcome {
         }
         // A finalizing job has no line left to cancel.
         JobStatus::Finalizing | JobStatus::Cancelling | JobStatus::Cancelled => Ok(Reply::Unchanged),
-        JobStatus::Completed | JobStatus::Failed | JobStatus::Expired => Err(format!(
-            "this batch cannot be cancelled: it has ended as {}",
-            job.status.as_str()
-        )),
+        JobStatus::Completed | JobStatus::Failed | JobStatus::Expired => {
+            Err(format!("this batch cannot be cancelled: it has ended as {}", job.status.as_str()))
+        }
     }
 }
 
@@ -236,15 +227,9 @@ fn add_segment(state: &mut ClusterState, new: &NewSegment) -> Outcome {
     let kept = job.segments.len().checked_sub(new.absorbed as usize);
     let kept = kept.filter(|kept| *kept < limits::JOB_SEGMENTS).ok_or_else(|| {
         let segments = job.segments.len();
-        format!(
-            "a new segment cannot absorb {} of {segments} segments",
-            new.absorbed
-        )
+        format!("a new segment cannot absorb {} of {segments} segments", new.absorbed)
     })?;
-    let absorbed: u64 = job.segments[kept..]
-        .iter()
-        .map(|segment| u64::from(segment.lines))
-        .sum();
+    let absorbed: u64 = job.segments[kept..].iter().map(|segment| u64::from(segment.lines)).sum();
     let added = new.totals.lines();
     if added > job.remaining() || u64::from(new.segment.lines) != absorbed + u64::from(added) {
         return Err(format!(

@@ -45,11 +45,7 @@ pub(super) fn set_private(state: &mut ClusterState, model: &ModelName, private: 
         return Reply::Refused(format!("no model `{model}`; see `pomona models`"));
     }
     let marks = &mut state.clouds.private;
-    let changed = if private {
-        marks.insert(model.clone())
-    } else {
-        marks.remove(model)
-    };
+    let changed = if private { marks.insert(model.clone()) } else { marks.remove(model) };
     if changed { Reply::Done } else { Reply::Unchanged }
 }
 
@@ -62,11 +58,7 @@ pub(super) fn set_budget(state: &mut ClusterState, key: KeyId, monthly: Option<M
         Some(monthly) => budgets.insert(key, monthly),
         None => budgets.remove(&key),
     };
-    if before == monthly {
-        Reply::Unchanged
-    } else {
-        Reply::Done
-    }
+    if before == monthly { Reply::Unchanged } else { Reply::Done }
 }
 
 pub(super) fn reserve(state: &mut ClusterState, spill: &Spill) -> Reply {
@@ -89,10 +81,7 @@ pub(super) fn reserve(state: &mut ClusterState, spill: &Spill) -> Reply {
     if let Some(of_key) = of_key {
         of_key.take(month, reserved);
     }
-    let open = Open {
-        reserved: reserved.clone(),
-        month,
-    };
+    let open = Open { reserved: reserved.clone(), month };
     book.open.insert(spill.id, open);
     book.spills.write(&spill.record);
     Reply::Done

@@ -25,9 +25,7 @@ pub(super) fn announce(
     address: SocketAddr,
 ) -> Reply {
     if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() {
-        return Reply::Refused(format!(
-            "{address} is not an address that other machines can connect to"
-        ));
+        return Reply::Refused(format!("{address} is not an address that other machines can connect to"));
     }
     let Some(record) = state.coordinators.get_mut(&number) else {
         return Reply::Refused(format!("coordinator {number} does not belong to this cluster"));
@@ -37,12 +35,7 @@ pub(super) fn announce(
         "" => printable(name),
         known => known.to_owned(),
     };
-    let named = CoordinatorRecord {
-        name,
-        address: Some(address),
-        laptop,
-        joined_as: record.joined_as,
-    };
+    let named = CoordinatorRecord { name, address: Some(address), laptop, joined_as: record.joined_as };
     if *record == named {
         return Reply::Unchanged;
     }
@@ -88,9 +81,7 @@ pub(super) fn remove(state: &mut ClusterState, number: u64) -> Reply {
         return if was {
             Reply::Unchanged
         } else {
-            Reply::Refused(format!(
-                "there is no coordinator {number}; see `pomona coordinator list`"
-            ))
+            Reply::Refused(format!("there is no coordinator {number}; see `pomona coordinator list`"))
         };
     }
     if state.coordinators.len() == 1 {

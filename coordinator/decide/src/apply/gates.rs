@@ -102,10 +102,7 @@ pub(super) fn count_kills(
         if new > 0 {
             grew = true;
             let at_s = kills.at_s.entry(model.clone()).or_default();
-            at_s.extend(std::iter::repeat_n(
-                now_s,
-                new.min(MAX_KILLS_PER_MODEL as u64) as usize,
-            ));
+            at_s.extend(std::iter::repeat_n(now_s, new.min(MAX_KILLS_PER_MODEL as u64) as usize));
             let surplus = at_s.len().saturating_sub(MAX_KILLS_PER_MODEL);
             at_s.drain(..surplus);
         }
@@ -117,14 +114,9 @@ pub(super) fn count_kills(
         kills.counted = (instance, BTreeMap::new());
     }
     // What leaves the catalogue for a while is not counted again when it is back.
-    kills
-        .counted
-        .1
-        .extend(known.map(|(model, total)| (model.clone(), *total)));
+    kills.counted.1.extend(known.map(|(model, total)| (model.clone(), *total)));
     // What is over is forgotten, so that the models that remain are few.
-    kills
-        .at_s
-        .retain(|_, at_s| at_s.iter().any(|at_s| now_s.saturating_sub(*at_s) < WEEK_S));
+    kills.at_s.retain(|_, at_s| at_s.iter().any(|at_s| now_s.saturating_sub(*at_s) < WEEK_S));
     Reply::Done
 }
 
@@ -154,7 +146,5 @@ pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
     state.gates.kills.remove(&node);
     state.gates.relocated.remove(&node);
     let tickets = state.gates.tickets.iter_mut();
-    tickets
-        .filter(|ticket| ticket.node == node)
-        .for_each(|ticket| ticket.closed = true);
+    tickets.filter(|ticket| ticket.node == node).for_each(|ticket| ticket.closed = true);
 }

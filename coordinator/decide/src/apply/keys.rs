@@ -171,10 +171,7 @@ mod tests {
         assert_eq!(record.before, Some((KeyHash([2; 32]), 20)));
         // The same command once more, after its answer was lost.
         assert_eq!(rotate(&mut state, KEY, KeyHash([3; 32]), 20, 5), Reply::Unchanged);
-        assert_eq!(
-            rotate(&mut state, KEY, KeyHash([4; 32]), u64::MAX, 5),
-            Reply::Done
-        );
+        assert_eq!(rotate(&mut state, KEY, KeyHash([4; 32]), u64::MAX, 5), Reply::Done);
         let longest_s = 5 + limits::KEY_GRACE_MAX.as_secs();
         let before = state.keys.keys[&KEY].before.map(|(_, until_s)| until_s);
         assert_eq!(before, Some(longest_s));
@@ -194,30 +191,13 @@ mod tests {
     #[test]
     fn charges_need_a_known_key_and_are_idempotent() {
         let mut state = cluster();
-        let amount = Amount {
-            requests: 1,
-            tokens: 10,
-        };
-        let of = |key, model: Option<&str>| Account {
-            key,
-            model: model.and_then(|model| model.parse().ok()),
-        };
-        let accounts = [
-            of(KEY, None),
-            of(KEY, Some("org/none")),
-            of(KeyId::from_bits(9), None),
-        ];
+        let amount = Amount { requests: 1, tokens: 10 };
+        let of =
+            |key, model: Option<&str>| Account { key, model: model.and_then(|model| model.parse().ok()) };
+        let accounts = [of(KEY, None), of(KEY, Some("org/none")), of(KeyId::from_bits(9), None)];
         let at_s = 60;
-        let spent = accounts.map(|account| Spent {
-            account,
-            at_s,
-            amount,
-        });
-        let batch = Batch {
-            instance: 3,
-            number: 1,
-            spent: spent.into(),
-        };
+        let spent = accounts.map(|account| Spent { account, at_s, amount });
+        let batch = Batch { instance: 3, number: 1, spent: spent.into() };
         let charges = [(IngressId::Node(NODE), batch)];
         assert_eq!(charge(&mut state, &charges, 60), Reply::Done);
         assert_eq!(charge(&mut state, &charges, 61), Reply::Unchanged);
@@ -227,11 +207,7 @@ mod tests {
         assert_eq!(charge(&mut state, &stranger, 61), Reply::Unchanged);
         // After the next process has told something, nothing more of this one counts.
         let of_instance = |instance, number| {
-            let batch = Batch {
-                instance,
-                number,
-                spent: Vec::new(),
-            };
+            let batch = Batch { instance, number, spent: Vec::new() };
             [(IngressId::Node(NODE), batch)]
         };
         assert_eq!(charge(&mut state, &of_instance(4, 1), 61), Reply::Done);

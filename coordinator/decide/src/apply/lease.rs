@@ -64,10 +64,7 @@ pub(super) fn set(state: &mut ClusterState, node: NodeId, lease: Option<Lease>, 
         return if had { Reply::Done } else { Reply::Unchanged };
     };
     if record.role != MachineRole::Rented {
-        return Reply::Refused(format!(
-            "{} is not rented: only rented machines have leases",
-            record.name
-        ));
+        return Reply::Refused(format!("{} is not rented: only rented machines have leases", record.name));
     }
     if let Some(why) = why_invalid(lease, now_s) {
         return Reply::Refused(why);
@@ -120,11 +117,7 @@ mod tests {
 
     fn rented() -> ClusterState {
         let mut state = ClusterState::default();
-        let record = NodeRecord {
-            role: MachineRole::Rented,
-            approved: true,
-            ..NodeRecord::default()
-        };
+        let record = NodeRecord { role: MachineRole::Rented, approved: true, ..NodeRecord::default() };
         state.nodes.insert(NODE, record);
         state
     }
@@ -143,22 +136,11 @@ mod tests {
     fn lease_steps_run_once_and_end_in_revocation() {
         let mut state = rented();
         let lease = Some(Lease::until(10_000, 600));
-        let set = Command::SetLease {
-            node: NODE,
-            lease,
-            now_s: 5_000,
-        };
+        let set = Command::SetLease { node: NODE, lease, now_s: 5_000 };
         assert_eq!(apply(&mut state, &set), Reply::Done);
         assert!(due(&state, 9_500).is_empty());
-        assert_eq!(
-            state.availability(NODE, 9_500),
-            Availability::Draining { until_s: 9_880 }
-        );
-        let evict = Command::Evict {
-            node: NODE,
-            seen: lease,
-            now_s: 9_900,
-        };
+        assert_eq!(state.availability(NODE, 9_500), Availability::Draining { until_s: 9_880 });
+        let evict = Command::Evict { node: NODE, seen: lease, now_s: 9_900 };
         assert_eq!(due(&state, 9_900), std::slice::from_ref(&evict));
         // Prolonged before that was committed.
         let mut prolonged = state.clone();
@@ -166,10 +148,7 @@ mod tests {
         assert_eq!(apply(&mut prolonged, &evict), Reply::Unchanged);
         assert_eq!(apply(&mut state, &evict), Reply::Done);
         assert!(due(&state, 9_950).is_empty());
-        assert!(
-            matches!(apply(&mut state, &set), Reply::Refused(_)),
-            "not taken back"
-        );
+        assert!(matches!(apply(&mut state, &set), Reply::Refused(_)), "not taken back");
         let over = due(&state, 10_000);
         assert_eq!(over.len(), 1);
         assert_eq!(due(&state, 99_000), over, "a late leader dates the end alike");
@@ -183,10 +162,7 @@ mod tests {
         let mut state = rented();
         state.leases.of_nodes.insert(NODE, Lease::until(10_000, 600));
         let mut drain = |until_s| {
-            state
-                .placement
-                .availability
-                .insert(NODE, Availability::Draining { until_s });
+            state.placement.availability.insert(NODE, Availability::Draining { until_s });
             state.availability(NODE, 9_500)
         };
         assert_eq!(drain(9_600), Availability::Draining { until_s: 9_600 });
@@ -196,10 +172,7 @@ mod tests {
     #[test]
     fn joining_machine_inherits_the_token_lease() {
         let mut state = ClusterState::default();
-        apply(
-            &mut state,
-            &Command::Found(pomona_common::ClusterId::from_bits(9)),
-        );
+        apply(&mut state, &Command::Found(pomona_common::ClusterId::from_bits(9)));
         let token = TokenId::from_bits(4);
         let open = |admits, ends_s| Command::OpenToken {
             id: token,

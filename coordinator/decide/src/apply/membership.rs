@@ -13,16 +13,7 @@ pub(super) fn admit_node(state: &mut ClusterState, id: NodeId, name: &str, now_s
     if state.nodes.contains_key(&id) {
         return Reply::Unchanged;
     }
-    admit(
-        state,
-        id,
-        name,
-        NodeRecord {
-            approved: true,
-            joined_s: now_s,
-            ..NodeRecord::default()
-        },
-    )
+    admit(state, id, name, NodeRecord { approved: true, joined_s: now_s, ..NodeRecord::default() })
 }
 
 pub(super) fn readmit_node(
@@ -36,13 +27,8 @@ pub(super) fn readmit_node(
     if state.nodes.contains_key(&id) {
         return Reply::Unchanged;
     }
-    let record = NodeRecord {
-        role,
-        key: Some(key),
-        approved: true,
-        joined_s: now_s,
-        ..NodeRecord::default()
-    };
+    let record =
+        NodeRecord { role, key: Some(key), approved: true, joined_s: now_s, ..NodeRecord::default() };
     admit(state, id, name, record)
 }
 
@@ -60,12 +46,7 @@ pub(super) fn consume_token(
     applicant: &Applicant<'_>,
     now_s: u64,
 ) -> Reply {
-    let Applicant {
-        node,
-        name,
-        key,
-        approved,
-    } = *applicant;
+    let Applicant { node, name, key, approved } = *applicant;
     let Some(record) = state.tokens.get(&token).cloned() else {
         return Reply::Refused("this token is not open: it was used, revoked, or made elsewhere".into());
     };
@@ -85,20 +66,10 @@ pub(super) fn consume_token(
     if record.used_by.is_some() {
         return Reply::Refused(token_uses::why_used_up(state, token));
     }
-    let name = if record.name.is_empty() {
-        name
-    } else {
-        &record.name
-    };
+    let name = if record.name.is_empty() { name } else { &record.name };
     let reply = match record.admits {
         Admits::Node(role) => {
-            let new = NodeRecord {
-                role,
-                key: Some(key),
-                approved,
-                joined_s: now_s,
-                ..NodeRecord::default()
-            };
+            let new = NodeRecord { role, key: Some(key), approved, joined_s: now_s, ..NodeRecord::default() };
             admit_member(state, node, name, new)
         }
         // Made with another token before: it keeps its number.
@@ -149,11 +120,7 @@ pub(super) fn trust_node(state: &mut ClusterState, id: NodeId) -> Reply {
     if !state.nodes.get(&id).is_some_and(|record| record.approved) {
         return Reply::Refused("this node awaits approval".into());
     }
-    if state.late.remove(&id) {
-        Reply::Done
-    } else {
-        Reply::Unchanged
-    }
+    if state.late.remove(&id) { Reply::Done } else { Reply::Unchanged }
 }
 
 pub(super) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> Reply {
@@ -164,11 +131,7 @@ pub(super) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> R
         return Reply::Refused(format!("no node {id}"));
     };
     state.late.remove(&id);
-    let revoked = RevokedNode {
-        name: record.name,
-        key: record.key,
-        revoked_s: now_s,
-    };
+    let revoked = RevokedNode { name: record.name, key: record.key, revoked_s: now_s };
     state.revoked.insert(id, revoked);
     state.plan.nodes.remove(&id);
     state.leases.of_nodes.remove(&id);
@@ -178,9 +141,7 @@ pub(super) fn revoke_node(state: &mut ClusterState, id: NodeId, now_s: u64) -> R
     operators::forget_node(state, id);
     keys::forget_entry(state, IngressId::Node(id));
     // Tokens that it used would let it ask again, in vain: forget them.
-    state
-        .tokens
-        .retain(|_, token| token.used_by.is_none_or(|(node, _)| node != id));
+    state.tokens.retain(|_, token| token.used_by.is_none_or(|(node, _)| node != id));
     token_uses::close_those_of(state, id);
     dials::forget_gone(state);
     Reply::Done
@@ -190,10 +151,7 @@ pub(super) fn rename_node(state: &mut ClusterState, id: NodeId, name: &str) -> R
     if let Some(why) = bad_name(name) {
         return Reply::Refused(why);
     }
-    let taken = state
-        .nodes
-        .iter()
-        .any(|(other, record)| *other != id && record.name == name);
+    let taken = state.nodes.iter().any(|(other, record)| *other != id && record.name == name);
     match state.nodes.get_mut(&id) {
         None => Reply::Refused(format!("no node {id}")),
         Some(_) if taken => Reply::Refused(format!("another node is called `{name}`")),
@@ -242,17 +200,10 @@ fn admit(state: &mut ClusterState, id: NodeId, name: &str, record: NodeRecord) -
 /// The name, shortened to the limit, with a number when another node has it.
 fn free_name(state: &ClusterState, name: &str) -> String {
     let plain = printable(name);
-    let plain = if plain.is_empty() {
-        "node".to_owned()
-    } else {
-        plain
-    };
+    let plain = if plain.is_empty() { "node".to_owned() } else { plain };
     let taken = |name: &str| state.nodes.values().any(|record| record.name == name);
     let numbered = (2..=limits::NODES + 1).map(|number| format!("{plain}-{number}"));
-    std::iter::once(plain.clone())
-        .chain(numbered)
-        .find(|name| !taken(name))
-        .unwrap_or(plain)
+    std::iter::once(plain.clone()).chain(numbered).find(|name| !taken(name)).unwrap_or(plain)
 }
 
 /// The lease is over: the node is shut out, whatever it has done.

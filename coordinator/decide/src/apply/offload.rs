@@ -46,11 +46,7 @@ pub(super) fn set_comfort(state: &mut ClusterState, node: NodeId, comfort: Comfo
         Comfort::Usual => of_nodes.remove(&node),
         other => of_nodes.insert(node, other),
     };
-    if before.unwrap_or_default() == comfort {
-        Reply::Unchanged
-    } else {
-        Reply::Done
-    }
+    if before.unwrap_or_default() == comfort { Reply::Unchanged } else { Reply::Done }
 }
 
 /// Forgets what concerns a node that is gone.
@@ -77,23 +73,14 @@ mod tests {
     fn shed_step_must_start_from_the_current_level() {
         let (mut state, node) = cluster();
         let to = |shed_level| ShedRecord {
-            shedding: Shedding {
-                shed_level,
-                frees_memory: false,
-            },
+            shedding: Shedding { shed_level, frees_memory: false },
             ..ShedRecord::default()
         };
-        assert_eq!(
-            shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Hold)),
-            Reply::Done
-        );
+        assert_eq!(shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Hold)), Reply::Done);
         let late = shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Tighten));
         assert!(matches!(late, Reply::Refused(_)), "two leaders decided at once");
         assert!(state.sheds(node));
-        assert_eq!(
-            shed_work(&mut state, node, ShedLevel::Hold, &to(ShedLevel::Normal)),
-            Reply::Done
-        );
+        assert_eq!(shed_work(&mut state, node, ShedLevel::Hold, &to(ShedLevel::Normal)), Reply::Done);
         assert!(!state.sheds(node));
         forget_node(&mut state, node);
         assert_eq!(state.offload, Offload::default());
@@ -107,10 +94,7 @@ mod tests {
         assert_eq!(watts(&state, "Apple M5 Pro"), Some(35.0));
         assert_eq!(watts(&state, "Apple M3"), Some(8.0));
         assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Done);
-        assert_eq!(
-            set_comfort(&mut state, node, Comfort::Watts(30)),
-            Reply::Unchanged
-        );
+        assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Unchanged);
         assert_eq!(watts(&state, "Apple M4 Max"), Some(30.0));
         set_comfort(&mut state, node, Comfort::Off);
         assert_eq!(watts(&state, "Apple M4 Max"), None);

@@ -16,9 +16,7 @@ pub(super) const NOT_FOR_RENTED: &str = "a rented Mac cannot hold an operator gr
 pub(super) fn invalid_name(name: &str) -> Option<Reply> {
     let is_valid = name.len() <= MAX_NAME_CHARS
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     (!is_valid).then(|| {
         Reply::Refused(format!(
             "invalid operator name: use 1 to {MAX_NAME_CHARS} ASCII letters, digits, `.`, `_` or `-`, and begin with a letter or digit"
@@ -55,10 +53,7 @@ pub(super) fn grant_any(state: &mut ClusterState, node: NodeId, name: &str, now_
             record.name
         )),
         None => {
-            let grant = Grant {
-                name: name.to_owned(),
-                granted_s: now_s,
-            };
+            let grant = Grant { name: name.to_owned(), granted_s: now_s };
             state.operators.of_nodes.insert(node, grant);
             Reply::Done
         }
@@ -69,17 +64,10 @@ pub(super) fn grant_any(state: &mut ClusterState, node: NodeId, name: &str, now_
 pub(super) fn revoke(state: &mut ClusterState, name: &str, node: Option<NodeId>) -> Reply {
     let operators = &mut state.operators;
     let before = operators.of_nodes.len() + operators.of_tokens.len();
-    operators
-        .of_nodes
-        .retain(|id, grant| grant.name != name || node.is_some_and(|node| node != *id));
+    operators.of_nodes.retain(|id, grant| grant.name != name || node.is_some_and(|node| node != *id));
     if node.is_none() {
         let tokens = &mut state.tokens;
-        tokens.retain(|id, _| {
-            operators
-                .of_tokens
-                .get(id)
-                .is_none_or(|operator| operator != name)
-        });
+        tokens.retain(|id, _| operators.of_tokens.get(id).is_none_or(|operator| operator != name));
         operators.of_tokens.retain(|_, operator| operator != name);
     }
     match operators.of_nodes.len() + operators.of_tokens.len() < before {
@@ -126,11 +114,7 @@ pub(super) fn set_own_drain(state: &mut ClusterState, node: NodeId, until_s: Opt
         (None, Some(before)) => (before, None),
         (None, None) if current == Availability::Open => return Reply::Unchanged,
         (_, None) => {
-            let action = if current.is_draining() {
-                "drained"
-            } else {
-                "cordoned"
-            };
+            let action = if current.is_draining() { "drained" } else { "cordoned" };
             return Reply::Refused(format!(
                 "an operator {action} this node, and only an operator can change that: ask one to run `pomona node uncordon`"
             ));

@@ -17,9 +17,7 @@ const TTL_MAX_S: u64 = 365 * 24 * 3600;
 
 pub(super) fn set_policy(state: &mut ClusterState, model: &ModelName, policy: &ModelPolicy) -> Reply {
     if !state.catalogue.contains_key(model) {
-        return Reply::Refused(format!(
-            "`{model}` is not in the catalogue: `pomona models` lists what is"
-        ));
+        return Reply::Refused(format!("`{model}` is not in the catalogue: `pomona models` lists what is"));
     }
     if let Some(unknown) = policy.pins.iter().find(|pin| !state.nodes.contains_key(pin)) {
         return Reply::Refused(format!("no node {unknown}"));
@@ -77,12 +75,8 @@ pub(super) fn advance(state: &mut ClusterState, step: &PlanStep, now_s: u64) -> 
     let ClusterState { nodes, plan, .. } = state;
     plan.parent = Some(plan.id);
     plan.id += 1;
-    let touched: BTreeSet<NodeId> = step
-        .moves
-        .iter()
-        .map(|one| one.node)
-        .chain(step.welcome.iter().copied())
-        .collect();
+    let touched: BTreeSet<NodeId> =
+        step.moves.iter().map(|one| one.node).chain(step.welcome.iter().copied()).collect();
     for id in touched.into_iter().filter(|id| nodes.contains_key(id)) {
         let target: &mut NodeTarget = plan.nodes.entry(id).or_default();
         target.generation += 1;
@@ -95,11 +89,7 @@ pub(super) fn advance(state: &mut ClusterState, step: &PlanStep, now_s: u64) -> 
         }
     }
     let history = &mut state.placement.history;
-    history.push_back(PlanMoves {
-        plan: plan.id,
-        at_s: now_s,
-        moves: step.moves.clone(),
-    });
+    history.push_back(PlanMoves { plan: plan.id, at_s: now_s, moves: step.moves.clone() });
     while history.len() > REMEMBERED_PLANS {
         history.pop_front();
     }

@@ -11,14 +11,9 @@ const HOLD_S: u64 = 3600;
 
 pub(super) fn stop(state: &mut ClusterState, model: &ModelName, node: Option<NodeId>, now_s: u64) -> Reply {
     if !state.catalogue.contains_key(model) {
-        return Reply::Refused(format!(
-            "`{model}` is not in the catalogue: `pomona models` lists what is"
-        ));
+        return Reply::Refused(format!("`{model}` is not in the catalogue: `pomona models` lists what is"));
     }
-    let named = state
-        .nodes
-        .keys()
-        .filter(|id| node.is_none_or(|node| node == **id));
+    let named = state.nodes.keys().filter(|id| node.is_none_or(|node| node == **id));
     let stops = Vec::from_iter(named.map(|id| (*id, now_s)));
     if stops.is_empty() {
         return Reply::Refused("there is no such node: `pomona nodes` lists them".into());
@@ -39,9 +34,7 @@ pub(super) fn resume(state: &mut ClusterState, model: &ModelName, node: Option<N
 
 /// Ends the stops that a use of the model at `used_s` has outlasted. Returns whether there were any.
 pub(super) fn end_outlasted(state: &mut ClusterState, model: &ModelName, used_s: u64) -> bool {
-    end(state, model, |_, stopped_s| {
-        used_s.saturating_sub(stopped_s) >= HOLD_S
-    })
+    end(state, model, |_, stopped_s| used_s.saturating_sub(stopped_s) >= HOLD_S)
 }
 
 pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {

@@ -17,10 +17,7 @@ impl Cluster<'_> {
     pub fn candidates(&self, request: &Request, hits: &BTreeMap<NodeId, PrefixHit>) -> Vec<Candidate> {
         // A warm-up asks for one token, but the answer that follows it has to fit.
         if let Task::WarmUp { max_tokens } = request.task {
-            let answer = Request {
-                max_tokens,
-                ..request.clone()
-            };
+            let answer = Request { max_tokens, ..request.clone() };
             return self.loaded(&answer, hits);
         }
         self.loaded(request, hits)
@@ -61,10 +58,7 @@ impl Cluster<'_> {
         let list = self.state.fallback(request.class);
         let record = self.state.catalogue.get(&request.model);
         let memory = PromptMemory::of(request, record.map_or(0, |record| record.kv_bytes_per_token));
-        self.nodes
-            .iter()
-            .filter_map(|node| self.candidate(request, &list, memory, hits, node))
-            .collect()
+        self.nodes.iter().filter_map(|node| self.candidate(request, &list, memory, hits, node)).collect()
     }
 
     fn candidate(

@@ -51,10 +51,7 @@ impl Search<'_> {
         target_protocol: u16,
         sources: impl IntoIterator<Item = KvSource>,
     ) -> Request {
-        let mut request = Request {
-            seek: Seek::Any,
-            ..self.request.clone()
-        };
+        let mut request = Request { seek: Seek::Any, ..self.request.clone() };
         for source in sources {
             // The target would wait for a silent node.
             if source.report_age.is_late() || request.hints.excluded.contains(&source.node) {

@@ -9,17 +9,12 @@ use super::cluster::Cluster;
 impl Cluster<'_> {
     /// The refusal of a request that its fallback list, its pools or the model's privacy keeps from all planned nodes.
     pub fn restriction(&self, request: &Request) -> Option<Failure> {
-        let Request {
-            model, pools, class, ..
-        } = request;
+        let Request { model, pools, class, .. } = request;
         let state = self.state;
         let list = state.fallback(*class);
         let connected = self.nodes.iter().map(|node| node.id);
         let holders: Vec<NodeId> = connected.filter(|id| state.is_planned_on(model, *id)).collect();
-        if holders
-            .iter()
-            .any(|id| state.rank(&list, (model, pools), *id).is_some())
-        {
+        if holders.iter().any(|id| state.rank(&list, (model, pools), *id).is_some()) {
             return None;
         }
         let detail = if holders.iter().any(|id| state.reaches(model, pools, *id)) {
@@ -31,10 +26,7 @@ impl Cluster<'_> {
         } else {
             return None;
         };
-        Some(Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail,
-        })
+        Some(Failure::ModelNotLoaded { model: model.to_string(), detail })
     }
 
     /// The refusal of a request whose permitted nodes are all blind. The endpoint then answers without the images.
@@ -64,8 +56,5 @@ pub fn not_loaded(
         None if is_any_connected => "a node is loading it",
         None => "no node is connected",
     };
-    Failure::ModelNotLoaded {
-        model: model.to_string(),
-        detail: detail.to_owned(),
-    }
+    Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() }
 }

@@ -21,9 +21,8 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// The nodes to ask in turn, until one grants the request. Avoided ones come last.
     pub fn tries(self, candidates: Vec<Candidate>) -> Vec<Route> {
-        let (avoided, fresh): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|candidate| self.avoid.contains(&candidate.node));
+        let (avoided, fresh): (Vec<_>, Vec<_>) =
+            candidates.into_iter().partition(|candidate| self.avoid.contains(&candidate.node));
         let mut routes = route(&fresh, self.request);
         routes.extend(route(&avoided, self.request));
         routes.truncate(MAX_TRIES);
@@ -53,10 +52,7 @@ impl Cluster<'_> {
         if search.request.seek.is_optional() {
             candidates.retain(|candidate| search.accepts_as_better(candidate));
             self.keep_timely(search.request, &mut candidates);
-        } else if candidates
-            .iter()
-            .all(|candidate| search.expects_refusal(candidate))
-        {
+        } else if candidates.iter().all(|candidate| search.expects_refusal(candidate)) {
             let mut planned = self.planned(search.request);
             planned.retain(|planned| candidates.iter().all(|loaded| loaded.node != planned.node));
             candidates.extend(planned);

@@ -30,11 +30,7 @@ impl Cluster<'_> {
 
     /// Whether a node that is to keep the model, and that the request may use, has yet to connect and report.
     pub fn awaits_holder(&self, request: &Request) -> bool {
-        let has_reported = |id: NodeId| {
-            self.nodes
-                .iter()
-                .any(|node| node.id == id && node.report.is_some())
-        };
+        let has_reported = |id: NodeId| self.nodes.iter().any(|node| node.id == id && node.report.is_some());
         let mut planned = self.state.plan.nodes.keys().copied();
         planned.any(|id| self.keeps(request, id) && self.may_use(request, id) && !has_reported(id))
     }

@@ -58,10 +58,7 @@ fn model() -> ModelName {
 
 /// A request whose rendezvous order has `RACK` before `SPARE`.
 fn plain_request() -> Request {
-    Request {
-        cache_salt: 1,
-        ..Request::new(model())
-    }
+    Request { cache_salt: 1, ..Request::new(model()) }
 }
 
 impl Scene {
@@ -77,14 +74,9 @@ impl Scene {
             created_s: 0,
         };
         state.catalogue.insert(model(), record);
-        let engine = EngineReport {
-            models: [(model(), LoadedModel::default())].into(),
-            ..EngineReport::default()
-        };
-        let report = Arc::new(NodeReport {
-            engine: Some(engine),
-            ..NodeReport::default()
-        });
+        let engine =
+            EngineReport { models: [(model(), LoadedModel::default())].into(), ..EngineReport::default() };
+        let report = Arc::new(NodeReport { engine: Some(engine), ..NodeReport::default() });
         let mut nodes = Vec::new();
         for (id, role) in [
             (LAPTOP, MachineRole::Laptop),
@@ -92,10 +84,7 @@ impl Scene {
             (SPARE, MachineRole::Rack),
             (RENTED, MachineRole::Rented),
         ] {
-            let record = NodeRecord {
-                role,
-                ..NodeRecord::default()
-            };
+            let record = NodeRecord { role, ..NodeRecord::default() };
             state.nodes.insert(id, record);
             let target = state.plan.nodes.entry(id).or_default();
             target.models.insert(model(), String::new());
@@ -185,19 +174,11 @@ impl Scene {
     }
 
     fn cluster(&self) -> Cluster<'_> {
-        Cluster {
-            state: &self.state,
-            nodes: self.nodes.clone(),
-            now_s: 0,
-        }
+        Cluster { state: &self.state, nodes: self.nodes.clone(), now_s: 0 }
     }
 
     fn search(&self) -> Search<'_> {
-        Search {
-            request: &self.request,
-            avoid: &self.avoid,
-            ingress: self.ingress,
-        }
+        Search { request: &self.request, avoid: &self.avoid, ingress: self.ingress }
     }
 
     fn tries(&self) -> Vec<NodeId> {
@@ -220,15 +201,11 @@ impl Scene {
             protocol: KV_TRANSFERS_SINCE,
             report_age: node.report_age,
         });
-        self.search()
-            .request_for(&self.state, RACK, KV_TRANSFERS_SINCE, sources)
+        self.search().request_for(&self.state, RACK, KV_TRANSFERS_SINCE, sources)
     }
 
     fn restriction(&self) -> String {
-        self.cluster()
-            .restriction(&self.request)
-            .map(detail)
-            .unwrap_or_default()
+        self.cluster().restriction(&self.request).map(detail).unwrap_or_default()
     }
 }
 

@@ -54,11 +54,7 @@ mod tests {
     #[test]
     fn node_is_slow_above_5_percent_slow_answers() {
         let s = Duration::from_secs;
-        let reported = |answers, slow| Speeds {
-            answers,
-            slow,
-            ..Speeds::default()
-        };
+        let reported = |answers, slow| Speeds { answers, slow, ..Speeds::default() };
         let mut speed = Speed::default();
         // What was before it was heard of.
         speed.take(reported(500, 400), s(1000));

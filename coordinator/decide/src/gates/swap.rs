@@ -64,9 +64,7 @@ impl Swap {
     /// In MB; `None` while it is unknown from where to count.
     pub(super) fn measure(&self, now: Duration) -> Option<f32> {
         let used = self.used?;
-        let grows = self
-            .grew
-            .is_some_and(|at| now.saturating_sub(at) < SWAP_GROWTH_WINDOW);
+        let grows = self.grew.is_some_and(|at| now.saturating_sub(at) < SWAP_GROWTH_WINDOW);
         let counted = match self.level {
             _ if grows => used,
             Some(level) => used.saturating_sub(level),

@@ -73,9 +73,7 @@ impl Tail {
     pub(super) fn measure(&self, slo: &Slo, now: Duration) -> Option<f32> {
         let mut alike: BTreeMap<(&ModelName, u32), Vec<(f32, f32)>> = BTreeMap::new();
         for (one, _) in &self.answers {
-            let length = (one.uncached / SHORT_PROMPT_TOKENS)
-                .checked_ilog2()
-                .map_or(0, |log| log + 1);
+            let length = (one.uncached / SHORT_PROMPT_TOKENS).checked_ilog2().map_or(0, |log| log + 1);
             let bucket = alike.entry((&one.model, length)).or_default();
             bucket.push((one.ttft_ms, of_budget(one, slo)));
         }
@@ -151,38 +149,21 @@ mod tests {
             })
             .collect();
         report_answers(&mut tail, &mixed, &mut counted, start);
-        assert_eq!(
-            tail.measure(&SLO, start),
-            Some(1.0),
-            "all that are as long take as long"
-        );
+        assert_eq!(tail.measure(&SLO, start), Some(1.0), "all that are as long take as long");
         // Nor is a wide one that is within budget.
         let (mut tail, mut counted) = new();
-        let quick: Vec<(u32, f32)> = (0..100)
-            .map(|i| (30, if i % 10 == 0 { 700.0 } else { 50.0 }))
-            .collect();
+        let quick: Vec<(u32, f32)> = (0..100).map(|i| (30, if i % 10 == 0 { 700.0 } else { 50.0 })).collect();
         report_answers(&mut tail, &quick, &mut counted, start);
         assert_eq!(tail.measure(&SLO, start), Some(0.0));
         let (mut tail, mut counted) = new();
-        let slow: Vec<(u32, f32)> = (0..100)
-            .map(|i| (30, if i % 10 == 0 { 3000.0 } else { 300.0 }))
-            .collect();
+        let slow: Vec<(u32, f32)> =
+            (0..100).map(|i| (30, if i % 10 == 0 { 3000.0 } else { 300.0 })).collect();
         report_answers(&mut tail, &slow, &mut counted, start);
         assert_eq!(tail.measure(&SLO, start), Some(10.0));
         // What is late is what was promised sooner.
-        let patient = Slo {
-            ttft_ms: 10_000,
-            ..SLO
-        };
-        let none = Slo {
-            ttft_ms: 0,
-            ttft_us_per_token: 0,
-            ..SLO
-        };
-        assert_eq!(
-            [patient, none].map(|slo| tail.measure(&slo, start)),
-            [Some(0.0); 2]
-        );
+        let patient = Slo { ttft_ms: 10_000, ..SLO };
+        let none = Slo { ttft_ms: 0, ttft_us_per_token: 0, ..SLO };
+        assert_eq!([patient, none].map(|slo| tail.measure(&slo, start)), [Some(0.0); 2]);
         // What was before something was done does not count, and few answers say nothing at first.
         tail.begin_anew(start);
         assert_eq!(tail.measure(&SLO, start), None);

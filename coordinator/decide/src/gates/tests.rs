@@ -34,11 +34,7 @@ fn model(name: &str) -> ModelName {
 fn record(name: &str) -> ModelRecord {
     ModelRecord {
         name: model(name),
-        digests: ModelDigests {
-            weights: "w".into(),
-            tokenizer: "t".into(),
-            template: "c".into(),
-        },
+        digests: ModelDigests { weights: "w".into(), tokenizer: "t".into(), template: "c".into() },
         weight_bytes: 9,
         dequantized_bytes: 9,
         kv_bytes_per_token: 1,
@@ -87,8 +83,7 @@ impl World {
                 assert_eq!(apply(&mut self.state, &step), Reply::Done, "{step:?}");
                 if let Command::PassGate(transition) = step {
                     assert!(transition.samples.len() <= MAX_SAMPLES);
-                    self.passed
-                        .push((self.now_s - 1_000_000, transition.subject.0, transition.to));
+                    self.passed.push((self.now_s - 1_000_000, transition.subject.0, transition.to));
                 }
             }
             let mut signals = signals;
@@ -100,19 +95,9 @@ impl World {
     }
 
     fn answers(&mut self, count: u64, ttft_ms: f32) {
-        let answers = self
-            .node
-            .gate_counters
-            .as_ref()
-            .map_or(0, |gate_counters| gate_counters.answers)
-            + count;
-        let one = FirstToken {
-            model: model("small"),
-            uncached: 20,
-            ttft_ms,
-            took_ms: 0,
-            given_up: false,
-        };
+        let answers =
+            self.node.gate_counters.as_ref().map_or(0, |gate_counters| gate_counters.answers) + count;
+        let one = FirstToken { model: model("small"), uncached: 20, ttft_ms, took_ms: 0, given_up: false };
         self.node.gate_counters = Some(Arc::new(GateCounters {
             answers,
             first_tokens: vec![one; count as usize],
@@ -141,11 +126,7 @@ fn swap_gate_ignores_baseline_swap_and_halts_batch() {
     assert_eq!(world.passed, []);
     world.run(10);
     assert_eq!(world.passed, [(491, Gate::Swap, Stage::Tripped)]);
-    assert_eq!(
-        world.shed_level(),
-        ShedLevel::Hold,
-        "no new batch, and nothing more"
-    );
+    assert_eq!(world.shed_level(), ShedLevel::Hold, "no new batch, and nothing more");
     let reason = &world.state.offload.shed[&NODE].reason;
     assert!(
         reason.contains("swap gate has tripped: 800 MB of swap, over the limit of 768 MB for 90 s"),
@@ -161,10 +142,7 @@ fn swap_gate_ignores_baseline_swap_and_halts_batch() {
     world.run(70);
     assert_eq!(world.shed_level(), ShedLevel::Normal);
     let transitions = &world.state.gates.transitions;
-    assert_eq!(
-        transitions.iter().map(|one| one.number).collect::<Vec<_>>(),
-        [1, 2]
-    );
+    assert_eq!(transitions.iter().map(|one| one.number).collect::<Vec<_>>(), [1, 2]);
     let values = |i: usize| transitions[i].samples.iter().map(|sample| sample.value);
     assert!(values(0).any(|value| value == 0.0), "the samples before");
     assert!(values(1).next_back() < values(0).next_back(), "and after");
@@ -177,11 +155,7 @@ fn literal_swap_option_counts_baseline_swap() {
     world.run(85);
     assert_eq!(world.stage(Gate::Swap), Stage::Clear);
     world.run(10);
-    assert_eq!(
-        world.stage(Gate::Swap),
-        Stage::Tripped,
-        "2 GB from before, and no batch work"
-    );
+    assert_eq!(world.stage(Gate::Swap), Stage::Tripped, "2 GB from before, and no batch work");
 }
 
 #[test]
@@ -254,10 +228,7 @@ fn tail_gate_trips_at_5_percent_with_hysteresis() {
 #[test]
 fn comfort_gate_clears_with_hysteresis() {
     let mut world = World::new();
-    let comfort = world
-        .state
-        .comfort(NODE, &world.node.chip)
-        .map(|watts| watts.get());
+    let comfort = world.state.comfort(NODE, &world.node.chip).map(|watts| watts.get());
     let comfort = comfort.unwrap_or_else(|| panic!("a laptop has one"));
     world.node.power = Reading::Measured(Watts(comfort * 1.1));
     world.run(120);
@@ -280,11 +251,7 @@ fn oversized_engine_is_throttled_then_unloads_non_interactive_models() {
     world.answers(1, 10.0);
     world.run(576);
     assert_eq!(world.stage(Gate::Residency), Stage::Tripped);
-    assert_eq!(
-        world.shed_level(),
-        ShedLevel::Hold,
-        "there is no batch to tighten"
-    );
+    assert_eq!(world.shed_level(), ShedLevel::Hold, "there is no batch to tighten");
     world.node.running = 4;
     world.run(20);
     assert_eq!(world.shed_level(), ShedLevel::Tighten);
@@ -316,17 +283,8 @@ fn ticket_opens_when_all_models_are_interactive() {
     assert_eq!(world.stage(Gate::Residency), Stage::Escalated);
     let gates = &world.state.gates;
     assert!(!gates.relocates(NODE, &model("small"), world.now_s));
-    let tickets: Vec<_> = world
-        .state
-        .gates
-        .tickets
-        .iter()
-        .map(|ticket| &ticket.text)
-        .collect();
-    assert!(
-        matches!(&tickets[..], [text] if text.contains("laptop-3")),
-        "{tickets:?}"
-    );
+    let tickets: Vec<_> = world.state.gates.tickets.iter().map(|ticket| &ticket.text).collect();
+    assert!(matches!(&tickets[..], [text] if text.contains("laptop-3")), "{tickets:?}");
 }
 
 #[test]
@@ -335,12 +293,7 @@ fn two_kills_in_a_week_quarantine_until_expiry_or_reset() {
     let killed = |world: &mut World, instance, total| {
         let totals = [(model("large"), total), (model("unknown"), 5)].into();
         let now_s = world.now_s;
-        let command = Command::CountKills {
-            node: NODE,
-            instance,
-            totals,
-            now_s,
-        };
+        let command = Command::CountKills { node: NODE, instance, totals, now_s };
         apply(&mut world.state, &command)
     };
     assert_eq!(killed(&mut world, 7, 1), Reply::Done);
@@ -355,14 +308,8 @@ fn two_kills_in_a_week_quarantine_until_expiry_or_reset() {
     assert!(!world.state.gates.quarantines(NODE, &model("unknown")));
     assert_eq!(world.state.gates.tickets.len(), 1);
     let reason = &world.state.gates.tickets[0].reason;
-    assert!(
-        reason.ends_with("; the latest: killed by jetsam: per-process-limit"),
-        "{reason}"
-    );
-    let forgive = Command::ForgiveKills {
-        node: NODE,
-        model: model("large"),
-    };
+    assert!(reason.ends_with("; the latest: killed by jetsam: per-process-limit"), "{reason}");
+    let forgive = Command::ForgiveKills { node: NODE, model: model("large") };
     assert_eq!(apply(&mut world.state, &forgive), Reply::Done);
     world.run(1);
     assert!(!world.state.gates.quarantines(NODE, &model("large")));
@@ -381,10 +328,7 @@ fn silent_node_neither_trips_nor_clears() {
     let mut world = World::new();
     world.node.resident = Some(90.0);
     world.run(599);
-    world.node.report_age = ReportAge {
-        age_ms: 9000,
-        ..ReportAge::NOW
-    };
+    world.node.report_age = ReportAge { age_ms: 9000, ..ReportAge::NOW };
     world.run(8);
     assert_eq!(world.passed, []);
     world.node.report_age = ReportAge::NOW;
@@ -394,10 +338,7 @@ fn silent_node_neither_trips_nor_clears() {
     let mut world = World::new();
     world.node.resident = Some(90.0);
     world.run(599);
-    world.node.report_age = ReportAge {
-        age_ms: 60_000,
-        ..ReportAge::NOW
-    };
+    world.node.report_age = ReportAge { age_ms: 60_000, ..ReportAge::NOW };
     world.run(60);
     world.node.report_age = ReportAge::NOW;
     world.run(590);
@@ -427,9 +368,7 @@ fn reconnect_time_is_not_counted() {
     for _ in 0..8 {
         world.now_s += 1;
         let now = Duration::from_secs(world.now_s);
-        let steps = world
-            .watch
-            .steps(&world.state, &BTreeMap::new(), now, world.now_s);
+        let steps = world.watch.steps(&world.state, &BTreeMap::new(), now, world.now_s);
         assert_eq!(steps, []);
     }
     world.run(3);
@@ -447,10 +386,7 @@ fn gates_of_an_away_node_are_cleared() {
     for _ in 0..610 {
         world.now_s += 1;
         let now = Duration::from_secs(world.now_s);
-        for step in world
-            .watch
-            .steps(&world.state, &BTreeMap::new(), now, world.now_s)
-        {
+        for step in world.watch.steps(&world.state, &BTreeMap::new(), now, world.now_s) {
             assert_eq!(apply(&mut world.state, &step), Reply::Done);
         }
     }

@@ -89,9 +89,7 @@ impl Times {
 
     pub(super) fn evidence(&self, now: Duration) -> Vec<Sample> {
         let samples = self.samples.iter();
-        samples
-            .map(|(at, value)| Sample::ago(now.saturating_sub(*at).as_secs(), *value))
-            .collect()
+        samples.map(|(at, value)| Sample::ago(now.saturating_sub(*at).as_secs(), *value)).collect()
     }
 }
 
@@ -107,10 +105,7 @@ fn reason(rule: &Rule, to: Stage, value: f32, lasted_s: u64) -> String {
     let unit = rule.unit;
     match to {
         Stage::Clear => format!("{measured}, at most {} {unit} for {lasted_s} s", rule.clears_at),
-        _ => format!(
-            "{measured}, over the limit of {} {unit} for {lasted_s} s",
-            rule.limit
-        ),
+        _ => format!("{measured}, over the limit of {} {unit} for {lasted_s} s", rule.limit),
     }
 }
 
@@ -122,10 +117,7 @@ mod tests {
     #[test]
     fn a_reason_names_the_quantity_and_the_unit_of_its_limit() {
         let tripped = reason(rule(Gate::Comfort), Stage::Tripped, 133.3, 60);
-        assert_eq!(
-            tripped,
-            "power at 133 % of the budget, over the limit of 100 % for 60 s"
-        );
+        assert_eq!(tripped, "power at 133 % of the budget, over the limit of 100 % for 60 s");
         let cleared = reason(rule(Gate::Swap), Stage::Clear, 12.0, 61);
         assert_eq!(cleared, "12 MB of swap, at most 576 MB for 61 s");
     }

@@ -97,14 +97,10 @@ impl Observation<'_> {
 impl GateTracker {
     /// The transitions that are due.
     pub(super) fn observe(&mut self, observation: Observation<'_>, due: &mut Vec<Transition>) {
-        let passed = observation
-            .now
-            .saturating_sub(std::mem::replace(&mut self.looked, observation.now));
+        let passed = observation.now.saturating_sub(std::mem::replace(&mut self.looked, observation.now));
         // A node that reconnected was not watched meanwhile.
         if observation.node.report_age.is_late() || passed > MAX_OBSERVATION_GAP {
-            self.times
-                .values_mut()
-                .for_each(|times| times.pause(passed, observation.now));
+            self.times.values_mut().for_each(|times| times.pause(passed, observation.now));
         }
         if observation.node.report_age.is_late() {
             return;
@@ -124,10 +120,7 @@ impl GateTracker {
         self.swap.take(node, stage, self.batch_at, now);
         if let Some(gate_counters) = &node.gate_counters {
             let slo = observation.slo();
-            for one in self
-                .tail
-                .take(gate_counters.answers, &gate_counters.first_tokens, &slo, now)
-            {
+            for one in self.tail.take(gate_counters.answers, &gate_counters.first_tokens, &slo, now) {
                 if observation.state.catalogue.contains_key(&one.model) {
                     self.personal.insert(one.model.clone(), now);
                 }
@@ -136,8 +129,7 @@ impl GateTracker {
         if let Some(speeds) = node.speeds {
             self.speed.take(speeds, now);
         }
-        self.personal
-            .retain(|_, at| now.saturating_sub(*at) < PERSONAL_USE_WINDOW);
+        self.personal.retain(|_, at| now.saturating_sub(*at) < PERSONAL_USE_WINDOW);
         let shed_level = observation.state.shedding(observation.id).shed_level;
         if self.shed_level < ShedLevel::Tighten && shed_level >= ShedLevel::Tighten {
             self.tail.begin_anew(now);
@@ -242,15 +234,9 @@ impl GateTracker {
             return None;
         }
         // Until enough answers are known since batch was throttled, the previous value stands.
-        let latest = self
-            .times
-            .get(&Gate::Tail)
-            .and_then(Times::latest)
-            .unwrap_or_default();
+        let latest = self.times.get(&Gate::Tail).and_then(Times::latest).unwrap_or_default();
         if latest > rule(Gate::Tail).limit {
-            return Some(format!(
-                "p95 TTFT of interactive requests is {latest:.1} times the median"
-            ));
+            return Some(format!("p95 TTFT of interactive requests is {latest:.1} times the median"));
         }
         (self.speed.is_slow() && self.looked >= self.slow_excused_until)
             .then(|| "more than 5 % of interactive requests miss their tok/s budget".into())
@@ -282,20 +268,12 @@ impl GateTracker {
     /// The model to unload when memory is short: the heaviest that no person uses there, and that stays at another
     /// node. A new leader does not know at first what people use.
     pub(super) fn spare(&self, observation: Observation<'_>) -> Option<ModelName> {
-        let watched_for = self
-            .began
-            .map_or(Duration::ZERO, |began| observation.now.saturating_sub(began));
+        let watched_for = self.began.map_or(Duration::ZERO, |began| observation.now.saturating_sub(began));
         let is_free = |model: &ModelName| {
-            let is_pinned = observation
-                .state
-                .placement
-                .policy(model)
-                .pins
-                .contains(&observation.id);
+            let is_pinned = observation.state.placement.policy(model).pins.contains(&observation.id);
             observation.stays_elsewhere(model) && !is_pinned && !observation.node.busy.contains(model)
         };
-        self.heaviest(observation, is_free)
-            .filter(|_| watched_for >= MIN_OBSERVATION_TIME)
+        self.heaviest(observation, is_free).filter(|_| watched_for >= MIN_OBSERVATION_TIME)
     }
 
     fn heaviest(
@@ -305,10 +283,7 @@ impl GateTracker {
     ) -> Option<ModelName> {
         let weights = observation.node.weights.iter();
         let others = weights.filter(|(model, _)| {
-            let relocates = observation
-                .state
-                .gates
-                .relocates(observation.id, model, observation.now_s);
+            let relocates = observation.state.gates.relocates(observation.id, model, observation.now_s);
             // A server of another program keeps its models.
             let record = observation.state.catalogue.get(*model);
             let is_ours = record.is_none_or(|record| !record.digests.is_adopted());
@@ -316,19 +291,14 @@ impl GateTracker {
         });
         others
             .max_by_key(|(model, bytes)| {
-                (
-                    **bytes,
-                    observation.is_elsewhere(model),
-                    std::cmp::Reverse(*model),
-                )
+                (**bytes, observation.is_elsewhere(model), std::cmp::Reverse(*model))
             })
             .map(|(model, _)| model.clone())
     }
 }
 
 fn moves_models(rule: &Rule) -> bool {
-    rule.secondary
-        .is_some_and(|(_, remedy)| remedy == Remedy::Relocate)
+    rule.secondary.is_some_and(|(_, remedy)| remedy == Remedy::Relocate)
 }
 
 /// What an operator is asked to do where no remedy is left.

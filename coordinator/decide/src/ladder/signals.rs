@@ -91,11 +91,7 @@ impl NodeSignals {
             ..Self::default()
         };
         if let Some(engine) = &report.engine {
-            let taken: u32 = engine
-                .classes
-                .values()
-                .map(|class| class.running + class.waiting)
-                .sum();
+            let taken: u32 = engine.classes.values().map(|class| class.running + class.waiting).sum();
             signals.free_slots = engine.knobs.total_slots.saturating_sub(taken);
             if let Some(batch) = engine.classes.get(&Class::Batch) {
                 (signals.running, signals.waiting) = (batch.running, batch.waiting);
@@ -104,14 +100,9 @@ impl NodeSignals {
             let of_batch = engine.knobs.batch.max_slots.saturating_sub(signals.batch());
             signals.free_slots = signals.free_slots.min(of_batch);
             let weights = engine.models.iter();
-            signals.weights = weights
-                .map(|(name, model)| (name.clone(), model.weight_bytes))
-                .collect();
+            signals.weights = weights.map(|(name, model)| (name.clone(), model.weight_bytes)).collect();
             signals.loaded = engine.models.keys().cloned().collect();
-            let works = engine
-                .models
-                .iter()
-                .filter(|(_, model)| model.running + model.waiting > 0);
+            let works = engine.models.iter().filter(|(_, model)| model.running + model.waiting > 0);
             signals.busy = works.map(|(name, _)| name.clone()).collect();
         }
         signals
@@ -196,20 +187,14 @@ mod tests {
 
     #[test]
     fn cached_prefixes_of_an_automatic_budget_are_not_resident() {
-        let mut report = NodeReport {
-            engine: Some(EngineReport::default()),
-            ..NodeReport::default()
-        };
+        let mut report = NodeReport { engine: Some(EngineReport::default()), ..NodeReport::default() };
         report.machine.memory_total = Reading::Measured(Bytes(100));
         report.machine.engine.footprint = Reading::Measured(Bytes(83));
         for (is_automatic, percent) in [(true, 53.0), (false, 83.0)] {
             let capacity = NodeCapacity {
                 is_automatic,
                 gpu_limit: None,
-                engine: Some(EngineCapacity {
-                    cached: 30,
-                    ..EngineCapacity::default()
-                }),
+                engine: Some(EngineCapacity { cached: 30, ..EngineCapacity::default() }),
             };
             let mut signals = NodeSignals::of(&report, None, ReportAge::NOW);
             signals.discount_cache(&report, &capacity);

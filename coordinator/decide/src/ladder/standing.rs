@@ -40,10 +40,7 @@ pub fn standing(
     let reason = match (shed, watts(&node.power), state.comfort(id, &node.chip)) {
         (Some(shed), ..) => shed.reason.clone(),
         (None, Some(watts), Some(comfort)) if watts > comfort.get() => {
-            format!(
-                "it draws {watts:.0} W, over its power budget of {:.0} W",
-                comfort.get()
-            )
+            format!("it draws {watts:.0} W, over its power budget of {:.0} W", comfort.get())
         }
         (None, Some(_), Some(comfort)) => {
             format!("it is cooling down to its power budget of {:.0} W", comfort.get())

@@ -63,11 +63,7 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
     let mut reasons: Vec<(ShedLevel, String)> = Vec::new();
     let (mut frees_memory, mut sudden_to, mut lasts) = (false, ShedLevel::Normal, false);
     if let (Some(watts), Some(comfort)) = (limits.watts, limits.comfort.map(Watts::get)) {
-        let limit = if before.stressed {
-            comfort * COMFORT_CLEAR_SHARE
-        } else {
-            comfort
-        };
+        let limit = if before.stressed { comfort * COMFORT_CLEAR_SHARE } else { comfort };
         if watts > limit {
             let how = match signals.power {
                 Reading::Scripted(_) => " (scripted)",
@@ -84,11 +80,7 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
             comfort.get()
         );
         // Work that no other node takes goes on at its pace.
-        let up_to = if limits.can_go {
-            ShedLevel::MoveRunning
-        } else {
-            ShedLevel::Hold
-        };
+        let up_to = if limits.can_go { ShedLevel::MoveRunning } else { ShedLevel::Hold };
         reasons.push((up_to, text));
     }
     if let Some(thermal) = signals.thermal.filter(|thermal| *thermal >= Thermal::Serious) {
@@ -125,23 +117,13 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
     reasons.extend(limits.gates);
     let up_to = reasons.iter().map(|(shed_level, _)| *shed_level).max()?;
     let texts: Vec<String> = reasons.into_iter().map(|(_, text)| text).collect();
-    Some(Stress {
-        up_to,
-        lasts,
-        frees_memory,
-        sudden_to,
-        reason: texts.join(", "),
-    })
+    Some(Stress { up_to, lasts, frees_memory, sudden_to, reason: texts.join(", ") })
 }
 
 /// Percentage of their usual speed to which steps have slowed down, on a machine with a power budget. A chip throttles
 /// long before macOS says more than *fair*; a build slows steps down as well, and is reported as such.
 fn slowed(signals: &NodeSignals, limits: &Limits, before: PreviousVerdict) -> Option<u32> {
-    let limit = if before.stressed {
-        THROTTLED_CLEAR_PERCENT
-    } else {
-        THROTTLED_PERCENT
-    };
+    let limit = if before.stressed { THROTTLED_CLEAR_PERCENT } else { THROTTLED_PERCENT };
     let percent = signals.speeds?.steps_percent.filter(|percent| *percent < limit);
     percent.filter(|_| limits.comfort.is_some() && !signals.occupied && signals.batch() > 0)
 }

@@ -33,10 +33,7 @@ fn model() -> ModelName {
 }
 
 fn steps(steps_percent: Option<u32>) -> Speeds {
-    Speeds {
-        steps_percent,
-        ..Speeds::default()
-    }
+    Speeds { steps_percent, ..Speeds::default() }
 }
 
 impl World {
@@ -51,15 +48,8 @@ impl World {
         };
         for i in 0..laptops + racks {
             let id = NodeId::from_bits(i as u128);
-            let role = if i < laptops {
-                MachineRole::Laptop
-            } else {
-                MachineRole::Rack
-            };
-            let record = NodeRecord {
-                role,
-                ..NodeRecord::default()
-            };
+            let role = if i < laptops { MachineRole::Laptop } else { MachineRole::Rack };
+            let record = NodeRecord { role, ..NodeRecord::default() };
             world.state.nodes.insert(id, record);
             let signals = NodeSignals {
                 power: Reading::Measured(Watts(10.0)),
@@ -81,11 +71,7 @@ impl World {
     fn works(&mut self, i: usize, running: u32, waiting: u32) {
         let node = self.node(i);
         (node.running, node.waiting) = (running, waiting);
-        node.busy = if running + waiting > 0 {
-            [model()].into()
-        } else {
-            Default::default()
-        };
+        node.busy = if running + waiting > 0 { [model()].into() } else { Default::default() };
     }
 
     fn shed_level(&self, i: usize) -> ShedLevel {
@@ -96,9 +82,7 @@ impl World {
         for _ in 0..seconds * 1000 / LOOK_MS {
             self.now_ms += LOOK_MS;
             let now = Duration::from_millis(self.now_ms);
-            let steps = self
-                .ladder
-                .steps(&self.state, &self.signals, now, self.now_ms / 1000);
+            let steps = self.ladder.steps(&self.state, &self.signals, now, self.now_ms / 1000);
             for step in steps {
                 assert_eq!(apply(&mut self.state, &step), Reply::Done, "{step:?}");
                 if let Command::Shed { node, shed, .. } | Command::Unload { node, shed, .. } = step {
@@ -110,10 +94,7 @@ impl World {
     }
 
     fn shed_levels(&self) -> Vec<ShedLevel> {
-        self.steps
-            .iter()
-            .map(|(_, _, shed_level, _)| *shed_level)
-            .collect()
+        self.steps.iter().map(|(_, _, shed_level, _)| *shed_level).collect()
     }
 }
 
@@ -125,18 +106,9 @@ fn a_hot_laptop_sheds_level_by_level_and_recovers() {
     assert!(world.steps.is_empty());
     world.node(0).power = Reading::Scripted(Watts(70.0));
     world.run(200);
-    let up = [
-        ShedLevel::Hold,
-        ShedLevel::Pause,
-        ShedLevel::MoveQueued,
-        ShedLevel::MoveRunning,
-    ];
+    let up = [ShedLevel::Hold, ShedLevel::Pause, ShedLevel::MoveQueued, ShedLevel::MoveRunning];
     assert_eq!(world.shed_levels(), up);
-    let times: Vec<u64> = world
-        .steps
-        .iter()
-        .map(|(at, ..)| (at - 1_060_000) / 1000)
-        .collect();
+    let times: Vec<u64> = world.steps.iter().map(|(at, ..)| (at - 1_060_000) / 1000).collect();
     // The smoothed watts pass 45 after four seconds, and stay there for a minute; longer than that stands what is there.
     assert!((62..=68).contains(&times[0]), "{times:?}");
     assert!((160..=172).contains(&times[2]), "{times:?}");
@@ -208,10 +180,7 @@ fn batch_without_a_target_pauses_and_resumes_locally() {
     world.node(0).thermal = Some(Thermal::Serious);
     world.run(60);
     assert_eq!(world.shed_levels(), [ShedLevel::Hold, ShedLevel::Pause]);
-    assert!(
-        world.steps[0].0 <= 1_004_000,
-        "a chip that throttles does not wait"
-    );
+    assert!(world.steps[0].0 <= 1_004_000, "a chip that throttles does not wait");
     world.node(0).thermal = Some(Thermal::Nominal);
     world.steps.clear();
     world.run(100);
@@ -244,18 +213,12 @@ fn a_build_throttles_batch_and_memory_pressure_frees_its_cache() {
     world.node(0).pressure = Some(95.0);
     world.run(30);
     let shedding = world.state.shedding(NodeId::from_bits(0));
-    assert_eq!(
-        (shedding.shed_level, shedding.frees_memory),
-        (ShedLevel::MoveRunning, true)
-    );
+    assert_eq!((shedding.shed_level, shedding.frees_memory), (ShedLevel::MoveRunning, true));
     // The build goes on when the memory is there again: as far down as that allows.
     world.node(0).pressure = Some(10.0);
     world.run(300);
     let shedding = world.state.shedding(NodeId::from_bits(0));
-    assert_eq!(
-        (shedding.shed_level, shedding.frees_memory),
-        (ShedLevel::Tighten, false)
-    );
+    assert_eq!((shedding.shed_level, shedding.frees_memory), (ShedLevel::Tighten, false));
 }
 
 /// Memory that is in use all the time is none that is short, whatever else stresses the node; and watts that have just
@@ -283,10 +246,7 @@ fn battery_applies_to_laptops_and_racks_ignore_watts() {
     world.node(1).supply = Some(Supply::Battery);
     world.node(1).power = Reading::Measured(Watts(150.0));
     world.run(60);
-    assert_eq!(
-        (world.shed_level(0), world.shed_level(1)),
-        (ShedLevel::Hold, ShedLevel::Normal)
-    );
+    assert_eq!((world.shed_level(0), world.shed_level(1)), (ShedLevel::Hold, ShedLevel::Normal));
 }
 
 #[test]
@@ -421,13 +381,8 @@ fn throttling_sheds_work_despite_a_nominal_thermal_state() {
     world.run(30);
     assert_eq!(world.shed_level(0), ShedLevel::Pause);
     let reasons = &world.state.offload.shed;
-    let why = reasons
-        .get(&NodeId::from_bits(0))
-        .map(|shed| shed.reason.as_str());
-    assert!(
-        why.is_some_and(|why| why.contains("slowed down to 70 %")),
-        "{why:?}"
-    );
+    let why = reasons.get(&NodeId::from_bits(0)).map(|shed| shed.reason.as_str());
+    assert!(why.is_some_and(|why| why.contains("slowed down to 70 %")), "{why:?}");
     // Machines in a rack have no power budget.
     assert_eq!(world.shed_level(2), ShedLevel::Normal);
     assert!(world.shed_level(1) <= ShedLevel::Tighten);
@@ -462,19 +417,12 @@ fn an_attended_fanless_laptop_takes_no_batch() {
     world.works(0, 0, 0);
     world.node(0).is_attended = false;
     world.run(120);
-    assert_eq!(
-        world.shed_level(0),
-        ShedLevel::Normal,
-        "nobody knows whether somebody is there"
-    );
+    assert_eq!(world.shed_level(0), ShedLevel::Normal, "nobody knows whether somebody is there");
     // A substitute has to have its models, be connected, and take batch itself.
     type Change = fn(&mut World);
     let cases: [(Change, ShedLevel); 6] = [
         (|_| {}, ShedLevel::Hold),
-        (
-            |world| world.node(1).supply = Some(Supply::Battery),
-            ShedLevel::Normal,
-        ),
+        (|world| world.node(1).supply = Some(Supply::Battery), ShedLevel::Normal),
         (|world| world.node(1).loaded.clear(), ShedLevel::Normal),
         (|world| world.node(0).loaded.clear(), ShedLevel::Normal),
         (|world| world.node(1).report_age.age_ms = 9_000, ShedLevel::Normal),
@@ -499,8 +447,5 @@ fn an_attended_fanless_laptop_takes_no_batch() {
     cramp(&mut world, 0);
     world.node(2).is_attended = false;
     world.run(60);
-    assert_eq!(
-        [0, 1, 2].map(|i| world.shed_level(i)),
-        [ShedLevel::Hold, ShedLevel::Hold, ShedLevel::Normal]
-    );
+    assert_eq!([0, 1, 2].map(|i| world.shed_level(i)), [ShedLevel::Hold, ShedLevel::Hold, ShedLevel::Normal]);
 }

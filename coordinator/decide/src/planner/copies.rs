@@ -114,11 +114,7 @@ impl<'a> Planning<'a> {
             site.node.failed.contains(&model.name) && site.awaits(model) && !policy.pins.contains(&site.id)
         });
         for id in failed.map(|site| site.id).collect::<Vec<_>>() {
-            self.unload(
-                id,
-                &model.name,
-                "the copy failed, and it is no longer in demand".into(),
-            );
+            self.unload(id, &model.name, "the copy failed, and it is no longer in demand".into());
         }
     }
 }

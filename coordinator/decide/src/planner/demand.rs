@@ -44,17 +44,9 @@ impl<'a> Planning<'a> {
 
     pub(super) fn replace(&mut self, id: NodeId, victims: Vec<ModelName>, model: &'a ModelRecord) {
         for name in victims {
-            self.unload(
-                id,
-                &name,
-                format!("`{}` was requested and needs the memory", model.name),
-            );
+            self.unload(id, &name, format!("`{}` was requested and needs the memory", model.name));
         }
-        self.load(
-            id,
-            model,
-            "requested, and replaces the least recently used models".into(),
-        );
+        self.load(id, model, "requested, and replaces the least recently used models".into());
     }
 
     pub(super) fn is_settled(&self, model: &ModelName) -> bool {

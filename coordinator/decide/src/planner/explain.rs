@@ -42,11 +42,7 @@ pub enum Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Holds {
-                reason,
-                loaded,
-                score,
-            } => {
+            Verdict::Holds { reason, loaded, score } => {
                 let state = match loaded {
                     Some(true) => "loaded",
                     Some(false) => "not loaded yet",
@@ -107,9 +103,5 @@ pub fn explain(
             (*id, verdict)
         })
         .collect();
-    Some(Explanation {
-        used_s: state.placement.used_s(model),
-        policy,
-        nodes,
-    })
+    Some(Explanation { used_s: state.placement.used_s(model), policy, nodes })
 }

@@ -63,10 +63,7 @@ impl<'a> Site<'a> {
     ) -> Self {
         // A next version that the catalogue has is about to replace the current one.
         let newest = |current: &'a ModelRecord| {
-            let next = node
-                .versions
-                .get(&current.name)
-                .and_then(|versions| versions.next.as_ref());
+            let next = node.versions.get(&current.name).and_then(|versions| versions.next.as_ref());
             let listed = state.catalogue.get(&current.name);
             match (next, listed) {
                 (Some(next), Some(listed))
@@ -101,11 +98,7 @@ impl<'a> Site<'a> {
     /// a model into the catalogue would decide for all.
     pub(crate) fn need(&self, model: &ModelRecord) -> u64 {
         let model = self.stored(model).unwrap_or(model);
-        if self.node.dequantizes {
-            model.dequantized_bytes
-        } else {
-            model.weight_bytes
-        }
+        if self.node.dequantizes { model.dequantized_bytes } else { model.weight_bytes }
     }
 
     pub(crate) fn take(&mut self, model: &'a ModelRecord) {
@@ -237,9 +230,7 @@ impl<'a> Site<'a> {
 
     /// What is in its store under the name of a model.
     pub(crate) fn stored(&self, model: &ModelRecord) -> Option<&'a ModelRecord> {
-        let found = self
-            .stored
-            .binary_search_by(|stored| stored.name.cmp(&model.name));
+        let found = self.stored.binary_search_by(|stored| stored.name.cmp(&model.name));
         found.ok().map(|at| self.stored[at])
     }
 
@@ -306,10 +297,7 @@ impl<'a> Site<'a> {
 
     /// Whether it could take a model in demand, copying it if need be. Other models in demand keep their context.
     pub(crate) fn could_copy(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
-        let copying = ModelPolicy {
-            replicas: Replicas::Count(1),
-            ..policy.clone()
-        };
+        let copying = ModelPolicy { replicas: Replicas::Count(1), ..policy.clone() };
         self.may_take(model, &copying)?;
         let reserve = model.weight_bytes.saturating_mul(DEMAND_RESERVE_MODELS);
         self.fits_on_disk(model, reserve.min(MAX_DEMAND_RESERVE_BYTES))?;
@@ -350,9 +338,7 @@ impl<'a> Site<'a> {
 
     /// Whether it could load a model once all others are unloaded.
     pub(crate) fn could_ever_run(&self, model: &ModelRecord) -> bool {
-        let needed = RESERVE_BYTES
-            .saturating_add(self.node.kv_budget)
-            .saturating_add(self.need(model));
+        let needed = RESERVE_BYTES.saturating_add(self.node.kv_budget).saturating_add(self.need(model));
         !self.node.lacks_engine && !self.node.lent && self.memory().is_some_and(|memory| needed <= memory)
     }
 
@@ -367,27 +353,19 @@ impl<'a> Site<'a> {
     /// Whether a further model would leave one that it holds less context than an agent needs.
     fn shortens_context(&self, model: &ModelRecord) -> bool {
         let (need, node) = (self.need(model), self.node);
-        let Some(total) = node
-            .memory_total
-            .filter(|_| node.has_automatic_budget && need > 0)
-        else {
+        let Some(total) = node.memory_total.filter(|_| node.has_automatic_budget && need > 0) else {
             return false;
         };
         let left = MemoryBudget::for_machine(total, node.gpu(), self.planned.saturating_add(need)).kv;
         if !model.task().is_chat() {
             let encoders = self.held().filter(|held| !held.task().is_chat());
-            let bytes = encoders
-                .map(|held| self.need(held))
-                .fold(need, u64::saturating_add);
+            let bytes = encoders.map(|held| self.need(held)).fold(need, u64::saturating_add);
             if bytes <= left / KV_PER_ENCODER_BYTE {
                 return false;
             }
         }
-        self.held().any(|held| {
-            held.kv_bytes_per_token
-                .saturating_mul(held.context.min(AGENT_CONTEXT).into())
-                > left
-        })
+        self.held()
+            .any(|held| held.kv_bytes_per_token.saturating_mul(held.context.min(AGENT_CONTEXT).into()) > left)
     }
 
     /// Whether it may be given a model that it does not hold, memory aside.
@@ -425,15 +403,12 @@ impl<'a> Site<'a> {
     /// Whether the weights fit on its disk, if it has to fetch them, beside `reserved` bytes.
     fn fits_on_disk(&self, model: &ModelRecord, reserved: u64) -> Result<(), Rejected> {
         let free = self.node.disk_free.filter(|_| self.stored(model).is_none());
-        let taken = RESERVE_DISK_BYTES
-            .saturating_add(self.fetching)
-            .saturating_add(reserved);
+        let taken = RESERVE_DISK_BYTES.saturating_add(self.fetching).saturating_add(reserved);
         let room = free.map(|free| free.saturating_sub(taken));
         match room {
-            Some(room) if model.weight_bytes > room => Err(Rejected::NoDisk {
-                need: model.weight_bytes,
-                room,
-            }),
+            Some(room) if model.weight_bytes > room => {
+                Err(Rejected::NoDisk { need: model.weight_bytes, room })
+            }
             _ => Ok(()),
         }
     }
@@ -442,11 +417,7 @@ impl<'a> Site<'a> {
     fn is_promised(&self, freed: u64) -> bool {
         let coming = self.coming.saturating_sub(freed);
         let needed = coming.saturating_add(RESERVE_NOW_BYTES);
-        coming > 0
-            && self
-                .node
-                .memory_available
-                .is_some_and(|available| available < needed)
+        coming > 0 && self.node.memory_available.is_some_and(|available| available < needed)
     }
 
     /// Whether a model that it does not hold fits, once these are gone.
@@ -457,9 +428,7 @@ impl<'a> Site<'a> {
             return Ok(());
         }
         // What is not loaded yet frees what is `coming` for it.
-        let freed = victims
-            .iter()
-            .fold(0u64, |freed, victim| freed.saturating_add(self.need(victim)));
+        let freed = victims.iter().fold(0u64, |freed, victim| freed.saturating_add(self.need(victim)));
         let is_loaded = self.node.loaded.contains(&model.name);
         let room = self.memory();
         let room = room.map(|total| total.saturating_add(freed).saturating_sub(self.spoken_for()));

@@ -102,17 +102,10 @@ impl NodeInventory {
         let names =
             |wanted: fn(&pomona_common::machine::report::LoadedModel) -> bool| -> BTreeSet<ModelName> {
                 let models = models.into_iter().flatten();
-                models
-                    .filter(|(_, loaded)| wanted(loaded))
-                    .map(|(name, _)| name.clone())
-                    .collect()
+                models.filter(|(_, loaded)| wanted(loaded)).map(|(name, _)| name.clone()).collect()
             };
-        let runs_on = |backend: &str| {
-            report
-                .engine
-                .as_ref()
-                .is_some_and(|engine| engine.build.backend == backend)
-        };
+        let runs_on =
+            |backend: &str| report.engine.as_ref().is_some_and(|engine| engine.build.backend == backend);
         let works = [activity.indexing, activity.video, activity.capture];
         Self {
             stored: store.stored,

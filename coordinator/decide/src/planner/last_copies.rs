@@ -122,11 +122,7 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     let mut assigned = BTreeMap::new();
     let mut copies = Vec::new();
     // Other programs' servers keep their own weights.
-    for model in state
-        .catalogue
-        .values()
-        .filter(|model| !model.digests.is_adopted())
-    {
+    for model in state.catalogue.values().filter(|model| !model.digests.is_adopted()) {
         let stores = |site: &&&Site<'_>| site.stored(model).is_some_and(|own| own.digests == model.digests);
         let sources: Vec<NodeId> = departing.iter().filter(stores).map(|site| site.id).collect();
         let is_safe = |site: &&Site<'_>| stores(&site) && !site.is_barred_from(model);
@@ -158,9 +154,7 @@ fn choose(
     let mut candidates: Vec<&Site<'_>> = remaining.to_vec();
     candidates.retain(|site| verdict(site).is_ok());
     if candidates.is_empty() {
-        let rejections = remaining
-            .iter()
-            .filter_map(|site| Some((site, verdict(site).err()?)));
+        let rejections = remaining.iter().filter_map(|site| Some((site, verdict(site).err()?)));
         let why = match rejections.max_by_key(|(_, rejected)| rank(rejected)) {
             Some((site, rejected)) => {
                 format!("no other node can store it ({}: {rejected})", site.record.name)
@@ -188,10 +182,7 @@ fn choose(
         *bytes = bytes.saturating_add(model.weight_bytes);
     }
     let blocked = candidates.last().filter(|site| has_failed(site)).map(|site| {
-        format!(
-            "the copy to {} failed and is retried; that node's log says why",
-            site.record.name
-        )
+        format!("the copy to {} failed and is retried; that node's log says why", site.record.name)
     });
     (candidates.iter().map(|site| site.id).collect(), blocked)
 }

@@ -26,11 +26,8 @@ pub fn admit_own_copy(
         return Ok(());
     }
     policy_allows_copy(state, node, &model.name)?;
-    let has_source = sites.values().any(|other| {
-        other
-            .stored(model)
-            .is_some_and(|own| own.digests == model.digests)
-    });
+    let has_source =
+        sites.values().any(|other| other.stored(model).is_some_and(|own| own.digests == model.digests));
     if !has_source || model.digests.is_adopted() {
         return Err(Rejected::NotStored);
     }

@@ -20,11 +20,8 @@ const RENT_IS_PAID: i64 = 150;
 const HEADROOM: i64 = 300;
 /// A joule a token; at most four times that.
 const JOULE: i64 = -50;
-const THERMAL_POINTS: [(Thermal, i64); 3] = [
-    (Thermal::Fair, -100),
-    (Thermal::Serious, -300),
-    (Thermal::Critical, -600),
-];
+const THERMAL_POINTS: [(Thermal, i64); 3] =
+    [(Thermal::Fair, -100), (Thermal::Serious, -300), (Thermal::Critical, -600)];
 /// The battery feeds it.
 const ON_BATTERY: i64 = -300;
 /// The machine is in low power mode.
@@ -72,16 +69,9 @@ pub(crate) fn score(site: &Site<'_>, model: &ModelRecord, pools: Option<&[Machin
     score.add("stored", STORED * i64::from(site.stored(model).is_some()));
     let role = site.record.role;
     score.add("rack", RACK * i64::from(role == MachineRole::Rack));
-    score.add(
-        "rent is paid",
-        RENT_IS_PAID * i64::from(role == MachineRole::Rented),
-    );
+    score.add("rent is paid", RENT_IS_PAID * i64::from(role == MachineRole::Rented));
     if let (Some(room), Some(total)) = (site.room(), node.memory_total) {
-        let mine = if site.holds.contains(&model.name) {
-            0
-        } else {
-            site.need(model)
-        };
+        let mine = if site.holds.contains(&model.name) { 0 } else { site.need(model) };
         let left = room.saturating_sub(mine);
         let share = u128::from(left) * HEADROOM.unsigned_abs() as u128 / u128::from(total.max(1));
         score.add("headroom", i64::try_from(share).unwrap_or(0));
@@ -89,14 +79,9 @@ pub(crate) fn score(site: &Site<'_>, model: &ModelRecord, pools: Option<&[Machin
     if let Some(joules) = node.joules_per_token {
         score.add("energy", (joules.clamp(0.0, 4.0) * JOULE as f32) as i64);
     }
-    let warm = THERMAL_POINTS
-        .iter()
-        .find(|(state, _)| node.thermal == Some(*state));
+    let warm = THERMAL_POINTS.iter().find(|(state, _)| node.thermal == Some(*state));
     score.add("heat", warm.map_or(0, |(_, points)| *points));
-    score.add(
-        "battery",
-        ON_BATTERY * i64::from(node.supply == Some(Supply::Battery)),
-    );
+    score.add("battery", ON_BATTERY * i64::from(node.supply == Some(Supply::Battery)));
     score.add("saves power", LOW_POWER * i64::from(node.low_power == Some(true)));
     score.add("a person's work", OCCUPIED * i64::from(node.occupied));
     let others = site.holds.len() - usize::from(site.holds.contains(&model.name));

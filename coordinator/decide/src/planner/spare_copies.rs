@@ -77,28 +77,19 @@ pub fn spare_copy(
         (record.digests.is_adopted(), Kept::Adopted),
         (own.loaded.contains(model), Kept::Loaded),
         (state.placement.policy(model).pins.contains(&node), Kept::Pinned),
-        (
-            target.is_some_and(|target| target.models.contains_key(model)),
-            Kept::Planned,
-        ),
-        (
-            log.len() >= limits::AUDIT_KEPT && log.front().is_some_and(is_recent),
-            Kept::ClaimsLost,
-        ),
+        (target.is_some_and(|target| target.models.contains_key(model)), Kept::Planned),
+        (log.len() >= limits::AUDIT_KEPT && log.front().is_some_and(is_recent), Kept::ClaimsLost),
     ];
     if let Some((_, kept)) = reasons.into_iter().find(|(applies, _)| *applies) {
         return Err(kept);
     }
     let is_same = |other: &ModelRecord| other.name == *model && other.digests == record.digests;
     let has_claimed = |id: NodeId| {
-        log.iter()
-            .any(|entry| entry.number < claim && is_recent(entry) && is_claim(entry, id, model))
+        log.iter().any(|entry| entry.number < claim && is_recent(entry) && is_claim(entry, id, model))
     };
     let holders = inventory.iter().filter(|(id, other)| {
-        let is_barred = matches!(
-            policy_allows_copy(state, **id, model),
-            Err(Rejected::Private | Rejected::Unapproved)
-        );
+        let is_barred =
+            matches!(policy_allows_copy(state, **id, model), Err(Rejected::Private | Rejected::Unapproved));
         **id != node
             && other.stored.iter().any(is_same)
             // Its files may be damaged.

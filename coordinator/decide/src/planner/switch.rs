@@ -87,17 +87,9 @@ impl<'a> Planning<'a> {
                 && site.may_take(model, &policy).is_ok()
                 && site.could_ever_run(model)
                 && !request.hints.excluded.contains(&site.id)
-                && self
-                    .state
-                    .rank(&list, (&model.name, &request.pools), site.id)
-                    .is_some()
+                && self.state.rank(&list, (&model.name, &request.pools), site.id).is_some()
         };
-        let usable = self
-            .sites
-            .values()
-            .filter(is_usable)
-            .map(|site| site.id)
-            .collect();
+        let usable = self.sites.values().filter(is_usable).map(|site| site.id).collect();
         let has_room = self.sites.values_mut().any(|site| {
             site.homeless.insert(&model.name);
             site.stored(model).is_some() && site.could_take(model, &policy).is_ok()
@@ -124,24 +116,16 @@ impl<'a> Planning<'a> {
             return Err(Some(why));
         }
         // Those that are least likely to be missed come last.
-        held.sort_by_key(|other| {
-            (
-                site.node.busy.contains(&other.name),
-                placement.used_s(&other.name),
-            )
-        });
+        held.sort_by_key(|other| (site.node.busy.contains(&other.name), placement.used_s(&other.name)));
         held.reverse();
         let reason_to_stay = |other: &ModelRecord| self.reason_to_stay(site, &other.name, request);
-        let (staying, mut victims): (Vec<_>, Vec<_>) = held
-            .into_iter()
-            .partition(|other| reason_to_stay(other).is_some());
+        let (staying, mut victims): (Vec<_>, Vec<_>) =
+            held.into_iter().partition(|other| reason_to_stay(other).is_some());
         if !self.fits_instead(site, model, &victims) {
             let largest = staying.into_iter().max_by_key(|other| site.need(other));
             return Err(largest.and_then(|other| {
                 let (name, why) = (&other.name, reason_to_stay(other)?);
-                Some(format!(
-                    "`{name}` {why} on {node}, until `pomona stop {name}` unloads it there"
-                ))
+                Some(format!("`{name}` {why} on {node}, until `pomona stop {name}` unloads it there"))
             }));
         }
         for spared in victims.clone() {

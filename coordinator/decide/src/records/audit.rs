@@ -202,10 +202,7 @@ mod tests {
     fn book(entries: u64) -> AuditBook {
         let mut book = AuditBook::default();
         for at_s in 1..=entries {
-            book.write(&AuditRecord {
-                at_s,
-                ..AuditRecord::default()
-            });
+            book.write(&AuditRecord { at_s, ..AuditRecord::default() });
         }
         book
     }
@@ -220,10 +217,7 @@ mod tests {
         }
         assert_eq!(state.audit.latest.len(), 1);
         let entry = &state.audit.latest[0];
-        assert_eq!(
-            (entry.number, entry.record.at_s, entry.record.by.as_str()),
-            (1, 5, "ann")
-        );
+        assert_eq!((entry.number, entry.record.at_s, entry.record.by.as_str()), (1, 5, "ann"));
         assert_eq!(entry.record.detail.len(), limits::AUDIT_DETAIL_CHARS);
     }
 

@@ -28,11 +28,8 @@ pub struct JobSpec {
 impl JobSpec {
     /// Describes what makes its metadata invalid.
     pub fn problem(&self) -> Option<String> {
-        let (pairs, key_chars, value_chars) = (
-            limits::JOB_METADATA_PAIRS,
-            limits::JOB_METADATA_KEY_CHARS,
-            limits::JOB_METADATA_VALUE_CHARS,
-        );
+        let (pairs, key_chars, value_chars) =
+            (limits::JOB_METADATA_PAIRS, limits::JOB_METADATA_KEY_CHARS, limits::JOB_METADATA_VALUE_CHARS);
         let mut metadata = self.metadata.iter();
         let fits = self.metadata.len() <= pairs
             && metadata
@@ -189,9 +186,6 @@ impl JobRecord {
     /// Keeps its timestamps in order, although coordinators' clocks differ.
     pub(crate) fn not_before_latest(&self, now_s: u64) -> u64 {
         let earlier = [self.times.finalizing_s, self.times.cancelling_s];
-        earlier
-            .into_iter()
-            .flatten()
-            .fold(now_s.max(self.spec.created_s), u64::max)
+        earlier.into_iter().flatten().fold(now_s.max(self.spec.created_s), u64::max)
     }
 }

@@ -139,14 +139,7 @@ impl Month {
     }
 
     fn from(self, month: u32) -> Self {
-        if self.month >= month {
-            self
-        } else {
-            Self {
-                month,
-                ..Self::default()
-            }
-        }
+        if self.month >= month { self } else { Self { month, ..Self::default() } }
     }
 
     pub(crate) fn take(&mut self, month: u32, reserved: &Reserved) {
@@ -162,10 +155,7 @@ impl Month {
             return;
         }
         self.money = self.money.minus(reserved.money).plus(took.money);
-        self.tokens = self
-            .tokens
-            .saturating_sub(reserved.tokens)
-            .saturating_add(took.tokens);
+        self.tokens = self.tokens.saturating_sub(reserved.tokens).saturating_add(took.tokens);
     }
 }
 

@@ -168,10 +168,7 @@ mod tests {
             assert!(rule.clears_at <= rule.limit, "{rule:?}");
             let second = rule.secondary.map(|(_, remedy)| remedy);
             let mut remedies = second.into_iter().chain([rule.remedy]);
-            assert!(
-                remedies.all(|remedy| !rule.forbidden.contains(&remedy)),
-                "{rule:?}"
-            );
+            assert!(remedies.all(|remedy| !rule.forbidden.contains(&remedy)), "{rule:?}");
         }
     }
 }

@@ -118,9 +118,7 @@ impl NodeKills {
     /// When the engine was killed with a model within the last week.
     pub fn within_week(&self, now_s: u64) -> impl Iterator<Item = (&ModelName, Vec<u64>)> {
         let is_young = move |at_s: &u64| now_s.saturating_sub(*at_s) < WEEK_S;
-        self.at_s
-            .iter()
-            .map(move |(model, at_s)| (model, at_s.iter().copied().filter(is_young).collect()))
+        self.at_s.iter().map(move |(model, at_s)| (model, at_s.iter().copied().filter(is_young).collect()))
     }
 }
 
@@ -165,18 +163,13 @@ impl GateBook {
             let second = rule.secondary.filter(|_| open.stage == Stage::Escalated);
             let second = second.and_then(|(_, remedy)| remedy.shed_level());
             let shed_level = second.max(rule.remedy.shed_level())?;
-            Some((
-                shed_level,
-                format!("its {gate} gate has {}: {}", open.stage, open.reason),
-            ))
+            Some((shed_level, format!("its {gate} gate has {}: {}", open.stage, open.reason)))
         })
     }
 
     /// Whether a model is to leave a node once another one has it: the engine was killed with it too often there.
     pub fn quarantines(&self, node: NodeId, model: &ModelName) -> bool {
-        self.open
-            .get(&node)
-            .is_some_and(|open| open.contains_key(&(Gate::Kills, Some(model.clone()))))
+        self.open.get(&node).is_some_and(|open| open.contains_key(&(Gate::Kills, Some(model.clone()))))
     }
 
     /// Whether a model is to leave a node because the engine takes too much memory there.

@@ -33,9 +33,7 @@ impl Counted {
 impl KeyBook {
     /// Whether a batch of an entry was counted.
     pub fn has_counted(&self, ingress: IngressId, batch: &Batch) -> bool {
-        self.charged
-            .get(&ingress)
-            .is_some_and(|counted| counted.has(batch))
+        self.charged.get(&ingress).is_some_and(|counted| counted.has(batch))
     }
 
     pub(crate) fn add_spent<'a>(&mut self, spent: impl Iterator<Item = &'a Spent>, now_s: u64) {

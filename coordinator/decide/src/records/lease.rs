@@ -38,11 +38,7 @@ pub enum Phase {
 impl Lease {
     /// A lease up to `ends_s`, in seconds since 1970.
     pub fn until(ends_s: u64, drain_s: u64) -> Self {
-        Self {
-            ends_s,
-            drain_s,
-            evicting: false,
-        }
+        Self { ends_s, drain_s, evicting: false }
     }
 
     /// Where it stands at `now_s`.

@@ -35,11 +35,7 @@ impl Recent {
     pub(crate) fn record(&mut self, index: u64, id: u128, reply: Reply) {
         self.0.push_back(Applied { index, id, reply });
         // By index, not by count: only proposals that would be refused as too late are forgotten.
-        while self
-            .0
-            .front()
-            .is_some_and(|oldest| index - oldest.index > limits::RAFT_RECENT)
-        {
+        while self.0.front().is_some_and(|oldest| index - oldest.index > limits::RAFT_RECENT) {
             self.0.pop_front();
         }
     }

@@ -71,12 +71,7 @@ impl<T: Versioned> Sets<T> {
             ));
         }
         self.0.push_back(Revision {
-            by: made
-                .by
-                .chars()
-                .filter(|c| !c.is_control())
-                .take(MAX_AUTHOR_CHARS)
-                .collect(),
+            by: made.by.chars().filter(|c| !c.is_control()).take(MAX_AUTHOR_CHARS).collect(),
             ..made.clone()
         });
         let surplus = self.0.len().saturating_sub(MAX_VERSIONS);
@@ -92,14 +87,7 @@ mod tests {
     use super::*;
 
     fn made(version: u64) -> Revision<Fallbacks> {
-        Revision {
-            set: Fallbacks {
-                version,
-                ..Fallbacks::default()
-            },
-            by: "admin".into(),
-            at_s: version,
-        }
+        Revision { set: Fallbacks { version, ..Fallbacks::default() }, by: "admin".into(), at_s: version }
     }
 
     #[test]

@@ -80,9 +80,7 @@ impl Cluster<'_> {
         let request = search.request;
         may_share(mode, request)?;
         // The conditions of a transfer of KV: rented machines hold no keys, so they may not name a salt.
-        let is_vouched = search
-            .ingress
-            .is_none_or(|node| self.state.keys_for(node).is_some());
+        let is_vouched = search.ingress.is_none_or(|node| self.state.keys_for(node).is_some());
         let record = self.state.catalogue.get(&request.model);
         if !is_vouched || record.is_none_or(|record| record.digests.weights != request.digests.weights) {
             return Err(Unshared::Unsuited);
@@ -94,14 +92,10 @@ impl Cluster<'_> {
             let Some(engine) = self.stage_engine(search, node).filter(|_| is_near) else {
                 continue;
             };
-            let replica = StageNode {
-                node: node.id,
-                speed: node.speed.unwrap_or_default(),
-            };
+            let replica = StageNode { node: node.id, speed: node.speed.unwrap_or_default() };
             let classes = engine.classes.values();
-            let reported: u64 = classes
-                .map(|class| u64::from(class.running) + u64::from(class.waiting))
-                .sum();
+            let reported: u64 =
+                classes.map(|class| u64::from(class.running) + u64::from(class.waiting)).sum();
             // The decoder's report may still count the agent's previous turn.
             if node.id == decoder && reported <= 1 {
                 last = Some((replica, engine.knobs.kv_budget_bytes));
@@ -110,10 +104,8 @@ impl Cluster<'_> {
             }
         }
         let (last, kv_budget_bytes) = last.ok_or(Unshared::DecoderUnfit)?;
-        let prompt = StagePrompt {
-            tokens: u32::try_from(request.prompt.len()).unwrap_or(u32::MAX),
-            cached: 0,
-        };
+        let prompt =
+            StagePrompt { tokens: u32::try_from(request.prompt.len()).unwrap_or(u32::MAX), cached: 0 };
         let plan = plan_stages(mode, prompt, &last, &idle)?;
         if decoder_bytes(&plan, &last, prompt.tokens) > kv_budget_bytes - kv_budget_bytes / SHORT_ROWS_DIVISOR
         {
@@ -149,9 +141,7 @@ fn decoder_bytes(plan: &StagePlan, decoder: &StageNode, tokens: u32) -> u64 {
     let (Some(staging), Some((_, own))) = (decoder.speed.staging, plan.stages.last()) else {
         return 0;
     };
-    let row = staging
-        .kv_bytes_per_token
-        .saturating_mul(u64::from(tokens) + ROW_SLACK_TOKENS);
+    let row = staging.kv_bytes_per_token.saturating_mul(u64::from(tokens) + ROW_SLACK_TOKENS);
     let share = own.layers().len() as f64 / f64::from(staging.layers);
     row.saturating_add((row as f64 * share) as u64)
 }

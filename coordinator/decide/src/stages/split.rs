@@ -128,21 +128,11 @@ pub fn plan_stages(
     };
     let is_forced = mode == SharedPrefill::Always;
     let whole = time(decoder, 0).or(is_forced.then_some(Duration::ZERO));
-    let last = Timed {
-        node: decoder.node,
-        seconds: whole.ok_or(Unshared::Unmeasured)?.as_secs_f64(),
-    };
+    let last = Timed { node: decoder.node, seconds: whole.ok_or(Unshared::Unmeasured)?.as_secs_f64() };
     let timed = |helper: &&StageNode| {
         let seconds = time(helper, 0).unwrap_or_default().as_secs_f64();
         let is_equal = seconds.max(last.seconds) <= seconds.min(last.seconds) * EQUAL_SPEED_FACTOR;
-        Timed {
-            node: helper.node,
-            seconds: if is_forced || is_equal {
-                last.seconds
-            } else {
-                seconds
-            },
-        }
+        Timed { node: helper.node, seconds: if is_forced || is_equal { last.seconds } else { seconds } }
     };
     let helpers = helpers.iter().map(timed).collect();
     let (stages, together) = best_split(helpers, last, staging, tokens, is_forced);
@@ -199,10 +189,7 @@ fn best_split(
             best = (stages_of(&pipeline, &layers), seconds);
         }
     }
-    (
-        best.0,
-        Duration::try_from_secs_f64(best.1).unwrap_or(Duration::MAX),
-    )
+    (best.0, Duration::try_from_secs_f64(best.1).unwrap_or(Duration::MAX))
 }
 
 /// Gives each replica one layer, and each further layer to the one that would end first with it. Ties go to earlier
@@ -223,9 +210,7 @@ fn layer_counts(pipeline: &[Timed], layers: u32) -> Vec<u32> {
 fn pipeline_seconds(pipeline: &[Timed], layers: &[u32], staging: Staging, tokens: u32) -> f64 {
     let share = |count: &u32| f64::from(*count) / f64::from(staging.layers);
     let stages = pipeline.iter().zip(layers);
-    let slowest = stages
-        .map(|(replica, count)| replica.seconds * share(count))
-        .fold(0.0, f64::max);
+    let slowest = stages.map(|(replica, count)| replica.seconds * share(count)).fold(0.0, f64::max);
     let tokens = f64::from(tokens);
     let computing = slowest * (1.0 + CHUNK_TOKENS * (pipeline.len() - 1) as f64 / tokens);
     let remote_share = 1.0 - layers.last().map_or(0.0, share);
@@ -239,11 +224,8 @@ fn stages_of(pipeline: &[Timed], layers: &[u32]) -> Vec<(NodeId, Stage)> {
     for (replica, count) in pipeline.iter().zip(layers) {
         let previous = stages.last();
         let first_layer = previous.map_or(0, |(_, stage)| stage.end_layer);
-        let stage = Stage {
-            first_layer,
-            end_layer: first_layer + count,
-            upstream: previous.map(|(node, _)| *node),
-        };
+        let stage =
+            Stage { first_layer, end_layer: first_layer + count, upstream: previous.map(|(node, _)| *node) };
         stages.push((replica.node, stage));
     }
     stages

@@ -10,12 +10,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-const STAGING: Staging = Staging {
-    layers: 64,
-    kv_bytes_per_token: 65_536,
-    activation_bytes_per_token: 10_240,
-    layout: 1,
-};
+const STAGING: Staging =
+    Staging { layers: 64, kv_bytes_per_token: 65_536, activation_bytes_per_token: 10_240, layout: 1 };
 
 /// A 27B model on an M4 Pro: 106 s for 13,000 tokens, and 1,145 s for 100,000.
 const MINI: ModelSpeed = ModelSpeed {
@@ -29,10 +25,7 @@ const MINI: ModelSpeed = ModelSpeed {
 fn replicas(slowdowns: &[f64]) -> Vec<StageNode> {
     let replica = |(slowdown, id): (&f64, u128)| StageNode {
         node: NodeId::from_bits(id),
-        speed: ModelSpeed {
-            prefill_ns_per_token: Some((7.66e6 * slowdown) as u64),
-            ..MINI
-        },
+        speed: ModelSpeed { prefill_ns_per_token: Some((7.66e6 * slowdown) as u64), ..MINI },
     };
     slowdowns.iter().zip(0..).map(replica).collect()
 }
@@ -44,19 +37,14 @@ fn plan(tokens: u32, cached: u32, replicas: &[StageNode]) -> Result<StagePlan, U
 
 fn ranges(plan: &StagePlan) -> Vec<(u128, Range<usize>)> {
     let stages = plan.stages.iter();
-    stages
-        .map(|(node, stage)| (node.bits(), stage.layers()))
-        .collect()
+    stages.map(|(node, stage)| (node.bits(), stage.layers())).collect()
 }
 
 #[test]
 fn four_minis_prefill_a_long_prompt_in_a_quarter_of_the_time() {
     let plan = plan(100_000, 0, &replicas(&[1.0; 6])).unwrap();
     assert_eq!(ranges(&plan), [(1, 0..16), (2, 16..32), (3, 32..48), (0, 48..64)]);
-    assert_eq!(
-        [plan.alone, plan.together].map(|time| time.as_secs()),
-        [1145, 292]
-    );
+    assert_eq!([plan.alone, plan.together].map(|time| time.as_secs()), [1145, 292]);
 }
 
 #[test]
@@ -64,11 +52,7 @@ fn ranges_follow_speeds_but_not_their_noise() {
     let split = |slowdowns: &[f64]| ranges(&plan(32_000, 0, &replicas(slowdowns)).unwrap());
     assert_eq!(split(&[3.0, 1.0]), [(1, 0..48), (0, 48..64)]);
     assert_eq!(split(&[1.0, 1.1]), [(1, 0..32), (0, 32..64)]);
-    assert_eq!(
-        split(&[1.0, 40.0, 1.0]),
-        [(2, 0..32), (0, 32..64)],
-        "adds under 5 %"
-    );
+    assert_eq!(split(&[1.0, 40.0, 1.0]), [(2, 0..32), (0, 32..64)], "adds under 5 %");
 }
 
 #[test]
@@ -79,11 +63,7 @@ fn a_plan_has_to_save_ten_seconds_and_thirty_percent() {
     assert_eq!(refusal(3400, 0, &[1.0; 2]), small, "9 s");
     assert_eq!(refusal(100_000, 0, &[1.0, 2.0]), None);
     assert_eq!(refusal(100_000, 0, &[1.0, 3.0]), small, "25 %");
-    assert_eq!(
-        refusal(100_000, 97_000, &[1.0; 4]),
-        small,
-        "an agent's usual turn"
-    );
+    assert_eq!(refusal(100_000, 97_000, &[1.0; 4]), small, "an agent's usual turn");
     assert_eq!(refusal(100_000, 99_000, &[1.0; 4]), Some(Unshared::Short));
 }
 
@@ -91,10 +71,7 @@ fn a_plan_has_to_save_ten_seconds_and_thirty_percent() {
 fn a_link_that_is_slower_than_one_machine_prevents_sharing() {
     let mut replicas = replicas(&[1.0; 2]);
     for replica in &mut replicas {
-        replica.speed.staging = Some(Staging {
-            kv_bytes_per_token: 2_000_000,
-            ..STAGING
-        });
+        replica.speed.staging = Some(Staging { kv_bytes_per_token: 2_000_000, ..STAGING });
     }
     assert_eq!(plan(13_000, 0, &replicas), Err(Unshared::SmallSaving));
 }
@@ -125,16 +102,10 @@ fn stages_need_one_layout() {
 fn always_ignores_speeds_and_off_shares_nothing() {
     let mut replicas = replicas(&[0.001, 0.5, 0.001, 0.001]);
     replicas[2].speed.prefill_ns_per_token = None;
-    let prompt = StagePrompt {
-        tokens: 2000,
-        cached: 0,
-    };
+    let prompt = StagePrompt { tokens: 2000, cached: 0 };
     let with = |mode| plan_stages(mode, prompt, &replicas[0], &replicas[1..]);
     let forced = with(SharedPrefill::Always).unwrap();
-    assert_eq!(
-        ranges(&forced),
-        [(1, 0..16), (2, 16..32), (3, 32..48), (0, 48..64)]
-    );
+    assert_eq!(ranges(&forced), [(1, 0..16), (2, 16..32), (3, 32..48), (0, 48..64)]);
     assert_eq!(forced.worth_below, 977);
     assert_eq!(with(SharedPrefill::Auto), Err(Unshared::SmallSaving));
     assert_eq!(with(SharedPrefill::Off), Err(Unshared::Off));
@@ -146,10 +117,7 @@ fn no_mode_runs_stages_for_a_prompt_that_is_mostly_restored() {
     let replicas = replicas(&[10.0, 0.1, 0.1, 0.1]);
     for mode in [SharedPrefill::Always, SharedPrefill::Auto] {
         let with = |cached| {
-            let prompt = StagePrompt {
-                tokens: 61_071,
-                cached,
-            };
+            let prompt = StagePrompt { tokens: 61_071, cached };
             plan_stages(mode, prompt, &replicas[0], &replicas[1..])
         };
         // The coordinator may take it for cold: the engine then compares what it has restored with this.

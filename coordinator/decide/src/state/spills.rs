@@ -13,9 +13,7 @@ impl ClusterState {
             return Some(format!("it is not approved: `pomona cloud approve {cloud}`"));
         };
         if approval.until_s <= *at_s {
-            return Some(format!(
-                "its approval has expired: `pomona cloud approve {cloud}`"
-            ));
+            return Some(format!("its approval has expired: `pomona cloud approve {cloud}`"));
         }
         if approval.address != spill.address {
             let why = "its configured address differs from the approved one: see `pomona cloud list`";
@@ -41,9 +39,7 @@ impl ClusterState {
         }
         let open = book.open.values().filter(|open| !open.is_over(*at_s));
         if open.count() >= MAX_OPEN_SPILLS {
-            return Some(format!(
-                "the limit of {MAX_OPEN_SPILLS} concurrent cloud requests is reached"
-            ));
+            return Some(format!("the limit of {MAX_OPEN_SPILLS} concurrent cloud requests is reached"));
         }
         self.over_budget(approval, spill)
     }

@@ -62,15 +62,9 @@ impl History {
         };
         let found: Vec<Point> = if span_s <= self.seconds.span_s {
             let values = self.seconds.last(now_s, span_s);
-            values
-                .map(|(at_s, sample)| points(at_s, 1, sample.0[place], sample.0[place]))
-                .collect()
+            values.map(|(at_s, sample)| points(at_s, 1, sample.0[place], sample.0[place])).collect()
         } else {
-            let tier = if span_s <= self.tens.ring.span_s {
-                &self.tens
-            } else {
-                &self.minutes
-            };
+            let tier = if span_s <= self.tens.ring.span_s { &self.tens } else { &self.minutes };
             let open = tier.open.as_ref().map(|open| (open.at_s, open.sum.digest()));
             let open = open.filter(|(at_s, _)| is_within(*at_s, now_s, span_s));
             let values = tier.ring.last(now_s, span_s).chain(open);
@@ -107,10 +101,7 @@ struct Open {
 
 impl Tier {
     fn new(step_s: u64, span_s: u64) -> Self {
-        Self {
-            ring: Ring::new(step_s, span_s),
-            open: None,
-        }
+        Self { ring: Ring::new(step_s, span_s), open: None }
     }
 
     fn record(&mut self, now_s: u64, sample: &Sample) {
@@ -118,10 +109,7 @@ impl Tier {
         if let Some(open) = self.open.take_if(|open| open.at_s != at_s) {
             self.ring.push(open.at_s, open.sum.digest());
         }
-        let open = self.open.get_or_insert_with(|| Open {
-            at_s,
-            sum: Sum::default(),
-        });
+        let open = self.open.get_or_insert_with(|| Open { at_s, sum: Sum::default() });
         open.sum.add(sample);
     }
 }
@@ -141,11 +129,7 @@ struct Sum {
 
 impl Default for Sum {
     fn default() -> Self {
-        Self {
-            counts: [0; SERIES],
-            sums: [0.0; SERIES],
-            max: [f32::NAN; SERIES],
-        }
+        Self { counts: [0; SERIES], sums: [0.0; SERIES], max: [f32::NAN; SERIES] }
     }
 }
 
@@ -161,11 +145,7 @@ impl Sum {
 
     fn digest(&self) -> Digest {
         let mut mean = [f32::NAN; SERIES];
-        for (place, mean) in mean
-            .iter_mut()
-            .enumerate()
-            .filter(|(place, _)| self.counts[*place] > 0)
-        {
+        for (place, mean) in mean.iter_mut().enumerate().filter(|(place, _)| self.counts[*place] > 0) {
             *mean = (self.sums[place] / f64::from(self.counts[place])) as f32;
         }
         Digest { mean, max: self.max }
@@ -182,27 +162,19 @@ struct Ring<T> {
 
 impl<T: Copy> Ring<T> {
     fn new(step_s: u64, span_s: u64) -> Self {
-        Self {
-            step_s,
-            span_s,
-            values: VecDeque::new(),
-        }
+        Self { step_s, span_s, values: VecDeque::new() }
     }
 
     fn push(&mut self, at_s: u64, value: T) {
         let keep = (self.span_s / self.step_s) as usize;
         while self.values.len() >= keep
-            || self
-                .values
-                .front()
-                .is_some_and(|(old_s, _)| !is_within(*old_s, at_s, self.span_s))
+            || self.values.front().is_some_and(|(old_s, _)| !is_within(*old_s, at_s, self.span_s))
         {
             self.values.pop_front();
         }
         // Doubling would take twice the memory for nothing.
         if self.values.len() == self.values.capacity() {
-            self.values
-                .reserve_exact((keep - self.values.len()).min(RING_GROWTH));
+            self.values.reserve_exact((keep - self.values.len()).min(RING_GROWTH));
         }
         self.values.push_back((at_s, value));
     }
@@ -219,9 +191,7 @@ impl<T: Copy> Ring<T> {
 
     /// Those of the last `span_s` seconds.
     fn last(&self, now_s: u64, span_s: u64) -> impl Iterator<Item = (u64, T)> {
-        let begin = self
-            .values
-            .partition_point(|(at_s, _)| !is_within(*at_s, now_s, span_s));
+        let begin = self.values.partition_point(|(at_s, _)| !is_within(*at_s, now_s, span_s));
         self.values.range(begin..).copied()
     }
 

@@ -133,9 +133,7 @@ impl Sample {
 /// Tokens that the node's engine has emitted.
 pub(crate) fn tokens(report: &NodeReport) -> u64 {
     let engine = report.engine.as_ref();
-    engine.map_or(0, |engine| {
-        engine.classes.values().map(|class| class.tokens).sum()
-    })
+    engine.map_or(0, |engine| engine.classes.values().map(|class| class.tokens).sum())
 }
 
 fn level(thermal: Thermal) -> f32 {

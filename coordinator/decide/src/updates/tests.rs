@@ -12,10 +12,7 @@ fn name() -> ModelName {
 }
 
 fn version(number: u64, replaces: &[u64]) -> ModelVersion {
-    let digests = |number: &u64| ModelDigests {
-        weights: format!("w{number}"),
-        ..ModelDigests::default()
-    };
+    let digests = |number: &u64| ModelDigests { weights: format!("w{number}"), ..ModelDigests::default() };
     ModelVersion {
         record: ModelRecord {
             name: name(),
@@ -46,16 +43,10 @@ impl World {
             operators: BTreeSet::from([OPERATOR]),
         };
         world.state.catalogue.insert(name(), version(1, &[]).record);
-        for (id, role) in [
-            (OPERATOR, MachineRole::Laptop),
-            (MINI, MachineRole::Rack),
-            (LAPTOP, MachineRole::Laptop),
-        ] {
-            let record = NodeRecord {
-                role,
-                approved: true,
-                ..NodeRecord::default()
-            };
+        for (id, role) in
+            [(OPERATOR, MachineRole::Laptop), (MINI, MachineRole::Rack), (LAPTOP, MachineRole::Laptop)]
+        {
+            let record = NodeRecord { role, approved: true, ..NodeRecord::default() };
             world.state.nodes.insert(id, record);
             let target = world.state.plan.nodes.entry(id).or_default();
             target.models.insert(name(), String::new());
@@ -90,11 +81,7 @@ impl World {
     }
 
     fn updates(&self) -> Updates<'_> {
-        Updates {
-            state: &self.state,
-            inventory: &self.inventory,
-            operators: &self.operators,
-        }
+        Updates { state: &self.state, inventory: &self.inventory, operators: &self.operators }
     }
 
     fn proposed(&self) -> Option<u64> {
@@ -120,30 +107,22 @@ fn only_an_operator_proposes_and_only_against_the_catalogues_version() {
     assert_eq!(world.proposed(), None);
     assert!(matches!(world.update(version(2, &[7])), Reply::Refused(_)));
     world.stage(OPERATOR, version(3, &[1]), None);
-    assert_eq!(
-        (world.proposed(), world.copied_to()),
-        (Some(3), vec![MINI, LAPTOP])
-    );
+    assert_eq!((world.proposed(), world.copied_to()), (Some(3), vec![MINI, LAPTOP]));
 }
 
 #[test]
 fn the_switch_waits_for_the_rack_and_not_for_a_slow_laptop() {
     let (mut world, new) = (World::new(), version(2, &[1]));
     world.stage(OPERATOR, new.clone(), Some(TestLoad::Passed));
-    for (test_load, is_ready) in [
-        (None, false),
-        (Some(TestLoad::failed("too large")), false),
-        (Some(TestLoad::Passed), true),
-    ] {
+    for (test_load, is_ready) in
+        [(None, false), (Some(TestLoad::failed("too large")), false), (Some(TestLoad::Passed), true)]
+    {
         assert!(!world.updates().is_ready(&new));
         world.stage(MINI, version(2, &[]), test_load);
         assert_eq!(world.updates().is_ready(&new), is_ready);
     }
     world.inventory.remove(&MINI);
-    assert!(
-        !world.updates().is_ready(&new),
-        "without a rack, laptops are awaited"
-    );
+    assert!(!world.updates().is_ready(&new), "without a rack, laptops are awaited");
 }
 
 #[test]

@@ -42,13 +42,7 @@ impl World {
 
     fn drain(&mut self, i: usize) {
         let availability = Availability::Draining { until_s: self.now_s };
-        apply(
-            &mut self.state,
-            &Command::SetAvailability {
-                node: node(i),
-                availability,
-            },
-        );
+        apply(&mut self.state, &Command::SetAvailability { node: node(i), availability });
     }
 
     fn make_private(&mut self, i: usize) {
@@ -131,11 +125,7 @@ fn encoder(i: usize, mib: u64) -> Command {
 fn only_a_small_encoder_joins_a_chat_model_that_is_short_of_context() {
     for (mib, stored_on, copied_to) in [(100, vec![0], vec![0, 1]), (2048, vec![], vec![0])] {
         let mut world = World::new(&[]);
-        let chat = ModelRecord {
-            kv_bytes_per_token: 128 << 10,
-            context: 128 << 10,
-            ..record(0, 18)
-        };
+        let chat = ModelRecord { kv_bytes_per_token: 128 << 10, context: 128 << 10, ..record(0, 18) };
         apply(&mut world.state, &Command::AddModel(chat));
         apply(&mut world.state, &encoder(1, mib));
         world.join(0, (Laptop, 32, 500, &[0, 1]));
@@ -210,18 +200,10 @@ fn the_setting_a_policy_privacy_or_a_cordon_prevents_a_copy() {
     assert!(is_copied(&|_| {}));
     assert!(!is_copied(&|world| world.node(1).copy_on_demand = false));
     assert!(!is_copied(&|world| world.make_private(0)));
-    assert!(!is_copied(
-        &|world| world.policy(0, policy(Replicas::Count(1), &[]))
-    ));
-    assert!(!is_copied(
-        &|world| world.policy(0, policy(Replicas::Everywhere, &[Laptop, Rack]))
-    ));
+    assert!(!is_copied(&|world| world.policy(0, policy(Replicas::Count(1), &[]))));
+    assert!(!is_copied(&|world| world.policy(0, policy(Replicas::Everywhere, &[Laptop, Rack]))));
     assert!(!is_copied(&|world| {
-        world
-            .state
-            .placement
-            .availability
-            .insert(node(1), Availability::Cordoned);
+        world.state.placement.availability.insert(node(1), Availability::Cordoned);
     }));
 }
 
@@ -238,10 +220,7 @@ fn concurrent_copies_are_limited_on_200_machines() {
         let copying: BTreeSet<NodeId> = world.planned_copies().into_iter().map(|(id, _)| id).collect();
         assert!(copying.len() <= MAX_CONCURRENT_COPIES, "{copying:?}");
         copied += world.finish_copies();
-        assert!(
-            copied < 20 || (0..4).all(|model| world.holders(model).len() >= 3),
-            "a model starves"
-        );
+        assert!(copied < 20 || (0..4).all(|model| world.holders(model).len() >= 3), "a model starves");
         world.obey();
     }
     assert!(world.inventory.values().all(|node| !node.loaded.is_empty()));
@@ -251,19 +230,9 @@ fn concurrent_copies_are_limited_on_200_machines() {
 #[test]
 fn copies_on_demand_leave_disk_for_a_last_copy() {
     let all = Vec::from_iter(0..12);
-    let mut world = cluster(
-        &[20; 13],
-        &[
-            (Laptop, 512, 500, &all[..]),
-            (Rack, 32, 200, &[]),
-            (Rented, 32, 500, &[12]),
-        ],
-    );
-    world
-        .state
-        .placement
-        .availability
-        .insert(node(2), Availability::Cordoned);
+    let mut world =
+        cluster(&[20; 13], &[(Laptop, 512, 500, &all[..]), (Rack, 32, 200, &[]), (Rented, 32, 500, &[12])]);
+    world.state.placement.availability.insert(node(2), Availability::Cordoned);
     for model in 0..12 {
         world.now_s += DEMAND_WINDOW_S + 1;
         world.used(model, 0);
@@ -333,14 +302,7 @@ fn a_request_does_not_wait_for_a_copy_on_demand() {
 
 #[test]
 fn drained_node_serves_until_its_last_copy_is_replicated() {
-    let mut world = cluster(
-        &[18],
-        &[
-            (Rented, 32, 500, &[0]),
-            (Laptop, 32, 500, &[]),
-            (Rack, 32, 500, &[]),
-        ],
-    );
+    let mut world = cluster(&[18], &[(Rented, 32, 500, &[0]), (Laptop, 32, 500, &[]), (Rack, 32, 500, &[])]);
     world.settle_with_copies();
     assert!(world.at_risk().is_empty());
     world.drain(0);
@@ -362,22 +324,10 @@ fn last_copies_need_only_disk_and_fall_back_to_laptops() {
         copies.flat_map(|copy| copy.destinations).collect::<Vec<_>>()
     };
     let (rack, laptop) = (node(1), node(2));
-    assert_eq!(
-        destinations((Rack, 24, 500, &[]), (Laptop, 64, 500, &[])),
-        [rack, rack]
-    );
-    assert_eq!(
-        destinations((Rack, 24, 30, &[]), (Laptop, 64, 500, &[])),
-        [rack, laptop]
-    );
-    assert_eq!(
-        destinations((Rack, 16, 500, &[]), (Laptop, 64, 500, &[])),
-        [laptop, laptop]
-    );
-    assert_eq!(
-        destinations((Rack, 16, 500, &[]), (Laptop, 16, 500, &[])),
-        [rack, rack]
-    );
+    assert_eq!(destinations((Rack, 24, 500, &[]), (Laptop, 64, 500, &[])), [rack, rack]);
+    assert_eq!(destinations((Rack, 24, 30, &[]), (Laptop, 64, 500, &[])), [rack, laptop]);
+    assert_eq!(destinations((Rack, 16, 500, &[]), (Laptop, 64, 500, &[])), [laptop, laptop]);
+    assert_eq!(destinations((Rack, 16, 500, &[]), (Laptop, 16, 500, &[])), [rack, rack]);
 }
 
 #[test]
@@ -397,10 +347,7 @@ fn a_last_copy_without_a_destination_says_why() {
 #[test]
 fn a_last_copy_goes_to_no_rented_machine_outside_its_pools() {
     let mut world = cluster(&[5], &[(Rack, 32, 500, &[0]), (Rented, 32, 500, &[])]);
-    let policy = ModelPolicy {
-        pools: [Rack].into_iter().collect(),
-        ..ModelPolicy::default()
-    };
+    let policy = ModelPolicy { pools: [Rack].into_iter().collect(), ..ModelPolicy::default() };
     world.policy(0, policy);
     world.drain(0);
     let copy = world.at_risk().remove(0);
@@ -438,14 +385,7 @@ fn the_last_copy_of_a_disconnected_node_is_at_risk_before_its_lease_ends() {
 
 #[test]
 fn running_copy_keeps_its_destination_and_failed_one_picks_another() {
-    let mut world = cluster(
-        &[5],
-        &[
-            (Rented, 32, 500, &[0]),
-            (Rack, 32, 500, &[]),
-            (Laptop, 32, 500, &[]),
-        ],
-    );
+    let mut world = cluster(&[5], &[(Rented, 32, 500, &[0]), (Rack, 32, 500, &[]), (Laptop, 32, 500, &[])]);
     world.drain(0);
     world.node(2).copying = Some(name(0));
     assert_eq!(world.at_risk()[0].destinations, [node(2)]);
@@ -470,10 +410,7 @@ fn copies_start_early_enough_before_a_lease_ends() {
 
 #[test]
 fn only_identical_weights_on_a_remaining_node_count_as_a_copy() {
-    let mut world = cluster(
-        &[1, 1, 1],
-        &[(Rented, 32, 500, &[0, 1, 2]), (Rack, 32, 500, &[0, 1])],
-    );
+    let mut world = cluster(&[1, 1, 1], &[(Rented, 32, 500, &[0, 1, 2]), (Rack, 32, 500, &[0, 1])]);
     world.settle_with_copies();
     let lost = |world: &World| -> Vec<ModelName> {
         let copies = last_copies_on(&world.state, &world.inventory, node(0), NOW_S);

@@ -28,13 +28,7 @@ fn admitted(change: impl FnOnce(&mut World)) -> Result<(), Rejected> {
 }
 
 fn spare(world: &World, i: usize, claim: u64) -> Result<BTreeSet<NodeId>, Kept> {
-    spare_copy(
-        &world.state,
-        &world.inventory,
-        (node(i), &name(0)),
-        claim,
-        world.now_s,
-    )
+    spare_copy(&world.state, &world.inventory, (node(i), &name(0)), claim, world.now_s)
 }
 
 fn claim(world: &mut World, i: usize) -> u64 {
@@ -46,10 +40,7 @@ fn claim(world: &mut World, i: usize) -> u64 {
         at_s: NOW_S,
     };
     let command = Command::NoOp;
-    apply(
-        &mut world.state,
-        &Command::Audited(Box::new(Audited { record, command })),
-    );
+    apply(&mut world.state, &Command::Audited(Box::new(Audited { record, command })));
     latest_claim(&world.state, node(i), &name(0)).unwrap()
 }
 
@@ -57,14 +48,8 @@ fn claim(world: &mut World, i: usize) -> u64 {
 fn an_own_copy_respects_pools_disk_and_memory() {
     assert_eq!(admitted(|_| {}), Ok(()));
     assert_eq!(admitted(|world| laptop(world).removed = [name(0)].into()), Ok(()));
-    let racks = ModelPolicy {
-        pools: [Rack].into(),
-        ..ModelPolicy::default()
-    };
-    assert_eq!(
-        admitted(|world| world.policy(0, racks)),
-        Err(Rejected::OtherPool(Laptop))
-    );
+    let racks = ModelPolicy { pools: [Rack].into(), ..ModelPolicy::default() };
+    assert_eq!(admitted(|world| world.policy(0, racks)), Err(Rejected::OtherPool(Laptop)));
     let full = admitted(|world| laptop(world).disk_free = Some(6 * GIB));
     assert!(matches!(full, Err(Rejected::NoDisk { .. })), "{full:?}");
     let small = admitted(|world| laptop(world).memory_total = Some(6 * GIB));
@@ -81,18 +66,9 @@ fn a_copy_is_spare_only_if_it_is_unused_and_another_machine_keeps_the_same() {
         spare(&world, 2, u64::MAX)
     };
     assert_eq!(verdict(&|_| {}), Ok([node(1)].into()));
-    assert_eq!(
-        verdict(&|world| laptop(world).loaded = [name(0)].into()),
-        Err(Kept::Loaded)
-    );
-    let pinned = ModelPolicy {
-        pins: [node(2)].into(),
-        ..ModelPolicy::default()
-    };
-    assert_eq!(
-        verdict(&|world| world.policy(0, pinned.clone())),
-        Err(Kept::Pinned)
-    );
+    assert_eq!(verdict(&|world| laptop(world).loaded = [name(0)].into()), Err(Kept::Loaded));
+    let pinned = ModelPolicy { pins: [node(2)].into(), ..ModelPolicy::default() };
+    assert_eq!(verdict(&|world| world.policy(0, pinned.clone())), Err(Kept::Pinned));
     let away = verdict(&|world| world.inventory.retain(|id, _| *id == node(2)));
     let differs = verdict(&|world| laptop(world).stored[0].digests.weights = "other".into());
     let departs = verdict(&|world| {

@@ -47,11 +47,8 @@ fn requests_elsewhere_end_a_stop_only_after_an_hour() {
 #[test]
 fn stop_overrides_a_pin_and_time_alone_does_not_end_it() {
     let mut world = two_replicas();
-    let policy = ModelPolicy {
-        pins: BTreeSet::from([node(1)]),
-        keep: Keep::Always,
-        ..ModelPolicy::default()
-    };
+    let policy =
+        ModelPolicy { pins: BTreeSet::from([node(1)]), keep: Keep::Always, ..ModelPolicy::default() };
     world.policy(0, policy.clone());
     world.stop(None);
     world.now_s += 14 * 24 * HOUR_S;
@@ -60,26 +57,15 @@ fn stop_overrides_a_pin_and_time_alone_does_not_end_it() {
     assert!(world.plan().unplaced[&name(0)].contains("pomona stop"));
 
     let (model, now_s) = (name(0), world.now_s);
-    world.commit_and_settle(&Command::ResumeModel {
-        model,
-        node: Some(node(1)),
-        now_s,
-    });
+    world.commit_and_settle(&Command::ResumeModel { model, node: Some(node(1)), now_s });
     assert_eq!(world.holders(0), [1]);
     assert_eq!(world.state.placement.policy(&name(0)), policy);
 
     // Pulls and removals change the pins too.
     let pins = BTreeSet::new();
-    world.commit_and_settle(&Command::SetPolicy {
-        model: name(0),
-        policy: ModelPolicy { pins, ..policy },
-    });
+    world.commit_and_settle(&Command::SetPolicy { model: name(0), policy: ModelPolicy { pins, ..policy } });
     assert_eq!(world.holders(0), [1]);
-    world.commit_and_settle(&Command::ResumeModel {
-        model: name(0),
-        node: None,
-        now_s,
-    });
+    world.commit_and_settle(&Command::ResumeModel { model: name(0), node: None, now_s });
     assert_eq!(world.holders(0), [0, 1]);
 }
 
@@ -98,13 +84,7 @@ fn stopped_model_stays_until_its_answers_have_ended() {
 fn stopped_replica_is_replaced_on_another_node() {
     let mut world = two_replicas();
     let replicas = Replicas::Count(1);
-    world.policy(
-        0,
-        ModelPolicy {
-            replicas,
-            ..ModelPolicy::default()
-        },
-    );
+    world.policy(0, ModelPolicy { replicas, ..ModelPolicy::default() });
     world.settle();
     assert_eq!(world.holders(0), [1]);
     world.stop(Some(node(1)));
@@ -115,11 +95,7 @@ fn stopped_replica_is_replaced_on_another_node() {
 fn a_stop_needs_stored_version_20_only_while_it_lasts() {
     let mut world = two_replicas();
     let before = world.state.since();
-    let stop = Command::StopModel {
-        model: name(0),
-        node: None,
-        now_s: world.now_s,
-    };
+    let stop = Command::StopModel { model: name(0), node: None, now_s: world.now_s };
     let refusal = |version| pomona_decide::too_new(&stop, &world.state, [(2, Some(version))]);
     assert!(refusal(19).is_some_and(|why| why.contains("coordinator 2 runs an older program")));
     assert_eq!(refusal(20), None);

@@ -26,25 +26,15 @@ impl World {
             panic!("{found:?}");
         };
         let now_s = self.now_s;
-        assert_eq!(
-            apply(&mut self.state, &Command::Replan { step, now_s }),
-            Reply::Done
-        );
-        assert_eq!(
-            self.plan().step,
-            None,
-            "the planner agrees while the old models are loaded"
-        );
+        assert_eq!(apply(&mut self.state, &Command::Replan { step, now_s }), Reply::Done);
+        assert_eq!(self.plan().step, None, "the planner agrees while the old models are loaded");
         let models = 0..self.state.catalogue.len();
         models.filter(|model| self.holders(*model) == [1]).collect()
     }
 
     fn assert_refused(&self, request: &Request, own: Option<usize>, part: &str) {
         let found = self.switch(request, own);
-        assert!(
-            matches!(&found, Some(Switch::Refused(why)) if why.contains(part)),
-            "{found:?}"
-        );
+        assert!(matches!(&found, Some(Switch::Refused(why)) if why.contains(part)), "{found:?}");
     }
 
     fn node_1(&mut self) -> &mut NodeInventory {
@@ -86,14 +76,8 @@ fn a_model_that_is_replaced_for_lack_of_free_memory_is_not_planned_again() {
 
 #[test]
 fn pinned_and_kept_models_never_give_way() {
-    let pinned = ModelPolicy {
-        pins: [node(1)].into(),
-        ..ModelPolicy::default()
-    };
-    let kept = ModelPolicy {
-        keep: Keep::Always,
-        ..ModelPolicy::default()
-    };
+    let pinned = ModelPolicy { pins: [node(1)].into(), ..ModelPolicy::default() };
+    let kept = ModelPolicy { keep: Keep::Always, ..ModelPolicy::default() };
     for policy in [pinned, kept] {
         let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
         world.policy(0, policy);
@@ -119,11 +103,7 @@ fn a_laptops_model_gives_way_only_to_its_own_requests() {
 #[test]
 fn lines_of_jobs_keep_the_hold() {
     let mut world = World::crowded(MachineRole::Laptop, &[8, 8]);
-    let line = Request {
-        class: Class::Batch,
-        class_reason: ClassReason::Endpoint,
-        ..Request::new(name(1))
-    };
+    let line = Request { class: Class::Batch, class_reason: ClassReason::Endpoint, ..Request::new(name(1)) };
     world.now_s += 119;
     world.assert_refused(&line, Some(1), "is in use");
     world.now_s += 1;
@@ -149,10 +129,7 @@ fn nothing_gives_way_to_a_model_that_has_another_place_or_none() {
     world.add(2, MachineRole::Rack, 16, [1]);
     assert!(!switches(&world, 1), "the next plan places it");
     world.inventory.remove(&node(2));
-    let cordon = Command::SetAvailability {
-        node: node(1),
-        availability: Availability::Cordoned,
-    };
+    let cordon = Command::SetAvailability { node: node(1), availability: Availability::Cordoned };
     apply(&mut world.state, &cordon);
     assert!(!switches(&world, 1), "the node takes no new models");
 }

@@ -66,23 +66,15 @@ impl Disk {
             assert!(began.elapsed() < CLOSES_WITHIN, "disk {number} stays open");
             std::thread::sleep(Duration::from_millis(1));
         }
-        let disk = Disk {
-            number,
-            content: content.clone(),
-            history: history.clone(),
-            room: room.clone(),
-        };
+        let disk = Disk { number, content: content.clone(), history: history.clone(), room: room.clone() };
         let mut builder = Database::builder();
         builder.set_cache_size(1 << 20);
         builder.create_with_backend(disk).map(Arc::new)
     }
 
     fn take_room(&self, bytes: u64) -> Result<(), io::Error> {
-        let taken = self
-            .room
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| {
-                room.checked_sub(bytes)
-            });
+        let taken =
+            self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(bytes));
         taken.map_or_else(|_| Err(io::ErrorKind::StorageFull.into()), |_| Ok(()))
     }
 
@@ -99,9 +91,7 @@ impl StorageBackend for Disk {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
         let content = self.content.lock().unwrap();
         let start = offset as usize;
-        let part = content
-            .get(start..start + out.len())
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        let part = content.get(start..start + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(part);
         Ok(())
     }
@@ -110,10 +100,7 @@ impl StorageBackend for Disk {
         let grown = len.saturating_sub(self.content.lock().unwrap().len() as u64);
         self.take_room(grown)?;
         self.content.lock().unwrap().resize(len as usize, 0);
-        self.note(Operation::SetLen {
-            disk: self.number,
-            len,
-        });
+        self.note(Operation::SetLen { disk: self.number, len });
         Ok(())
     }
 
@@ -131,11 +118,7 @@ impl StorageBackend for Disk {
         }
         content[start..start + data.len()].copy_from_slice(data);
         drop(content);
-        self.note(Operation::Write {
-            disk: self.number,
-            offset,
-            data: data.to_vec(),
-        });
+        self.note(Operation::Write { disk: self.number, offset, data: data.to_vec() });
         Ok(())
     }
 }
@@ -210,10 +193,7 @@ impl Transport for Alone {
 }
 
 pub fn config() -> ReplicaConfig {
-    ReplicaConfig {
-        id: 1,
-        folder: PathBuf::new(),
-    }
+    ReplicaConfig { id: 1, folder: PathBuf::new() }
 }
 
 /// Starts a single replica on these databases, and waits until it leads.

@@ -22,10 +22,7 @@ pub(super) fn is_offered(admin: &Admin, model: &ModelName) -> bool {
 /// Lists only the downloader until the cluster has the model.
 pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodeProgress> {
     let state = admin.backend.replica.known();
-    let on = |id: NodeId, stage| NodeProgress {
-        node: state.node_name(id),
-        stage,
-    };
+    let on = |id: NodeId, stage| NodeProgress { node: state.node_name(id), stage };
     if let Some(id) = pull.downloader.filter(|_| !is_offered(admin, &pull.model)) {
         let stage = match admin.backend.sessions.get(id) {
             Some(node) => download_stage(&node, &pull.model, state.catalogue.get(&pull.model)).await,
@@ -37,19 +34,11 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
     let mut pinned = (*state).clone();
     let policy = pinned.placement.policies.entry(pull.model.clone()).or_default();
     policy.pins.extend(&pull.nodes);
-    let explanation = explain(
-        &pinned,
-        &inventory(&admin.backend.sessions),
-        &pull.model,
-        wall_s(),
-    );
+    let explanation = explain(&pinned, &inventory(&admin.backend.sessions), &pull.model, wall_s());
     let stage = |id: NodeId| {
         let mut verdicts = explanation.iter().flat_map(|explanation| &explanation.nodes);
         let verdict = verdicts.find(|(node, _)| *node == id).map(|(_, verdict)| verdict);
-        match (
-            state.catalogue.get(&pull.model),
-            admin.backend.sessions.get(id).zip(verdict),
-        ) {
+        match (state.catalogue.get(&pull.model), admin.backend.sessions.get(id).zip(verdict)) {
             (Some(record), Some((node, verdict))) => copy_stage(&node, record, verdict),
             (Some(_), None) => blocked(Rejected::Away),
             (None, _) => blocked("the model is not in the catalogue"),
@@ -88,9 +77,7 @@ fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stag
     let report = node.report().map(|(_, report)| report);
     let has_failed = report.is_some_and(|report| report.failed.contains(&record.name));
     let reason = match verdict {
-        Verdict::Holds {
-            loaded: Some(true), ..
-        } => return Stage::Ready,
+        Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
         Verdict::Holds { .. } if running.is_some() || !has_failed => {
             let (done, total) = running.map_or((0, 0), |running| (running.done, running.total));
             return match is_stored {

@@ -51,15 +51,9 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             }
             _ => None,
         };
-        let connected = admin
-            .backend
-            .sessions
-            .get(*id)
-            .filter(|node| problem.is_none() && node.is_alive());
+        let connected = admin.backend.sessions.get(*id).filter(|node| problem.is_none() && node.is_alive());
         let download = match &connected {
-            Some(node) => call_store(node, StoreRequest::PullState(model.clone()))
-                .await
-                .ok(),
+            Some(node) => call_store(node, StoreRequest::PullState(model.clone())).await.ok(),
             None => None,
         };
         Candidate {
@@ -68,9 +62,7 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             role: record.role,
             problem,
             download,
-            is_outdated: connected
-                .as_ref()
-                .is_some_and(|node| node.session.version() < STORE_REQUESTS_SINCE),
+            is_outdated: connected.as_ref().is_some_and(|node| node.session.version() < STORE_REQUESTS_SINCE),
             disk_free: connected.and_then(|node| node.disk_free()).unwrap_or(0),
         }
     });
@@ -84,19 +76,15 @@ pub(super) fn select<'a>(
     pools: &[MachineRole],
 ) -> Result<(Vec<&'a Candidate>, Vec<NodeProblem>), String> {
     let (mut targets, mut skipped) = (Vec::new(), Vec::new());
-    for node in candidates
-        .iter()
-        .filter(|node| named.contains(&node.id) || pools.contains(&node.role))
-    {
+    for node in candidates.iter().filter(|node| named.contains(&node.id) || pools.contains(&node.role)) {
         match &node.problem {
             None => targets.push(node),
             Some(problem) if named.contains(&node.id) => {
                 return Err(format!("{} cannot take the model: {problem}", node.name));
             }
-            Some(problem) => skipped.push(NodeProblem {
-                node: node.name.clone(),
-                reason: problem.to_string(),
-            }),
+            Some(problem) => {
+                skipped.push(NodeProblem { node: node.name.clone(), reason: problem.to_string() })
+            }
         }
     }
     if !targets.is_empty() {
@@ -150,27 +138,14 @@ mod tests {
 
     #[test]
     fn a_pool_skips_a_node_that_would_refuse_the_pull_by_name() {
-        let mut nodes = [
-            node(1, MachineRole::Rack),
-            node(2, MachineRole::Rack),
-            node(3, MachineRole::Laptop),
-        ];
+        let mut nodes =
+            [node(1, MachineRole::Rack), node(2, MachineRole::Rack), node(3, MachineRole::Laptop)];
         nodes[1].problem = Some(Rejected::Cordoned);
         let (targets, skipped) = select(&nodes, &[], &[MachineRole::Rack]).unwrap();
-        assert_eq!(
-            (targets.len(), targets[0].id, skipped[0].node.as_str()),
-            (1, nodes[0].id, "n2")
-        );
+        assert_eq!((targets.len(), targets[0].id, skipped[0].node.as_str()), (1, nodes[0].id, "n2"));
         let refusal = select(&nodes, &[nodes[1].id], &[MachineRole::Rack]).unwrap_err();
-        assert!(
-            refusal.contains("n2") && refusal.contains("cordoned"),
-            "{refusal}"
-        );
-        assert!(
-            select(&nodes, &[], &[MachineRole::Rented])
-                .unwrap_err()
-                .contains("no rented machine")
-        );
+        assert!(refusal.contains("n2") && refusal.contains("cordoned"), "{refusal}");
+        assert!(select(&nodes, &[], &[MachineRole::Rented]).unwrap_err().contains("no rented machine"));
     }
 
     #[test]
@@ -190,10 +165,6 @@ mod tests {
         nodes[0].download = Some(StoreReply::Failed("broke off".into()));
         (nodes[2].download, nodes[2].is_outdated) = (None, true);
         assert_eq!(downloader(&nodes.each_ref(), false).unwrap().id, nodes[0].id);
-        assert!(
-            downloader(&[&nodes[2]], false)
-                .unwrap_err()
-                .contains("n3 is too old")
-        );
+        assert!(downloader(&[&nodes[2]], false).unwrap_err().contains("n3 is too old"));
     }
 }

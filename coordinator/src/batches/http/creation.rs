@@ -26,10 +26,8 @@ const PARAMETERS_LIMIT: SizeLimit = SizeLimit {
     bytes: limits::JOB_PARAMETERS_BYTES,
     remedy: "upload the requests to /v1/files, and send only the file's id here",
 };
-const MESSAGES_LIMIT: SizeLimit = SizeLimit {
-    bytes: limits::JOB_MESSAGES_BYTES,
-    remedy: "split the requests into several batches",
-};
+const MESSAGES_LIMIT: SizeLimit =
+    SizeLimit { bytes: limits::JOB_MESSAGES_BYTES, remedy: "split the requests into several batches" };
 
 /// What the validation of an input has found.
 struct ValidInput {
@@ -71,20 +69,14 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
     let mut input = call.service.blobs.open(&file.blob).await?;
     let (backend, key, endpoint) = (call.service.backend.clone(), call.owner.key(), spec.endpoint);
     let validation = call.run_validation(move || {
-        check_lines(&backend, key, |check| {
-            pomona_batch::validate(&mut input, Some(endpoint), check)
-        })
+        check_lines(&backend, key, |check| pomona_batch::validate(&mut input, Some(endpoint), check))
     });
     let input = match validation.await? {
         Ok(valid) => {
             (spec.lines, spec.model) = (valid.lines, valid.model);
             Ok(file.blob)
         }
-        Err(faults) => Err(faults
-            .into_iter()
-            .take(limits::JOB_ERRORS)
-            .map(job_error)
-            .collect()),
+        Err(faults) => Err(faults.into_iter().take(limits::JOB_ERRORS).map(job_error).collect()),
     };
     submit(call, attempt, spec, input).await
 }
@@ -162,8 +154,7 @@ async fn submit(
         return response;
     }
     let id = attempt.id;
-    call.propose(BatchCommand::CreateJob(NewJob { id, spec, input }))
-        .await?;
+    call.propose(BatchCommand::CreateJob(NewJob { id, spec, input })).await?;
     jobs::respond(call, &call.known(), &id.public(call.dialect))
 }
 
@@ -184,11 +175,7 @@ fn check_lines(
             models.insert(model);
             Ok(())
         }
-        Err(reply) => Err(Fault::new(
-            reply.code,
-            reply.parameter.as_deref(),
-            reply.message.as_str(),
-        )),
+        Err(reply) => Err(Fault::new(reply.code, reply.parameter.as_deref(), reply.message.as_str())),
     })?;
     Ok(outcome.map(|summary| ValidInput {
         lines: summary.lines,
@@ -197,23 +184,15 @@ fn check_lines(
 }
 
 fn job_error(fault: Fault) -> JobError {
-    JobError {
-        code: fault.code,
-        message: fault.message,
-        param: fault.param,
-        line: fault.line,
-    }
+    JobError { code: fault.code, message: fault.message, param: fault.param, line: fault.line }
 }
 
 /// Names the first faults by their paths in the body, as Anthropic does.
 fn refusal(faults: &[Fault]) -> Error {
-    let named = faults
-        .iter()
-        .take(limits::JOB_ERRORS)
-        .map(|fault| match fault.line {
-            Some(number) => format!("requests.{}: {}", number.saturating_sub(1), fault.message),
-            None => fault.message.clone(),
-        });
+    let named = faults.iter().take(limits::JOB_ERRORS).map(|fault| match fault.line {
+        Some(number) => format!("requests.{}: {}", number.saturating_sub(1), fault.message),
+        None => fault.message.clone(),
+    });
     let mut message = Vec::from_iter(named).join("; ");
     if faults.len() > limits::JOB_ERRORS {
         message.push_str("; and more");
@@ -231,10 +210,10 @@ mod tests {
 
     #[test]
     fn refused_message_batch_names_its_first_requests() {
-        let faults = Vec::from_iter((1..=20).map(|number| Fault {
-            line: Some(number),
-            ..Fault::new("invalid_value", None, "no model")
-        }));
+        let faults = Vec::from_iter(
+            (1..=20)
+                .map(|number| Fault { line: Some(number), ..Fault::new("invalid_value", None, "no model") }),
+        );
         let Error(reply) = refusal(&faults);
         assert_eq!(reply.status, StatusCode::BAD_REQUEST);
         assert!(reply.message.starts_with("requests.0: no model; requests.1: "));

@@ -98,11 +98,7 @@ mod tests {
         let describe = |error: Error| {
             let response = error.respond(BatchDialect::Anthropic);
             let has = |name: &str| response.headers().contains_key(name);
-            (
-                response.status().as_u16(),
-                has("retry-after"),
-                has("x-should-retry"),
-            )
+            (response.status().as_u16(), has("retry-after"), has("x-should-retry"))
         };
         assert_eq!(describe(RaftError::NoLeader.into()), (503, true, false));
         assert_eq!(describe(BlobError::DiskFull.into()), (507, false, true));

@@ -16,10 +16,8 @@ use super::paging::{Listing, PageRequest};
 use super::upload::{self, SizeLimit};
 use crate::random::random;
 
-const FILE_LIMIT: SizeLimit = SizeLimit {
-    bytes: limits::JOB_INPUT_BYTES,
-    remedy: "split the file, and create a batch for each part",
-};
+const FILE_LIMIT: SizeLimit =
+    SizeLimit { bytes: limits::JOB_INPUT_BYTES, remedy: "split the file, and create a batch for each part" };
 
 /// Finds a file of the caller by its public id.
 pub(super) fn lookup(call: &Call, state: &ClusterState, text: &str) -> Result<(FileId, FileRecord), Error> {

@@ -28,12 +28,7 @@ fn render(call: &Call, state: &ClusterState, id: BatchId, job: &JobRecord) -> Va
     // The SDKs join a path to their own base URL, which is right behind any proxy.
     let is_sdk = call.headers.contains_key(RETRY_COUNT_HEADER);
     let base_url = if is_sdk { "" } else { call.base_url.as_str() };
-    let mut object = objects::job(
-        id,
-        job,
-        base_url,
-        objects::details(state, job, waiting.as_deref()),
-    );
+    let mut object = objects::job(id, job, base_url, objects::details(state, job, waiting.as_deref()));
     call.service.blobs.copies_of_job(state, job).add_to(&mut object);
     object
 }
@@ -52,9 +47,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
     let state = call.current().await?;
     let request = PageRequest::parse(&call.query, Listing::Jobs(call.dialect), |text| {
         let found = lookup(call, &state, text).ok();
-        found
-            .map(|(_, job)| job.number)
-            .or_else(|| call.deleted_number(text))
+        found.map(|(_, job)| job.number).or_else(|| call.deleted_number(text))
     })?;
     let jobs = state.jobs_for(call.owner).into_iter();
     let jobs = jobs.filter(|(_, job)| job.spec.dialect == call.dialect);
@@ -66,8 +59,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
 pub(super) async fn cancel(call: &Call, text: &str) -> Result<Response, Error> {
     let state = call.current().await?;
     let (job, _) = lookup(call, &state, text)?;
-    call.propose(BatchCommand::Cancel { job, now_s: wall_s() })
-        .await?;
+    call.propose(BatchCommand::Cancel { job, now_s: wall_s() }).await?;
     respond(call, &call.known(), text)
 }
 
@@ -92,14 +84,9 @@ fn results_file(call: &Call, state: &ClusterState, text: &str) -> Result<FileRec
             "this batch has no results yet: wait until its `processing_status` is `ended`, or cancel it",
         ));
     }
-    let file = job
-        .output_file
-        .and_then(|id| state.file_for(call.owner, id, wall_s()));
+    let file = job.output_file.and_then(|id| state.file_for(call.owner, id, wall_s()));
     file.cloned().ok_or_else(|| match job.errors.first() {
-        Some(error) => Error::not_found(format!(
-            "this batch failed, and has no results: {}",
-            error.message
-        )),
+        Some(error) => Error::not_found(format!("this batch failed, and has no results: {}", error.message)),
         None => Error::not_found("the results of this batch have expired"),
     })
 }

@@ -114,11 +114,7 @@ fn openai_counts(job: &JobRecord) -> (u32, u32) {
         return (totals.succeeded, totals.failed);
     }
     let completed = job.output_file.map_or(0, |_| totals.succeeded);
-    let lost = if job.status == JobStatus::Failed {
-        job.remaining()
-    } else {
-        0
-    };
+    let lost = if job.status == JobStatus::Failed { job.remaining() } else { 0 };
     let failed = job.error_file.map_or(0, |_| totals.failed + lost);
     (completed, failed)
 }
@@ -210,15 +206,8 @@ mod tests {
 
     #[test]
     fn counts_of_an_ended_openai_batch_match_its_files_without_cancelled_and_expired_lines() {
-        assert_eq!(
-            openai_counts(&with_status(BatchDialect::OpenAi, JobStatus::Cancelling)),
-            (3, 1)
-        );
-        for (status, failed) in [
-            (JobStatus::Cancelled, 1),
-            (JobStatus::Expired, 1),
-            (JobStatus::Failed, 7),
-        ] {
+        assert_eq!(openai_counts(&with_status(BatchDialect::OpenAi, JobStatus::Cancelling)), (3, 1));
+        for (status, failed) in [(JobStatus::Cancelled, 1), (JobStatus::Expired, 1), (JobStatus::Failed, 7)] {
             let mut record = with_status(BatchDialect::OpenAi, status);
             record.error_file = Some(FileId::from_bits(2));
             assert_eq!(openai_counts(&record), (3, failed));

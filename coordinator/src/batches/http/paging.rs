@@ -76,11 +76,7 @@ impl PageRequest {
             records.reverse();
         }
         let precedes = |one: u64, other: u64| {
-            if self.is_oldest_first {
-                one < other
-            } else {
-                one > other
-            }
+            if self.is_oldest_first { one < other } else { one > other }
         };
         records.retain(|(number, _)| {
             self.after.is_none_or(|after| precedes(after, *number))
@@ -137,13 +133,7 @@ mod tests {
 
     #[test]
     fn invalid_list_parameters_are_refused() {
-        for text in [
-            "limit=0",
-            "limit=10001",
-            "limit=many",
-            "order=up",
-            "after=unknown",
-        ] {
+        for text in ["limit=0", "limit=10001", "limit=many", "order=up", "after=unknown"] {
             assert!(page(Listing::Files, text).is_err(), "{text}");
         }
     }

@@ -14,9 +14,7 @@ pub(super) const DEFAULT_WINDOW_S: u64 = 24 * HOUR_S;
 pub(super) fn query(text: &str) -> Map<String, Value> {
     let pairs = url::form_urlencoded::parse(text.as_bytes());
     let pairs = pairs.filter(|(_, value)| !value.is_empty());
-    pairs
-        .map(|(name, value)| (name.into_owned(), Value::from(value.into_owned())))
-        .collect()
+    pairs.map(|(name, value)| (name.into_owned(), Value::from(value.into_owned()))).collect()
 }
 
 /// The body of `POST /v1/batches`.
@@ -73,10 +71,9 @@ fn window_s(text: &str) -> Result<u64, Failure> {
     let hours = text.strip_suffix('h').and_then(|hours| hours.parse::<u64>().ok());
     match hours {
         Some(hours) if (1..=longest).contains(&hours) => Ok(hours * HOUR_S),
-        _ => Err(fields::out_of_range(
-            "completion_window",
-            &format!("whole hours from `1h` to `{longest}h`"),
-        )),
+        _ => {
+            Err(fields::out_of_range("completion_window", &format!("whole hours from `1h` to `{longest}h`")))
+        }
     }
 }
 
@@ -158,11 +155,7 @@ mod tests {
             ("metadata", json!({ "run": 1 }), ""),
             ("output_expires_after", json!(3600), ""),
             ("output_expires_after", json!({ "seconds": 3599 }), ".seconds"),
-            (
-                "output_expires_after",
-                json!({ "anchor": "created_at" }),
-                ".seconds",
-            ),
+            ("output_expires_after", json!({ "anchor": "created_at" }), ".seconds"),
             ("output_expires_after", json!({ "anchor": "now" }), ".anchor"),
         ] {
             let failure = parse_with(name, value).unwrap_err();

@@ -26,10 +26,7 @@ pub(super) fn job(dialect: BatchDialect) -> JobRecord {
             output_expires_after_s: None,
         },
         status: JobStatus::InProgress,
-        times: JobTimes {
-            in_progress_s: Some(60),
-            ..JobTimes::default()
-        },
+        times: JobTimes { in_progress_s: Some(60), ..JobTimes::default() },
         input: None,
         segments: Vec::new(),
         sealed: 0,

@@ -195,10 +195,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: SizeLimit = SizeLimit {
-        bytes: 4 << 20,
-        remedy: "split it",
-    };
+    const LIMIT: SizeLimit = SizeLimit { bytes: 4 << 20, remedy: "split it" };
     const END: &str = "--edge--\r\n";
 
     fn text(name: &str, value: &str) -> String {
@@ -211,10 +208,7 @@ mod tests {
 
     /// A body whose chunks are all ready at once, as from a fast sender.
     fn body(content: &str, chunk_bytes: usize, is_cut: bool) -> Body {
-        let chunks = content
-            .as_bytes()
-            .chunks(chunk_bytes)
-            .map(|chunk| Ok(chunk.to_vec()));
+        let chunks = content.as_bytes().chunks(chunk_bytes).map(|chunk| Ok(chunk.to_vec()));
         let cut = is_cut.then(|| Err(io::Error::other("cut")));
         Body::from_stream(stream::iter(Vec::from_iter(chunks.chain(cut))))
     }
@@ -230,20 +224,11 @@ mod tests {
     #[tokio::test]
     async fn form_is_read_in_any_order_and_chunking() {
         let content = "{}\r\n--edg\r\n{}\n";
-        let mut parts = [
-            text("purpose", "batch"),
-            text("expires_after[seconds]", "3600"),
-            file(content),
-        ];
+        let mut parts = [text("purpose", "batch"), text("expires_after[seconds]", "3600"), file(content)];
         for chunk_bytes in [1, 7, 4096] {
             parts.rotate_left(1);
-            let (form, stored) = read(body(&(parts.concat() + END), chunk_bytes, false))
-                .await
-                .unwrap();
-            assert_eq!(
-                (form.name.as_str(), form.expires_after_s),
-                ("nächte.jsonl", Some(3600))
-            );
+            let (form, stored) = read(body(&(parts.concat() + END), chunk_bytes, false)).await.unwrap();
+            assert_eq!((form.name.as_str(), form.expires_after_s), ("nächte.jsonl", Some(3600)));
             assert_eq!(stored, content.as_bytes());
         }
     }
@@ -261,21 +246,13 @@ mod tests {
         let (purpose, large) = (text("purpose", "batch"), "x".repeat(LIMIT.bytes as usize + 1));
         for (form, is_cut, code) in [
             (purpose.clone() + &file(&large) + END, false, "request_too_large"),
-            (
-                text("note", &large) + &purpose + &file("{}") + END,
-                false,
-                "invalid_form",
-            ),
+            (text("note", &large) + &purpose + &file("{}") + END, false, "invalid_form"),
             ("{}\n".to_owned(), false, "invalid_form"),
             (purpose.clone() + &file("{}"), true, "incomplete_upload"),
             (purpose.clone(), true, "incomplete_upload"),
             (purpose.clone() + &file("{}"), false, "incomplete_upload"),
             (purpose.clone() + &file("") + END, false, "invalid_value"),
-            (
-                purpose.clone() + &file("{}") + &file("{}") + END,
-                false,
-                "invalid_value",
-            ),
+            (purpose.clone() + &file("{}") + &file("{}") + END, false, "invalid_value"),
             (purpose.clone() + END, false, "missing_required_parameter"),
         ] {
             let outcome = read(body(&form, 64 << 10, is_cut)).await;
@@ -286,10 +263,9 @@ mod tests {
     #[tokio::test]
     async fn plain_body_is_refused_if_cut_or_too_large() {
         let large = "x".repeat(LIMIT.bytes as usize + 1);
-        for (content, is_cut, code) in [
-            ("{", true, "incomplete_upload"),
-            (large.as_str(), false, "request_too_large"),
-        ] {
+        for (content, is_cut, code) in
+            [("{", true, "incomplete_upload"), (large.as_str(), false, "request_too_large")]
+        {
             let outcome = read_body(body(content, 64 << 10, is_cut), LIMIT, &mut Vec::new()).await;
             assert_eq!(outcome.unwrap_err().0.code, code);
         }

@@ -131,8 +131,7 @@ impl Context {
         let mut shares = self.shares.lock();
         let result = change(&mut shares);
         let next = shares.next_job();
-        self.turn
-            .send_if_modified(|turn| std::mem::replace(turn, next) != next);
+        self.turn.send_if_modified(|turn| std::mem::replace(turn, next) != next);
         result
     }
 

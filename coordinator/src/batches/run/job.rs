@@ -30,9 +30,7 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         };
         if let Some(failure) = lasting_failure(&error)
             && let Some(outcome) = outcome_without_results(&job, failure, settled_s())
-            && results::end(&context, (id, &job), outcome, [None, None])
-                .await
-                .is_ok()
+            && results::end(&context, (id, &job), outcome, [None, None]).await.is_ok()
         {
             return;
         }
@@ -46,10 +44,7 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         // A cancellation or the expiry ends the pause.
         let due = due_outcome(&job, settled_s());
         let changed = async {
-            while context
-                .job(id)
-                .is_some_and(|job| due_outcome(&job, settled_s()) == due)
-            {
+            while context.job(id).is_some_and(|job| due_outcome(&job, settled_s()) == due) {
                 sleep(INITIAL_PAUSE).await;
             }
         };
@@ -66,9 +61,7 @@ async fn recover(
     unavailable_since: &mut Option<(u64, Instant)>,
 ) -> Result<(), RunError> {
     // A job that has progressed since had all its segments.
-    let earlier = unavailable_since
-        .take()
-        .filter(|(sealed, _)| *sealed == job.sealed);
+    let earlier = unavailable_since.take().filter(|(sealed, _)| *sealed == job.sealed);
     let is_overdue = match &error {
         RunError::Blob(BlobError::Lost) => false,
         RunError::Blob(BlobError::Unavailable(_)) => {
@@ -83,11 +76,7 @@ async fn recover(
         }
         _ => return Err(error),
     };
-    if recovery::drop_lost_segments(context, (id, job), is_overdue).await? {
-        Ok(())
-    } else {
-        Err(error)
-    }
+    if recovery::drop_lost_segments(context, (id, job), is_overdue).await? { Ok(()) } else { Err(error) }
 }
 
 /// What a job fails with if this error lasts. Other errors are the cluster's, and pass.

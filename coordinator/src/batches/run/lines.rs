@@ -76,10 +76,7 @@ pub(super) struct Lines {
 impl Lines {
     /// Indexes the input, and queues the lines that no segment has.
     pub(super) async fn load(context: &Arc<Context>, id: BatchId, job: &JobRecord) -> Result<Self, RunError> {
-        let mut input = context
-            .blobs
-            .open(job.input.as_ref().ok_or(RunError::Outdated)?)
-            .await?;
+        let mut input = context.blobs.open(job.input.as_ref().ok_or(RunError::Outdated)?).await?;
         let mut segments = Vec::new();
         for segment in &job.segments {
             segments.push(context.blobs.open(&segment.blob).await?);
@@ -173,10 +170,7 @@ impl Lines {
             self.context.with_shares(|shares| shares.withdraw(self.id));
             return false;
         }
-        if !self
-            .context
-            .with_shares(|shares| shares.try_start(self.id, demand))
-        {
+        if !self.context.with_shares(|shares| shares.try_start(self.id, demand)) {
             return false;
         }
         self.queue.pop(now);
@@ -188,12 +182,7 @@ impl Lines {
         self.running.spawn(async move {
             let body = spawn_blocking(move || entry.read_body(&mut *input.lock())).await??;
             let outcome = run_line(&context.backend, &spec, &model_name, body, options).await;
-            Ok(Attempt {
-                line,
-                bytes,
-                is_steered,
-                outcome,
-            })
+            Ok(Attempt { line, bytes, is_steered, outcome })
         });
         true
     }
@@ -211,8 +200,7 @@ impl Lines {
 
     async fn on_attempt(&mut self, attempt: Attempt, recorder: &mut Recorder) -> Result<(), RunError> {
         let (line, now) = (attempt.line, self.began.elapsed());
-        self.context
-            .with_shares(|shares| shares.release(self.id, attempt.bytes));
+        self.context.with_shares(|shares| shares.release(self.id, attempt.bytes));
         self.progress.remove(&line.index);
         let result = match attempt.outcome {
             LineOutcome::Done(result) => {
@@ -341,10 +329,7 @@ impl Lines {
         }
         let signs = Signs {
             quiet: self.began.elapsed().saturating_sub(self.last_result),
-            is_granted: self
-                .progress
-                .values()
-                .any(|count| count.load(Ordering::Relaxed) > 0),
+            is_granted: self.progress.values().any(|count| count.load(Ordering::Relaxed) > 0),
             refusal: self.refusal.clone(),
             set_aside: set_aside.filter(|_| !self.queue.has_runnable()),
         };
@@ -359,9 +344,7 @@ impl Lines {
             // An answer that has lost its node looks for another one for minutes.
             let (name, room) = self.room(0)?;
             let reports = self.context.backend.reports();
-            let engines = reports
-                .iter()
-                .filter_map(|reported| reported.report.engine.as_ref());
+            let engines = reports.iter().filter_map(|reported| reported.report.engine.as_ref());
             let mut loaded = engines.filter_map(|engine| engine.models.get(&name));
             let is_idle = loaded.all(|model| model.running == 0 && model.waiting == 0);
             let is_stranded = self.models.len() == 1 && is_idle && room.has_absent_holder();

@@ -252,13 +252,7 @@ mod tests {
             context: Some(37_000),
             kv_bytes: Some(4),
         };
-        let other = Holder {
-            node: NodeId::from_bits(2),
-            name: "studio".into(),
-            state,
-            context,
-            kv_bytes,
-        };
+        let other = Holder { node: NodeId::from_bits(2), name: "studio".into(), state, context, kv_bytes };
         Room::of(&[small, other], TRAINED)
     }
 
@@ -275,11 +269,7 @@ mod tests {
             (Open, None, Some(30), false),
         ] {
             let room = beside_small(state, context, kv_bytes);
-            assert_eq!(
-                [room.may_hold(LINE), room.must_wait(LINE)],
-                [waits; 2],
-                "{room:?}"
-            );
+            assert_eq!([room.may_hold(LINE), room.must_wait(LINE)], [waits; 2], "{room:?}");
             assert!(!room.may_hold(TRAINED + 1) && !room.must_wait(37_000));
             assert!(room.excluded(LINE).is_empty());
             let reason = room.wait_reason(&"m".parse().unwrap());

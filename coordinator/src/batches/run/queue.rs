@@ -44,12 +44,7 @@ impl Queue {
     pub(super) fn new(lines: impl Iterator<Item = (u32, usize)>) -> Self {
         let mut queue = Self::default();
         for (index, model) in lines {
-            let line = Line {
-                index,
-                model,
-                min_context: 0,
-                interruptions: 0,
-            };
+            let line = Line { index, model, min_context: 0, interruptions: 0 };
             match queue.models.back_mut() {
                 Some(lines) if lines[0].model == model => lines.push_back(line),
                 _ => queue.models.push_back([line].into()),
@@ -108,8 +103,7 @@ impl Queue {
         self.hold(after, now);
         if line.interruptions > 0 {
             self.is_retry_running = false;
-            self.interrupted
-                .push_back((self.held_until + INTERRUPTED_DELAY, line));
+            self.interrupted.push_back((self.held_until + INTERRUPTED_DELAY, line));
         } else if let Some(lines) = self.models.iter_mut().find(|lines| lines[0].model == line.model) {
             lines.push_front(line);
         } else {

@@ -98,8 +98,7 @@ impl Recorder {
         }
         if Instant::now() >= *self.seal_at.get_or_insert_with(|| self.context.reserve_commit()) {
             let segment = std::mem::replace(&mut self.open, OpenSegment::new(&self.context)?);
-            self.commits
-                .spawn(commit(self.context.clone(), self.id, self.sealed, segment));
+            self.commits.spawn(commit(self.context.clone(), self.id, self.sealed, segment));
             self.sealed += 1;
             self.seal_at = None;
         }
@@ -155,10 +154,7 @@ async fn commit(
         job: id,
         sealed,
         absorbed: absorbed as u32,
-        segment: Segment {
-            blob: committed.blob(),
-            lines,
-        },
+        segment: Segment { blob: committed.blob(), lines },
         totals: open.totals,
         spent: open.charge.spent(),
         now_s: wall_s(),

@@ -35,10 +35,7 @@ pub(super) async fn drop_lost_segments(
     is_overdue: bool,
 ) -> Result<bool, RunError> {
     // Without the input no line could run again.
-    context
-        .blobs
-        .open(job.input.as_ref().ok_or(RunError::Outdated)?)
-        .await?;
+    context.blobs.open(job.input.as_ref().ok_or(RunError::Outdated)?).await?;
     let mut kept = Vec::new();
     let mut lost = Vec::new();
     for segment in &job.segments {
@@ -54,19 +51,10 @@ pub(super) async fn drop_lost_segments(
     let state = context.replica().known();
     let totals = context.pass(move || totals_of(kept, &state)).await?;
     let lines = job.totals.lines().saturating_sub(totals.lines());
-    let command = LostSegments {
-        job: id,
-        sealed: job.sealed,
-        lost,
-        totals,
-    };
+    let command = LostSegments { job: id, sealed: job.sealed, lost, totals };
     context.propose(BatchCommand::DropSegments(command)).await?;
     let batch = id.public(job.spec.dialect);
-    tracing::warn!(
-        batch,
-        lines,
-        "results of a batch are lost, so their lines run again"
-    );
+    tracing::warn!(batch, lines, "results of a batch are lost, so their lines run again");
     Ok(true)
 }
 

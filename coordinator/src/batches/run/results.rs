@@ -49,10 +49,7 @@ pub(super) async fn finish(
     let dialect = job.spec.dialect;
     let written = context.pass(move || {
         let files = match dialect {
-            BatchDialect::OpenAi => ResultFiles::OpenAi {
-                output: &mut output,
-                errors: &mut errors,
-            },
+            BatchDialect::OpenAi => ResultFiles::OpenAi { output: &mut output, errors: &mut errors },
             BatchDialect::Anthropic => ResultFiles::Anthropic(&mut output),
         };
         pomona_batch::write_results(id, &mut input, &mut segments, ending, files)?;

@@ -34,12 +34,7 @@ pub(super) fn outcome_without_results(job: &JobRecord, error: JobError, now_s: u
 }
 
 pub(super) fn job_error(code: &str, message: &str) -> JobError {
-    JobError {
-        code: code.to_owned(),
-        message: message.to_owned(),
-        param: None,
-        line: None,
-    }
+    JobError { code: code.to_owned(), message: message.to_owned(), param: None, line: None }
 }
 
 /// Jobs to start beside the running ones: all that only have to end, and others as far as there is room. Owners with
@@ -126,10 +121,7 @@ mod tests {
         let jobs = (0..).zip(keys);
         let jobs =
             jobs.map(|(number, key): (u64, u128)| (BatchId::from_bits(number.into()), job(number, key)));
-        let book = BatchBook {
-            jobs: jobs.collect(),
-            ..BatchBook::default()
-        };
+        let book = BatchBook { jobs: jobs.collect(), ..BatchBook::default() };
         let ids = jobs_to_start(&book, |id| id.bits() < running, |job| job.number < waiting, now_s);
         ids.into_iter().map(|id| id.bits()).collect()
     }
@@ -155,10 +147,7 @@ mod tests {
         let running = limits::ACTIVE_JOBS as u128;
         assert_eq!(started(0..running + 2, running - 1, 0), [running - 1]);
         assert!(started(0..running + 2, running, 0).is_empty());
-        assert_eq!(
-            started(0..running + 2, running, EXPIRES_S),
-            [running, running + 1]
-        );
+        assert_eq!(started(0..running + 2, running, EXPIRES_S), [running, running + 1]);
     }
 
     #[test]
@@ -180,10 +169,7 @@ mod tests {
         assert_eq!(outcome(&job, 0), None);
         job.status = JobStatus::Cancelling;
         assert_eq!(outcome(&job, 0), Some(JobOutcome::Cancelled));
-        let blob = BlobRef {
-            digest: BlobDigest([0; 32]),
-            bytes: 1,
-        };
+        let blob = BlobRef { digest: BlobDigest([0; 32]), bytes: 1 };
         job.segments.push(Segment { blob, lines: 1 });
         assert_eq!(outcome(&job, EXPIRES_S), None);
         let failed = JobOutcome::Failed(error.clone());

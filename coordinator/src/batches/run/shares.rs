@@ -95,10 +95,7 @@ impl Shares {
         let demand = &share.demand;
         let of_owner = self.lines(|other| other.owner == demand.owner);
         let at_destination = self.lines(|other| other.destination == demand.destination);
-        let owned = self
-            .jobs
-            .values()
-            .filter(|other| other.demand.owner == demand.owner);
+        let owned = self.jobs.values().filter(|other| other.demand.owner == demand.owner);
         let owner_start = owned.map(|other| other.last_start).max().unwrap_or(0);
         let has_room = at_destination < demand.window && of_owner < demand.owner_limit;
         has_room.then_some((of_owner, owner_start, share.lines, share.last_start))
@@ -119,10 +116,7 @@ mod tests {
     fn demand(key: u128, window: u32) -> Demand {
         Demand {
             owner: BatchOwner::Key(KeyId::from_bits(key)),
-            destination: Destination {
-                model: None,
-                pools: Pools::default(),
-            },
+            destination: Destination { model: None, pools: Pools::default() },
             window,
             owner_limit: u32::MAX,
             bytes: 1,

@@ -20,11 +20,8 @@ const PAGE_RECORDS: usize = 1000;
 
 /// The part of a job's totals that one line makes up, by the ledger's rules.
 pub(super) fn line_totals(succeeded: bool, record: Option<&str>, state: &ClusterState) -> JobTotals {
-    let counts = JobTotals {
-        succeeded: succeeded.into(),
-        failed: (!succeeded).into(),
-        ..JobTotals::default()
-    };
+    let counts =
+        JobTotals { succeeded: succeeded.into(), failed: (!succeeded).into(), ..JobTotals::default() };
     let Some(record) = record.and_then(|line| serde_json::from_str::<Record>(line).ok()) else {
         return counts;
     };
@@ -49,10 +46,7 @@ pub(super) fn line_totals(succeeded: bool, record: Option<&str>, state: &Cluster
 pub(super) async fn store(context: &Context, records: &[String]) -> io::Result<()> {
     for page in records.chunks(PAGE_RECORDS) {
         let lines = page.to_vec();
-        let own = context
-            .peers
-            .ledger()
-            .call(move |ledger| ledger.add_records(lines));
+        let own = context.peers.ledger().call(move |ledger| ledger.add_records(lines));
         let (own, others) = tokio::join!(own, send_to_peers(context, page));
         own.and(others)?;
     }

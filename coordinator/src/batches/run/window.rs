@@ -67,13 +67,8 @@ pub(super) fn demand(
     model: Option<ModelName>,
     bytes: u64,
 ) -> Demand {
-    let terms = owner
-        .key()
-        .and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
-    let destination = Destination {
-        model,
-        pools: terms.map(KeyTerms::reach).unwrap_or_default(),
-    };
+    let terms = owner.key().and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
+    let destination = Destination { model, pools: terms.map(KeyTerms::reach).unwrap_or_default() };
     Demand {
         owner,
         window: window(capacities(state, sessions, &destination).into_iter()),

@@ -41,10 +41,7 @@ impl Turn {
 
     /// Tokens shared with an earlier turn, if this one continues it. A common system prompt is not enough.
     fn continues(&self, earlier: &Self) -> Option<usize> {
-        let stable = earlier
-            .prompt
-            .get(..earlier.stable)
-            .filter(|stable| !stable.is_empty())?;
+        let stable = earlier.prompt.get(..earlier.stable).filter(|stable| !stable.is_empty())?;
         let is_same_scope = self.model == earlier.model && self.cache_salt == earlier.cache_salt;
         (is_same_scope && self.prompt.starts_with(stable)).then(|| {
             let rest = self.prompt.iter().zip(earlier.prompt.iter()).skip(stable.len());
@@ -109,15 +106,9 @@ impl Conversations {
             Outcome::Offloaded => Some(now),
             Outcome::Local | Outcome::OverBudget => before.and_then(|before| before.offloaded),
         };
-        self.0.push(Conversation {
-            turn,
-            outcome,
-            ended: now,
-            offloaded,
-        });
+        self.0.push(Conversation { turn, outcome, ended: now, offloaded });
         // The shortest go first: they are cheap to prefill again, and an editor's completions displace no agent.
-        self.0
-            .sort_by_key(|known| std::cmp::Reverse((known.turn.prompt.len(), known.ended)));
+        self.0.sort_by_key(|known| std::cmp::Reverse((known.turn.prompt.len(), known.ended)));
         self.0.truncate(MAX_CONVERSATIONS);
         let mut tokens = 0;
         self.0.retain(|known| {
@@ -132,11 +123,7 @@ impl Conversations {
 
     /// The conversation that shares most with a turn, and the shared tokens.
     fn find(&self, turn: &Turn, now: Duration) -> Option<(usize, usize)> {
-        let fresh = self
-            .0
-            .iter()
-            .enumerate()
-            .filter(|(_, known)| is_fresh(known.ended, now));
+        let fresh = self.0.iter().enumerate().filter(|(_, known)| is_fresh(known.ended, now));
         let matches = fresh.filter_map(|(index, known)| Some((index, turn.continues(&known.turn)?)));
         matches.max_by_key(|(_, shared)| *shared)
     }

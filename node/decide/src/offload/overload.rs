@@ -65,9 +65,7 @@ impl Overload {
         if reading.exceeds(CLEAR_SHARE) {
             self.last_warm = now;
         }
-        let begins = self
-            .over_since
-            .is_some_and(|since| now.saturating_sub(since) >= ONSET_DELAY);
+        let begins = self.over_since.is_some_and(|since| now.saturating_sub(since) >= ONSET_DELAY);
         let lasts = reading.budget.is_some() && now.saturating_sub(self.last_warm) < RECOVERY_DELAY;
         self.is_active = begins || (self.is_active && lasts);
 

@@ -47,8 +47,7 @@ impl Laptop {
         };
         for _ in 0..seconds {
             self.now += Duration::from_secs(1);
-            self.offloader
-                .observe(self.is_enabled, reading, self.shed_level, self.now);
+            self.offloader.observe(self.is_enabled, reading, self.shed_level, self.now);
         }
     }
 
@@ -82,19 +81,13 @@ fn agent(number: u32, tokens: u32) -> Request {
         id: RequestId::from_bits(number.into()),
         class_reason: ClassReason::Default,
         prompt: (0..tokens).map(token).collect(),
-        hints: Hints {
-            boundaries: vec![SYSTEM_TOKENS, tokens - 3],
-            ..Hints::default()
-        },
+        hints: Hints { boundaries: vec![SYSTEM_TOKENS, tokens - 3], ..Hints::default() },
         ..Request::new("m".parse().unwrap())
     }
 }
 
 fn marked(class_reason: ClassReason, request: Request) -> Request {
-    Request {
-        class_reason,
-        ..request
-    }
+    Request { class_reason, ..request }
 }
 
 #[test]
@@ -124,9 +117,7 @@ fn ladder_limits_a_cool_laptop_and_lifting_the_budget_clears_it() {
     on_battery.draw(COOL, 1);
     assert!(on_battery.offloader.is_limiting());
 
-    let Laptop {
-        mut offloader, now, ..
-    } = Laptop::hot();
+    let Laptop { mut offloader, now, .. } = Laptop::hot();
     offloader.observe(true, PowerReading::default(), ShedLevel::Normal, now);
     assert!(!offloader.is_limiting());
 }
@@ -134,9 +125,7 @@ fn ladder_limits_a_cool_laptop_and_lifting_the_budget_clears_it() {
 #[test]
 fn hot_laptop_offloads_eight_of_ten_new_requests() {
     for (mut laptop, expected) in [(Laptop::new(), 0), (Laptop::hot(), 8)] {
-        let left = (1..=10)
-            .filter(|number| laptop.start(&agent(*number, 13_000)).1)
-            .count();
+        let left = (1..=10).filter(|number| laptop.start(&agent(*number, 13_000)).1).count();
         assert_eq!(left, expected);
         assert_eq!(laptop.offloader.elsewhere().values().sum::<usize>(), expected);
         assert!(laptop.surplus().is_empty());
@@ -171,10 +160,8 @@ fn queries_to_an_encoder_stay_on_a_hot_laptop() {
     let mut laptop = Laptop::hot();
     for number in 1..=4 {
         let inputs = vec![pomona_common::EncoderInput::single(500)];
-        let query = Request {
-            task: Task::Encode(pomona_common::Encoding { inputs }.into()),
-            ..agent(number, 500)
-        };
+        let query =
+            Request { task: Task::Encode(pomona_common::Encoding { inputs }.into()), ..agent(number, 500) };
         assert!(!laptop.start(&query).1);
     }
     assert!(laptop.surplus().is_empty());
@@ -238,10 +225,7 @@ fn an_agent_is_not_blamed_for_heat_between_its_turns() {
     let mut laptop = Laptop::new();
     for turn in 0..3 {
         laptop.draw(HOT, 120);
-        assert!(
-            !laptop.turn(&agent(1, 100_000 + 100 * turn), HOT, 2),
-            "turn {turn}"
-        );
+        assert!(!laptop.turn(&agent(1, 100_000 + 100 * turn), HOT, 2), "turn {turn}");
     }
 }
 
@@ -272,19 +256,10 @@ fn migrated_agent_stays_with_its_cache_after_cooldown() {
     let mut laptop = Laptop::new();
     laptop.turn(&agent(1, 13_000), HOT, 15);
     for turn in 1..=5 {
-        assert!(
-            laptop.turn(&agent(1, 13_000 + 100 * turn), COOL, 600),
-            "turn {turn}"
-        );
+        assert!(laptop.turn(&agent(1, 13_000 + 100 * turn), COOL, 600), "turn {turn}");
     }
-    assert!(
-        !laptop.turn(&agent(2, 14_000), COOL, 1),
-        "only the system prompt is shared"
-    );
-    let other_key = Request {
-        cache_salt: 1,
-        ..agent(1, 14_000)
-    };
+    assert!(!laptop.turn(&agent(2, 14_000), COOL, 1), "only the system prompt is shared");
+    let other_key = Request { cache_salt: 1, ..agent(1, 14_000) };
     assert!(!laptop.turn(&other_key, COOL, 1));
 
     // The rack is full for one turn.
@@ -310,10 +285,7 @@ fn a_conversation_that_moved_mid_answer_continues_on_the_rack() {
         laptop.offloader.remove(id, laptop.now);
     }
     assert!(laptop.turn(&agent(1, 1500), COOL, 1));
-    assert!(
-        !laptop.turn(&agent(2, 2500), COOL, 1),
-        "it was not the cause alone"
-    );
+    assert!(!laptop.turn(&agent(2, 2500), COOL, 1), "it was not the cause alone");
 }
 
 #[test]
@@ -326,11 +298,7 @@ fn conversation_is_matched_without_reasoning_and_among_many_completions() {
         laptop.turn(&marked(ClassReason::Client, agent(number, 300)), COOL, 0);
     }
     let next_question = Request {
-        prompt: in_tool_loop.prompt[..500]
-            .iter()
-            .copied()
-            .chain([9; 2000])
-            .collect(),
+        prompt: in_tool_loop.prompt[..500].iter().copied().chain([9; 2000]).collect(),
         ..agent(1, 2500)
     };
     assert!(laptop.start(&next_question).1);
@@ -359,19 +327,12 @@ fn second_agent_offloads_instead_of_waiting_for_memory() {
         let report = engine_report(reported);
         let (mut offloader, engine) = (Offloader::default(), local_engine(&report));
         if let Some((class, tokens)) = running {
-            let first = Request {
-                class,
-                ..agent(1, tokens)
-            };
+            let first = Request { class, ..agent(1, tokens) };
             let id = offloader.track(&first, engine);
             offloader.locate(id, Location::Local);
         }
         let second = marked(ClassReason::Header, agent(2, tokens));
-        assert_eq!(
-            offloader.admit(&second, engine, Duration::ZERO).1,
-            leaves,
-            "{row:?}"
-        );
+        assert_eq!(offloader.admit(&second, engine, Duration::ZERO).1, leaves, "{row:?}");
     }
 }
 
@@ -380,9 +341,7 @@ fn agents_own_last_turn_does_not_trigger_offload() {
     let mut laptop = Laptop::new();
     laptop.turn(&agent(1, 50_000), COOL, 1);
     let stale = engine_report(50_000);
-    let (_, leaves) = laptop
-        .offloader
-        .admit(&agent(1, 51_000), local_engine(&stale), laptop.now);
+    let (_, leaves) = laptop.offloader.admit(&agent(1, 51_000), local_engine(&stale), laptop.now);
     assert!(!leaves);
 }
 
@@ -394,9 +353,7 @@ fn a_subagent_does_not_leave_for_memory_that_its_parent_has_just_freed() {
         laptop.draw(COOL, seconds);
         // Later, this is the memory of another endpoint's request.
         let report = engine_report(50_000);
-        let admitted = laptop
-            .offloader
-            .admit(&agent(2, 13_000), local_engine(&report), laptop.now);
+        let admitted = laptop.offloader.admit(&agent(2, 13_000), local_engine(&report), laptop.now);
         assert_eq!(admitted.1, leaves, "after {seconds} s");
     }
 }
@@ -404,10 +361,7 @@ fn a_subagent_does_not_leave_for_memory_that_its_parent_has_just_freed() {
 fn engine_report(used_tokens: u64) -> EngineReport {
     EngineReport {
         build: EngineBuild::default(),
-        knobs: EngineKnobs {
-            kv_budget_bytes: 60_000 * 8,
-            ..EngineKnobs::default()
-        },
+        knobs: EngineKnobs { kv_budget_bytes: 60_000 * 8, ..EngineKnobs::default() },
         models: BTreeMap::new(),
         classes: BTreeMap::new(),
         kv_used: used_tokens * 8,
@@ -418,13 +372,7 @@ fn engine_report(used_tokens: u64) -> EngineReport {
 
 #[expect(clippy::unnecessary_wraps, reason = "the form that `admit` takes")]
 fn local_engine(report: &EngineReport) -> Option<LocalEngine<'_>> {
-    Some(LocalEngine {
-        report,
-        context: Some(60_000),
-        kv_bytes_per_token: 8,
-        speed: None,
-        stored_tokens: 0,
-    })
+    Some(LocalEngine { report, context: Some(60_000), kv_bytes_per_token: 8, speed: None, stored_tokens: 0 })
 }
 
 proptest! {

@@ -5,14 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-const CALM: Strain = Strain {
-    is_warm: false,
-    builds: false,
-};
-const WARM: Strain = Strain {
-    is_warm: true,
-    ..CALM
-};
+const CALM: Strain = Strain { is_warm: false, builds: false };
+const WARM: Strain = Strain { is_warm: true, ..CALM };
 const BUILDS: Strain = Strain { builds: true, ..CALM };
 const BOTH: Strain = Strain { builds: true, ..WARM };
 const ME: NodeId = NodeId::from_bits(1);
@@ -24,20 +18,13 @@ fn at(second: u64) -> Duration {
 
 fn ask(tokens: u32) -> Request {
     let name: ModelName = "editor".parse().unwrap_or_else(|error| panic!("{error}"));
-    Request {
-        prompt: (0..tokens).collect(),
-        ..Request::new(name)
-    }
+    Request { prompt: (0..tokens).collect(), ..Request::new(name) }
 }
 
 /// Steps in which a token takes so many milliseconds.
 fn steps(promptness: &mut Promptness, count: usize, ms: f64, strain: Strain, now: Duration) {
-    let step = PromptStep {
-        model: ask(1).model,
-        tokens: 512,
-        context: 1024,
-        took_us: (512.0 * ms * 1000.0) as u64,
-    };
+    let step =
+        PromptStep { model: ask(1).model, tokens: 512, context: 1024, took_us: (512.0 * ms * 1000.0) as u64 };
     says(promptness, strain, now);
     for _ in 0..count {
         promptness.note_step(&step, now);
@@ -82,44 +69,28 @@ fn prompts_stay_local_without_evidence_of_a_slowdown() {
     let mut unknown = Promptness::new(ME);
     steps(&mut unknown, MIN_STEP_SAMPLES - 1, 1.0, CALM, at(0));
     steps(&mut unknown, 10, 2.0, WARM, at(1));
-    assert!(
-        !is_late(&mut unknown, 100_000, WARM, at(1)),
-        "nobody knows what is usual"
-    );
+    assert!(!is_late(&mut unknown, 100_000, WARM, at(1)), "nobody knows what is usual");
 }
 
 #[test]
 fn lateness_counts_only_the_delay_from_a_slowdown() {
     let mut promptness = usual();
     steps(&mut promptness, 1, 1.5, WARM, at(10));
-    assert!(
-        !is_late(&mut promptness, 1_441, WARM, at(11)),
-        "it may have had company"
-    );
+    assert!(!is_late(&mut promptness, 1_441, WARM, at(11)), "it may have had company");
     steps(&mut promptness, 1, 1.5, WARM, at(10));
     // Of 800 ms it may take 720, which it does of 1,440 tokens.
     assert!(!is_late(&mut promptness, 1_440, WARM, at(11)));
     assert!(is_late(&mut promptness, 1_441, WARM, at(11)));
-    assert!(
-        !is_late(&mut promptness, 1_441, CALM, at(11)),
-        "it has cooled down"
-    );
+    assert!(!is_late(&mut promptness, 1_441, CALM, at(11)), "it has cooled down");
     assert!(is_late(&mut promptness, 1_441, WARM, at(10 + 299)));
     let cools = "warm is not yet slow, nor slow for ever";
     assert!(!is_late(&mut promptness, 1_441, WARM, at(10 + 300)), "{cools}");
     steps(&mut promptness, 2, 1.5, BUILDS, at(10));
-    assert!(
-        is_late(&mut promptness, 1_441, BUILDS, at(10 + 3500)),
-        "as that of before did"
-    );
+    assert!(is_late(&mut promptness, 1_441, BUILDS, at(10 + 3500)), "as that of before did");
     assert!(!is_late(&mut promptness, 1_441, BUILDS, at(10 + 3600)));
     // Nothing is promised to batch, and more to helpers.
     says(&mut promptness, WARM, at(11));
-    for (class, late) in [
-        (Class::Batch, false),
-        (Class::Background, false),
-        (Class::Interactive, true),
-    ] {
+    for (class, late) in [(Class::Batch, false), (Class::Background, false), (Class::Interactive, true)] {
         let found = promptness.is_late((&ask(2_000), Duration::ZERO), &Slo::of(class), at(11));
         assert_eq!(found, late, "{class}");
     }
@@ -161,26 +132,16 @@ fn combined_strains_are_at_least_as_slow_as_one() {
 fn a_prompt_stays_unless_another_node_is_faster() {
     let mut promptness = usual();
     // Other prompts, that begin in other ways.
-    let other = |class| Request {
-        class,
-        cache_salt: 7,
-        ..ask(1000)
-    };
+    let other = |class| Request { class, cache_salt: 7, ..ask(1000) };
     let asked = other(Class::Interactive);
     steps(&mut promptness, 2, 2.0, BUILDS, at(10));
     answer(&mut promptness, &asked, MINI, 2.5, at(10));
-    assert!(
-        is_late(&mut promptness, 2_000, BUILDS, at(11)),
-        "one may have waited"
-    );
+    assert!(is_late(&mut promptness, 2_000, BUILDS, at(11)), "one may have waited");
     answer(&mut promptness, &asked, MINI, 2.5, at(10));
     assert!(!is_late(&mut promptness, 2_000, BUILDS, at(11)));
     let later = at(10 + 4 * 3600);
     steps(&mut promptness, 2, 2.0, BUILDS, later);
-    assert!(
-        is_late(&mut promptness, 2_000, BUILDS, later),
-        "it is tried again"
-    );
+    assert!(is_late(&mut promptness, 2_000, BUILDS, later), "it is tried again");
     for (by, class) in [(ME, Class::Interactive), (MINI, Class::Batch)] {
         let other = other(class);
         (0..4).for_each(|_| answer(&mut promptness, &other, by, 0.5, at(11)));
@@ -203,10 +164,7 @@ fn a_started_prefill_moves_only_if_its_remainder_is_slower() {
     // Of four seconds two are left, which is what this machine would usually take.
     assert!(is_late(&mut promptness, 1_999));
     assert!(!is_late(&mut promptness, 2_000));
-    let other = Request {
-        cache_salt: 7,
-        ..ask(1000)
-    };
+    let other = Request { cache_salt: 7, ..ask(1000) };
     (0..2).for_each(|_| answer(&mut promptness, &other, MINI, 0.5, at(10)));
     assert!(is_late(&mut promptness, 2_999));
     assert!(!is_late(&mut promptness, 3_000));
@@ -218,30 +176,15 @@ fn cached_tokens_cost_no_prefill() {
     let mut promptness = usual();
     steps(&mut promptness, 2, 2.0, WARM, at(10));
     answer(&mut promptness, &ask(1920), ME, 1.0, at(10));
-    assert!(
-        !is_late(&mut promptness, 2_000, WARM, at(11)),
-        "80 tokens are new"
-    );
-    assert!(
-        !is_late(&mut promptness, 2_700, WARM, at(11)),
-        "elsewhere all of them are"
-    );
-    let other = Request {
-        cache_salt: 7,
-        ..ask(1000)
-    };
+    assert!(!is_late(&mut promptness, 2_000, WARM, at(11)), "80 tokens are new");
+    assert!(!is_late(&mut promptness, 2_700, WARM, at(11)), "elsewhere all of them are");
+    let other = Request { cache_salt: 7, ..ask(1000) };
     (0..2).for_each(|_| answer(&mut promptness, &other, MINI, 0.5, at(10)));
-    assert!(
-        is_late(&mut promptness, 2_700, WARM, at(11)),
-        "by a mini that is so much faster"
-    );
+    assert!(is_late(&mut promptness, 2_700, WARM, at(11)), "by a mini that is so much faster");
     (0..4).for_each(|_| answer(&mut promptness, &ask(600), MINI, 1.0, at(12)));
     assert!(!is_late(&mut promptness, 2_700, WARM, at(13)));
     answer(&mut promptness, &ask(2_600), MINI, 1.0, at(14));
-    assert!(
-        is_late(&mut promptness, 2_700, WARM, at(15)),
-        "it has most of them now"
-    );
+    assert!(is_late(&mut promptness, 2_700, WARM, at(15)), "it has most of them now");
 }
 
 #[test]
@@ -273,11 +216,7 @@ fn a_hung_probe_moves_no_prompt() {
     let mut promptness = usual();
     steps(&mut promptness, 2, 2.0, BUILDS, at(10));
     let late = |promptness: &Promptness, second| {
-        promptness.is_late(
-            (&ask(2_000), Duration::ZERO),
-            &Slo::of(Class::Interactive),
-            at(second),
-        )
+        promptness.is_late((&ask(2_000), Duration::ZERO), &Slo::of(Class::Interactive), at(second))
     };
     assert!(late(&promptness, 39));
     assert!(!late(&promptness, 40));
@@ -322,19 +261,9 @@ proptest! {
 #[test]
 fn a_prompt_is_a_sample_only_once_its_images_are_cached() {
     let mut request = Request::new("m".parse().unwrap());
-    request.images.push(PromptImage {
-        start: 10,
-        end: 100,
-        width: 320,
-        height: 288,
-        file: [0].into(),
-    });
+    request.images.push(PromptImage { start: 10, end: 100, width: 320, height: 288, file: [0].into() });
     for (cached_tokens, expected) in [(99, None), (100, Some(1000))] {
-        let accounting = Accounting {
-            prompt_tokens: 1100,
-            cached_tokens,
-            ..Accounting::default()
-        };
+        let accounting = Accounting { prompt_tokens: 1100, cached_tokens, ..Accounting::default() };
         assert_eq!(long_prompt(&request, &accounting), expected);
     }
 }

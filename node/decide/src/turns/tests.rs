@@ -55,13 +55,7 @@ struct Node {
 
 impl Node {
     fn after_an_hour(load: Duration, clients: Vec<Client>) -> Self {
-        let mut node = Self {
-            turns: Turns::default(),
-            load,
-            held: None,
-            loads: 0,
-            clients,
-        };
+        let mut node = Self { turns: Turns::default(), load, held: None, loads: 0, clients };
         let mut now = Duration::ZERO;
         while now < HOUR {
             node.step_clients(now);
@@ -74,10 +68,7 @@ impl Node {
     fn step_clients(&mut self, now: Duration) {
         for client in &mut self.clients {
             let model = &client.model;
-            let is_loaded = self
-                .held
-                .as_ref()
-                .is_some_and(|(held, at)| held == model && *at < now);
+            let is_loaded = self.held.as_ref().is_some_and(|(held, at)| held == model && *at < now);
             match client.phase {
                 Phase::PausesUntil(until) if until <= now => {
                     if !self.turns.admits(model) {
@@ -111,10 +102,7 @@ impl Node {
         self.turns.advance(now, |model| {
             let own = || self.clients.iter().filter(|client| client.model == *model);
             Activity {
-                is_loaded: self
-                    .held
-                    .as_ref()
-                    .is_some_and(|(held, at)| held == model && *at <= now),
+                is_loaded: self.held.as_ref().is_some_and(|(held, at)| held == model && *at <= now),
                 has_requests: own().any(|client| !matches!(client.phase, Phase::PausesUntil(_))),
                 is_answering: own().any(|client| matches!(client.phase, Phase::RunsUntil(_))),
                 is_running_batch: false,
@@ -144,11 +132,7 @@ fn agents_with_short_pauses_take_turns_and_loads_take_a_quarter_of_the_time() {
             let longest = answer + (load + turn + answer) * others + load + secs(1);
             for client in &node.clients {
                 assert!(client.answers >= 4, "{case}: {}", client.answers);
-                assert!(
-                    client.longest_wait <= longest,
-                    "{case}: {:?}",
-                    client.longest_wait
-                );
+                assert!(client.longest_wait <= longest, "{case}: {:?}", client.longest_wait);
             }
         }
     }
@@ -166,17 +150,9 @@ fn clients_with_long_pauses_cause_at_most_one_load_per_request() {
     }
 }
 
-const IDLE: Activity = Activity {
-    is_loaded: true,
-    has_requests: false,
-    is_answering: false,
-    is_running_batch: false,
-};
-const ANSWERING: Activity = Activity {
-    has_requests: true,
-    is_answering: true,
-    ..IDLE
-};
+const IDLE: Activity =
+    Activity { is_loaded: true, has_requests: false, is_answering: false, is_running_batch: false };
+const ANSWERING: Activity = Activity { has_requests: true, is_answering: true, ..IDLE };
 
 /// `a` and `kept`, of which `a` was loaded from 0 to 20 s.
 fn loaded() -> Turns {
@@ -225,11 +201,7 @@ fn only_the_leaving_model_closes_and_it_opens_again_when_the_waiting_client_has_
 
 #[test]
 fn batch_answers_delay_a_switch_for_a_bounded_time() {
-    let batch = Activity {
-        has_requests: true,
-        is_running_batch: true,
-        ..IDLE
-    };
+    let batch = Activity { has_requests: true, is_running_batch: true, ..IDLE };
     for (activity, now_s, stays) in [(batch, 129, true), (batch, 130, false), (ANSWERING, 9000, true)] {
         let mut turns = loaded();
         turns.follow(target("b kept"), secs(100));

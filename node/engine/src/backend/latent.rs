@@ -42,10 +42,7 @@ impl Plan {
         let is_expanded = is_faster_expanded(size, config) && expansion <= room;
         let scores = keys * size.len * 2 * number;
         let head = scores + if is_expanded { expansion } else { 0 };
-        Self {
-            is_expanded,
-            heads_at_once: (room / head).max(1),
-        }
+        Self { is_expanded, heads_at_once: (room / head).max(1) }
     }
 }
 

@@ -127,10 +127,7 @@ fn gelu_on_cpu(x: &Array) -> Result<Array, Exception> {
 /// A multiple of the argument of tanh in GELU, for `x` in f32.
 fn gelu_argument(x: &Array, multiple: f32) -> Result<Array, Exception> {
     let scale = multiple * FRAC_2_PI.sqrt();
-    let factor = x
-        .square()?
-        .multiply(Array::from_f32(0.044_715 * scale))?
-        .add(Array::from_f32(scale))?;
+    let factor = x.square()?.multiply(Array::from_f32(0.044_715 * scale))?.add(Array::from_f32(scale))?;
     x.multiply(factor)
 }
 

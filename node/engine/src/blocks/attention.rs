@@ -51,22 +51,14 @@ impl Heads {
         };
         (0..config.num_hidden_layers).filter(has_heads).map(|layer| {
             let kept = config.keys_and_values(layer);
-            Self {
-                queries: config.query_heads(layer) as i32,
-                keys: kept.heads as i32,
-                dim: kept.dim as i32,
-            }
+            Self { queries: config.query_heads(layer) as i32, keys: kept.heads as i32, dim: kept.dim as i32 }
         })
     }
 }
 
 impl Attend<'_> {
     fn heads(&self) -> Heads {
-        Heads {
-            queries: self.queries.dim(1),
-            keys: self.keys.dim(1),
-            dim: self.keys.dim(3),
-        }
+        Heads { queries: self.queries.dim(1), keys: self.keys.dim(1), dim: self.keys.dim(3) }
     }
 }
 
@@ -113,16 +105,10 @@ pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array
     let queries = backend.widen(&queries.transpose_axes(&[0, 2, 1, 3])?)?;
     let (keys, values) = (backend.widen(input.keys)?, backend.widen(input.values)?);
     let is_forced = backend.forces_step(dim as u32, len as u32) && backend.is_on_gpu();
-    fused::fused_attention(
-        [&queries, &keys, &values],
-        scale,
-        input.mask,
-        input.sinks,
-        is_forced,
-    )?
-    .as_dtype(input.queries.dtype())?
-    .transpose_axes(&[0, 2, 1, 3])?
-    .reshape(&[rows * len, heads * dim])
+    fused::fused_attention([&queries, &keys, &values], scale, input.mask, input.sinks, is_forced)?
+        .as_dtype(input.queries.dtype())?
+        .transpose_axes(&[0, 2, 1, 3])?
+        .reshape(&[rows * len, heads * dim])
 }
 
 /// As [`attend`], for a decoder's step over views of its slab. Several tokens may take a variant of the tuner.
@@ -159,19 +145,17 @@ pub(crate) fn attend_unfused<T: Operand>(
         .transpose_axes(&[0, 2, 3, 1, 4])?
         .reshape(&[rows, kv_heads, group * len, dim])?;
     let dtype = queries.dtype();
-    let weighted_sums = |weights: &Array| {
-        input
-            .values
-            .weighted_sums(&backend.widen(weights)?)?
-            .as_dtype(dtype)
-    };
+    let weighted_sums =
+        |weights: &Array| input.values.weighted_sums(&backend.widen(weights)?)?.as_dtype(dtype);
     let mut scores = input.keys.scores(&backend.widen(&queries)?)?.as_dtype(dtype)?;
     if let Mask::Scores(mask) = input.mask {
         // The mask has one row a token; group and token share an axis, the token inner.
-        scores = scores
-            .reshape(&[rows, kv_heads * group, len, seen])?
-            .add(mask)?
-            .reshape(&[rows, kv_heads, group * len, seen])?;
+        scores = scores.reshape(&[rows, kv_heads * group, len, seen])?.add(mask)?.reshape(&[
+            rows,
+            kv_heads,
+            group * len,
+            seen,
+        ])?;
     }
     let sinks = input.sinks.map(|sinks| {
         let by_group = sinks.reshape(&[1, kv_heads, group, 1])?;
@@ -203,11 +187,7 @@ pub(crate) fn attend_unfused<T: Operand>(
 
 /// Stands in for Metal's fused kernel, at three times the speed of MLX's own on a CPU.
 fn long_attention(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
-    let cpu = Backend {
-        name: "cpu",
-        dtype: Dtype::Float32,
-        ..backend.clone()
-    };
+    let cpu = Backend { name: "cpu", dtype: Dtype::Float32, ..backend.clone() };
     let wide = Attend {
         queries: &backend.widen(input.queries)?,
         mask: &input.mask.explicit(input.len, input.keys.dim(2), &cpu)?,
@@ -250,10 +230,7 @@ mod tests {
         for backend in [Backend::gpu("metal"), Backend::gpu("cuda"), Backend::detect()] {
             let of = |shape: &[i32]| ones_dtype(shape, backend.dtype);
             for small_attention in [0, i32::MAX] {
-                let backend = Backend {
-                    small_attention,
-                    ..backend.clone()
-                };
+                let backend = Backend { small_attention, ..backend.clone() };
                 let input = Attend {
                     queries: &of(&[2, 4, 8])?.multiply(Array::from_f32(0.0).as_dtype(backend.dtype)?)?,
                     keys: &of(&[1, 2, seen, 8])?,
@@ -264,11 +241,7 @@ mod tests {
                 };
                 let attended = attend(&input, 1.0, &backend)?.as_dtype(Dtype::Float32)?;
                 let share = attended.mean(None)?.item_exact::<f32>();
-                assert!(
-                    (share - 0.9995).abs() < 0.005,
-                    "{} {small_attention}: {share}",
-                    backend.name
-                );
+                assert!((share - 0.9995).abs() < 0.005, "{} {small_attention}: {share}", backend.name);
             }
         }
         Ok(())

@@ -150,9 +150,7 @@ impl Experts {
             return concatenate(&[part(0, tokens / 2)?, part(tokens / 2, tokens)?], 0);
         }
         let mlp = |x: &Array, experts: &Array, is_sorted: bool| {
-            let inner = self
-                .gate_up
-                .apply(x, experts, is_sorted, self.activation, backend)?;
+            let inner = self.gate_up.apply(x, experts, is_sorted, self.activation, backend)?;
             self.down.apply_chosen(&inner, experts, is_sorted, backend)
         };
         let y = if choices < MIN_SORTED_CHOICES || !backend.uses(FastPath::SortedExperts) {
@@ -180,10 +178,6 @@ impl Experts {
             let parts = [shared.gate_up.arrays(), shared.down.arrays()];
             parts.into_iter().flatten().chain(share)
         });
-        layers
-            .flat_map(Linear::arrays)
-            .chain(shared)
-            .chain(&self.router.choice_bias)
-            .collect()
+        layers.flat_map(Linear::arrays).chain(shared).chain(&self.router.choice_bias).collect()
     }
 }

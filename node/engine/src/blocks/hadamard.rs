@@ -24,14 +24,8 @@ impl PartialEq for Hadamard {
 impl Hadamard {
     /// `block` is a power of two that divides the number of signs.
     pub(crate) fn new(block: u32, is_flipped: Arc<[bool]>) -> Self {
-        let signs = is_flipped
-            .iter()
-            .map(|is_flipped| if *is_flipped { -1.0_f32 } else { 1.0 });
-        Self {
-            block: block as i32,
-            signs: Array::from_iter(signs, &[is_flipped.len() as i32]),
-            is_flipped,
-        }
+        let signs = is_flipped.iter().map(|is_flipped| if *is_flipped { -1.0_f32 } else { 1.0 });
+        Self { block: block as i32, signs: Array::from_iter(signs, &[is_flipped.len() as i32]), is_flipped }
     }
 
     pub(crate) fn signs(&self) -> &Array {

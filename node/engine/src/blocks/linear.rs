@@ -295,10 +295,7 @@ impl Linear {
             (shape[0], shape[1]) = (2 * shape[0], shape[1] / 2);
             array.reshape(&shape)
         };
-        Ok(Self {
-            weight: self.weight.map(halve)?,
-            bias: self.bias.as_ref().map(halve).transpose()?,
-        })
+        Ok(Self { weight: self.weight.map(halve)?, bias: self.bias.as_ref().map(halve).transpose()? })
     }
 
     /// Several layers with the same input and quantisation as one.
@@ -316,10 +313,7 @@ impl Linear {
         } else {
             None
         };
-        Ok(Self {
-            weight: Weight::stack(&weights)?,
-            bias,
-        })
+        Ok(Self { weight: Weight::stack(&weights)?, bias })
     }
 
     /// All arrays, to evaluate them.
@@ -437,17 +431,8 @@ mod tests {
         for (nth, bits) in [4, 4, 8].into_iter().enumerate() {
             let numbers = (0..32 * 64).map(|i| ((i * (nth + 3)) as f32 * 0.37).cos());
             let (weight, scales, biases) = quantize(Array::from_iter(numbers, &[32, 64]), 32, bits)?;
-            let packing = Packing {
-                mode: Mode::Affine,
-                group_size: 32,
-                bits: bits as u32,
-            };
-            let weight = Weight::Quantized(Quantized {
-                weight,
-                scales,
-                biases: Some(biases),
-                packing,
-            });
+            let packing = Packing { mode: Mode::Affine, group_size: 32, bits: bits as u32 };
+            let weight = Weight::Quantized(Quantized { weight, scales, biases: Some(biases), packing });
             parts.push(Linear { weight, bias: None });
         }
         let apart = parts.iter().map(|part| part.apply(&x, &backend));

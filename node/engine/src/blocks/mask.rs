@@ -71,13 +71,7 @@ pub fn ring_mask(
     window: i32,
     backend: &Backend,
 ) -> Result<Mask, Exception> {
-    scores(
-        starts,
-        len,
-        &ring_positions(starts, len, places),
-        Some(window),
-        backend,
-    )
+    scores(starts, len, &ring_positions(starts, len, places), Some(window), backend)
 }
 
 /// Positions of the keys in rings after a step of `len` tokens, `[rows, 1, 1, places]`.
@@ -135,11 +129,7 @@ fn scores(
 
 fn additive(sees: &Array, backend: &Backend) -> Result<Mask, Exception> {
     let number = |number: f32| Array::from_f32(number).as_dtype(backend.dtype);
-    Ok(Mask::Scores(select(
-        sees,
-        number(0.0)?,
-        number(f32::NEG_INFINITY)?,
-    )?))
+    Ok(Mask::Scores(select(sees, number(0.0)?, number(f32::NEG_INFINITY)?)?))
 }
 
 #[cfg(test)]
@@ -164,15 +154,10 @@ mod tests {
         let whole = block_mask(1..8, &blocks, &keys, None, &backend).unwrap();
         assert_eq!(
             picture(&whole),
-            [
-                "xx......", "xxxxx...", "xxxxx...", "xxxxx...", "xxxxxxx.", "xxxxxxx.", "xxxxxxxx"
-            ]
+            ["xx......", "xxxxx...", "xxxxx...", "xxxxx...", "xxxxxxx.", "xxxxxxx.", "xxxxxxxx"]
         );
         let windowed = block_mask(2..6, &blocks, &keys, Some(2), &backend).unwrap();
-        assert_eq!(
-            picture(&windowed),
-            [".xxxx...", "..xxx...", "...xx...", "....xxx."]
-        );
+        assert_eq!(picture(&windowed), [".xxxx...", "..xxx...", "...xx...", "....xxx."]);
     }
 
     #[test]

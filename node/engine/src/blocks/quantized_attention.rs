@@ -116,9 +116,7 @@ fn attend_heads(
         }
         dequantize(&heads, backend)
     };
-    let sinks = input
-        .sinks
-        .map(|sinks| ops::slice(sinks, &[first * group], &[end * group]));
+    let sinks = input.sinks.map(|sinks| ops::slice(sinks, &[first * group], &[end * group]));
     let sinks = sinks.transpose()?;
     let stop = [input.queries.dim(0), end * group, dim];
     let heads = Attend {

@@ -108,18 +108,8 @@ impl Rope {
             };
             // It is given only queries and keys, and only their dimensions that turn.
             let turning = 2 * lightning.heads as usize;
-            let heads = Heads {
-                turning,
-                all: turning,
-                ..of_heads(0, lightning.rotary_dim)
-            };
-            Some(Self::new(
-                heads,
-                config.rope_theta,
-                RopeScaling::None,
-                None,
-                backend,
-            ))
+            let heads = Heads { turning, all: turning, ..of_heads(0, lightning.rotary_dim) };
+            Some(Self::new(heads, config.rope_theta, RopeScaling::None, None, backend))
         });
         std::iter::once(all).chain(own).chain(of_lightning).collect()
     }
@@ -142,9 +132,7 @@ impl Rope {
     pub(crate) fn index_of_layer(config: &DecoderConfig, layer: u32) -> Option<usize> {
         let Some(own) = config.attention.layers.get(layer as usize) else {
             let window = config.layer_kind(layer).window();
-            return Some(usize::from(
-                window.is_some_and(|window| window.rope_theta.is_some()),
-            ));
+            return Some(usize::from(window.is_some_and(|window| window.rope_theta.is_some())));
         };
         let own = (own.heads, own.rope?);
         config.attention.ropes().iter().position(|rope| *rope == own)
@@ -177,13 +165,7 @@ impl Rope {
             let inverted = inverse_frequencies.iter().map(|frequency| 1.0 / frequency);
             Array::from_iter(inverted, &[half as i32])
         });
-        Self {
-            inverse_frequencies,
-            position_scale,
-            dtype: backend.dtype,
-            wavelengths,
-            heads,
-        }
+        Self { inverse_frequencies, position_scale, dtype: backend.dtype, wavelengths, heads }
     }
 
     /// The rotation of tokens at these positions.
@@ -197,10 +179,7 @@ impl Rope {
                 std::iter::repeat_n(*position as i32, turning).chain(std::iter::repeat_n(0, all - turning))
             };
             let positions: Vec<i32> = positions.iter().flat_map(of_token).collect();
-            return Ok(Rotation::Positions(Array::from_slice(
-                &positions,
-                &[positions.len() as i32],
-            )));
+            return Ok(Rotation::Positions(Array::from_slice(&positions, &[positions.len() as i32])));
         }
         self.angles(positions.len(), |token, _| positions[token])
     }
@@ -213,11 +192,7 @@ impl Rope {
         sections: [u32; 3],
     ) -> Result<Rotation, Exception> {
         let axis = |nth: usize| {
-            if nth / 3 < sections[nth % 3] as usize {
-                nth % 3
-            } else {
-                0
-            }
+            if nth / 3 < sections[nth % 3] as usize { nth % 3 } else { 0 }
         };
         self.angles(positions.len(), |token, nth| positions[token][axis(nth)])
     }
@@ -302,12 +277,7 @@ impl Rope {
 fn scale(frequency: f64, nth: usize, (dim, theta): (u32, f32), scaling: RopeScaling) -> f64 {
     match scaling {
         RopeScaling::None | RopeScaling::Linear(_) => frequency,
-        RopeScaling::Llama3 {
-            factor,
-            low_freq_factor,
-            high_freq_factor,
-            original_context,
-        } => {
+        RopeScaling::Llama3 { factor, low_freq_factor, high_freq_factor, original_context } => {
             let [factor, low, high, context] =
                 [factor, low_freq_factor, high_freq_factor, original_context].map(f64::from);
             let wavelength = 2.0 * PI / frequency;
@@ -320,14 +290,7 @@ fn scale(frequency: f64, nth: usize, (dim, theta): (u32, f32), scaling: RopeScal
                 (1.0 - smooth) * frequency / factor + smooth * frequency
             }
         }
-        RopeScaling::Yarn {
-            factor,
-            beta_fast,
-            beta_slow,
-            original_context,
-            is_rounded,
-            ..
-        } => {
+        RopeScaling::Yarn { factor, beta_fast, beta_slow, original_context, is_rounded, .. } => {
             let (dim, theta) = (f64::from(dim), f64::from(theta));
             let nth_with_turns = |turns: f32| {
                 let wavelength = f64::from(original_context) / (f64::from(turns) * 2.0 * PI);

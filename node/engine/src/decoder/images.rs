@@ -48,9 +48,7 @@ impl Decoder {
             parts.extend(images.parts_of(feed)?);
         }
         let pad = self.config.pad_token_id;
-        let looked_up = tokens
-            .iter()
-            .map(|token| if is_image_id(*token) { pad } else { *token });
+        let looked_up = tokens.iter().map(|token| if is_image_id(*token) { pad } else { *token });
         let looked_up = Array::from_iter(looked_up, &[tokens.len() as i32]);
         if parts.is_empty() {
             return self.begin_with(spans, &looked_up);
@@ -60,8 +58,7 @@ impl Decoder {
         let mut pass = self.begin_from(spans, &looked_up, x)?;
         let zeros = zeros_dtype(pass.x.shape(), pass.x.dtype())?;
         for layer in 0..splice.deepstack_layers {
-            pass.deepstack
-                .push(splice.apply(&zeros, |features| &features.deepstack[layer])?);
+            pass.deepstack.push(splice.apply(&zeros, |features| &features.deepstack[layer])?);
         }
         let sequences = || pass.spans.iter().zip(images);
         let blocks = sequences().map(|(span, images)| blocks_of(span, images.layout));
@@ -72,10 +69,7 @@ impl Decoder {
                 let indexes = span.start..span.start + span.padded_len;
                 positions.extend(indexes.map(|index| images.layout.position(index)));
             }
-            let rotations = self
-                .ropes
-                .iter()
-                .map(|rope| rope.mrope_rotation(&positions, sections));
+            let rotations = self.ropes.iter().map(|rope| rope.mrope_rotation(&positions, sections));
             pass.rotations = rotations.collect::<Result<_, _>>()?;
         }
         pass.blocks = blocks;
@@ -104,18 +98,13 @@ impl<'a> FeedImages<'a> {
                 return Err(Exception::custom("features of an image of another size"));
             }
             if !rows.taken.is_empty() {
-                parts.push(Part {
-                    features: *features,
-                    rows: rows.taken,
-                });
+                parts.push(Part { features: *features, rows: rows.taken });
             }
         }
         let image_ids = feed.tokens.iter().filter(|token| is_image_id(**token)).count();
         match parts.iter().map(|part| part.rows.len()).sum::<usize>() == image_ids {
             true => Ok(parts),
-            false => Err(Exception::custom(
-                "a feed does not match the layout of its images",
-            )),
+            false => Err(Exception::custom("a feed does not match the layout of its images")),
         }
     }
 }
@@ -137,18 +126,11 @@ impl<'a> Splice<'a> {
         }
         let count = tokens.len() as i32;
         let mut sources: Vec<i32> = (0..count).collect();
-        let of_images = sources
-            .iter_mut()
-            .zip(tokens)
-            .filter(|(_, token)| is_image_id(**token));
+        let of_images = sources.iter_mut().zip(tokens).filter(|(_, token)| is_image_id(**token));
         for ((source, _), row) in of_images.zip(count..) {
             *source = row;
         }
-        Ok(Self {
-            parts,
-            sources: Array::from_slice(&sources, &[count]),
-            deepstack_layers,
-        })
+        Ok(Self { parts, sources: Array::from_slice(&sources, &[count]), deepstack_layers })
     }
 
     /// `text`, `[tokens, hidden]`, with rows of the `selected` features at the image ids.
@@ -172,13 +154,8 @@ fn blocks_of(span: &Span, layout: &ImageLayout) -> Result<Vec<Range<u32>>, Excep
     let (start, end) = (span.start, span.start + span.len);
     let overlaps = |block: &Range<u32>| block.start < end && start < block.end && block.len() > 1;
     let blocks: Vec<Range<u32>> = layout.unsplittable().filter(overlaps).collect();
-    match blocks
-        .iter()
-        .all(|block| start <= block.start && block.end <= end)
-    {
+    match blocks.iter().all(|block| start <= block.start && block.end <= end) {
         true => Ok(blocks),
-        false => Err(Exception::custom(
-            "a step splits an image whose tokens see each other",
-        )),
+        false => Err(Exception::custom("a step splits an image whose tokens see each other")),
     }
 }

@@ -69,12 +69,7 @@ impl Decoder {
 
     /// The empty KV cache of this model without its head, or with one if it has none.
     pub(crate) fn other_slabs(&self) -> Option<KvSlabs> {
-        let other = || {
-            KvSlabs::of(
-                &self.config.with_mtp_head(!self.config.has_mtp_head),
-                &self.backend,
-            )
-        };
+        let other = || KvSlabs::of(&self.config.with_mtp_head(!self.config.has_mtp_head), &self.backend);
         self.config.supports_mtp_head.then(other)
     }
 
@@ -123,9 +118,7 @@ impl Decoder {
         mut sample: impl FnMut(&Array, &[Array]) -> Result<Array, Exception>,
     ) -> Result<Vec<Array>, Exception> {
         let (Some(head), [last], 1..) = (&self.mtp_head, &feed.tokens[..], feed.start) else {
-            return Err(Exception::custom(
-                "a draft needs an MTP head, and one token after a prompt",
-            ));
+            return Err(Exception::custom("a draft needs an MTP head, and one token after a prompt"));
         };
         if is_image_id(*last) {
             return Ok(Vec::new());
@@ -162,10 +155,8 @@ impl Decoder {
 
     /// No family with an MTP head caps its logits.
     fn paged_head(&self, vocabulary: &DraftVocabulary) -> Result<PagedHead, Exception> {
-        let layer = self.head.clone().unwrap_or_else(|| Linear {
-            weight: self.embedding.weight.clone(),
-            bias: None,
-        });
+        let layer =
+            self.head.clone().unwrap_or_else(|| Linear { weight: self.embedding.weight.clone(), bias: None });
         PagedHead::new(&layer, vocabulary.pages())
     }
 

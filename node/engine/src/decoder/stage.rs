@@ -38,11 +38,7 @@ impl Decoder {
 
     /// Bytes of one token between two layers.
     pub(crate) fn activation_bytes(&self) -> usize {
-        let number = if self.backend.dtype == Dtype::Float32 {
-            4
-        } else {
-            2
-        };
+        let number = if self.backend.dtype == Dtype::Float32 { 4 } else { 2 };
         number * self.config.hidden_size as usize
     }
 

@@ -37,22 +37,10 @@ struct Step {
 
 /// Chunks beside a decoding row, drafts, a batch, and a lone row. Each starts from the states of the one before.
 const STEPS: [Step; 4] = [
-    Step {
-        feeds: &[(0, 1), (1, 37), (2, 16)],
-        has_drafts: false,
-    },
-    Step {
-        feeds: &[(1, 5), (2, 3)],
-        has_drafts: true,
-    },
-    Step {
-        feeds: &[(0, 1), (1, 1), (2, 1)],
-        has_drafts: false,
-    },
-    Step {
-        feeds: &[(1, 1)],
-        has_drafts: false,
-    },
+    Step { feeds: &[(0, 1), (1, 37), (2, 16)], has_drafts: false },
+    Step { feeds: &[(1, 5), (2, 3)], has_drafts: true },
+    Step { feeds: &[(0, 1), (1, 1), (2, 1)], has_drafts: false },
+    Step { feeds: &[(1, 1)], has_drafts: false },
 ];
 /// Names of the results of [`run_steps`].
 const RESULTS: [&str; STEPS.len() + 1] = [
@@ -120,11 +108,7 @@ fn run_steps(layer: &GatedDelta, model: &DecoderConfig, backend: &Backend) -> Re
         ..model.clone()
     };
     let mut kv = KvSlabs::new(&one_layer, backend.dtype);
-    kv.apply(KvOp::Resize {
-        slab: SLAB,
-        rows: ROWS,
-        capacity: CAPACITY,
-    })?;
+    kv.apply(KvOp::Resize { slab: SLAB, rows: ROWS, capacity: CAPACITY })?;
     let mut seed = 0_u64;
     let mut random = || {
         seed = seed.wrapping_add(GAMMA);
@@ -135,13 +119,7 @@ fn run_steps(layer: &GatedDelta, model: &DecoderConfig, backend: &Backend) -> Re
         let tokens: usize = step.feeds.iter().map(|(_, len)| len).sum();
         let numbers = std::iter::repeat_with(&mut random).take(tokens * model.hidden_size as usize);
         let x = Array::from_iter(numbers, &[tokens as i32, model.hidden_size as i32]);
-        results.push(run_step(
-            layer,
-            step,
-            x.as_dtype(backend.dtype)?,
-            &mut kv,
-            backend,
-        )?);
+        results.push(run_step(layer, step, x.as_dtype(backend.dtype)?, &mut kv, backend)?);
     }
     let state = kv.layer(SLAB, 0).last();
     let state = state.ok_or_else(|| Exception::custom("a layer without its state"))?;
@@ -156,11 +134,7 @@ fn run_step(
     kv: &mut KvSlabs,
     backend: &Backend,
 ) -> Result<Array, Exception> {
-    let slot = |row: u32| KvSlot {
-        slab: SLAB,
-        capacity: CAPACITY,
-        row,
-    };
+    let slot = |row: u32| KvSlot { slab: SLAB, capacity: CAPACITY, row };
     let feed = |&(row, len): &(u32, usize)| Feed {
         slot: slot(row),
         // A recurrent layer reads no positions.

@@ -54,10 +54,7 @@ pub(super) fn run(
     };
     let outputs = kernel.apply(&Launch {
         inputs: &[mixed, &rates, &recurrence.decay, &recurrence.decay_bias, state],
-        outputs: &[
-            (&[rows, len, heads, dim], mixed.dtype()),
-            (state.shape(), Dtype::Float32),
-        ],
+        outputs: &[(&[rows, len, heads, dim], mixed.dtype()), (state.shape(), Dtype::Float32)],
         dtype: mixed.dtype(),
         constants: &[
             (c"HEADS", heads),

@@ -132,20 +132,15 @@ impl Inputs {
             .add(triangle(chunk_len, 1, 0.0, f32::NEG_INFINITY))?
             .exp()?;
         let similarity = keys.matmul(transposed(&keys)?)?;
-        let interactions = beta
-            .multiply(&left)?
-            .multiply(similarity)?
-            .multiply(triangle(chunk_len, 0, 1.0, 0.0))?;
+        let interactions =
+            beta.multiply(&left)?.multiply(similarity)?.multiply(triangle(chunk_len, 0, 1.0, 0.0))?;
         let solved = inverse(&interactions, chunk_len)?;
         let deltas = solved.matmul(beta.multiply(values)?)?;
         let predicted = solved.matmul(beta.multiply(total_log_decay.exp()?)?.multiply(&keys)?)?;
         let read = left.multiply(queries.matmul(transposed(&keys)?)?)?;
         let decayed_queries = total_log_decay.exp()?.multiply(queries)?;
-        let last = ops::slice(
-            &total_log_decay,
-            &[0, 0, 0, chunk_len - 1, 0],
-            &[count, rows, heads, chunk_len, 1],
-        )?;
+        let last =
+            ops::slice(&total_log_decay, &[0, 0, 0, chunk_len - 1, 0], &[count, rows, heads, chunk_len, 1])?;
         let written = last.subtract(&total_log_decay)?.exp()?.multiply(keys)?;
         let last = last.exp()?;
         let mut state = state.clone();
@@ -154,19 +149,11 @@ impl Inputs {
             let of = |array: &Array| array.take_axis(Array::from_int(nth), 0);
             let by_key = transposed(&state)?;
             let change = of(&deltas)?.subtract(of(&predicted)?.matmul(&by_key)?)?;
-            outputs.push(
-                of(&decayed_queries)?
-                    .matmul(by_key)?
-                    .add(of(&read)?.matmul(&change)?)?,
-            );
-            state = of(&last)?
-                .multiply(state)?
-                .add(transposed(&change)?.matmul(of(&written)?)?)?;
+            outputs.push(of(&decayed_queries)?.matmul(by_key)?.add(of(&read)?.matmul(&change)?)?);
+            state = of(&last)?.multiply(state)?.add(transposed(&change)?.matmul(of(&written)?)?)?;
         }
         let output =
-            stack(&outputs, 0)?
-                .transpose_axes(&[1, 0, 3, 2, 4])?
-                .reshape(&[rows, to - from, heads, -1])?;
+            stack(&outputs, 0)?.transpose_axes(&[1, 0, 3, 2, 4])?.reshape(&[rows, to - from, heads, -1])?;
         Ok((output, state))
     }
 }
@@ -174,11 +161,7 @@ impl Inputs {
 /// A square matrix with `below` under the diagonal, also on it where `until` is 1, and `above` elsewhere.
 fn triangle(size: i32, until: i32, below: f32, above: f32) -> Array {
     let number = |at: i32| {
-        if at % size < at / size + until {
-            below
-        } else {
-            above
-        }
+        if at % size < at / size + until { below } else { above }
     };
     let numbers: Vec<f32> = (0..size * size).map(number).collect();
     Array::from_slice(&numbers, &[size, size])

@@ -22,24 +22,13 @@ struct Fixture {
 
 impl Fixture {
     fn new(dtype: Dtype) -> Self {
-        let backend = Backend {
-            dtype,
-            has_kernels: false,
-            ..Backend::detect()
-        };
+        let backend = Backend { dtype, has_kernels: false, ..Backend::detect() };
         let path = tiny_path("qwen3_5");
         let mut decoder = crate::loader::load(&ModelFolder::open(&path).unwrap(), &backend).unwrap();
         let Mixer::Delta(layer) = decoder.layers.remove(0).mixer else {
             panic!("the first layer is recurrent");
         };
-        Self {
-            layer: *layer,
-            model: decoder.config,
-            backend: Backend {
-                has_kernels: true,
-                ..backend
-            },
-        }
+        Self { layer: *layer, model: decoder.config, backend: Backend { has_kernels: true, ..backend } }
     }
 
     fn check(&mut self, kernel: Rc<dyn Launcher>) -> CheckedKernel {
@@ -71,9 +60,7 @@ impl Fixture {
         let rates = zeros(&[1, 3, 2 * config.value_heads]);
         let state = zeros(&[1, config.value_heads, config.value_dim, config.key_dim]);
         let before = spy.launches.get();
-        recurrence
-            .state_after(2, &mixed, &rates, &state, backend)
-            .unwrap();
+        recurrence.state_after(2, &mixed, &rates, &state, backend).unwrap();
         spy.launches.get() - before
     }
 }
@@ -89,11 +76,7 @@ struct Spy {
 
 impl Spy {
     fn new(emulator: &Emulator, fault: Option<(usize, f32)>) -> Rc<Self> {
-        Rc::new(Self {
-            kernel: emulator.kernel(fused::SOURCE),
-            launches: Cell::new(0),
-            fault,
-        })
+        Rc::new(Self { kernel: emulator.kernel(fused::SOURCE), launches: Cell::new(0), fault })
     }
 }
 
@@ -129,32 +112,16 @@ fn a_wrong_kernel_fails_its_check_and_never_runs_again() {
     let emulator = Emulator::new();
     let mut fixture = Fixture::new(Dtype::Float32);
     for (old, new, reason) in [
-        (
-            "head / (HEADS / KEY_HEADS)",
-            "head % KEY_HEADS",
-            "prefill has a relative error",
-        ),
-        (
-            "token = first_token + t",
-            "token = done + t",
-            "a batch has a relative error",
-        ),
-        (
-            "long(row) * len + done",
-            "long(row) * len + done + 1",
-            "out of bounds",
-        ),
+        ("head / (HEADS / KEY_HEADS)", "head % KEY_HEADS", "prefill has a relative error"),
+        ("token = first_token + t", "token = done + t", "a batch has a relative error"),
+        ("long(row) * len + done", "long(row) * len + done + 1", "out of bounds"),
     ] {
         fixture.assert_wrong(emulator.kernel(fused::SOURCE.replacing(old, new)), reason);
     }
     for (launch, factor, reason) in [
         // The launch that takes back drafts.
         (5, f32::NAN, "a batch is not finite"),
-        (
-            check::ROUNDS * LAUNCHES - 1,
-            1.05,
-            "the last state has a relative error of 0.05",
-        ),
+        (check::ROUNDS * LAUNCHES - 1, 1.05, "the last state has a relative error of 0.05"),
     ] {
         let spy = Spy::new(&emulator, Some((launch, factor)));
         fixture.assert_wrong(spy.clone(), reason);
@@ -170,13 +137,7 @@ fn a_wrong_kernel_fails_its_check_and_never_runs_again() {
 #[test]
 fn only_heads_that_the_lanes_divide_fit_the_kernel() {
     let fits = |key_dim, value_dim| {
-        fused::fits(&DeltaConfig {
-            key_heads: 2,
-            value_heads: 4,
-            key_dim,
-            value_dim,
-            kernel: 4,
-        })
+        fused::fits(&DeltaConfig { key_heads: 2, value_heads: 4, key_dim, value_dim, kernel: 4 })
     };
     assert!(fits(128, 128) && fits(96, 24));
     assert!(!fits(48, 16) && !fits(256, 16) && !fits(32, 12));

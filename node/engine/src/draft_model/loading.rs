@@ -92,9 +92,7 @@ mod tests {
     #[test]
     fn vocabularies_may_differ_in_a_few_tokens() {
         let tokens = |count: u32, first_id: u32| -> Value {
-            (0..count)
-                .map(|nth| (format!("t{nth}"), first_id + nth))
-                .collect()
+            (0..count).map(|nth| (format!("t{nth}"), first_id + nth)).collect()
         };
         assert!(check_vocabularies(&tokens(1000, 0), &tokens(990, 0)).is_ok());
         assert!(check_vocabularies(&tokens(990, 0), &tokens(1000, 0)).is_ok());

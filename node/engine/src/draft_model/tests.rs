@@ -9,10 +9,7 @@ use crate::fixtures::tiny_path;
 const DEPTH: u32 = 3;
 
 fn load(tiny: &str) -> DraftModel {
-    let backend = Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    };
+    let backend = Backend { dtype: Dtype::Float32, ..Backend::detect() };
     let path = tiny_path(tiny);
     DraftModel::new(crate::loader::load(&ModelFolder::open(&path).unwrap(), &backend).unwrap())
 }
@@ -38,26 +35,15 @@ fn text(len: u64) -> Vec<u32> {
 }
 
 fn assert_close(got: &[f32], want: &[f32], case: &str) {
-    let error = got
-        .iter()
-        .zip(want)
-        .map(|(a, b)| (a - b).abs())
-        .fold(0.0, f32::max);
+    let error = got.iter().zip(want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
     assert!(got.len() == want.len() && error < 2e-3, "{case}: {error}");
 }
 
 #[test]
 fn rejected_drafts_leave_no_trace() {
     let tokens = text(100);
-    for tiny in [
-        "untied_biased",
-        "qwen3_5",
-        "lfm2_q4",
-        "glm4_moe_lite",
-        "gemma3",
-        "nemotron_q4",
-        "ling2_q4",
-    ] {
+    for tiny in ["untied_biased", "qwen3_5", "lfm2_q4", "glm4_moe_lite", "gemma3", "nemotron_q4", "ling2_q4"]
+    {
         let mut model = load(tiny);
         for len in [40, 41, 44, 100] {
             let followed = first_logits(&mut model, 0, &tokens[..len]);
@@ -74,14 +60,8 @@ fn images_are_skipped() {
     for (id, len) in [(0, 40), (2, 600)] {
         let tokens = text(len);
         let (early, late) = (2, tokens.len() - 10);
-        let with_images = [
-            &tokens[..early],
-            &image[..],
-            &tokens[early..late],
-            &image[..],
-            &tokens[late..],
-        ]
-        .concat();
+        let with_images =
+            [&tokens[..early], &image[..], &tokens[early..late], &image[..], &tokens[late..]].concat();
         for unknown in [3, 0] {
             let got = first_logits(&mut model, id, &with_images[..with_images.len() - unknown]);
             let want = first_logits(&mut model, id + 1, &tokens[..tokens.len() - unknown]);
@@ -100,11 +80,7 @@ fn a_long_text_is_read_from_its_first_and_latest_tokens() {
         let row_len = model.rows.last().unwrap().len;
         if row_len == MAX_CATCH_UP_TOKENS {
             let short = [&tokens[..4], &tokens[len - 252..len]].concat();
-            assert_close(
-                &logits,
-                &first_logits(&mut model, len as u64, &short),
-                &len.to_string(),
-            );
+            assert_close(&logits, &first_logits(&mut model, len as u64, &short), &len.to_string());
         }
         lens.push(row_len);
     }

@@ -98,11 +98,7 @@ impl Group {
         let Heads { queries, keys, dim } = attention.heads;
         let qkv = qkv.take_axis(&self.tokens, 0)?.reshape(&[rows, len, -1, dim])?;
         let part = |first_head: i32, heads: i32, tokens: &Range<i32>| {
-            ops::slice(
-                &qkv,
-                &[0, tokens.start, first_head, 0],
-                &[rows, tokens.end, first_head + heads, dim],
-            )
+            ops::slice(&qkv, &[0, tokens.start, first_head, 0], &[rows, tokens.end, first_head + heads, dim])
         };
         let mut blocks: Vec<Array> = Vec::new();
         for first in (0..len).step_by(QUERY_BLOCK as usize) {
@@ -153,10 +149,7 @@ impl Group {
             Reach::Biased(table) => {
                 let longest = table.dim(1) / 2;
                 let columns = distances(asking, seen)?.add(Array::from_int(longest))?;
-                let columns = minimum(
-                    maximum(columns, Array::from_int(0))?,
-                    Array::from_int(2 * longest),
-                )?;
+                let columns = minimum(maximum(columns, Array::from_int(0))?, Array::from_int(2 * longest))?;
                 let shape = [1, table.dim(0), columns.dim(2), columns.dim(3)];
                 let biases = table.take_axis(&columns, 1)?.reshape(&shape)?;
                 Some(match padding {

@@ -71,12 +71,7 @@ fn attend(attention: &Attention, qkv: &[f32], out: &mut [f32]) {
     let hidden = attention.heads.queries as usize * dim;
     let stride = 3 * hidden;
     let (len, scale) = (qkv.len() / stride, attention.scale);
-    let part = |offset: usize, rows: usize| Matrix {
-        numbers: &qkv[offset..],
-        rows,
-        columns: dim,
-        stride,
-    };
+    let part = |offset: usize, rows: usize| Matrix { numbers: &qkv[offset..], rows, columns: dim, stride };
     let mut scores = Vec::new();
     for column in (0..hidden).step_by(dim) {
         let keys = part(hidden + column, len);

@@ -45,12 +45,7 @@ pub(crate) struct Matrix<'a> {
 
 impl<'a> Matrix<'a> {
     pub(crate) fn dense(numbers: &'a [f32], columns: usize) -> Self {
-        Self {
-            numbers,
-            rows: numbers.len() / columns,
-            columns,
-            stride: columns,
-        }
+        Self { numbers, rows: numbers.len() / columns, columns, stride: columns }
     }
 
     fn is_within_bounds(self) -> bool {
@@ -74,12 +69,7 @@ pub(crate) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<
         Factor::Plain(b) => (b, NO_TRANSPOSE, b.rows, b.columns),
         Factor::Transposed(b) => (b, TRANSPOSE, b.columns, b.rows),
     };
-    let result = Matrix {
-        numbers: &*out,
-        rows: a.rows,
-        columns,
-        stride,
-    };
+    let result = Matrix { numbers: &*out, rows: a.rows, columns, stride };
     assert!(
         inner == a.columns && [a, b, result].into_iter().all(Matrix::is_within_bounds),
         "the shapes of a product fit"
@@ -118,13 +108,7 @@ pub(crate) fn add_attention(
     scores.resize(queries.rows * seen, 0.0);
     add_product(scores, seen, scale, queries, Factor::Transposed(keys));
     Kernel::Softmax(seen).apply(scores);
-    add_product(
-        out,
-        stride,
-        1.0,
-        Matrix::dense(scores, seen),
-        Factor::Plain(values),
-    );
+    add_product(out, stride, 1.0, Matrix::dense(scores, seen), Factor::Plain(values));
 }
 
 /// The numbers of a contiguous array in f32.
@@ -242,9 +226,7 @@ fn softmax(row: &mut [f32]) {
     // Smaller weights would give subnormal products, which are slow.
     const LEAST_EXPONENT: f32 = -40.0;
     let larger = |a: f32, b: f32| if b > a { b } else { a };
-    let highest = fold_lanes(row, f32::MIN, larger)
-        .into_iter()
-        .fold(f32::MIN, larger);
+    let highest = fold_lanes(row, f32::MIN, larger).into_iter().fold(f32::MIN, larger);
     for x in row.iter_mut() {
         *x = exp(larger(*x - highest, LEAST_EXPONENT));
     }
@@ -281,10 +263,7 @@ mod tests {
     fn both_forms_of_gelu_match_known_values() {
         for (kernel, expected) in [
             (Kernel::Gelu, [0.0, -0.004_05, -0.158_655, 0.0, 1.954_5, 1e4]),
-            (
-                Kernel::GeluTanh,
-                [0.0, -0.003_637, -0.158_808, 0.0, 1.954_598, 1e4],
-            ),
+            (Kernel::GeluTanh, [0.0, -0.003_637, -0.158_808, 0.0, 1.954_598, 1e4]),
         ] {
             let mut numbers = [-1e4, -3.0, -1.0, 0.0, 2.0, 1e4];
             kernel.apply(&mut numbers);

@@ -87,13 +87,7 @@ impl Layer {
     /// All arrays that products read, to evaluate them.
     pub(crate) fn arrays(&self) -> Vec<&Array> {
         let Self { attention, mlp } = self;
-        [
-            attention.qkv.arrays(),
-            attention.out.arrays(),
-            mlp.up.arrays(),
-            mlp.down.arrays(),
-        ]
-        .concat()
+        [attention.qkv.arrays(), attention.out.arrays(), mlp.up.arrays(), mlp.down.arrays()].concat()
     }
 }
 

@@ -96,9 +96,7 @@ impl Gpu {
         }
         let name = device::gpu_name().filter(|_| cfg!(target_os = "macos"));
         let name = name.unwrap_or_else(|| panic!("{METAL_VARIABLE} is set, but MLX finds no Metal device"));
-        Some(Self {
-            has_bf16: !name.contains("Paravirtual"),
-        })
+        Some(Self { has_bf16: !name.contains("Paravirtual") })
     }
 
     fn takes(self, launch: &Launch<'_>) -> bool {
@@ -124,10 +122,7 @@ impl Emulator {
     }
 
     pub(crate) fn kernel(&self, source: Source) -> Rc<dyn Launcher> {
-        Rc::new(EmulatedKernel {
-            state: Rc::clone(&self.0),
-            source,
-        })
+        Rc::new(EmulatedKernel { state: Rc::clone(&self.0), source })
     }
 
     /// The loads of the last launch that had an input of this name.

@@ -39,10 +39,7 @@ impl Part {
         match config.layer_kind(layer) {
             LayerKind::FullAttention => Self::of_attention(Kind::Full, config, layer, dtype),
             LayerKind::WindowAttention(window) => {
-                let ring = Kind::Ring {
-                    room: window.room,
-                    window: window.tokens,
-                };
+                let ring = Kind::Ring { room: window.room, window: window.tokens };
                 Self::of_attention(ring, config, layer, dtype)
             }
             LayerKind::Latent(latent) => vec![Self::new(Kind::Full, &[1, 1, latent.stored_dim()], dtype)],
@@ -80,11 +77,7 @@ impl Part {
     }
 
     fn new(kind: Kind, row: &[u32], dtype: Dtype) -> Self {
-        Self {
-            kind,
-            unit: [1].iter().chain(row).map(|dim| *dim as i32).collect(),
-            dtype,
-        }
+        Self { kind, unit: [1].iter().chain(row).map(|dim| *dim as i32).collect(), dtype }
     }
 
     /// Width of a head of full-attention keys or values.
@@ -103,11 +96,7 @@ impl Part {
             dtype,
         };
         let by_group = part(dim / group, self.dtype);
-        vec![
-            part(dim / NUMBERS_PER_WORD, Dtype::Uint32),
-            by_group.clone(),
-            by_group,
-        ]
+        vec![part(dim / NUMBERS_PER_WORD, Dtype::Uint32), by_group.clone(), by_group]
     }
 
     /// All that decides the meaning of its bytes in a payload.
@@ -154,10 +143,7 @@ impl Part {
             Kind::Ring { room, window } => {
                 let len = position.min(window);
                 let first = (position - len) % room;
-                [
-                    first..room.min(first + len),
-                    0..(first + len).saturating_sub(room),
-                ]
+                [first..room.min(first + len), 0..(first + len).saturating_sub(room)]
             }
         };
         ranges.into_iter().filter(|range| !range.is_empty()).collect()

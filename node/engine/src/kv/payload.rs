@@ -68,10 +68,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self {
-            payload: Vec::with_capacity(bytes),
-            next_part: 0,
-        }
+        Self { payload: Vec::with_capacity(bytes), next_part: 0 }
     }
 }
 
@@ -87,22 +84,14 @@ pub(crate) struct Import {
 
 impl Import {
     pub(crate) fn new(extent: Extent, payload: Vec<u8>) -> Self {
-        Self {
-            extent,
-            payload,
-            next_part: 0,
-            next_byte: 0,
-        }
+        Self { extent, payload, next_part: 0, next_byte: 0 }
     }
 }
 
 impl KvSlabs {
     /// Bytes of all slabs and checkpoints.
     pub(crate) fn allocated_bytes(&self) -> u64 {
-        let saved = self
-            .checkpoints
-            .values()
-            .flat_map(|checkpoint| &checkpoint.arrays);
+        let saved = self.checkpoints.values().flat_map(|checkpoint| &checkpoint.arrays);
         let arrays = self.slabs.values().flatten().chain(saved.map(|(_, array)| array));
         arrays.map(|array| array.nbytes() as u64).sum()
     }
@@ -132,12 +121,8 @@ impl KvSlabs {
         export: &mut Export,
     ) -> Result<bool, Exception> {
         let slab = self.slabs.get(&from.slot.slab).ok_or_else(missing)?;
-        let checkpoint = from
-            .checkpoint
-            .map(|id| self.checkpoints.get(&id).ok_or_else(missing));
-        let saved = checkpoint
-            .transpose()?
-            .map_or(&[][..], |checkpoint| &checkpoint.arrays[..]);
+        let checkpoint = from.checkpoint.map(|id| self.checkpoints.get(&id).ok_or_else(missing));
+        let saved = checkpoint.transpose()?.map_or(&[][..], |checkpoint| &checkpoint.arrays[..]);
         let (mut pieces, mut bytes) = (Vec::new(), 0);
         while export.next_part < self.parts.len() && bytes < EXPORT_BATCH_BYTES {
             let (index, mut done) = (export.next_part, 0);
@@ -206,10 +191,7 @@ mod tests {
         for (dtype, [lowest, others @ ..]) in [
             (Dtype::Float16, [0xfbff, 0x7c00, 0xfc00, 0x7e00].map(half)),
             (Dtype::Bfloat16, [0xff7f, 0x7f80, 0xff80, 0x7fc0].map(half)),
-            (
-                Dtype::Float32,
-                [f32::MIN, f32::INFINITY, f32::NEG_INFINITY, f32::NAN].map(single),
-            ),
+            (Dtype::Float32, [f32::MIN, f32::INFINITY, f32::NEG_INFINITY, f32::NAN].map(single)),
         ] {
             let finite = lowest.repeat(100);
             assert!(are_finite(&finite, dtype), "{dtype:?}");

@@ -5,10 +5,7 @@ fn parse(config: &str) -> DecoderConfig {
 }
 
 fn slabs(config: &DecoderConfig, quantizes_kv: bool) -> KvSlabs {
-    let backend = Backend {
-        quantizes_kv,
-        ..Backend::metal()
-    };
+    let backend = Backend { quantizes_kv, ..Backend::metal() };
     KvSlabs::of(config, &backend)
 }
 

@@ -107,14 +107,7 @@ impl Step<'_> {
         mask: &Mask,
         backend: &Backend,
     ) -> Result<Array, Exception> {
-        let input = Attend {
-            queries,
-            keys: entries,
-            values: entries,
-            mask,
-            sinks: None,
-            len: self.len,
-        };
+        let input = Attend { queries, keys: entries, values: entries, mask, sinks: None, len: self.len };
         match self.drafted {
             Some(drafted) => attend_draft(&input, &[drafted.clone(), drafted.clone()], self.scale, backend),
             None => attend_unfused(&input, self.scale, backend),

@@ -16,12 +16,7 @@ fn published() -> DecoderConfig {
 }
 
 fn size(len: u32, seen: u32) -> Size {
-    Size {
-        rows: 1,
-        len: len.into(),
-        seen: seen.into(),
-        is_dequantized: false,
-    }
+    Size { rows: 1, len: len.into(), seen: seen.into(), is_dequantized: false }
 }
 
 /// The second of two chunks has 100 queries and 150 keys. The scores of a head then take 120,000 bytes in f32.
@@ -30,10 +25,7 @@ fn logits_match_mlx_lm_in_both_forms_with_any_heads_at_once() {
     let own = Backend::detect();
     let like_metal = (!own.is_gpu()).then(|| Backend::emulated(Emulation::default()));
     for backend in [own].into_iter().chain(like_metal) {
-        let backend = Backend {
-            dtype: Dtype::Float32,
-            ..backend
-        };
+        let backend = Backend { dtype: Dtype::Float32, ..backend };
         for (tiny, bytes, is_expanded, heads_at_once) in [
             ("glm4_moe_lite", 0, false, 1),
             ("glm4_moe_lite", 310_000, true, 2),
@@ -47,11 +39,7 @@ fn logits_match_mlx_lm_in_both_forms_with_any_heads_at_once() {
             model.backend.max_dequantized_bytes = bytes;
             let latent = model.config.layer_kind(0).latent().unwrap();
             let plan = Plan::of(size(100, 150), &latent, &model.backend);
-            assert_eq!(
-                (plan.is_expanded, plan.heads_at_once),
-                (is_expanded, heads_at_once),
-                "{case}"
-            );
+            assert_eq!((plan.is_expanded, plan.heads_at_once), (is_expanded, heads_at_once), "{case}");
 
             let golden = std::fs::read(folder.path.join("golden.json")).unwrap();
             let golden: serde_json::Value = serde_json::from_slice(&golden).unwrap();
@@ -81,10 +69,7 @@ fn logits_match_mlx_lm_in_both_forms_with_any_heads_at_once() {
 fn the_budget_and_the_catalogue_count_one_array_of_576_numbers_for_each_layer() {
     let config = published();
     let token_bytes = |quantizes_kv| {
-        let backend = Backend {
-            quantizes_kv,
-            ..Backend::metal()
-        };
+        let backend = Backend { quantizes_kv, ..Backend::metal() };
         KvSlabs::of(&config, &backend).cost().token
     };
     assert_eq!(token_bytes(false), 47 * 576 * 2);
@@ -95,13 +80,9 @@ fn the_budget_and_the_catalogue_count_one_array_of_576_numbers_for_each_layer() 
 #[test]
 fn only_long_chunks_are_expanded() {
     let (latent, backend) = (published().layer_kind(0).latent().unwrap(), Backend::metal());
-    for (len, seen, is_expanded) in [
-        (1, 100_000, false),
-        (32, 32, false),
-        (256, 100_000, false),
-        (512, 100_000, true),
-        (64, 64, true),
-    ] {
+    for (len, seen, is_expanded) in
+        [(1, 100_000, false), (32, 32, false), (256, 100_000, false), (512, 100_000, true), (64, 64, true)]
+    {
         let plan = Plan::of(size(len, seen), &latent, &backend);
         assert_eq!(plan.is_expanded, is_expanded, "{len} of {seen}");
     }
@@ -123,10 +104,7 @@ fn a_chunks_arrays_fit_what_the_scheduler_reserves() {
         let cost = backend.prefill_cost(&config);
         for (context, least) in [(0, 1024), (13_000, 1024), (100_000, 256), (200_000, 128)] {
             let len = cost.within_memory(context, 4096, scratch);
-            let size = Size {
-                is_dequantized: quantizes_kv,
-                ..size(len, context + len)
-            };
+            let size = Size { is_dequantized: quantizes_kv, ..size(len, context + len) };
             let plan = Plan::of(size, &latent, &backend);
             // Numbers for each key: scores and weights, keys before and after joining, values; the mask; the copy.
             let head = 2 * size.len + if plan.is_expanded { 192 + 256 + 256 } else { 0 };

@@ -87,9 +87,7 @@ impl ChannelDelta {
     ) -> Result<(Array, Array), Exception> {
         let config = &self.config;
         let (rows, len, heads) = (mixed.dim(0), mixed.dim(1), config.heads as i32);
-        let wide = mixed
-            .as_dtype(Dtype::Float32)?
-            .reshape(&[rows, len, 3 * heads, -1])?;
+        let wide = mixed.as_dtype(Dtype::Float32)?.reshape(&[rows, len, 3 * heads, -1])?;
         let [both, values] = ops::split(&wide, 2, 2 * heads)?;
         let scale = Array::from_f32((config.dim as f32).powf(-0.5));
         // The length is one then, as the mean of squares times their number is.
@@ -132,9 +130,7 @@ impl DeltaRule {
         let column = |array: &Array| array.reshape(&[rows, heads, -1, 1]);
         let decayed = state.multiply(column(&self.log_decay)?.exp()?)?;
         let predicted = row(&self.keys)?.matmul(&decayed)?;
-        let change = row(&self.values)?
-            .subtract(predicted)?
-            .multiply(row(&self.beta)?)?;
+        let change = row(&self.values)?.subtract(predicted)?.multiply(row(&self.beta)?)?;
         let state = addmm(decayed, column(&self.keys)?, change, 1.0, 1.0)?;
         let output = row(&self.queries)?.matmul(&state)?;
         Ok((output.reshape(self.values.shape())?, state))
@@ -187,9 +183,7 @@ impl DeltaRule {
 fn inverse(matrix: &Array) -> Result<Array, Exception> {
     let size = matrix.dim(-1);
     let corners = |block: i32| {
-        matrix.multiply(mask(size, |row, column| {
-            row / block % 2 == 1 && column / block == row / block - 1
-        }))
+        matrix.multiply(mask(size, |row, column| row / block % 2 == 1 && column / block == row / block - 1))
     };
     let mut inverse = mask(size, |row, column| row == column).subtract(corners(1)?)?;
     let mut block = 2;

@@ -95,9 +95,7 @@ impl Lightning {
         state: &Array,
     ) -> Result<(Array, Array), Exception> {
         let (rows, len, heads) = (mixed.dim(0), mixed.dim(1), self.config.heads as i32);
-        let wide = mixed
-            .as_dtype(Dtype::Float32)?
-            .reshape(&[rows, len, 3 * heads, -1])?;
+        let wide = mixed.as_dtype(Dtype::Float32)?.reshape(&[rows, len, 3 * heads, -1])?;
         let [queries, others] = ops::split(&wide, 2, heads)?;
         let [keys, values] = ops::split(&others, 2, heads)?;
         let scan = Scan {

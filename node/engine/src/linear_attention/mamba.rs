@@ -105,13 +105,7 @@ impl Mamba {
     }
 
     pub(super) fn arrays(&self) -> Vec<&Array> {
-        let vectors = [
-            &self.conv,
-            &self.decay,
-            &self.time_step_bias,
-            &self.skip,
-            &self.norm,
-        ];
+        let vectors = [&self.conv, &self.decay, &self.time_step_bias, &self.skip, &self.norm];
         let products = self.input.arrays().into_iter().chain(self.out.arrays());
         products.chain(vectors).chain(&self.conv_bias).collect()
     }

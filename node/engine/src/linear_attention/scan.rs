@@ -58,9 +58,7 @@ impl Scan {
         // Each span is summed by itself: a difference of two large sums would lose a small decay after a large one.
         let spans = log_decay.multiply(mask(chunk_len, |row, column| column < row))?;
         let between = running_sum(&spans, -2, Terms::UpToOwn)?.exp()?;
-        let scores = queries
-            .matmul(&keys)?
-            .multiply(mask(chunk_len, |row, column| column <= row))?;
+        let scores = queries.matmul(&keys)?.multiply(mask(chunk_len, |row, column| column <= row))?;
         let within = between.multiply(scores)?.matmul(&values)?;
         let until_end = running_sum(&log_decay, -2, Terms::Later)?.exp()?;
         let written = keys.matmul(values.multiply(until_end)?)?;
@@ -73,9 +71,7 @@ impl Scan {
         }
         let since_start = running_sum(&log_decay, -2, Terms::UpToOwn)?.exp()?;
         let carried = queries.matmul(concatenate(&starts, 0)?)?.multiply(since_start)?;
-        let output = within
-            .add(carried)?
-            .reshape(&[count, rows, -1, chunk_len, value_dim])?;
+        let output = within.add(carried)?.reshape(&[count, rows, -1, chunk_len, value_dim])?;
         Ok((join(&output, len)?, state))
     }
 }

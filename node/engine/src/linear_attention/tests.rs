@@ -125,30 +125,14 @@ fn chunks_of_the_delta_rule_match_its_steps_at_any_decay() {
     let same_key: Numbers = |_, _, _| (KEY_DIM as f32).powf(-0.5);
     let cases: [(&str, Numbers, Numbers, f32); 4] = [
         ("the strongest decay", wave, |_, _, _| -5.0, -5.0),
-        (
-            "decays that differ by channel",
-            wave,
-            |_, _, channel| -5.0 * (channel % 2) as f32,
-            -5.0,
-        ),
-        (
-            "a lower bound",
-            wave,
-            |token, _, channel| -30.0 * ((token + channel) % 3).min(1) as f32,
-            -30.0,
-        ),
+        ("decays that differ by channel", wave, |_, _, channel| -5.0 * (channel % 2) as f32, -5.0),
+        ("a lower bound", wave, |token, _, channel| -30.0 * ((token + channel) % 3).min(1) as f32, -30.0),
         ("one repeated key", same_key, |_, _, _| -1e-4, -5.0),
     ];
     for (what, key, log_decay, bound) in cases {
         for len in [1, 3, 16, 37] {
             let beta = Some(0.99);
-            Case {
-                len,
-                key,
-                log_decay,
-                beta,
-            }
-            .assert_matches_steps(bound, what);
+            Case { len, key, log_decay, beta }.assert_matches_steps(bound, what);
         }
     }
 }
@@ -157,20 +141,12 @@ fn chunks_of_the_delta_rule_match_its_steps_at_any_decay() {
 fn chunks_of_a_scan_match_its_steps_at_any_decay() {
     let cases: [(&str, Numbers); 2] = [
         ("decays that differ by head", |_, head, _| -0.1 * head as f32),
-        ("small decays after a huge one", |token, _, _| {
-            if token % 20 == 1 { -3e4 } else { -0.01 }
-        }),
+        ("small decays after a huge one", |token, _, _| if token % 20 == 1 { -3e4 } else { -0.01 }),
     ];
     for (what, log_decay) in cases {
         for len in [1, 3, 64, 150] {
             let (key, beta): (Numbers, _) = (wave, None);
-            Case {
-                len,
-                key,
-                log_decay,
-                beta,
-            }
-            .assert_matches_steps(0.0, what);
+            Case { len, key, log_decay, beta }.assert_matches_steps(0.0, what);
         }
     }
 }
@@ -183,41 +159,24 @@ fn lightning_decays_by_alibis_slopes_less_in_later_layers() {
         let got = Lightning::log_decay(6, layer, 5);
         let want = [2, 4, 6, 8, 1, 3].map(|exponent| -share * 0.5_f32.powi(exponent));
         let mut pairs = got.as_slice::<f32>().iter().zip(want);
-        assert!(
-            pairs.all(|(got, want)| (got / want - 1.0).abs() < 1e-4),
-            "{got:?}, not {want:?}"
-        );
+        assert!(pairs.all(|(got, want)| (got / want - 1.0).abs() < 1e-4), "{got:?}, not {want:?}");
     }
 }
 
 /// A step checks five drafts, of which the first `kept - 1` are right. The next token must not see the others.
 #[test]
 fn states_go_back_to_the_last_accepted_draft() {
-    let backend = Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    };
+    let backend = Backend { dtype: Dtype::Float32, ..Backend::detect() };
     let slot = KvSlot::shared(256, 0);
-    let feed = |start: u32, tokens: &[u32]| {
-        vec![Feed {
-            slot,
-            start,
-            tokens: tokens.to_vec(),
-            wants_logits: true,
-        }]
-    };
+    let feed =
+        |start: u32, tokens: &[u32]| vec![Feed { slot, start, tokens: tokens.to_vec(), wants_logits: true }];
     let text: Vec<u32> = (0..26).map(|nth| nth * nth % 89).collect();
     for tiny in ["nemotron", "ling3", "ling2_q4"] {
         let decoder = crate::loader::load(&ModelFolder::open(&tiny_path(tiny)).unwrap(), &backend).unwrap();
         let after = |tokens: &[u32]| {
             let mut kv = decoder.new_slabs();
             let (slab, capacity) = (slot.slab, slot.capacity);
-            kv.apply(KvOp::Resize {
-                slab,
-                rows: 1,
-                capacity,
-            })
-            .unwrap();
+            kv.apply(KvOp::Resize { slab, rows: 1, capacity }).unwrap();
             decoder.step(feed(0, tokens), &mut kv).unwrap();
             kv
         };
@@ -225,9 +184,7 @@ fn states_go_back_to_the_last_accepted_draft() {
             let mut drafted = after(&text[..20]);
             let mut pass = decoder.begin(feed(20, &text[20..])).unwrap();
             pass.has_drafts = true;
-            decoder
-                .advance(&mut pass, &mut drafted, decoder.layer_count())
-                .unwrap();
+            decoder.advance(&mut pass, &mut drafted, decoder.layer_count()).unwrap();
             decoder.commit_first(&mut pass, &mut drafted, &[kept]).unwrap();
             let [got, want] = [drafted, after(&text[..20 + kept as usize])]
                 .map(|mut kv| decoder.step(feed(20 + kept, &[7]), &mut kv).unwrap().unwrap());

@@ -75,10 +75,7 @@ impl EncoderLoading {
         let next = self.layers.len() as u32;
         if next < self.source.config.num_hidden_layers {
             let prefix = format!("{}.{next}.", self.blocks.names.layers);
-            let layer = Layer {
-                attention: self.attention(&prefix, next)?,
-                mlp: self.mlp(&prefix)?,
-            };
+            let layer = Layer { attention: self.attention(&prefix, next)?, mlp: self.mlp(&prefix)? };
             self.source.finish_part(layer.arrays())?;
             self.layers.push(layer);
             return Ok(None);
@@ -107,10 +104,7 @@ impl EncoderLoading {
             words: self.table(blocks.names.words, vocab, hidden)?,
             scale: (blocks.norm == NormKind::Gemma).then(|| (hidden as f32).sqrt()),
             positions: match blocks.position_table {
-                Some(table) => Some((
-                    self.table(EncoderNames::POSITIONS, table.rows, hidden)?,
-                    table.first,
-                )),
+                Some(table) => Some((self.table(EncoderNames::POSITIONS, table.rows, hidden)?, table.first)),
                 None => None,
             },
             segments: match blocks.type_vocab_size {
@@ -123,11 +117,7 @@ impl EncoderLoading {
 
     fn attention(&mut self, prefix: &str, layer: u32) -> Result<Attention, LoadError> {
         let (names, config) = (self.blocks.names, self.source.config.clone());
-        let (queries, keys, dim) = (
-            config.num_attention_heads,
-            config.num_key_value_heads,
-            config.head_dim,
-        );
+        let (queries, keys, dim) = (config.num_attention_heads, config.num_key_value_heads, config.head_dim);
         let qkv = self.parts(prefix, names.qkv, &[queries * dim, keys * dim, keys * dim])?;
         let mut norm_names = names.attention_norms;
         if layer == 0 && names.embedding_norm.is_some() {
@@ -135,11 +125,7 @@ impl EncoderLoading {
         }
         let is_rotary = self.blocks.position_table.is_none();
         Ok(Attention {
-            heads: Heads {
-                queries: queries as i32,
-                keys: keys as i32,
-                dim: dim as i32,
-            },
+            heads: Heads { queries: queries as i32, keys: keys as i32, dim: dim as i32 },
             scale: match is_rotary {
                 true => config.attention_scale,
                 false => (dim as f32).sqrt().recip(),
@@ -158,11 +144,7 @@ impl EncoderLoading {
                 (None, Some(path)) => Reach::Biased(self.relative_bias(path)?),
                 (None, None) => Reach::All,
             },
-            out: self.linear(
-                &format!("{prefix}{}", names.out),
-                config.hidden_size,
-                queries * dim,
-            )?,
+            out: self.linear(&format!("{prefix}{}", names.out), config.hidden_size, queries * dim)?,
             norms: self.norms(prefix, norm_names)?,
         })
     }
@@ -184,10 +166,7 @@ impl EncoderLoading {
 
     fn mlp(&mut self, prefix: &str) -> Result<Mlp, LoadError> {
         let names = self.blocks.names;
-        let (hidden, inner) = (
-            self.source.config.hidden_size,
-            self.source.config.intermediate_size,
-        );
+        let (hidden, inner) = (self.source.config.hidden_size, self.source.config.intermediate_size);
         let up = match names.up {
             UpNames::Ungated(up) => self.parts(prefix, &[up], &[inner])?,
             UpNames::Gated(parts) => self.parts(prefix, parts, &[inner, inner])?,
@@ -247,9 +226,7 @@ impl EncoderLoading {
         let total: [u32; 1] = [widths.iter().sum()];
         let widths = if names.len() == 1 { &total[..] } else { widths };
         let parts = names.iter().zip(widths);
-        parts
-            .map(|(name, width)| self.linear(&format!("{prefix}{name}"), *width, hidden))
-            .collect()
+        parts.map(|(name, width)| self.linear(&format!("{prefix}{name}"), *width, hidden)).collect()
     }
 
     fn linear(&mut self, path: &str, out: u32, input: u32) -> Result<Linear, LoadError> {
@@ -275,8 +252,7 @@ impl EncoderLoading {
 
     fn optional_norm(&mut self, prefix: &str, name: Option<&str>) -> Result<Option<Norm>, LoadError> {
         let hidden = self.source.config.hidden_size;
-        name.map(|name| self.norm(&format!("{prefix}{name}"), hidden))
-            .transpose()
+        name.map(|name| self.norm(&format!("{prefix}{name}"), hidden)).transpose()
     }
 
     fn norm(&mut self, path: &str, width: u32) -> Result<Norm, LoadError> {
@@ -291,12 +267,7 @@ impl EncoderLoading {
             NormKind::Layer { has_bias: false } | NormKind::Gemma => None,
         };
         self.source.finish_part(bias.iter().chain([&weight]).collect())?;
-        Ok(Norm {
-            weight,
-            bias,
-            is_rms,
-            eps: self.source.config.rms_norm_eps,
-        })
+        Ok(Norm { weight, bias, is_rms, eps: self.source.config.rms_norm_eps })
     }
 
     /// A module's path as the files spell it.

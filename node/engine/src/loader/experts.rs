@@ -19,9 +19,7 @@ impl Source {
         let mut experts = self.experts(&path, config)?;
         let scale = Array::from_f32((hidden as f32).powf(-0.5)).as_dtype(self.backend.dtype)?;
         experts.router.scales = Some(RouterScales {
-            norm: self
-                .vector(&format!("{path}.router.scale"), hidden)?
-                .multiply(scale)?,
+            norm: self.vector(&format!("{path}.router.scale"), hidden)?.multiply(scale)?,
             eps: self.config.rms_norm_eps,
             of_experts: self.vector(&format!("{path}.router.per_expert_scale"), config.count)?,
         });
@@ -64,19 +62,13 @@ impl Source {
 
     fn router(&mut self, path: &str, config: &ExpertsConfig) -> Result<Router, LoadError> {
         let is_there = |name: &&str| self.tensors.contains_key(&format!("{path}.{name}.weight"));
-        let name = ["router", "router.proj"]
-            .into_iter()
-            .find(is_there)
-            .unwrap_or("gate");
+        let name = ["router", "router.proj"].into_iter().find(is_there).unwrap_or("gate");
         Ok(Router {
             scores: self.linear(&format!("{path}.{name}"), config.count, self.config.hidden_size)?,
             scales: None,
             softcap: config.router_softcap,
             routing: config.routing,
-            choice_bias: match self
-                .tensors
-                .remove(&format!("{path}.gate.e_score_correction_bias"))
-            {
+            choice_bias: match self.tensors.remove(&format!("{path}.gate.e_score_correction_bias")) {
                 Some(bias) => {
                     check_shape(path, bias.shape(), &[config.count as i32])?;
                     Some(bias.as_dtype(Dtype::Float32)?)
@@ -91,24 +83,11 @@ impl Source {
 
     fn gate_up(&mut self, path: &str, count: u32, [width, input]: [u32; 2]) -> Result<GateUp, LoadError> {
         if self.config.activation == Activation::Relu2 {
-            return Ok(GateUp::Ungated(self.of_all(
-                path,
-                "up_proj",
-                count,
-                [width, input],
-            )?));
+            return Ok(GateUp::Ungated(self.of_all(path, "up_proj", count, [width, input])?));
         }
         // mlx-vlm saves Laguna's experts joined already.
-        if self
-            .tensors
-            .contains_key(&format!("{path}.switch_mlp.gate_up_proj.weight"))
-        {
-            return Ok(GateUp::Joined(self.of_all(
-                path,
-                "gate_up_proj",
-                count,
-                [2 * width, input],
-            )?));
+        if self.tensors.contains_key(&format!("{path}.switch_mlp.gate_up_proj.weight")) {
+            return Ok(GateUp::Joined(self.of_all(path, "gate_up_proj", count, [2 * width, input])?));
         }
         let gate = self.of_all(path, "gate_proj", count, [width, input])?;
         let up = self.of_all(path, "up_proj", count, [width, input])?;
@@ -179,9 +158,7 @@ impl Source {
             (format!("{path}.experts.down_proj"), [count, width, hidden]),
         ];
         let is_there = |(name, shape): &(String, [i32; 3])| {
-            self.tensors
-                .get(name)
-                .is_some_and(|tensor| tensor.shape() == shape)
+            self.tensors.get(name).is_some_and(|tensor| tensor.shape() == shape)
         };
         // Those of gpt-oss have gate and up in turns.
         if config.have_biases || !transposed.iter().all(is_there) {
@@ -198,12 +175,7 @@ impl Source {
     /// Others than MLX save both first products as one. Gives them the form of MLX: gpt-oss has their rows in turns, and
     /// quantised numbers byte by byte.
     fn split_gate_and_up(&mut self, path: &str) -> Result<(), Exception> {
-        let parts = [
-            ("", ".weight"),
-            ("_blocks", ".weight"),
-            ("_scales", ".scales"),
-            ("_bias", ".bias"),
-        ];
+        let parts = [("", ".weight"), ("_blocks", ".weight"), ("_scales", ".scales"), ("_bias", ".bias")];
         for (part, its) in parts {
             let words = |tensor: Array| match part {
                 "_blocks" => tensor.view::<u32>()?.flatten(-2, None),

@@ -26,19 +26,12 @@ impl Source {
             Some(rank) => {
                 let norm = self.norm(&of("q_a_layernorm.weight"), rank)?;
                 let projection = self.rotary_linear(&of("q_b_proj"), heads, widths, rank)?;
-                (
-                    self.linear(&of("q_a_proj"), rank, hidden)?,
-                    Some((norm, projection)),
-                )
+                (self.linear(&of("q_a_proj"), rank, hidden)?, Some((norm, projection)))
             }
             None => (self.rotary_linear(&of("q_proj"), heads, widths, hidden)?, None),
         };
-        let entries = self.rotary_linear(
-            &of("kv_a_proj_with_mqa"),
-            1,
-            [config.rank, config.rope_dim],
-            hidden,
-        )?;
+        let entries =
+            self.rotary_linear(&of("kv_a_proj_with_mqa"), 1, [config.rank, config.rope_dim], hidden)?;
         let mut input = vec![first, entries];
         if config.has_gate {
             input.push(self.linear(&of("g_proj"), heads, hidden)?);
@@ -111,10 +104,7 @@ impl Source {
     /// The makers save one matrix that gives each head's key and then its value.
     fn split_projections(&mut self, path: &str, config: &LatentConfig) -> Result<Projections, LoadError> {
         let heads = self.config.num_attention_heads;
-        let (rows, name) = (
-            heads * (config.nope_dim + config.value_dim),
-            format!("{path}.weight"),
-        );
+        let (rows, name) = (heads * (config.nope_dim + config.value_dim), format!("{path}.weight"));
         let packing = self.config.quantization.as_ref().and_then(|all| all.of(path));
         let packing = packing.filter(|_| self.tensors.contains_key(&format!("{path}.scales")));
         let mut both = self.take(&name)?;
@@ -137,17 +127,10 @@ impl Source {
             has_kernels && (matrices.dim(-1) as u32).is_multiple_of(packing.group_size)
         };
         let Some(packing) = packing.filter(fits) else {
-            return Ok(Weight::Dense(
-                self.backend.widen(&matrices.as_dtype(self.backend.dtype)?)?,
-            ));
+            return Ok(Weight::Dense(self.backend.widen(&matrices.as_dtype(self.backend.dtype)?)?));
         };
         let (weight, scales, biases) = quantize(matrices, packing.group_size as i32, packing.bits as i32)?;
-        let quantized = Quantized {
-            weight,
-            scales,
-            biases: Some(biases),
-            packing,
-        };
+        let quantized = Quantized { weight, scales, biases: Some(biases), packing };
         Weight::of_quantized(quantized, &self.backend)
     }
 }

@@ -32,8 +32,7 @@ impl Source {
     fn mtp_head(&mut self, file: Option<OpenedFile>) -> Result<MtpHead, LoadError> {
         if let Some(file) = file {
             let tensors = file?.into_iter();
-            self.tensors
-                .extend(tensors.map(|(name, tensor)| (mtp::tensor_name(&name), tensor)));
+            self.tensors.extend(tensors.map(|(name, tensor)| (mtp::tensor_name(&name), tensor)));
             // The model's form says nothing of another file's.
             self.norms_lack_one = false;
         }

@@ -48,9 +48,6 @@ impl Source {
         if !signs.iter().all(is_sign) {
             return Err(LoadError::Signs(name));
         }
-        Ok(Hadamard::new(
-            block,
-            signs.iter().map(|sign| *sign < 0.0).collect(),
-        ))
+        Ok(Hadamard::new(block, signs.iter().map(|sign| *sign < 0.0).collect()))
     }
 }

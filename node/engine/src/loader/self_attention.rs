@@ -34,11 +34,7 @@ impl Source {
             _ => Some(self.linear(&of("v_proj"), kv_heads * dim, hidden)?),
         };
         let mut qk_norm = self.qk_norm(path, [heads, kv_heads], dim, values)?;
-        let own_rope = config
-            .attention
-            .layers
-            .get(layer as usize)
-            .and_then(|own| own.rope);
+        let own_rope = config.attention.layers.get(layer as usize).and_then(|own| own.rope);
         if let (Some(rope), Some([of_queries, _])) = (own_rope, &mut qk_norm) {
             *of_queries = with_magnitude(of_queries, rope)?;
         }
@@ -110,9 +106,7 @@ impl Source {
         let (queries, hidden) = (format!("{path}.q_proj"), self.config.hidden_size);
         if !self.config.has_output_gate {
             let gate = self.config.attention.gate;
-            let gate = gate
-                .map(|kind| self.own_gate(path, kind, heads, dim))
-                .transpose()?;
+            let gate = gate.map(|kind| self.own_gate(path, kind, heads, dim)).transpose()?;
             return Ok((self.linear(&queries, heads * dim, hidden)?, gate));
         }
         // In each head the query comes first, then the gate.
@@ -122,10 +116,7 @@ impl Source {
             let rows: Vec<u32> = (0..heads).flat_map(of_head).collect();
             permuted(&both, &Array::from_slice(&rows, &[rows.len() as i32]))
         };
-        let gate = Gate {
-            projection: rows(1)?,
-            kind: OutputGate::Sigmoid,
-        };
+        let gate = Gate { projection: rows(1)?, kind: OutputGate::Sigmoid };
         Ok((rows(0)?, Some(gate)))
     }
 
@@ -157,7 +148,5 @@ fn with_magnitude(norm: &Array, rope: RopeConfig) -> Result<Array, Exception> {
     let mut factors = vec![magnitude * magnitude; rope.rotary_dim as usize];
     factors.resize(norm.size(), 1.0);
     let factors = Array::from_slice(&factors, norm.shape());
-    norm.as_dtype(Dtype::Float32)?
-        .multiply(factors)?
-        .as_dtype(norm.dtype())
+    norm.as_dtype(Dtype::Float32)?.multiply(factors)?.as_dtype(norm.dtype())
 }

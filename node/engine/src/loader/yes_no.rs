@@ -41,11 +41,7 @@ impl Source {
                 continue;
             };
             if tensor.shape().first() != Some(&vocab) {
-                return Err(shape_error(
-                    name,
-                    tensor.shape(),
-                    &[vocab, self.config.hidden_size as i32],
-                ));
+                return Err(shape_error(name, tensor.shape(), &[vocab, self.config.hidden_size as i32]));
             }
             *tensor = tensor.take_axis(tokens, 0)?;
         }

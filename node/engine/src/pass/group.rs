@@ -85,19 +85,14 @@ pub(super) fn group(
     let longest = starts.iter().max().map_or(0, |start| *start as i32) + len;
     let is_even = starts.iter().all(|start| *start == head.start);
     // Only fused kernels gain from exact lengths, by needing no mask.
-    let step = if is_even && backend.uses(FastPath::FusedAttention) {
-        1
-    } else {
-        backend.length_step
-    };
+    let step = if is_even && backend.uses(FastPath::FusedAttention) { 1 } else { backend.length_step };
     let seen = ((longest + step - 1) / step * step).min(head.slot.capacity as i32);
     let earliest = starts.iter().min().map_or(0, |start| *start as i32);
     let ring = window.filter(|window| longest > window.room);
     let windowed = match window {
-        Some(Window { tokens, room }) if ring.is_some() => Some(View {
-            mask: ring_mask(&starts, len, room, tokens, backend)?,
-            keys: 0..room,
-        }),
+        Some(Window { tokens, room }) if ring.is_some() => {
+            Some(View { mask: ring_mask(&starts, len, room, tokens, backend)?, keys: 0..room })
+        }
         Some(Window { tokens, .. }) if longest > tokens => {
             let from = (earliest + 1 - tokens).max(0) / step * step;
             Some(View {
@@ -110,19 +105,13 @@ pub(super) fn group(
     let targets = (len == 1 && members.len() > 1).then(|| {
         let rows: Vec<u32> = members.iter().map(|span| span.slot.row).collect();
         let shape = [members.len() as i32];
-        (
-            Array::from_slice(&rows, &shape),
-            Array::from_slice(&starts, &shape),
-        )
+        (Array::from_slice(&rows, &shape), Array::from_slice(&starts, &shape))
     });
     let ring = ring.map(|Window { room, .. }| {
         let places = starts.iter().map(|start| start % room as u32);
         let places: Vec<u32> = places.collect();
         let shape = [members.len() as i32];
-        (
-            room,
-            targets.is_some().then(|| Array::from_slice(&places, &shape)),
-        )
+        (room, targets.is_some().then(|| Array::from_slice(&places, &shape)))
     });
     let origin = head.origin as i32;
     // Keys that do not begin with their row need a mask array, which a window enforces.
@@ -134,10 +123,7 @@ pub(super) fn group(
         rows: members.len() as i32,
         len,
         first,
-        view: View {
-            mask,
-            keys: origin..seen,
-        },
+        view: View { mask, keys: origin..seen },
         windowed,
         ring,
         targets,
@@ -169,9 +155,7 @@ impl Group {
             *slab = ops::scatter_rows(slab, rows, places.unwrap_or(positions), &new)?;
             return Ok(());
         }
-        let new = new
-            .reshape(&[1, self.len, heads, dim])?
-            .transpose_axes(&[0, 2, 1, 3])?;
+        let new = new.reshape(&[1, self.len, heads, dim])?.transpose_axes(&[0, 2, 1, 3])?;
         let (first, until_end) = match ring {
             Some((room, _)) => (self.start % room, room - self.start % room),
             None => (self.start, self.len),

@@ -90,11 +90,7 @@ impl ImageLayout {
                 return Err(LayoutError::WrongTokens(number));
             }
             if count > config.max_image_tokens() {
-                return Err(LayoutError::TooLarge {
-                    number,
-                    tokens: count,
-                    max: config.max_image_tokens(),
-                });
+                return Err(LayoutError::TooLarge { number, tokens: count, max: config.max_image_tokens() });
             }
             let grid = has_mrope.then(|| spec.grid(size));
             lag += grid.map_or(0, |(rows, columns)| count - rows.max(columns));
@@ -118,12 +114,7 @@ impl ImageLayout {
         let first = self.ended_before(tokens.start);
         match tokens.is_empty() {
             true => first..first,
-            false => {
-                first
-                    ..self
-                        .images
-                        .partition_point(|image| image.tokens.start < tokens.end)
-            }
+            false => first..self.images.partition_point(|image| image.tokens.start < tokens.end),
         }
     }
 
@@ -155,12 +146,10 @@ impl ImageLayout {
     /// The rows that these tokens take from each of [`ImageLayout::images_in`].
     pub(crate) fn feature_rows(&self, tokens: Range<u32>) -> impl Iterator<Item = FeatureRows> {
         let (start, end) = (tokens.start, tokens.end);
-        self.images[self.images_in(tokens)]
-            .iter()
-            .map(move |image| FeatureRows {
-                taken: image.ids_before(start)..image.ids_before(end),
-                total: image.ids_before(u32::MAX),
-            })
+        self.images[self.images_in(tokens)].iter().map(move |image| FeatureRows {
+            taken: image.ids_before(start)..image.ids_before(end),
+            total: image.ids_before(u32::MAX),
+        })
     }
 
     /// Number of images that lie wholly before a token.

@@ -60,16 +60,10 @@ pub(crate) fn sample(logits: &Array, draws: &[Draw]) -> Result<Array, Exception>
     let keys = Array::from_iter(draws.iter().map(|draw| draw.key.wrapping_add(GAMMA)), &[rows, 1]);
     let ranks = |count: i32| Array::arange::<_, u32>(0, count, None);
     if !draws.iter().any(Draw::filters) {
-        let scaled = logits
-            .subtract(logits.max_axis(-1, true)?)?
-            .divide(temperatures)?;
+        let scaled = logits.subtract(logits.max_axis(-1, true)?)?.divide(temperatures)?;
         return argmax_axis(scaled.add(gumbel(&keys, &ranks(vocab)?)?)?, -1, false);
     }
-    let most = draws
-        .iter()
-        .map(|draw| draw.top_k)
-        .fold(1, u32::max)
-        .min(vocab as u32) as i32;
+    let most = draws.iter().map(|draw| draw.top_k).fold(1, u32::max).min(vocab as u32) as i32;
     let tokens = ops::slice(&argsort_axis(logits.negative()?, -1)?, &[0, 0], &[rows, most])?;
     let sorted = logits.take_along_axis(&tokens, -1)?;
     let sorted = sorted.subtract(ops::slice(&sorted, &[0, 0], &[rows, 1])?)?;
@@ -83,9 +77,7 @@ pub(crate) fn sample(logits: &Array, draws: &[Draw]) -> Result<Array, Exception>
     let is_kept = is_candidate.logical_and(running_sum(&weights, -1, Terms::Earlier)?.lt(needed)?)?;
     let scores = sorted.divide(temperatures)?.add(gumbel(&keys, &tokens)?)?;
     let scores = select(is_kept, scores, Array::from_f32(f32::NEG_INFINITY))?;
-    tokens
-        .take_along_axis(argmax_axis(scores, -1, true)?, -1)?
-        .reshape(&[rows])
+    tokens.take_along_axis(argmax_axis(scores, -1, true)?, -1)?.reshape(&[rows])
 }
 
 /// Gumbel noise of tokens, for `[rows, 1]` keys to which `GAMMA` is added already.
@@ -93,18 +85,13 @@ fn gumbel(keys: &Array, tokens: &Array) -> Result<Array, Exception> {
     let number = |number: u64| Array::from_slice(&[number], &[1]);
     let fold =
         |bits: &Array, shift: u32| ops::bitwise_xor(bits, &ops::right_shift(bits, &number(shift.into()))?);
-    let mut bits = tokens
-        .as_dtype(Dtype::Uint64)?
-        .multiply(number(GAMMA))?
-        .add(keys)?;
+    let mut bits = tokens.as_dtype(Dtype::Uint64)?.multiply(number(GAMMA))?.add(keys)?;
     for (shift, factor) in MIX_ROUNDS {
         bits = fold(&bits, shift)?.multiply(number(factor))?;
     }
     // One minus the uniform number: f32 resolves it where the noise is large.
     let inverted = ops::bitwise_xor(&fold(&bits, MIX_SHIFT)?, &number(u64::MAX))?;
-    let rest = inverted
-        .as_dtype(Dtype::Float32)?
-        .multiply(Array::from_f32(0.5f32.powi(64)))?;
+    let rest = inverted.as_dtype(Dtype::Float32)?.multiply(Array::from_f32(0.5f32.powi(64)))?;
     let rest = minimum(rest, Array::from_f32(1.0 - f32::EPSILON))?;
     rest.negative()?.log1p()?.negative()?.log()?.negative()
 }
@@ -133,14 +120,8 @@ mod tests {
             let (mut all, mut draws, mut expected) = (Vec::new(), Vec::new(), Vec::new());
             for row in rows {
                 let (temperature, top_p, top_k, min_p) = settings[*row as usize];
-                let sampling = Sampling {
-                    seed: (*row).into(),
-                    temperature,
-                    top_p,
-                    top_k,
-                    min_p,
-                    ..Sampling::default()
-                };
+                let sampling =
+                    Sampling { seed: (*row).into(), temperature, top_p, top_k, min_p, ..Sampling::default() };
                 let logit = |token: u32| ((token * token + 31 * position + row) % 499) as f32 / 60.0;
                 let mut logits: Vec<f32> = (0..700).map(logit).collect();
                 if temperature < 1e-6 {

@@ -83,9 +83,7 @@ struct Gumbel {
 
 impl Gumbel {
     fn new(seed: u64, position: u32) -> Self {
-        Self {
-            key: noise_key(seed, position),
-        }
+        Self { key: noise_key(seed, position) }
     }
 
     /// The noise of a token, if it may exceed `least`. It does so with probability below exp(-least), and only if the random
@@ -148,9 +146,7 @@ mod tests {
             f64::from(logits[token as usize]) / f64::from(sampling.temperature) + noise
         };
         let scores = order.into_iter().map(|(token, _)| (score(token), token));
-        scores
-            .max_by(|a, b| a.0.total_cmp(&b.0))
-            .map_or(0, |(_, token)| token)
+        scores.max_by(|a, b| a.0.total_cmp(&b.0)).map_or(0, |(_, token)| token)
     }
 
     #[test]
@@ -165,14 +161,7 @@ mod tests {
             (6, 20.0, 1.0, 0, 0.0),
             (7, 1.0, 1.0, 5000, 0.05),
         ] {
-            let sampling = Sampling {
-                seed,
-                temperature,
-                top_p,
-                top_k,
-                min_p,
-                ..Sampling::default()
-            };
+            let sampling = Sampling { seed, temperature, top_p, top_k, min_p, ..Sampling::default() };
             for position in 0..200 {
                 let random = Gumbel::new(seed + 100, position);
                 let logit = |token| random.above(token, f64::NEG_INFINITY).unwrap_or_default() as f32;

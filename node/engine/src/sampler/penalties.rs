@@ -19,10 +19,7 @@ impl<'a> Penalties<'a> {
         let count = |tokens: &[u32]| sums(tokens.iter().map(|token| (*token, 1.0)), vocab);
         Self {
             sampling,
-            biases: sums(
-                sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias)),
-                vocab,
-            ),
+            biases: sums(sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias)), vocab),
             in_prompt: count(prompt),
             in_answer: count(answer),
         }
@@ -39,14 +36,8 @@ impl<'a> Penalties<'a> {
         let is_repeated = counts.add(&self.in_prompt)?.gt(&zero)?;
         let factors = select(is_repeated, number(self.sampling.repetition_penalty), number(1.0))?;
         let logits = logits.add(&self.biases)?;
-        let logits = select(
-            logits.gt(&zero)?,
-            logits.divide(&factors)?,
-            logits.multiply(&factors)?,
-        )?;
-        let presence = counts
-            .gt(&zero)?
-            .multiply(number(self.sampling.presence_penalty))?;
+        let logits = select(logits.gt(&zero)?, logits.divide(&factors)?, logits.multiply(&factors)?)?;
+        let presence = counts.gt(&zero)?.multiply(number(self.sampling.presence_penalty))?;
         logits.subtract(presence.add(counts.multiply(number(self.sampling.frequency_penalty))?)?)
     }
 }
@@ -79,9 +70,7 @@ mod tests {
         let mut logits = [2.0, -1.0, 4.0, -3.0, 0.5, 1.0, 1.0, 7.0];
         let drafts = [4_u32, 3].map(|token| Array::from_slice(&[token], &[1]));
         let penalties = Penalties::new(&sampling, &[0, 1, 0], &[2, 3, 2], 8);
-        let got = penalties
-            .apply(&Array::from_slice(&logits, &[1, 8]), &drafts)
-            .unwrap();
+        let got = penalties.apply(&Array::from_slice(&logits, &[1, 8]), &drafts).unwrap();
         crate::sampler::apply_penalties(&mut logits, &sampling, &[0, 1, 0], &[2, 3, 2, 4, 3]);
         let mut pairs = got.as_slice::<f32>().iter().zip(logits);
         assert!(pairs.all(|(got, want)| (got - want).abs() < 1e-6), "{got}");

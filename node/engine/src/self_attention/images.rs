@@ -38,19 +38,13 @@ impl SelfAttention {
         let Some(Window { tokens, room }) = pass.window.filter(|_| self.has_window) else {
             return Ok(copies);
         };
-        for group in pass
-            .groups
-            .iter()
-            .filter(|group| !pass.blocks_of(group).is_empty())
-        {
+        for group in pass.groups.iter().filter(|group| !pass.blocks_of(group).is_empty()) {
             let first = (group.start + 1 - tokens).max(0);
             if group.start + group.len - first <= room {
                 continue;
             }
             if group.len > room || self.values == Values::Shared {
-                return Err(Exception::custom(
-                    "a step is too long for the ring of a sliding window",
-                ));
+                return Err(Exception::custom("a step is too long for the ring of a sliding window"));
             }
             let [keys, values] = &*kv.layer(group.slab, self.kept.layer as usize) else {
                 return Err(Exception::custom("a layer without its KV cache"));
@@ -112,27 +106,11 @@ impl SelfAttention {
             let attended = match &stored {
                 Stored::Dense(stored) => {
                     let whole = self.input(group, &queries, stored);
-                    attend(
-                        &Attend {
-                            mask: &mask,
-                            len,
-                            ..whole
-                        },
-                        self.scale,
-                        backend,
-                    )?
+                    attend(&Attend { mask: &mask, len, ..whole }, self.scale, backend)?
                 }
                 Stored::Packed(stored) => {
                     let whole = self.input(group, &queries, stored);
-                    attend_quantized(
-                        &Attend {
-                            mask: &mask,
-                            len,
-                            ..whole
-                        },
-                        self.scale,
-                        backend,
-                    )?
+                    attend_quantized(&Attend { mask: &mask, len, ..whole }, self.scale, backend)?
                 }
             };
             parts.push(attended);

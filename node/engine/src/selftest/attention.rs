@@ -31,40 +31,21 @@ pub(super) struct Shape {
 }
 
 const fn shape(starts: &'static [usize], len: usize) -> Shape {
-    Shape {
-        dim: 64,
-        heads: 4,
-        kv_heads: 2,
-        starts,
-        len,
-        window: None,
-        has_sinks: false,
-    }
+    Shape { dim: 64, heads: 4, kv_heads: 2, starts, len, window: None, has_sinks: false }
 }
 
 impl Shape {
     const fn heads(self, heads: usize, kv_heads: usize, dim: usize) -> Self {
-        Self {
-            dim,
-            heads,
-            kv_heads,
-            ..self
-        }
+        Self { dim, heads, kv_heads, ..self }
     }
 
     const fn windowed(self) -> Self {
-        let window = Some(Window {
-            tokens: 16,
-            room: 128,
-        });
+        let window = Some(Window { tokens: 16, room: 128 });
         Self { window, ..self }
     }
 
     const fn with_sinks(self) -> Self {
-        Self {
-            has_sinks: true,
-            ..self
-        }
+        Self { has_sinks: true, ..self }
     }
 }
 
@@ -79,22 +60,10 @@ const AT_EACH_WIDTH: [(&str, Size, Shape); 9] = [
     ("chunk", Size::Short, CHUNK),
     ("short chunk", Size::Medium, shape(&[30], 5)),
     ("ragged rows in a window", Size::Medium, RAGGED_ROWS.windowed()),
-    (
-        "ragged rows in a ring",
-        Size::Medium,
-        shape(&[300, 3, 131], 1).windowed(),
-    ),
-    (
-        "chunk across a ring's end",
-        Size::Medium,
-        shape(&[240], 37).windowed(),
-    ),
+    ("ragged rows in a ring", Size::Medium, shape(&[300, 3, 131], 1).windowed()),
+    ("chunk across a ring's end", Size::Medium, shape(&[240], 37).windowed()),
     ("ragged rows with sinks", Size::Medium, RAGGED_ROWS.with_sinks()),
-    (
-        "ragged rows of 4,200 keys",
-        Size::Medium,
-        shape(&[4199, 1500], 1).heads(4, 1, 0),
-    ),
+    ("ragged rows of 4,200 keys", Size::Medium, shape(&[4199, 1500], 1).heads(4, 1, 0)),
 ];
 
 /// From 8,192 keys at 8:1, Metal has a kernel of its own (mlx#4431). So has M5 for long chunks of wide heads. Drafts
@@ -102,32 +71,12 @@ const AT_EACH_WIDTH: [(&str, Size, Shape); 9] = [
 const OTHERS: [(&str, Size, Shape); 10] = [
     ("4 drafts at 6:1", Size::Short, shape(&[4200], 5).heads(6, 1, 256)),
     ("3 drafts at 8:1", Size::Short, shape(&[4200], 4).heads(8, 1, 256)),
-    (
-        "chunk in a window with sinks",
-        Size::Short,
-        CHUNK.windowed().with_sinks(),
-    ),
+    ("chunk in a window with sinks", Size::Short, CHUNK.windowed().with_sinks()),
     ("equal rows with sinks", Size::Short, EQUAL_ROWS.with_sinks()),
-    (
-        "two rows of 8,192 keys at 8:1",
-        Size::Short,
-        shape(&[8191, 8191], 1).heads(8, 1, 64),
-    ),
-    (
-        "two rows of 8,192 keys at 8:1",
-        Size::Medium,
-        shape(&[8191, 8191], 1).heads(8, 1, 128),
-    ),
-    (
-        "one row of 8,192 keys at 8:1",
-        Size::Medium,
-        shape(&[8191], 1).heads(16, 2, 64),
-    ),
-    (
-        "one row of 8,192 keys at 8:1",
-        Size::Medium,
-        shape(&[8191], 1).heads(8, 1, 128),
-    ),
+    ("two rows of 8,192 keys at 8:1", Size::Short, shape(&[8191, 8191], 1).heads(8, 1, 64)),
+    ("two rows of 8,192 keys at 8:1", Size::Medium, shape(&[8191, 8191], 1).heads(8, 1, 128)),
+    ("one row of 8,192 keys at 8:1", Size::Medium, shape(&[8191], 1).heads(16, 2, 64)),
+    ("one row of 8,192 keys at 8:1", Size::Medium, shape(&[8191], 1).heads(8, 1, 128)),
     ("long chunk", Size::Medium, shape(&[700], 300).heads(4, 2, 128)),
     ("long chunk", Size::Large, shape(&[0], 1024).heads(2, 1, 256)),
 ];
@@ -135,21 +84,13 @@ const OTHERS: [(&str, Size, Shape); 10] = [
 /// In 8 bits. Metal has products of their own for heads of 64 and 128, for several queries, and from 1,024 keys on.
 const QUANTIZED: [(&str, Size, Shape); 11] = [
     ("ragged rows", Size::Short, RAGGED_ROWS.heads(8, 2, 128)),
-    (
-        "one row of 1,101 keys",
-        Size::Short,
-        shape(&[1100], 1).heads(12, 2, 256),
-    ),
+    ("one row of 1,101 keys", Size::Short, shape(&[1100], 1).heads(12, 2, 256)),
     ("chunk with sinks", Size::Short, CHUNK.with_sinks()),
     ("short chunk", Size::Short, shape(&[30], 2).heads(16, 2, 128)),
     ("equal rows", Size::Medium, EQUAL_ROWS),
     ("ragged rows with sinks", Size::Medium, RAGGED_ROWS.with_sinks()),
     ("ragged rows", Size::Medium, RAGGED_ROWS.heads(3, 3, 96)),
-    (
-        "one row of 8,301 keys",
-        Size::Medium,
-        shape(&[8300], 1).heads(8, 1, 128),
-    ),
+    ("one row of 8,301 keys", Size::Medium, shape(&[8300], 1).heads(8, 1, 128)),
     ("one row", Size::Medium, shape(&[40], 1).heads(16, 2, 512)),
     ("short chunk", Size::Medium, shape(&[1100], 4).heads(8, 2, 256)),
     ("long chunk", Size::Medium, shape(&[700], 300).heads(6, 3, 128)),
@@ -157,47 +98,24 @@ const QUANTIZED: [(&str, Size, Shape); 11] = [
 
 /// For the tuner's variants: steps over several spans, with each instance of the kernel at the widest heads.
 const DRAFTS: [(&str, Size, Shape); 6] = [
-    (
-        "4 drafts at 6:1",
-        Size::Short,
-        shape(&[1020], 5).heads(12, 2, 256),
-    ),
+    ("4 drafts at 6:1", Size::Short, shape(&[1020], 5).heads(12, 2, 256)),
     ("1 draft at 8:1", Size::Medium, shape(&[127], 2).heads(16, 2, 256)),
-    (
-        "10 drafts at 6:1",
-        Size::Medium,
-        shape(&[510], 11).heads(6, 1, 256),
-    ),
-    (
-        "15 drafts at 4:1",
-        Size::Medium,
-        shape(&[500], 16).heads(4, 1, 256),
-    ),
-    (
-        "6 drafts at 3:1",
-        Size::Medium,
-        shape(&[1020], 7).heads(6, 2, 128),
-    ),
-    (
-        "2 drafts at 2:1",
-        Size::Medium,
-        shape(&[17_000], 3).heads(2, 1, 64),
-    ),
+    ("10 drafts at 6:1", Size::Medium, shape(&[510], 11).heads(6, 1, 256)),
+    ("15 drafts at 4:1", Size::Medium, shape(&[500], 16).heads(4, 1, 256)),
+    ("6 drafts at 3:1", Size::Medium, shape(&[1020], 7).heads(6, 2, 128)),
+    ("2 drafts at 2:1", Size::Medium, shape(&[17_000], 3).heads(2, 1, 64)),
 ];
 
 pub(super) fn cases() -> Vec<Case> {
     let of_width = |dim| AT_EACH_WIDTH.map(|(name, size, shape)| (name, size, Shape { dim, ..shape }));
     let all = [64, 128, 256].into_iter().flat_map(of_width).chain(OTHERS);
-    all.map(|(name, size, shape)| case(name, size, shape, attend))
-        .collect()
+    all.map(|(name, size, shape)| case(name, size, shape, attend)).collect()
 }
 
 /// Runs each variant that the back end offers, although a model uses it only after it has won a trial.
 pub(super) fn variant_cases(backend: &Backend) -> Vec<Case> {
-    let variants: [(&str, &'static [FastPath]); 2] = [
-        ("folded", &[FastPath::FoldedAttention]),
-        ("kernel", &[FastPath::AttentionKernel]),
-    ];
+    let variants: [(&str, &'static [FastPath]); 2] =
+        [("folded", &[FastPath::FoldedAttention]), ("kernel", &[FastPath::AttentionKernel])];
     let mut cases = Vec::new();
     for (label, paths) in variants.into_iter().filter(|(_, paths)| backend.offers(paths[0])) {
         for (name, size, shape) in DRAFTS {
@@ -218,10 +136,7 @@ pub(super) fn quantized_cases() -> Vec<Case> {
     let case = |(name, size, shape): (&str, Size, Shape)| {
         let measure = move |backend: &Backend| {
             // One head at a time, as with a long context.
-            let backend = Backend {
-                max_dequantized_bytes: 0,
-                ..backend.clone()
-            };
+            let backend = Backend { max_dequantized_bytes: 0, ..backend.clone() };
             let inputs = Inputs::new(shape).exact_in_8_bits();
             inputs.measure(store_quantized, attend_quantized, &backend)
         };
@@ -280,14 +195,7 @@ struct Inputs {
 
 impl Inputs {
     fn new(shape: Shape) -> Self {
-        let Shape {
-            dim,
-            heads,
-            kv_heads,
-            starts,
-            len,
-            ..
-        } = shape;
+        let Shape { dim, heads, kv_heads, starts, len, .. } = shape;
         let capacity = (starts.iter().fold(0, |a, b| a.max(*b)) + len + 1).next_multiple_of(128);
         let places = shape.window.map_or(capacity, |window| window.room as usize);
         let (mut random, tokens) = (Random::default(), starts.len() * len);
@@ -319,13 +227,7 @@ impl Inputs {
     }
 
     fn measure<T>(&self, store: Store<T>, block: Block<T>, backend: &Backend) -> Result<f64, Exception> {
-        let Shape {
-            dim,
-            heads,
-            starts,
-            len,
-            ..
-        } = self.shape;
+        let Shape { dim, heads, starts, len, .. } = self.shape;
         let tokens = starts.len() * len;
         let got = read(&self.on_device(store, block, backend)?, &[tokens, heads * dim])?;
         let mut worst = 0.0f64;
@@ -338,9 +240,7 @@ impl Inputs {
     }
 
     fn on_device<T>(&self, store: Store<T>, block: Block<T>, backend: &Backend) -> Result<Array, Exception> {
-        let Shape {
-            starts, len, window, ..
-        } = self.shape;
+        let Shape { starts, len, window, .. } = self.shape;
         let span = |(start, row): (&usize, u32)| Span {
             slot: KvSlot::shared(self.capacity as u32, row),
             start: *start as u32,
@@ -370,15 +270,7 @@ impl Inputs {
     }
 
     fn reference(&self, token: usize, head: usize) -> Vec<f64> {
-        let Shape {
-            dim,
-            heads,
-            kv_heads,
-            starts,
-            len,
-            window,
-            has_sinks,
-        } = self.shape;
+        let Shape { dim, heads, kv_heads, starts, len, window, has_sinks } = self.shape;
         let (row, kv_head) = (token / len, head / (heads / kv_heads));
         let stored = |part: usize, position: usize| match position.checked_sub(starts[row]) {
             Some(nth) => self.new[part].row((row * len + nth) * kv_heads + kv_head),
@@ -386,11 +278,7 @@ impl Inputs {
         };
         let end = starts[row] + token % len + 1;
         let first = window.map_or(0, |window| end.saturating_sub(window.tokens as usize));
-        let mut total = if has_sinks {
-            self.sinks.numbers[head].exp()
-        } else {
-            0.0
-        };
+        let mut total = if has_sinks { self.sinks.numbers[head].exp() } else { 0.0 };
         let mut sum = vec![0.0; dim];
         for position in first..end {
             let weight =

@@ -34,12 +34,7 @@ struct Run {
     has_equal_keys: bool,
 }
 
-const SHAPE: Shape = Shape {
-    key_heads: 2,
-    heads: 4,
-    key_dim: 128,
-    value_dim: 32,
-};
+const SHAPE: Shape = Shape { key_heads: 2, heads: 4, key_dim: 128, value_dim: 32 };
 
 /// Names, tokens, and whether their keys are equal. Equal keys make the chunked form cancel large terms, which shows
 /// products that keep too few bits (TF32).
@@ -52,19 +47,13 @@ const RUNS: [(&str, usize, bool, Size); 3] = [
 pub(super) fn cases(backend: &Backend) -> Vec<Case> {
     let mut cases = Vec::new();
     for (name, len, has_equal_keys, size) in RUNS {
-        let run = Run {
-            shape: SHAPE,
-            rows: 2,
-            len,
-            has_equal_keys,
-        };
+        let run = Run { shape: SHAPE, rows: 2, len, has_equal_keys };
         let plain = move |backend: &Backend| measure(run, None, backend);
         cases.push(Case::new(format!("delta rule/plain, {name}"), size, &[], plain));
         if backend.uses(FastPath::DeltaKernel) {
             let kernel = move |backend: &Backend| {
-                let kernel = backend
-                    .uses(FastPath::DeltaKernel)
-                    .then(|| crate::kernel::open(fused::SOURCE, backend));
+                let kernel =
+                    backend.uses(FastPath::DeltaKernel).then(|| crate::kernel::open(fused::SOURCE, backend));
                 measure(run, kernel.transpose()?, backend)
             };
             cases.push(Case::new(
@@ -80,12 +69,7 @@ pub(super) fn cases(backend: &Backend) -> Vec<Case> {
 
 fn measure(run: Run, kernel: Option<Rc<dyn Launcher>>, backend: &Backend) -> Result<f64, Exception> {
     let Run { shape, rows, len, .. } = run;
-    let Shape {
-        key_heads,
-        heads,
-        key_dim,
-        value_dim,
-    } = shape;
+    let Shape { key_heads, heads, key_dim, value_dim } = shape;
     let config = DeltaConfig {
         key_heads: key_heads as u32,
         value_heads: heads as u32,

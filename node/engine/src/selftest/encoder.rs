@@ -41,10 +41,7 @@ fn measure(heads: usize, has_tanh_gelu: bool, backend: &Backend) -> Result<f64, 
     let mut expected: Vec<f32> = x.numbers.iter().map(|number| *number as f32).collect();
     host::apply(&layer, &mut expected, &LENGTHS)?;
     let expected: Vec<f64> = expected.into_iter().map(f64::from).collect();
-    let backend = Backend {
-        dtype: DTYPE,
-        ..backend.clone()
-    };
+    let backend = Backend { dtype: DTYPE, ..backend.clone() };
     let inputs = Inputs::new(&LENGTHS, &[], &backend)?;
     let got = device::apply(&layer, &x.array(DTYPE)?, &inputs, &[], &backend)?;
     worst_row(&got, &x.shape, &expected)
@@ -58,10 +55,7 @@ fn layer(heads: usize, has_tanh_gelu: bool, mut random: Random) -> Result<Layer,
             is_rms: false,
             eps: 1e-12,
         };
-        Ok(Norms {
-            sum: Some(norm),
-            ..Norms::default()
-        })
+        Ok(Norms { sum: Some(norm), ..Norms::default() })
     };
     let (attention_norms, mlp_norms) = (norms()?, norms()?);
     let mut linear = |out: usize, input: usize| -> Result<Linear, Exception> {
@@ -71,11 +65,7 @@ fn layer(heads: usize, has_tanh_gelu: bool, mut random: Random) -> Result<Layer,
         })
     };
     let attention = Attention {
-        heads: Heads {
-            queries: heads as i32,
-            keys: heads as i32,
-            dim: (HIDDEN / heads) as i32,
-        },
+        heads: Heads { queries: heads as i32, keys: heads as i32, dim: (HIDDEN / heads) as i32 },
         scale: ((HIDDEN / heads) as f32).sqrt().recip(),
         qkv: Joined::new(vec![linear(3 * HIDDEN, HIDDEN)?], DTYPE)?,
         qk_norms: None,

@@ -13,11 +13,7 @@ use crate::blocks::experts::{GateUp, Router};
 use crate::blocks::linear::Weight;
 use crate::blocks::{Experts, Linear};
 
-const PATHS: &[FastPath] = &[
-    FastPath::CompiledActivations,
-    FastPath::JoinedExperts,
-    FastPath::SortedExperts,
-];
+const PATHS: &[FastPath] = &[FastPath::CompiledActivations, FastPath::JoinedExperts, FastPath::SortedExperts];
 const COUNT: usize = 8;
 const HIDDEN: usize = 128;
 
@@ -57,18 +53,11 @@ pub(super) fn measure(
         let weight = weight.split(COUNT as i32)?;
         Ok::<_, Exception>((Linear { weight, bias: None }, values))
     };
-    let (gate, up, down) = (
-        layer(width, HIDDEN)?,
-        layer(width, HIDDEN)?,
-        layer(HIDDEN, width)?,
-    );
+    let (gate, up, down) = (layer(width, HIDDEN)?, layer(width, HIDDEN)?, layer(HIDDEN, width)?);
     let identity = Tensor::from_fn(&[COUNT, COUNT], |at| f64::from(at / COUNT == at % COUNT));
     let experts = Experts {
         router: Router {
-            scores: Linear {
-                weight: Weight::Dense(identity.array(backend.dtype)?),
-                bias: None,
-            },
+            scores: Linear { weight: Weight::Dense(identity.array(backend.dtype)?), bias: None },
             scales: None,
             softcap: None,
             routing: Routing::Softmax,
@@ -97,11 +86,7 @@ pub(super) fn measure(
             let inner: Vec<f64> = (0..width).map(activated).collect();
             let output = |nth: usize| dot(&inner, down.1.row(expert * HIDDEN + nth));
             let output: Vec<f64> = (0..HIDDEN).map(output).collect();
-            let lead = if rank(token, expert) == COUNT - 1 {
-                0.5
-            } else {
-                -0.5
-            };
+            let lead = if rank(token, expert) == COUNT - 1 { 0.5 } else { -0.5 };
             add_scaled(expected.row_mut(token), sigmoid(lead), &output);
         }
     }

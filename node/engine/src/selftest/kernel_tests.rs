@@ -9,11 +9,8 @@ use crate::blocks::quantized::product_kernel;
 use crate::kernel::emulator::{Emulator, Instance};
 
 /// Together they launch every source, and check its results. They avoid bf16, which a virtual Mac's GPU lacks.
-const CASES: [fn(&Emulator); 3] = [
-    super::delta::tests::emulated_case,
-    tiled::emulated_case,
-    product_kernel::emulated_case,
-];
+const CASES: [fn(&Emulator); 3] =
+    [super::delta::tests::emulated_case, tiled::emulated_case, product_kernel::emulated_case];
 
 /// Inputs that never have fewer than 8 numbers, so that a kernel may keep `device` pointers to them.
 const ALWAYS_LARGE: [&str; 3] = ["queries", "keys", "values"];
@@ -22,10 +19,7 @@ const WRONG_ADDRESS_SPACES: [(&str, &str); 4] = [
     ("const device T* own_keys", "const T* own_keys"),
     ("const device T* own_values", "const constant T* own_values"),
     ("load_run<4>(even,", "load_run<4>(scores,"),
-    (
-        "const auto own = weight +",
-        "const auto own = (const threadgroup uint*)weight +",
-    ),
+    ("const auto own = weight +", "const auto own = (const threadgroup uint*)weight +"),
 ];
 
 /// Names of the sources in the files of a folder, outside tests. No other field `name` is a C string.
@@ -93,9 +87,6 @@ fn clang_refuses_wrong_address_spaces() {
         let mut planted = instances.iter().find(has_text).expect(old).clone();
         planted.source = planted.source.replacing(old, new);
         let errors = planted.check(|_| false).expect_err(new);
-        assert!(
-            errors.contains("__global") || errors.contains("__local"),
-            "{new}: {errors}"
-        );
+        assert!(errors.contains("__global") || errors.contains("__local"), "{new}: {errors}");
     }
 }

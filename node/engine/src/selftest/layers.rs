@@ -17,55 +17,16 @@ use crate::blocks::activation::{gated, precise_swiglu, relu2, silu, softplus};
 use crate::conv::convolve;
 
 /// A function of gate and up: on the device, and of two numbers.
-type Gated = (
-    fn(&Array, &Array, &Backend) -> Result<Array, Exception>,
-    fn(f64, f64) -> f64,
-);
+type Gated = (fn(&Array, &Array, &Backend) -> Result<Array, Exception>, fn(f64, f64) -> f64);
 
 const ACTIVATIONS: [(&str, Gated); 7] = [
-    (
-        "silu",
-        (
-            |gate, _, backend| silu(gate, backend),
-            |gate, _| gate * sigmoid(gate),
-        ),
-    ),
-    (
-        "swiglu",
-        (
-            |gate, up, backend| gated(gate, up, Activation::Silu, backend),
-            swiglu,
-        ),
-    ),
+    ("silu", (|gate, _, backend| silu(gate, backend), |gate, _| gate * sigmoid(gate))),
+    ("swiglu", (|gate, up, backend| gated(gate, up, Activation::Silu, backend), swiglu)),
     ("swiglu in f32", (precise_swiglu, swiglu)),
-    (
-        "geglu",
-        (
-            |gate, up, backend| gated(gate, up, Activation::Gelu, backend),
-            geglu,
-        ),
-    ),
-    (
-        "clamped swiglu",
-        (
-            |gate, up, backend| gated(gate, up, Activation::Clamped, backend),
-            clamped,
-        ),
-    ),
-    (
-        "squared relu",
-        (
-            |gate, _, backend| relu2(gate, backend),
-            |gate, _| gate.max(0.0).powi(2),
-        ),
-    ),
-    (
-        "softplus",
-        (
-            |gate, _, backend| softplus(gate, backend),
-            |gate, _| gate.exp().ln_1p(),
-        ),
-    ),
+    ("geglu", (|gate, up, backend| gated(gate, up, Activation::Gelu, backend), geglu)),
+    ("clamped swiglu", (|gate, up, backend| gated(gate, up, Activation::Clamped, backend), clamped)),
+    ("squared relu", (|gate, _, backend| relu2(gate, backend), |gate, _| gate.max(0.0).powi(2))),
+    ("softplus", (|gate, _, backend| softplus(gate, backend), |gate, _| gate.exp().ln_1p())),
 ];
 
 fn swiglu(gate: f64, up: f64) -> f64 {
@@ -88,45 +49,26 @@ pub(super) fn cases() -> Vec<Case> {
     });
     let ropes = [(64, 64), (128, 128), (256, 64)].map(|(dim, rotated)| {
         let measure = move |backend: &Backend| rope(dim, rotated, backend);
-        Case::new(
-            format!("rope/{rotated} of {dim}"),
-            Size::Short,
-            &[FastPath::FusedRope],
-            measure,
-        )
+        Case::new(format!("rope/{rotated} of {dim}"), Size::Short, &[FastPath::FusedRope], measure)
     });
     let activations = ACTIVATIONS.map(|(name, functions)| {
         let measure = move |backend: &Backend| activation(functions, backend);
-        Case::new(
-            format!("activation/{name}"),
-            Size::Short,
-            &[FastPath::CompiledActivations],
-            measure,
-        )
+        Case::new(format!("activation/{name}"), Size::Short, &[FastPath::CompiledActivations], measure)
     });
     let convolutions = [(1, "decode"), (9, "prefill")].map(|(len, name)| {
         let measure = move |backend: &Backend| convolution(len, backend);
         Case::new(format!("convolution/{name}"), Size::Short, &[], measure)
     });
-    norms
-        .into_iter()
-        .chain(ropes)
-        .chain(activations)
-        .chain(convolutions)
-        .collect()
+    norms.into_iter().chain(ropes).chain(activations).chain(convolutions).collect()
 }
 
 fn norm(width: usize, backend: &Backend) -> Result<f64, Exception> {
     let mut random = Random::default();
     let (x, weight) = (random.tensor(&[3, width]).times(8.0), random.tensor(&[width]));
     let y = rms_norm(x.array(backend.dtype)?, Some(&weight.array(backend.dtype)?), 1e-6)?;
-    let roots: Vec<f64> = x
-        .rows()
-        .map(|row| (dot(row, row) / width as f64 + 1e-6).sqrt())
-        .collect();
-    let expected = Tensor::from_fn(&x.shape, |at| {
-        x.numbers[at] / roots[at / width] * weight.numbers[at % width]
-    });
+    let roots: Vec<f64> = x.rows().map(|row| (dot(row, row) / width as f64 + 1e-6).sqrt()).collect();
+    let expected =
+        Tensor::from_fn(&x.shape, |at| x.numbers[at] / roots[at / width] * weight.numbers[at % width]);
     worst_row(&y, &x.shape, &expected.numbers)
 }
 
@@ -151,11 +93,7 @@ fn rope(dim: usize, rotated: usize, backend: &Backend) -> Result<f64, Exception>
         let frequency = 1e4f64.powf(-2.0 * pair as f64 / rotated as f64);
         let (sin, cos) = (f64::from(positions[head / 4]) * frequency).sin_cos();
         let (a, b) = (x.row(head)[pair], x.row(head)[pair + dim / 2]);
-        if at % dim == pair {
-            a * cos - b * sin
-        } else {
-            b * cos + a * sin
-        }
+        if at % dim == pair { a * cos - b * sin } else { b * cos + a * sin }
     });
     worst_row(&y, &x.shape, &expected.numbers)
 }
@@ -174,17 +112,12 @@ fn activation((block, reference): Gated, backend: &Backend) -> Result<f64, Excep
 
 fn convolution(len: usize, backend: &Backend) -> Result<f64, Exception> {
     let (mut random, channels) = (Random::default(), 96);
-    let (weights, x) = (
-        random.tensor(&[4, channels]),
-        random.tensor(&[2, 3 + len, channels]),
-    );
+    let (weights, x) = (random.tensor(&[4, channels]), random.tensor(&[2, 3 + len, channels]));
     let y = convolve(&weights.array(backend.dtype)?, &x.array(backend.dtype)?)?;
     let expected = Tensor::from_fn(&[2, len, channels], |at| {
         let (token, channel) = (at / channels, at % channels);
         let first = token / len * (3 + len) + token % len;
-        (0..4)
-            .map(|nth| x.row(first + nth)[channel] * weights.row(nth)[channel])
-            .sum()
+        (0..4).map(|nth| x.row(first + nth)[channel] * weights.row(nth)[channel]).sum()
     });
     worst_row(&y, &expected.shape, &expected.numbers)
 }

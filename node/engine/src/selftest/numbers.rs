@@ -32,10 +32,7 @@ pub(super) struct Tensor {
 
 impl Tensor {
     pub(super) fn from_fn(shape: &[usize], number: impl FnMut(usize) -> f64) -> Self {
-        Self {
-            shape: shape.to_vec(),
-            numbers: (0..shape.iter().product()).map(number).collect(),
-        }
+        Self { shape: shape.to_vec(), numbers: (0..shape.iter().product()).map(number).collect() }
     }
 
     /// The factor has to be a power of two, so that the numbers stay exact.

@@ -22,9 +22,7 @@ pub(super) fn cases() -> Vec<Case> {
         let measure = move |backend: &Backend| logits(format, backend);
         Case::new(name, size, &[FastPath::LeanDrafts], measure)
     };
-    [None, affine(4, 64), affine(6, 32), affine(8, 64), MXFP4]
-        .map(case)
-        .into()
+    [None, affine(4, 64), affine(6, 32), affine(8, 64), MXFP4].map(case).into()
 }
 
 fn logits(format: Format, backend: &Backend) -> Result<f64, Exception> {

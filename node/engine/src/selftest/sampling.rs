@@ -25,14 +25,7 @@ pub(super) fn cases(backend: &Backend) -> Vec<Case> {
     let mut cases = Vec::new();
     for (name, temperature, top_p, top_k, min_p) in SETTINGS {
         for (vocab, size) in [(5000, Size::Short), (151_936, Size::Large)] {
-            let sampling = Sampling {
-                temperature,
-                top_p,
-                top_k,
-                min_p,
-                seed: 1,
-                ..Sampling::default()
-            };
+            let sampling = Sampling { temperature, top_p, top_k, min_p, seed: 1, ..Sampling::default() };
             if backend.draws_on_device(&sampling) {
                 let name = format!("sampling/{name}, {vocab} tokens");
                 let measure = move |backend: &Backend| measure(&sampling, vocab, backend);

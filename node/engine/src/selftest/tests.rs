@@ -13,11 +13,7 @@ use crate::ops;
 /// The back end itself on a GPU, else Metal's code on the CPU.
 fn gpu_code() -> Backend {
     let backend = Backend::detect();
-    if backend.is_gpu() {
-        backend
-    } else {
-        metal_on_cpu(&backend)
-    }
+    if backend.is_gpu() { backend } else { metal_on_cpu(&backend) }
 }
 
 fn assert_pass(checks: impl IntoIterator<Item = KernelCheck>) {
@@ -42,10 +38,7 @@ fn progress_adds_up_to_the_result() {
         SelftestProgress::Began { planned, .. } => names = planned,
         SelftestProgress::Checked(check) => checks.push(check),
     });
-    assert_eq!(
-        names,
-        Vec::from_iter(checks.iter().map(|check| check.name.clone()))
-    );
+    assert_eq!(names, Vec::from_iter(checks.iter().map(|check| check.name.clone())));
     assert_eq!(checks, result.unwrap().checks);
 }
 
@@ -82,10 +75,7 @@ fn rounding_to_16_bits_takes_at_most_half_of_the_tolerance() {
         let cases = [layers::cases(), attention::cases(), delta::cases(&backend)];
         for case in cases.iter().flatten().filter(|case| case.size == Size::Short) {
             let check = case.check(&backend);
-            assert!(
-                check.error.is_some_and(|error| error < check.tolerance / 2.0),
-                "{dtype:?} {check}"
-            );
+            assert!(check.error.is_some_and(|error| error < check.tolerance / 2.0), "{dtype:?} {check}");
         }
     }
 }
@@ -100,20 +90,14 @@ fn mixing_rows(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Arra
 
 #[test]
 fn a_wrong_fast_path_is_named() {
-    let planted = attention::case(
-        "planted",
-        Size::Short,
-        EQUAL_ROWS,
-        |input, scale, backend| match backend.uses(FastPath::FusedAttention) {
-            true => mixing_rows(input, scale, backend),
-            false => attend(input, scale, backend),
-        },
-    );
+    let planted = attention::case("planted", Size::Short, EQUAL_ROWS, |input, scale, backend| match backend
+        .uses(FastPath::FusedAttention)
+    {
+        true => mixing_rows(input, scale, backend),
+        false => attend(input, scale, backend),
+    });
     let check = planted.check(&gpu_code());
-    assert!(
-        !check.passed && check.error > Some(4.0 * tolerance(Dtype::Bfloat16)),
-        "{check}"
-    );
+    assert!(!check.passed && check.error > Some(4.0 * tolerance(Dtype::Bfloat16)), "{check}");
     assert_eq!(check.wrong_path, Some(FastPath::FusedAttention));
     assert_pass([planted.check(&gpu_code().without(check.wrong_path))]);
 }
@@ -140,11 +124,7 @@ fn fast_path_is_blamed_after_two_exceptions_or_one_wrong_result() {
             }
         };
         let check = Case::new("planted", Size::Short, &[FastPath::FusedAttention], measure).check(&backend);
-        assert_eq!(
-            (check.passed, check.wrong_path),
-            (!is_blamed, is_blamed.then_some(path)),
-            "{check}"
-        );
+        assert_eq!((check.passed, check.wrong_path), (!is_blamed, is_blamed.then_some(path)), "{check}");
     }
 }
 
@@ -164,10 +144,7 @@ fn kernels_that_are_switched_off_are_not_launched() {
         paths.any(|path| FastPath::KERNELS.contains(path))
     };
     let m5 = Backend::metal_on(Some(5));
-    assert_eq!(
-        [m5.clone(), m5.without(FastPath::KERNELS)].map(has_kernel_cases),
-        [true, false]
-    );
+    assert_eq!([m5.clone(), m5.without(FastPath::KERNELS)].map(has_kernel_cases), [true, false]);
 }
 
 #[test]
@@ -178,26 +155,17 @@ fn nan_and_exceptions_fail_a_check() {
     };
     let refused = |_: &Backend| Err(Exception::custom("no such kernel"));
     for (case, message) in [
-        (
-            Case::new("nan", Size::Short, &[], nan),
-            "the result is not a number",
-        ),
+        (Case::new("nan", Size::Short, &[], nan), "the result is not a number"),
         (Case::new("refused", Size::Short, &[], refused), "no such kernel"),
     ] {
         let check = case.check(&Backend::detect());
-        assert_eq!(
-            (check.passed, check.error, check.message.as_deref()),
-            (false, None, Some(message))
-        );
+        assert_eq!((check.passed, check.error, check.message.as_deref()), (false, None, Some(message)));
     }
 }
 
 #[test]
 fn expert_outputs_match_when_tokens_are_split() {
-    let backend = Backend {
-        max_sorted_choices: 150,
-        ..gpu_code()
-    };
+    let backend = Backend { max_sorted_choices: 150, ..gpu_code() };
     let error = experts::measure(affine(4, 64), 128, 151, &backend).unwrap();
     assert!(error <= tolerance(backend.dtype), "{error}");
 }

@@ -16,11 +16,7 @@ pub(super) type Format = Option<Packing>;
 pub(super) const MXFP4: Format = Some(packing(Mode::Mxfp4, 4, 32));
 
 const fn packing(mode: Mode, bits: u32, group_size: u32) -> Packing {
-    Packing {
-        mode,
-        group_size,
-        bits,
-    }
+    Packing { mode, group_size, bits }
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "a format is an option")]
@@ -31,15 +27,8 @@ pub(super) const fn affine(bits: u32, group_size: u32) -> Format {
 /// Every format that MLX has kernels for.
 pub(super) fn formats() -> impl Iterator<Item = Format> {
     let of_bits = |bits| [32, 64, 128].map(|group_size| affine(bits, group_size));
-    let floats = [
-        None,
-        MXFP4,
-        Some(packing(Mode::Mxfp8, 8, 32)),
-        Some(packing(Mode::Nvfp4, 4, 16)),
-    ];
-    floats
-        .into_iter()
-        .chain([2, 3, 4, 5, 6, 8].into_iter().flat_map(of_bits))
+    let floats = [None, MXFP4, Some(packing(Mode::Mxfp8, 8, 32)), Some(packing(Mode::Nvfp4, 4, 16))];
+    floats.into_iter().chain([2, 3, 4, 5, 6, 8].into_iter().flat_map(of_bits))
 }
 
 pub(super) fn name(format: Format) -> String {
@@ -63,11 +52,7 @@ pub(super) fn matrix(
         let values = random.tensor(&[out, input]).times(0.25);
         return Ok((Weight::Dense(values.array(backend.dtype)?), values));
     };
-    let Packing {
-        mode,
-        group_size,
-        bits,
-    } = packing;
+    let Packing { mode, group_size, bits } = packing;
     let by_group = [out, input / group_size as usize];
     // These two codes are NaN in E4M3.
     let finite = |code: u32| code - u32::from(mode == Mode::Mxfp8 && code & 0x7f == 0x7f);
@@ -91,17 +76,11 @@ pub(super) fn matrix(
         }
     });
     let (scales, biases) = match mode {
-        Mode::Affine => (
-            factors.array(Dtype::Float32)?,
-            Some(offsets.array(Dtype::Float32)?),
-        ),
+        Mode::Affine => (factors.array(Dtype::Float32)?, Some(offsets.array(Dtype::Float32)?)),
         _ => (Array::from_slice(&scale_codes, &dims(&by_group)), None),
     };
     let quantized = Quantized {
-        weight: Array::from_slice(
-            &pack(&codes, bits as usize),
-            &dims(&[out, input * bits as usize / 32]),
-        ),
+        weight: Array::from_slice(&pack(&codes, bits as usize), &dims(&[out, input * bits as usize / 32])),
         scales,
         biases,
         packing,
@@ -118,11 +97,7 @@ fn minifloat(code: u32, exponent_bits: u32, mantissa_bits: u32) -> f64 {
         0 => fraction * 2f64.powi(1 - bias),
         _ => (1.0 + fraction) * 2f64.powi(exponent - bias),
     };
-    if code >> (exponent_bits + mantissa_bits) == 0 {
-        size
-    } else {
-        -size
-    }
+    if code >> (exponent_bits + mantissa_bits) == 0 { size } else { -size }
 }
 
 /// One stream of bits, the lowest first.

@@ -45,13 +45,7 @@ fn with<T>(action: impl FnOnce(&mut Gpu) -> T) -> Option<T> {
 /// Replaces this thread's clock from now on.
 pub(crate) fn start() {
     let now = super::now();
-    GPU.set(Some(Gpu {
-        now,
-        busy_until: now,
-        built: Duration::ZERO,
-        ready: BTreeMap::new(),
-        waits: 0,
-    }));
+    GPU.set(Some(Gpu { now, busy_until: now, built: Duration::ZERO, ready: BTreeMap::new(), waits: 0 }));
 }
 
 pub(super) fn now() -> Option<Instant> {

@@ -32,10 +32,7 @@ impl Comparison {
     pub(super) fn new(decoder: &Decoder, plan: &Plan) -> Result<Self, Exception> {
         let capacity = plan.checked_capacity();
         Ok(Self {
-            rows: [
-                Probe::new_row(decoder, capacity)?,
-                Probe::new_row(decoder, capacity)?,
-            ],
+            rows: [Probe::new_row(decoder, capacity)?, Probe::new_row(decoder, capacity)?],
             passes: [None, None],
             step: 0,
             errors: Vec::new(),
@@ -53,23 +50,16 @@ impl Comparison {
             let probe = Probe::new(decoder, &plan.backends[side]);
             let mut pass = match self.passes[side].take() {
                 Some(pass) => pass,
-                None => probe.begin(
-                    plan.checked_capacity(),
-                    start,
-                    len,
-                    start > 0 && len <= MAX_DRAFT_TOKENS,
-                )?,
+                None => {
+                    probe.begin(plan.checked_capacity(), start, len, start > 0 && len <= MAX_DRAFT_TOKENS)?
+                }
             };
             let input = pass.x.clone();
             let is_last = probe.run(&mut pass, &mut self.rows[side], 1)?;
             Ok::<_, Exception>((input, pass, is_last))
         };
         let ((input, plain, is_last), (_, mut variant, _)) = (run(0)?, run(1)?);
-        self.errors.extend(
-            errors(&input, &plain.x, &variant.x)?
-                .into_iter()
-                .take(len as usize),
-        );
+        self.errors.extend(errors(&input, &plain.x, &variant.x)?.into_iter().take(len as usize));
         if self.errors.len() >= MIN_SAMPLES || is_last {
             let error = self.errors.iter().sum::<f32>() / self.errors.len() as f32;
             self.errors.clear();
@@ -95,13 +85,9 @@ fn errors(input: &Array, expected: &Array, got: &Array) -> Result<Vec<f32>, Exce
     let expected = expected.as_dtype(Dtype::Float32)?;
     let norms = |rows: &Array| rows.square()?.sum_axis(-1, false)?.sqrt();
     let floor = norms(&expected)?.multiply(Array::from_f32(ROUNDING_FLOOR))?;
-    let added = norms(&expected.subtract(input)?)?
-        .add(floor)?
-        .add(Array::from_f32(f32::MIN_POSITIVE))?;
+    let added = norms(&expected.subtract(input)?)?.add(floor)?.add(Array::from_f32(f32::MIN_POSITIVE))?;
     let errors = norms(&expected.subtract(got)?)?.divide(&added)?;
     timeline::wait([&errors, &added])?;
     let tokens = errors.as_slice::<f32>().iter().zip(added.as_slice::<f32>());
-    Ok(tokens
-        .map(|(error, norm)| if norm.is_finite() { *error } else { 0.0 })
-        .collect())
+    Ok(tokens.map(|(error, norm)| if norm.is_finite() { *error } else { 0.0 }).collect())
 }

@@ -13,11 +13,7 @@ use crate::variants;
 /// Checks and times each variant of a model against the back end's defaults, within so many bytes for KV and for
 /// temporary arrays. A variant whose trial does not fit is left out.
 pub fn measure(decoder: &mut Decoder, kv_budget: u64, scratch: u64, mut each: impl FnMut(Measurement)) {
-    let memory = Memory {
-        kv_budget,
-        free_kv: kv_budget,
-        scratch,
-    };
+    let memory = Memory { kv_budget, free_kv: kv_budget, scratch };
     decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(scratch);
     for (variant, is_default) in candidates(decoder) {
         let plan = Plan::new(variant, decoder, memory);
@@ -28,11 +24,7 @@ pub fn measure(decoder: &mut Decoder, kv_budget: u64, scratch: u64, mut each: im
         let workload = plan.describe();
         let verdict = run(variant, Trial::new(variant, plan, is_default), decoder);
         let _ = mlx_rs::memory::clear_cache();
-        each(Measurement {
-            variant,
-            workload,
-            verdict,
-        });
+        each(Measurement { variant, workload, verdict });
     }
 }
 

@@ -64,17 +64,8 @@ pub(super) struct Workload {
 
 impl Workload {
     fn new(tokens: [u32; 2], decodes: bool, rounds: usize, weight: f64) -> Self {
-        let samples = Samples {
-            weight,
-            ..Samples::default()
-        };
-        Self {
-            tokens,
-            attention_parts: [None; 2],
-            decodes,
-            rounds,
-            samples,
-        }
+        let samples = Samples { weight, ..Samples::default() };
+        Self { tokens, attention_parts: [None; 2], decodes, rounds, samples }
     }
 
     /// The side of its next step: without, with, with, without, and so on, so that a drift of the clock cancels.
@@ -108,10 +99,7 @@ impl Plan {
     fn workloads_of(&self, variant: FastPath, decoder: &Decoder, scratch: u64) -> Vec<Workload> {
         let chunks = |most: u32| {
             let most = most.min(decoder.new_slabs().cost().step());
-            let costs = self
-                .backends
-                .each_ref()
-                .map(|backend| backend.prefill_cost(&decoder.config));
+            let costs = self.backends.each_ref().map(|backend| backend.prefill_cost(&decoder.config));
             let tokens = costs.map(|cost| cost.within_memory_in_parts(self.context, most, scratch));
             let part =
                 |side: usize| Some(costs[side].part_within_memory(self.context, tokens[side], scratch));
@@ -158,11 +146,7 @@ impl Plan {
             return "-".to_owned();
         }
         let tokens = self.workloads.iter().map(|kind| kind.tokens[1].to_string());
-        format!(
-            "{} tokens after {}",
-            Vec::from_iter(tokens).join(", "),
-            self.context
-        )
+        format!("{} tokens after {}", Vec::from_iter(tokens).join(", "), self.context)
     }
 }
 
@@ -187,9 +171,7 @@ fn checked_steps(variant: FastPath, decoder: &Decoder) -> Vec<u32> {
 fn context(variant: FastPath, decoder: &Decoder, memory: Memory) -> u32 {
     let cost = decoder.new_slabs().cost();
     let has_row = |context: &u32| cost.of((context + LONG_CHUNK_TOKENS).into()) <= memory.kv_budget / 2;
-    let pair_bytes = decoder
-        .backend
-        .pair_bytes(decoder.config.num_attention_heads.into());
+    let pair_bytes = decoder.backend.pair_bytes(decoder.config.num_attention_heads.into());
     let has_scores = |context: &u32| {
         let pairs = u64::from(MAX_DRAFT_TOKENS * (context + MAX_DRAFT_TOKENS));
         *context < decoder.config.context && pairs * pair_bytes <= memory.scratch / 2

@@ -31,15 +31,7 @@ pub(super) struct Trial {
 
 impl Trial {
     pub(super) fn new(variant: FastPath, plan: Plan, is_default: bool) -> Self {
-        Self {
-            variant,
-            plan,
-            is_default,
-            is_checked: false,
-            comparison: None,
-            row: None,
-            step: None,
-        }
+        Self { variant, plan, is_default, is_checked: false, comparison: None, row: None, step: None }
     }
 
     /// Drops the largest array, and returns whether there was one. A step goes on in a new row.
@@ -102,10 +94,7 @@ impl Trial {
         let (probe, began) = (Probe::new(decoder, &self.plan.backends[side]), timeline::now());
         let (mut pass, spent) = match self.step.take() {
             Some(step) => step,
-            None => (
-                probe.begin(capacity, self.plan.context, tokens, decodes)?,
-                Duration::ZERO,
-            ),
+            None => (probe.begin(capacity, self.plan.context, tokens, decodes)?, Duration::ZERO),
         };
         pass.attention_part = workload.attention_parts[side];
         let is_done = probe.run(&mut pass, row, if decodes { usize::MAX } else { 1 })?;

@@ -41,12 +41,7 @@ impl Tuner {
         let model = &step.model;
         let watch = self.watches.entry(model.clone()).or_default();
         let before = watch.suspended().count();
-        let dropped = watch.note(
-            &variants,
-            took.div_duration_f64(limit),
-            self.is_short_of_memory,
-            now,
-        );
+        let dropped = watch.note(&variants, took.div_duration_f64(limit), self.is_short_of_memory, now);
         let after = watch.suspended().count();
         if after > before {
             let suspended = FastPath::list(watch.suspended());

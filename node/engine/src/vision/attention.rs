@@ -50,10 +50,7 @@ pub(crate) fn attend_to_all(
     backend: &Backend,
 ) -> Result<Array, Exception> {
     if uses_host_kernels(backend) {
-        return attend_on_host(
-            [&queries.contiguous()?, &keys.contiguous()?, &values.contiguous()?],
-            scale,
-        );
+        return attend_on_host([&queries.contiguous()?, &keys.contiguous()?, &values.contiguous()?], scale);
     }
     let by_head = |array: &Array| array.swap_axes(0, 1)?.expand_dims(0);
     let input = Attend {
@@ -74,13 +71,7 @@ fn attend_on_host([queries, keys, values]: [&Array; 3], scale: f32) -> Result<Ar
     for head in 0..heads {
         let (keys, values) = (head_of(keys, head / group)?, head_of(values, head / group)?);
         let inputs = [head_of(queries, head)?, keys, values];
-        add_attention(
-            &mut attended[head * dim..],
-            heads * dim,
-            scale,
-            inputs,
-            &mut scores,
-        );
+        add_attention(&mut attended[head * dim..], heads * dim, scale, inputs, &mut scores);
     }
     Ok(Array::from_slice(&attended, &[len as i32, (heads * dim) as i32]))
 }
@@ -88,10 +79,5 @@ fn attend_on_host([queries, keys, values]: [&Array; 3], scale: f32) -> Result<Ar
 /// One head of a contiguous `[rows, heads, dim]`.
 fn head_of(array: &Array, head: usize) -> Result<Matrix<'_>, Exception> {
     let [rows, heads, dim] = [0, 1, 2].map(|axis| array.dim(axis) as usize);
-    Ok(Matrix {
-        numbers: &numbers(array)?[head * dim..],
-        rows,
-        columns: dim,
-        stride: heads * dim,
-    })
+    Ok(Matrix { numbers: &numbers(array)?[head * dim..], rows, columns: dim, stride: heads * dim })
 }

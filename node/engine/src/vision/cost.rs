@@ -89,11 +89,7 @@ impl TowerCost {
             cell_multiplications: work.multiplications,
             cell_bytes: TEMPORARY_COPIES * work.numbers * number,
             pair_multiplications: heads * (2 * dim + SCORE_MULTIPLICATIONS),
-            pair_bytes: if is_fused {
-                0
-            } else {
-                SCORE_COPIES * heads * number
-            },
+            pair_bytes: if is_fused { 0 } else { SCORE_COPIES * heads * number },
             kept_bytes: KEPT_COPIES * heads * dim * number,
             token_bytes: (1 + deepstack.count() as u64)
                 * u64::from(tower.output_width)
@@ -104,10 +100,7 @@ impl TowerCost {
     /// With blocks so small that the temporary arrays of a slice take at most so many bytes, if one cell's do.
     #[must_use]
     pub fn within(self, slice_bytes: u64) -> Self {
-        Self {
-            max_slice_bytes: slice_bytes,
-            ..self
-        }
+        Self { max_slice_bytes: slice_bytes, ..self }
     }
 
     pub fn feature_bytes(&self, tokens: u32) -> u64 {
@@ -127,10 +120,7 @@ impl TowerCost {
     }
 
     fn slice_and_state_bytes(&self, resized: ImageSize) -> (u64, u64) {
-        let tile = self.patching.tile.map_or(resized, |side| ImageSize {
-            width: side,
-            height: side,
-        });
+        let tile = self.patching.tile.map_or(resized, |side| ImageSize { width: side, height: side });
         // Several tiles come with a global one.
         let tiles = resized.pixels() / tile.pixels().max(1) + u64::from(tile != resized);
         let cells = self.patching.cells(tile);

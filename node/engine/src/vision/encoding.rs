@@ -52,11 +52,7 @@ impl fmt::Debug for Encoding {
 
 impl Encoding {
     pub(super) fn new(tiles: Vec<Pixels>, block_cells: u32) -> Self {
-        Self {
-            tiles: tiles.into(),
-            block_cells,
-            ..Self::default()
-        }
+        Self { tiles: tiles.into(), block_cells, ..Self::default() }
     }
 
     pub(super) fn round(&self) -> usize {
@@ -119,10 +115,7 @@ impl Encoding {
 
     fn features(&mut self) -> Result<Features, Exception> {
         let deepstack = take(&mut self.deepstack).into_values().map(join);
-        Ok(Features {
-            rows: join(take(&mut self.rows))?,
-            deepstack: deepstack.collect::<Result<_, _>>()?,
-        })
+        Ok(Features { rows: join(take(&mut self.rows))?, deepstack: deepstack.collect::<Result<_, _>>()? })
     }
 }
 

@@ -32,10 +32,7 @@ struct Stamp {
 impl Stamp {
     fn of(file: &File) -> io::Result<Self> {
         let meta = file.metadata()?;
-        Ok(Self {
-            bytes: meta.len(),
-            modified: meta.modified()?,
-        })
+        Ok(Self { bytes: meta.len(), modified: meta.modified()? })
     }
 }
 
@@ -176,12 +173,8 @@ unsafe extern "C" fn read_at(
         return 0;
     }
     // SAFETY: see `VTABLE`. The buffer is only written to.
-    let (reader, buffer) = unsafe {
-        (
-            &*reader.cast::<Reader>(),
-            std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length),
-        )
-    };
+    let (reader, buffer) =
+        unsafe { (&*reader.cast::<Reader>(), std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length)) };
     let read = reader.file.read_exact_at(buffer, offset as u64);
     read.map_or(0, |()| length)
 }

@@ -50,9 +50,7 @@ impl Layer {
         backend: &Backend,
     ) -> Result<Array, Exception> {
         let attended = attend_to_all(qkv, self.attention.scale, backend)?;
-        let x = block
-            .x
-            .add(apply(&self.output, &attended, &block.patches, backend)?)?;
+        let x = block.x.add(apply(&self.output, &attended, &block.patches, backend)?)?;
         x.add(apply(&self.mlp, &x, &block.patches, backend)?)
     }
 }

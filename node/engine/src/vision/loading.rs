@@ -131,11 +131,7 @@ impl Part<'_> {
         Ok(Layer {
             attention: config.attention,
             norm: self.operation(&config.norm)?,
-            qkv: [
-                self.operations(queries)?,
-                self.operations(keys)?,
-                self.operations(values)?,
-            ],
+            qkv: [self.operations(queries)?, self.operations(keys)?, self.operations(values)?],
             output: self.operations(&config.output)?,
             mlp: self.operations(&config.mlp)?,
             deepstack: deepstack.map(|steps| self.operations(steps)).transpose()?,
@@ -149,21 +145,11 @@ impl Part<'_> {
     fn operation(&mut self, step: &Step) -> Result<Operation, LoadError> {
         Ok(match step {
             Step::Linear { weight, bias } => Operation::Linear(self.linear(weight, bias.as_ref())?),
-            Step::Clip { min, max } => Operation::Clip {
-                min: self.vector(min)?,
-                max: self.vector(max)?,
-            },
-            Step::LayerNorm { weight, bias, eps } => Operation::LayerNorm {
-                weight: self.vector(weight)?,
-                bias: self.vector(bias)?,
-                eps: *eps,
-            },
-            Step::RmsNorm {
-                width,
-                weight,
-                lacks_one,
-                eps,
-            } => Operation::RmsNorm {
+            Step::Clip { min, max } => Operation::Clip { min: self.vector(min)?, max: self.vector(max)? },
+            Step::LayerNorm { weight, bias, eps } => {
+                Operation::LayerNorm { weight: self.vector(weight)?, bias: self.vector(bias)?, eps: *eps }
+            }
+            Step::RmsNorm { width, weight, lacks_one, eps } => Operation::RmsNorm {
                 width: *width as i32,
                 weight: match weight {
                     Some(weight) if *lacks_one => Some(self.plus_one(weight)?),
@@ -175,27 +161,18 @@ impl Part<'_> {
             Step::Activate(activation) => Operation::Activate(*activation),
             Step::Gated([gate, up]) => Operation::Gated([self.operations(gate)?, self.operations(up)?]),
             Step::AddPositions { table, positions } => Operation::AddPositions {
-                table: Embedding {
-                    weight: self.linear(table, None)?.weight,
-                    dtype: Dtype::Float32,
-                },
+                table: Embedding { weight: self.linear(table, None)?.weight, dtype: Dtype::Float32 },
                 positions: *positions,
             },
-            Step::JoinCell {
-                patches,
-                is_by_channel,
-            } => Operation::JoinCell {
-                patches: *patches as i32,
-                is_by_channel: *is_by_channel,
-            },
-            Step::PoolCell { patches, factor } => Operation::PoolCell {
-                patches: *patches as i32,
-                factor: *factor,
-            },
-            Step::Standardize { bias, scale } => Operation::Standardize {
-                bias: self.vector(bias)?,
-                scale: self.vector(scale)?,
-            },
+            Step::JoinCell { patches, is_by_channel } => {
+                Operation::JoinCell { patches: *patches as i32, is_by_channel: *is_by_channel }
+            }
+            Step::PoolCell { patches, factor } => {
+                Operation::PoolCell { patches: *patches as i32, factor: *factor }
+            }
+            Step::Standardize { bias, scale } => {
+                Operation::Standardize { bias: self.vector(bias)?, scale: self.vector(scale)? }
+            }
         })
     }
 
@@ -248,9 +225,7 @@ impl Part<'_> {
                 frames.as_dtype(Dtype::Float32)?.sum_axis(1, false)?
             }
         };
-        Ok(Weight::Dense(
-            self.backend.widen(&weight.as_dtype(self.backend.dtype)?)?,
-        ))
+        Ok(Weight::Dense(self.backend.widen(&weight.as_dtype(self.backend.dtype)?)?))
     }
 
     fn quantized(&mut self, matrix: &Matrix, packing: Packing) -> Result<Weight, LoadError> {

@@ -18,38 +18,15 @@ use crate::pooling;
 #[derive(Debug)]
 pub(super) enum Operation {
     Linear(Linear),
-    Clip {
-        min: Array,
-        max: Array,
-    },
-    LayerNorm {
-        weight: Array,
-        bias: Array,
-        eps: f32,
-    },
-    RmsNorm {
-        width: i32,
-        weight: Option<Array>,
-        eps: f32,
-    },
+    Clip { min: Array, max: Array },
+    LayerNorm { weight: Array, bias: Array, eps: f32 },
+    RmsNorm { width: i32, weight: Option<Array>, eps: f32 },
     Activate(Activation),
     Gated([Vec<Operation>; 2]),
-    AddPositions {
-        table: Embedding,
-        positions: Positions,
-    },
-    JoinCell {
-        patches: i32,
-        is_by_channel: bool,
-    },
-    PoolCell {
-        patches: i32,
-        factor: f32,
-    },
-    Standardize {
-        bias: Array,
-        scale: Array,
-    },
+    AddPositions { table: Embedding, positions: Positions },
+    JoinCell { patches: i32, is_by_channel: bool },
+    PoolCell { patches: i32, factor: f32 },
+    Standardize { bias: Array, scale: Array },
 }
 
 /// Applies operations in turn to `x`, which has a row for each of a block's patches.
@@ -93,10 +70,7 @@ impl Operation {
                 let sums = weighted.reshape(&[x.dim(0), -1, x.dim(1)])?.sum_axis(1, false)?;
                 x.add(sums)?.as_dtype(x.dtype())
             }
-            Self::JoinCell {
-                patches,
-                is_by_channel,
-            } => {
+            Self::JoinCell { patches, is_by_channel } => {
                 let cells = match is_by_channel {
                     true => by_cell(*patches)?.swap_axes(1, 2)?,
                     false => by_cell(*patches)?,

@@ -23,11 +23,7 @@ impl Patches {
             let (top, left) = (cell / columns * merge, cell % columns * merge);
             (0..merge * merge).map(move |patch| (top + patch / merge, left + patch % merge))
         };
-        Self {
-            rows: rows * merge,
-            columns: columns * merge,
-            places: cells.flat_map(of_cell).collect(),
-        }
+        Self { rows: rows * merge, columns: columns * merge, places: cells.flat_map(of_cell).collect() }
     }
 
     pub(super) fn count(&self) -> i32 {
@@ -74,11 +70,7 @@ impl Patches {
     /// The angles of each patch's `dim / 2` pairs.
     pub(super) fn angles(&self, rotary: Rotary) -> Vec<f32> {
         let frequencies = |offset: u32| -> Vec<f32> {
-            let frequency = |pair: u32| {
-                rotary
-                    .theta
-                    .powf(-((4 * pair + offset) as f32) / rotary.dim as f32)
-            };
+            let frequency = |pair: u32| rotary.theta.powf(-((4 * pair + offset) as f32) / rotary.dim as f32);
             (0..rotary.dim / 4).map(frequency).collect()
         };
         let offset = if rotary.kind == RotaryKind::Pixtral { 2 } else { 0 };

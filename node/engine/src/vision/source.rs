@@ -22,10 +22,7 @@ impl TowerSource {
     /// A file cannot be opened.
     pub fn open(folder: VisionFolder) -> Result<Self, LoadError> {
         let files: Result<_, _> = folder.files.iter().map(|path| HeldFile::open(path)).collect();
-        Ok(Self {
-            files: files?,
-            folder,
-        })
+        Ok(Self { files: files?, folder })
     }
 
     /// The tower's tensors, unread.

@@ -23,18 +23,12 @@ const BF16_TOLERANCE: f32 = 16.0 / 256.0;
 type Tensors = BTreeMap<String, Array>;
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/vision")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vision").join(name)
 }
 
 fn all_fixtures() -> Vec<PathBuf> {
-    let entries = fs::read_dir(fixture(""))
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let folders: Vec<PathBuf> = entries
-        .filter(|path| path.join("golden.tensors").exists())
-        .collect();
+    let entries = fs::read_dir(fixture("")).unwrap().map(|entry| entry.unwrap().path());
+    let folders: Vec<PathBuf> = entries.filter(|path| path.join("golden.tensors").exists()).collect();
     assert!(folders.len() >= 15, "{folders:?}");
     folders
 }
@@ -50,10 +44,7 @@ fn gpu_code(dtype: Dtype) -> Backend {
 }
 
 fn in_f32() -> Backend {
-    Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    }
+    Backend { dtype: Dtype::Float32, ..Backend::detect() }
 }
 
 fn load(folder: &Path, backend: &Backend) -> Tower {
@@ -77,17 +68,12 @@ fn tiles(folder: &Path, image: &str, tower: &Tower) -> Vec<Pixels> {
 
 fn golden(folder: &Path, image: &str) -> Features {
     // mlx-rs goes by a file's extension.
-    let copy = tempfile::Builder::new()
-        .suffix(".safetensors")
-        .tempfile()
-        .unwrap();
+    let copy = tempfile::Builder::new().suffix(".safetensors").tempfile().unwrap();
     fs::copy(folder.join("golden.tensors"), copy.path()).unwrap();
     let mut tensors = Array::load_safetensors(copy.path()).unwrap();
     Features {
         rows: tensors.remove(&format!("{image}.features")).unwrap(),
-        deepstack: (0..)
-            .map_while(|nth: u32| tensors.remove(&format!("{image}.deepstack.{nth}")))
-            .collect(),
+        deepstack: (0..).map_while(|nth: u32| tensors.remove(&format!("{image}.deepstack.{nth}"))).collect(),
     }
 }
 
@@ -117,16 +103,9 @@ fn assert_all_match_transformers(backend: &Backend) {
         assert!(tower.bytes() <= tower.cost.weight_bytes, "{folder:?}");
         for image in ["a", "b"] {
             let features = tower.encode(tiles(&folder, image, &tower)).unwrap();
-            assert_close(
-                &features,
-                &golden(&folder, image),
-                &format!("{folder:?}, {image}"),
-            );
+            assert_close(&features, &golden(&folder, image), &format!("{folder:?}, {image}"));
             assert_eq!(features.rows.dtype(), backend.dtype);
-            assert_eq!(
-                features.bytes(),
-                tower.cost.feature_bytes(features.rows.dim(0) as u32)
-            );
+            assert_eq!(features.bytes(), tower.cost.feature_bytes(features.rows.dim(0) as u32));
         }
     }
 }
@@ -143,9 +122,8 @@ fn changed(name: &str, change: impl FnOnce(&mut Value, &mut Tensors)) -> tempfil
     fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
     // The tower has a file of its own, as it has after the pull of an OptiQ conversion.
     for (file, is_tower) in [("model.safetensors", false), ("model-tower.safetensors", true)] {
-        let own = tensors
-            .iter()
-            .filter(|(name, _)| pomona_store::vision::tensor_name(name).is_some() == is_tower);
+        let own =
+            tensors.iter().filter(|(name, _)| pomona_store::vision::tensor_name(name).is_some() == is_tower);
         Array::save_safetensors(own, None, folder.path().join(file)).unwrap();
     }
     folder
@@ -153,9 +131,8 @@ fn changed(name: &str, change: impl FnOnce(&mut Value, &mut Tensors)) -> tempfil
 
 fn with_positions_times(factor: f32) -> tempfile::TempDir {
     changed("gemma3", |_, tensors| {
-        let table = tensors
-            .get_mut("vision_tower.vision_model.embeddings.position_embedding.weight")
-            .unwrap();
+        let table =
+            tensors.get_mut("vision_tower.vision_model.embeddings.position_embedding.weight").unwrap();
         *table = table.multiply(Array::from_f32(factor)).unwrap();
     })
 }
@@ -217,11 +194,7 @@ fn a_streamed_tower_gives_the_features_of_a_resident_one() {
             );
             let mut encoding = StreamedEncoding::begin(&source, &backend, tiles.clone(), u64::MAX).unwrap();
             let streamed = (0..10_000).find_map(|_| encoding.advance().unwrap()).unwrap();
-            assert_eq!(
-                numbers(&streamed),
-                numbers(&tower.encode(tiles).unwrap()),
-                "{path:?}"
-            );
+            assert_eq!(numbers(&streamed), numbers(&tower.encode(tiles).unwrap()), "{path:?}");
         }
     }
 }
@@ -229,24 +202,14 @@ fn a_streamed_tower_gives_the_features_of_a_resident_one() {
 /// Qwen's tiny tower with widths that can be quantised, and all matrices in 4 bits or as those stand for.
 fn quantised_qwen(is_packed: bool) -> tempfile::TempDir {
     changed("qwen3_5", |config, tensors| {
-        for (field, size) in [
-            ("hidden_size", 64),
-            ("intermediate_size", 96),
-            ("num_position_embeddings", 192),
-        ] {
+        for (field, size) in
+            [("hidden_size", 64), ("intermediate_size", 96), ("num_position_embeddings", 192)]
+        {
             config["vision_config"][field] = json!(size);
         }
         let widths = BTreeMap::from([(48, 64), (80, 96), (144, 192), (192, 256)]);
-        for (name, old) in tensors
-            .clone()
-            .into_iter()
-            .filter(|(name, _)| name.contains("visual"))
-        {
-            let shape: Vec<i32> = old
-                .shape()
-                .iter()
-                .map(|dim| *widths.get(dim).unwrap_or(dim))
-                .collect();
+        for (name, old) in tensors.clone().into_iter().filter(|(name, _)| name.contains("visual")) {
+            let shape: Vec<i32> = old.shape().iter().map(|dim| *widths.get(dim).unwrap_or(dim)).collect();
             let numbers = read(&old).unwrap().into_iter().cycle();
             let wide = Array::from_iter(numbers.take(shape.iter().product::<i32>() as usize), &shape);
             if shape.len() != 2 {
@@ -259,17 +222,8 @@ fn quantised_qwen(is_packed: bool) -> tempfile::TempDir {
                 tensors.insert(name.replace(".weight", ".biases"), biases);
                 tensors.insert(name, weight);
             } else {
-                let packing = Packing {
-                    mode: Mode::Affine,
-                    group_size: 32,
-                    bits: 4,
-                };
-                let quantized = Quantized {
-                    weight,
-                    scales,
-                    biases: Some(biases),
-                    packing,
-                };
+                let packing = Packing { mode: Mode::Affine, group_size: 32, bits: 4 };
+                let quantized = Quantized { weight, scales, biases: Some(biases), packing };
                 tensors.insert(name, quantized.dense(Dtype::Float32).unwrap());
             }
         }
@@ -291,11 +245,7 @@ fn activations_beyond_f16_reach_a_decoder_in_f16() {
     let folder = with_positions_times(1e6);
     let got = encode_a(folder.path(), "gemma3", &gpu_code(Dtype::Float16)).unwrap();
     assert_eq!(got.rows.dtype(), Dtype::Float16);
-    assert_close(
-        &got,
-        &encode_a(folder.path(), "gemma3", &in_f32()).unwrap(),
-        "f16",
-    );
+    assert_close(&got, &encode_a(folder.path(), "gemma3", &in_f32()).unwrap(), "f16");
 }
 
 #[test]
@@ -335,15 +285,9 @@ fn slices_and_scratch_of_a_screenshot_are_bounded_at_the_published_size() {
     config["vision_config"] = json!({});
     config["text_config"]["hidden_size"] = json!(4096);
     let (spec, tower) = parse(config.to_string().as_bytes()).unwrap().unwrap();
-    let cpu = Backend {
-        dtype: Dtype::Float32,
-        ..Backend::gpu("cpu")
-    };
+    let cpu = Backend { dtype: Dtype::Float32, ..Backend::gpu("cpu") };
     let unfused = Backend::metal().without([FastPath::FusedAttention]);
-    let size = ImageSize {
-        width: 2048,
-        height: 1024,
-    };
+    let size = ImageSize { width: 2048, height: 1024 };
     let cells = spec.tokens(size);
     // Unfused, all scores of a layer would take 2,048 MiB.
     for (backend, scratch_mib) in [(cpu, 500), (Backend::metal(), 350), (unfused, 500)] {
@@ -354,15 +298,9 @@ fn slices_and_scratch_of_a_screenshot_are_bounded_at_the_published_size() {
         assert!(cost.scratch_bytes(size) >> 20 < scratch_mib, "{cost:?}");
     }
     // Its 456 million weights, and half of the least scratch memory.
-    let inventory = Inventory {
-        dense_numbers: 456_000_000,
-        ..Inventory::default()
-    };
+    let inventory = Inventory { dense_numbers: 456_000_000, ..Inventory::default() };
     let cost = TowerCost::new(&tower, &inventory, &Backend::metal()).within(64 << 20);
-    assert!(
-        cost.scratch_bytes(size) - cost.state_bytes(size) > 32 << 20,
-        "{cost:?}"
-    );
+    assert!(cost.scratch_bytes(size) - cost.state_bytes(size) > 32 << 20, "{cost:?}");
     let mib = [cost.streamed_weight_bytes, cost.state_bytes(size)].map(|bytes| bytes >> 20);
     assert_eq!(mib, [105, 182]);
 }

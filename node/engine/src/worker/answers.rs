@@ -26,11 +26,7 @@ pub(crate) struct Answers {
 
 impl Answers {
     pub(crate) fn new(build: EngineBuild) -> Self {
-        Self {
-            build,
-            stats: Stats::default(),
-            progress_sent: Duration::ZERO,
-        }
+        Self { build, stats: Stats::default(), progress_sent: Duration::ZERO }
     }
 
     /// The build that computes them.
@@ -44,10 +40,7 @@ impl Answers {
         sequences: &Sequences,
         scheduler: &mut Scheduler,
     ) -> EngineReport {
-        let weights = models
-            .weights()
-            .map(|(model, bytes)| (model.clone(), bytes))
-            .collect();
+        let weights = models.weights().map(|(model, bytes)| (model.clone(), bytes)).collect();
         let canary = sequences.iter().find(|(_, sequence)| sequence.is_canary());
         let canary = canary.map(|(_, canary)| (canary.request.class, &canary.request.model));
         self.stats.report(&self.build, scheduler, &weights, canary)
@@ -289,15 +282,9 @@ mod tests {
 
     /// Continues `resumed` copies of one token with the same token.
     fn repeat(engine: &mut Engine, resumed: usize, is_guarded: bool) -> Answer {
-        let sampling = Sampling {
-            logit_bias: vec![(5, 100.0)],
-            ..Sampling::greedy()
-        };
-        let mut request = Request {
-            resume: vec![5; resumed],
-            max_tokens: MAX_TOKENS,
-            ..request(&letters(8), sampling)
-        };
+        let sampling = Sampling { logit_bias: vec![(5, 100.0)], ..Sampling::greedy() };
+        let mut request =
+            Request { resume: vec![5; resumed], max_tokens: MAX_TOKENS, ..request(&letters(8), sampling) };
         request.hints.loop_guard = is_guarded;
         engine.run(vec![request]).remove(0)
     }

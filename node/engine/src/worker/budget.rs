@@ -18,10 +18,7 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(backend: &Backend) -> Self {
-        Self {
-            rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes),
-            gpu: GpuMemory::of(backend),
-        }
+        Self { rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes), gpu: GpuMemory::of(backend) }
     }
 
     /// Derives the budget from so many bytes of RAM from now on.
@@ -43,10 +40,7 @@ impl Budget {
 
     /// The room for another model beside `loaded` bytes of weights.
     pub(crate) fn room(&self, loaded: u64) -> Room {
-        Room {
-            budget: *self,
-            loaded,
-        }
+        Room { budget: *self, loaded }
     }
 
     /// Wires `loaded` bytes of weights. MLX fills the wired limit from all its buffers, so unused ones are freed first.
@@ -61,9 +55,7 @@ impl Budget {
     pub(crate) fn capacity(&self, weights: u64, models: &Models, scheduler: &Scheduler) -> EngineCapacity {
         let mut contexts = BTreeMap::new();
         for (model, _) in models.weights() {
-            let of_input = models
-                .encoder_config(model)
-                .map_or(u32::MAX, |config| config.spec.max_tokens);
+            let of_input = models.encoder_config(model).map_or(u32::MAX, |config| config.spec.max_tokens);
             if let Some(context) = scheduler.usable_context(model) {
                 contexts.insert(model.clone(), context.min(of_input));
             }
@@ -89,10 +81,7 @@ pub(crate) fn apply(
     for (_, lane) in models.lanes_mut() {
         lane.decoder.backend.max_dequantized_bytes = PrefillCost::max_context_bytes(budget.scratch);
     }
-    scheduler.set_knobs(EngineKnobs {
-        kv_budget_bytes: budget.kv,
-        ..knobs
-    });
+    scheduler.set_knobs(EngineKnobs { kv_budget_bytes: budget.kv, ..knobs });
 }
 
 /// The memory for a model that is about to be loaded.
@@ -107,8 +96,7 @@ impl Room {
     /// Checks that weights of this size leave room for a sequence.
     pub(crate) fn check(self, cost: RowCost, weights: u64) -> anyhow::Result<()> {
         let Budget { rule, gpu } = self.budget;
-        rule.check(gpu, cost, weights, self.loaded)
-            .map_err(anyhow::Error::msg)
+        rule.check(gpu, cost, weights, self.loaded).map_err(anyhow::Error::msg)
     }
 
     /// The longest context beside weights of this size; 0 if they do not fit.

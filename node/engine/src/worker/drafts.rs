@@ -54,11 +54,7 @@ pub(crate) fn add(
                 decoder.draft(&feed, rope_lag, depth, vocabulary.as_ref(), &mut lane.kv, sample)?
             }
             Some(Drafter::Model(model)) => {
-                let text = Text {
-                    id: row.id,
-                    prompt: &sequence.request.prompt,
-                    answer: &sequence.answer,
-                };
+                let text = Text { id: row.id, prompt: &sequence.request.prompt, answer: &sequence.answer };
                 let began = timeline::now();
                 model.catch_up(text, depth)?;
                 step.drafting.catch_up += timeline::now() - began;
@@ -73,11 +69,7 @@ pub(crate) fn add(
     timeline::wait(drafted.iter().flat_map(|(_, drafts)| drafts))?;
     step.drafting.took = (timeline::now() - began).saturating_sub(step.drafting.catch_up);
     for (row, drafts) in drafted {
-        row.drafts = drafts
-            .iter()
-            .map(read)
-            .take_while(|token| *token < lane.vocab)
-            .collect();
+        row.drafts = drafts.iter().map(read).take_while(|token| *token < lane.vocab).collect();
     }
     Ok(())
 }
@@ -131,16 +123,8 @@ fn draft_sampler(
         if !backend.draws_on_device(sampling) {
             timeline::wait([logits])?;
             let mut logits = logits.as_slice::<f32>().to_vec();
-            let answer: Vec<u32> = sequence
-                .answer
-                .iter()
-                .copied()
-                .chain(drafts.iter().map(read))
-                .collect();
-            let sampling = Sampling {
-                top_logprobs: None,
-                ..sampling.clone()
-            };
+            let answer: Vec<u32> = sequence.answer.iter().copied().chain(drafts.iter().map(read)).collect();
+            let sampling = Sampling { top_logprobs: None, ..sampling.clone() };
             let (token, _) = sampler::sample(&mut logits, &sampling, prompt, &answer, position);
             return Ok(Array::from_slice(&[token], &[1]));
         }

@@ -25,11 +25,7 @@ use crate::worker::sequences::Sequences;
 
 /// The inputs of a sequence that have no vector yet, with their places in its prompt.
 fn pending_inputs(sequence: &Sequence) -> &[(EncoderInput, Range<u32>)] {
-    sequence
-        .encoded
-        .as_ref()
-        .map(Encoded::pending)
-        .unwrap_or_default()
+    sequence.encoded.as_ref().map(Encoded::pending).unwrap_or_default()
 }
 
 fn encoded_mut(sequences: &mut Sequences, id: SequenceId) -> Option<&mut Encoded> {
@@ -139,12 +135,7 @@ pub(crate) fn pool_last_tokens(
     let last: Vec<i32> = pass.places().iter().map(|place| place.end - 1).collect();
     let states = pooling::read(&lane.decoder.states_after(pass, &last)?)?;
     let width = states.len() / last.len();
-    for ((id, span), state) in running
-        .ids
-        .iter()
-        .zip(&pass.spans)
-        .zip(states.chunks_exact(width))
-    {
+    for ((id, span), state) in running.ids.iter().zip(&pass.spans).zip(states.chunks_exact(width)) {
         if let Some(encoded) = encoded_mut(sequences, *id)
             && let Some((_, place)) = encoded.pending().first()
             && place.end == span.start + span.len

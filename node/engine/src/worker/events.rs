@@ -48,9 +48,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn start() -> Self {
-        Self {
-            started: timeline::now(),
-        }
+        Self { started: timeline::now() }
     }
 
     pub(crate) fn now(self) -> Duration {

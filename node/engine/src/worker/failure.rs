@@ -99,11 +99,7 @@ impl FailedStep {
                 format!("MLX could not compute {model}, also on plain operations: {error}")
             }
         };
-        if node_knows_failed_steps {
-            Failure::StepFailed { detail }
-        } else {
-            Failure::Internal { detail }
-        }
+        if node_knows_failed_steps { Failure::StepFailed { detail } } else { Failure::Internal { detail } }
     }
 }
 
@@ -134,11 +130,7 @@ pub(crate) fn update_retries(
 ) -> Vec<ModelName> {
     let mut changed = Vec::new();
     for (model, lane) in models.lanes_mut() {
-        if lane.recovery.update(
-            |id| sequences.contains(*id),
-            |id| scheduler.is_served(*id),
-            is_interrupted,
-        ) {
+        if lane.recovery.update(|id| sequences.contains(*id), |id| scheduler.is_served(*id), is_interrupted) {
             changed.push(model.clone());
         }
     }

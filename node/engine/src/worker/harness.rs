@@ -40,12 +40,7 @@ impl Engine {
     }
 
     pub(super) fn without_model(speculates: bool, pipelines: bool, fixed_draft_depth: Option<u32>) -> Self {
-        let backend = Backend {
-            dtype: Dtype::Float32,
-            pipelines,
-            fixed_draft_depth,
-            ..Backend::detect()
-        };
+        let backend = Backend { dtype: Dtype::Float32, pipelines, fixed_draft_depth, ..Backend::detect() };
         Self::on(backend, speculates)
     }
 
@@ -60,23 +55,14 @@ impl Engine {
         let (sender, events) = sync_channel(1024);
         let mut worker = Worker::new(backend, sender);
         worker.reports_failed_steps = true;
-        worker
-            .handle_command(EngineCommand::Speculation(speculates))
-            .unwrap();
-        Self {
-            worker,
-            events,
-            started: 0,
-            answers: BTreeMap::new(),
-        }
+        worker.handle_command(EngineCommand::Speculation(speculates)).unwrap();
+        Self { worker, events, started: 0, answers: BTreeMap::new() }
     }
 
     /// Loads a model as `tiny`, or returns why that failed.
     pub(super) fn load(&mut self, folder: &Path, options: ModelOptions) -> Result<(), String> {
         self.worker.loads.set_options(model_name(), options);
-        self.worker
-            .load(model_name(), folder.display().to_string())
-            .unwrap();
+        self.worker.load(model_name(), folder.display().to_string()).unwrap();
         // A load would wait for further steps of the last answer.
         self.worker.steps.rest();
         while !self.worker.loads.are_done() {
@@ -112,10 +98,7 @@ impl Engine {
     /// Drops the events up to the first failure, and returns that.
     pub(super) fn take_failure(&self) -> Option<Failure> {
         self.events.try_iter().find_map(|event| match event {
-            EngineEvent::Sequence {
-                event: GenerationEvent::Failed(failure),
-                ..
-            } => Some(failure),
+            EngineEvent::Sequence { event: GenerationEvent::Failed(failure), .. } => Some(failure),
             _ => None,
         })
     }
@@ -171,9 +154,7 @@ pub(super) fn with_tokenizer(tiny: &str, a_token: u8) -> tempfile::TempDir {
 
 /// A prompt of the alphabet.
 pub(super) fn letters(len: u32) -> Vec<u32> {
-    (0..len)
-        .map(|nth| ALPHABET[(nth * nth % 1009 % 3) as usize])
-        .collect()
+    (0..len).map(|nth| ALPHABET[(nth * nth % 1009 % 3) as usize]).collect()
 }
 
 /// The same as [`with_long_context`], with the first number of some tensors replaced.
@@ -195,7 +176,5 @@ pub(super) fn with_number(tiny: &str, is_changed: impl Fn(&str) -> bool, number:
 pub(super) fn replace_first(tensor: &Array, number: f32) -> Array {
     let mut numbers = tensor.to_vec_cast::<f32>().unwrap();
     numbers[0] = number;
-    Array::from_slice(&numbers, tensor.shape())
-        .as_dtype(tensor.dtype())
-        .unwrap()
+    Array::from_slice(&numbers, tensor.shape()).as_dtype(tensor.dtype()).unwrap()
 }

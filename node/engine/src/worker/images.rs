@@ -71,11 +71,7 @@ fn ids_of(image: &PromptImage, prompt: &[u32]) -> impl Iterator<Item = u32> {
 
 /// Failure for the image with this number, from 1.
 pub(crate) fn invalid_image(number: usize, reason: &str) -> Failure {
-    Failure::invalid(
-        "messages",
-        InvalidCode::InvalidValue,
-        format!("image {number}: {reason}"),
-    )
+    Failure::invalid("messages", InvalidCode::InvalidValue, format!("image {number}: {reason}"))
 }
 
 impl SequenceImages {
@@ -96,19 +92,14 @@ impl SequenceImages {
         if let Some(index) = request.images.iter().position(is_refused) {
             return Err(invalid_image(index + 1, "this model does not take its size"));
         }
-        let layout = ImageLayout::new(
-            &request.prompt,
-            &request.images,
-            &vision.spec,
-            &lane.decoder.config,
-        )
-        .map_err(|error| Failure::invalid("messages", InvalidCode::InvalidValue, error.to_string()))?;
+        let layout = ImageLayout::new(&request.prompt, &request.images, &vision.spec, &lane.decoder.config)
+            .map_err(|error| {
+            Failure::invalid("messages", InvalidCode::InvalidValue, error.to_string())
+        })?;
         let key = |image: &PromptImage| ImageKey {
             model: request.model.clone(),
             salt: request.cache_salt,
-            ids: ids_of(image, &request.prompt)
-                .take(MIN_IMAGE_TOKENS as usize)
-                .collect(),
+            ids: ids_of(image, &request.prompt).take(MIN_IMAGE_TOKENS as usize).collect(),
         };
         let keys = request.images.iter().map(key).collect();
         Ok(Self { layout, keys })

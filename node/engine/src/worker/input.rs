@@ -37,10 +37,7 @@ impl Input {
         }
         match VerifiedRequest::new(request) {
             Ok(request) => Self::Start { sequence, request },
-            Err(failure) => Self::Refused {
-                sequence,
-                failure: Box::new(failure),
-            },
+            Err(failure) => Self::Refused { sequence, failure: Box::new(failure) },
         }
     }
 }
@@ -64,10 +61,9 @@ fn forward(frames: impl IntoIterator<Item = Result<EngineCommand, WireError>>, i
     for frame in frames {
         let input = match frame {
             Ok(command) => Input::from(command),
-            Err(WireError::Refused {
-                sequence: Some(sequence),
-                failure,
-            }) => Input::Refused { sequence, failure },
+            Err(WireError::Refused { sequence: Some(sequence), failure }) => {
+                Input::Refused { sequence, failure }
+            }
             Err(error) => {
                 tracing::error!(%error, "command pipe failed");
                 return;
@@ -91,35 +87,23 @@ mod tests {
     use crate::worker::Worker;
 
     fn refused(sequence: Option<u64>) -> WireError {
-        WireError::Refused {
-            sequence,
-            failure: Box::new(Failure::EngineLost),
-        }
+        WireError::Refused { sequence, failure: Box::new(Failure::EngineLost) }
     }
 
     #[test]
     fn a_refused_start_fails_alone_and_other_errors_end_the_pipe() {
         let (input_sender, inputs) = sync_channel(8);
-        let frames = [
-            Err(refused(Some(7))),
-            Ok(EngineCommand::Report),
-            Err(refused(None)),
-            Err(refused(Some(8))),
-        ];
+        let frames =
+            [Err(refused(Some(7))), Ok(EngineCommand::Report), Err(refused(None)), Err(refused(Some(8)))];
         forward(frames, &input_sender);
         drop(input_sender);
         let (event_sender, events) = sync_channel(64);
         Worker::new(Backend::detect(), event_sender).run(&inputs);
 
         let events: Vec<EngineEvent> = events.try_iter().collect();
-        let failed = EngineEvent::Sequence {
-            sequence: 7,
-            event: GenerationEvent::Failed(Failure::EngineLost),
-        };
+        let failed =
+            EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(Failure::EngineLost) };
         assert_eq!(events[1], failed);
-        assert!(
-            matches!(events.last(), Some(EngineEvent::Steadiness(_))),
-            "{events:?}"
-        );
+        assert!(matches!(events.last(), Some(EngineEvent::Steadiness(_))), "{events:?}");
     }
 }

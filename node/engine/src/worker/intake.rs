@@ -59,9 +59,9 @@ fn check_task(request: &Request, encoder: Option<&EncoderConfig>) -> Result<Opti
     let model = &request.model;
     match (&request.task, encoder) {
         (Task::Encode(encoding), Some(config)) => check_inputs(request, encoding, config).map(Some),
-        (Task::Encode(_), None) => Err(unsupported(format!(
-            "{model} is a chat model: choose an embedding or reranking model"
-        ))),
+        (Task::Encode(_), None) => {
+            Err(unsupported(format!("{model} is a chat model: choose an embedding or reranking model")))
+        }
         // The canary of a model that generates no tokens computes one vector.
         (Task::Canary, Some(config)) => {
             let inputs = vec![EncoderInput::single(request.prompt.len() as u32)];
@@ -77,10 +77,7 @@ fn check_task(request: &Request, encoder: Option<&EncoderConfig>) -> Result<Opti
 fn check_inputs(request: &Request, encoding: &Encoding, config: &EncoderConfig) -> Result<Encoded, Failure> {
     encoding.check(request.prompt.len())?;
     // Older endpoints send a pair without the prompt, and so without its suffix.
-    let lacks_suffix = encoding
-        .inputs
-        .iter()
-        .any(|input| input.first_segment == input.tokens);
+    let lacks_suffix = encoding.inputs.iter().any(|input| input.first_segment == input.tokens);
     if config.spec.asks_yes_no && lacks_suffix && request.task != Task::Canary {
         let model = &request.model;
         return Err(unsupported(format!(

@@ -95,10 +95,9 @@ impl ModelLoading {
     fn open(folder: &ModelFolder, backend: &Backend, has_mtp_head: bool) -> Result<Self, LoadError> {
         Ok(match EncoderLoading::open(folder, backend)? {
             Some(loading) => Self::Encoder(Box::new(loading)),
-            None if has_mtp_head => Self::Decoder(
-                Box::new(Loading::open(folder, backend)?.with_mtp_head(folder)),
-                None,
-            ),
+            None if has_mtp_head => {
+                Self::Decoder(Box::new(Loading::open(folder, backend)?.with_mtp_head(folder)), None)
+            }
             None => Self::Decoder(Box::new(Loading::open(folder, backend)?), folder.encoder.clone()),
         })
     }
@@ -200,10 +199,7 @@ impl Loads {
     /// since its random tokens are no request.
     pub(crate) fn check_reloaded(&mut self, model: &ModelName, loaded: &LoadedModel) -> anyhow::Result<()> {
         if let LoadedModel::Decoder(lane) = loaded {
-            anyhow::ensure!(
-                !(lane.canary.had_nan_at_load() && self.rejected.contains(model)),
-                DAMAGED_FILES
-            );
+            anyhow::ensure!(!(lane.canary.had_nan_at_load() && self.rejected.contains(model)), DAMAGED_FILES);
         }
         self.rejected.remove(model);
         Ok(())
@@ -235,13 +231,7 @@ impl Loads {
         if has_mtp_head {
             bytes += folder.mtp_head_bytes;
         }
-        Ok(LoadPlan {
-            folder,
-            backend,
-            draft,
-            has_mtp_head,
-            bytes,
-        })
+        Ok(LoadPlan { folder, backend, draft, has_mtp_head, bytes })
     }
 
     /// The back end with the options of a model.
@@ -253,10 +243,7 @@ impl Loads {
             );
             KvSlabs::check_bits(&folder.config, bits).map_err(anyhow::Error::msg)?;
         }
-        Ok(Backend {
-            quantizes_kv: bits.is_some(),
-            ..self.backend.clone()
-        })
+        Ok(Backend { quantizes_kv: bits.is_some(), ..self.backend.clone() })
     }
 }
 
@@ -282,11 +269,7 @@ impl Load {
             });
             self.vision = vision.map(TowerSource::open).transpose()?;
         }
-        self.begun = Some(ModelLoading::open(
-            &plan.folder,
-            &plan.backend,
-            plan.has_mtp_head,
-        )?);
+        self.begun = Some(ModelLoading::open(&plan.folder, &plan.backend, plan.has_mtp_head)?);
         Ok(())
     }
 
@@ -315,10 +298,7 @@ impl Load {
                 self.lane = Some(Box::new(self.take_lane(*decoder, embeds, bytes)));
             }
             Some(Model::Encoder(encoder)) => {
-                let lane = EncoderLane {
-                    encoder: *encoder,
-                    weight_bytes: bytes,
-                };
+                let lane = EncoderLane { encoder: *encoder, weight_bytes: bytes };
                 return Ok(LoadProgress::Done(LoadedModel::Encoder(Box::new(lane))));
             }
         }

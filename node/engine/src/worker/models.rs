@@ -74,8 +74,7 @@ impl Models {
 
     /// Whether the KV of a model's first `steps` may leave the engine. One that is not loaded has only KV on disk.
     pub(crate) fn has_verified(&self, model: &ModelName, steps: u64) -> bool {
-        self.lane(model)
-            .is_none_or(|lane| lane.canary.has_verified(steps.min(lane.canary.steps())))
+        self.lane(model).is_none_or(|lane| lane.canary.has_verified(steps.min(lane.canary.steps())))
     }
 
     /// How a model makes vectors; `None` for a chat model.
@@ -97,10 +96,7 @@ impl Models {
     /// All models, with the bytes of their weights.
     pub(crate) fn weights(&self) -> impl Iterator<Item = (&ModelName, u64)> {
         let decoders = self.lanes.iter().map(|(model, lane)| (model, lane.weight_bytes));
-        let encoders = self
-            .encoders
-            .iter()
-            .map(|(model, lane)| (model, lane.weight_bytes));
+        let encoders = self.encoders.iter().map(|(model, lane)| (model, lane.weight_bytes));
         decoders.chain(encoders)
     }
 
@@ -115,9 +111,7 @@ impl Models {
             staging: lane.staging(),
             ..scheduler.model_speed(model, now)
         };
-        generating
-            .map(|(model, lane)| (model.clone(), speed(model, lane)))
-            .collect()
+        generating.map(|(model, lane)| (model.clone(), speed(model, lane))).collect()
     }
 
     /// Makes a model known to the scheduler.

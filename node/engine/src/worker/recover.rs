@@ -26,8 +26,7 @@ impl Worker {
             error if failed.ids.iter().any(is_stage) => {
                 tracing::warn!(%model, ?error, "the step of a stage failed");
                 let (id, detail) = (failed.ids[0], "the stage could not be computed");
-                self.sequences
-                    .fail_stage(id, detail, &mut self.scheduler, &self.events)
+                self.sequences.fail_stage(id, detail, &mut self.scheduler, &self.events)
             }
             StepError::Mlx(error) => {
                 let ids = failed.ids.iter().copied().collect();
@@ -64,10 +63,7 @@ impl Worker {
         if !self.verify_now(model)? {
             return Ok(());
         }
-        let had_nan = self
-            .models
-            .lane(model)
-            .is_some_and(|lane| lane.canary.had_nan_at_load());
+        let had_nan = self.models.lane(model).is_some_and(|lane| lane.canary.had_nan_at_load());
         let is_damaged = *cause == Cause::NotFinite && had_nan;
         let failure = failed.final_failure(cause, is_damaged, self.reports_failed_steps);
         for id in lost {

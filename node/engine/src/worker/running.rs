@@ -81,10 +81,7 @@ impl Sampled {
 impl Output {
     /// One token without a log-probability.
     pub(crate) fn plain(token: u32) -> Self {
-        Self::Tokens {
-            accepted: Vec::new(),
-            last: Sampled::plain(token),
-        }
+        Self::Tokens { accepted: Vec::new(), last: Sampled::plain(token) }
     }
 
     pub(crate) fn accepted_drafts(&self) -> usize {

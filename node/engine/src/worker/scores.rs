@@ -25,11 +25,7 @@ pub(crate) fn score_prompts(
     lane: &Lane,
     sequences: &mut Sequences,
 ) -> Result<(), StepError> {
-    if !running
-        .ids
-        .iter()
-        .any(|id| sequences.get(*id).is_some_and(Sequence::is_scored))
-    {
+    if !running.ids.iter().any(|id| sequences.get(*id).is_some_and(Sequence::is_scored)) {
         return Ok(());
     }
     let Some(pass) = &running.pass else {
@@ -50,20 +46,13 @@ pub(crate) fn score_prompts(
         let after: Vec<i32> = kv_slot.take(next.len()).collect();
         let top = sequence.request.sampling.top_logprobs.unwrap_or_default();
         let mut position = row.start + 1;
-        for (after, next) in after
-            .chunks(SCORE_BATCH_TOKENS)
-            .zip(next.chunks(SCORE_BATCH_TOKENS))
-        {
+        for (after, next) in after.chunks(SCORE_BATCH_TOKENS).zip(next.chunks(SCORE_BATCH_TOKENS)) {
             let logits = lane.decoder.logits_after(pass, after)?;
             let logprobs = logprobs(&logits, next, top as i32)?;
             if logprobs.iter().any(|token| !token.logprob.is_finite()) {
                 return Err(NotFinite::Sequences([*id].into()).into());
             }
-            sequence.scores.push(Chunk {
-                position,
-                tokens: next.to_vec(),
-                logprobs,
-            });
+            sequence.scores.push(Chunk { position, tokens: next.to_vec(), logprobs });
             position += next.len() as u32;
         }
         sequence.scored = sequence.scored.max(position);
@@ -83,11 +72,8 @@ fn logprobs(logits: &Array, tokens: &[u32], top: i32) -> Result<Vec<TokenLogprob
     let likeliest = ops::slice(&order, &[0, vocab - rivals], &[count, vocab])?.as_dtype(Dtype::Uint32)?;
     let of_likeliest = logits.take_along_axis(&likeliest, -1)?.subtract(&sum)?;
     // The numbers of a part of an array can only be read from a copy.
-    let (own, likeliest, of_likeliest) = (
-        own.contiguous()?,
-        likeliest.contiguous()?,
-        of_likeliest.contiguous()?,
-    );
+    let (own, likeliest, of_likeliest) =
+        (own.contiguous()?, likeliest.contiguous()?, of_likeliest.contiguous()?);
     eval([&own, &likeliest, &of_likeliest])?;
     let pairs = likeliest.as_slice::<u32>().iter().copied();
     let mut pairs = pairs.zip(of_likeliest.as_slice::<f32>().iter().copied());
@@ -95,10 +81,7 @@ fn logprobs(logits: &Array, tokens: &[u32], top: i32) -> Result<Vec<TokenLogprob
         let mut likeliest: Vec<(u32, f32)> = pairs.by_ref().take(rivals as usize).collect();
         likeliest.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
         likeliest.truncate(top as usize);
-        TokenLogprob {
-            logprob: *logprob,
-            top: likeliest,
-        }
+        TokenLogprob { logprob: *logprob, top: likeliest }
     };
     Ok(own.as_slice::<f32>().iter().map(of_token).collect())
 }
@@ -113,14 +96,8 @@ mod tests {
         for top in 0..4 {
             let scored = logprobs(&logits, &[2, 0], top).unwrap();
             let rivals = |at: usize| scored[at].top.iter().map(|(token, _)| *token);
-            assert!(
-                rivals(0).eq([1, 3, 2].into_iter().take(top as usize)),
-                "{scored:?}"
-            );
-            assert!(
-                rivals(1).eq([0, 1, 3].into_iter().take(top as usize)),
-                "{scored:?}"
-            );
+            assert!(rivals(0).eq([1, 3, 2].into_iter().take(top as usize)), "{scored:?}");
+            assert!(rivals(1).eq([0, 1, 3].into_iter().take(top as usize)), "{scored:?}");
             assert!((scored[0].logprob + 2.4402).abs() < 1e-3 && (scored[1].logprob + 0.3314).abs() < 1e-3);
         }
     }

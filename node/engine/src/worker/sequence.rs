@@ -190,11 +190,7 @@ mod tests {
     }
 
     fn admission(cached: u32, waited: Duration) -> Admission {
-        Admission {
-            id: 0,
-            cached,
-            waited,
-        }
+        Admission { id: 0, cached, waited }
     }
 
     #[test]
@@ -211,20 +207,13 @@ mod tests {
 
     #[test]
     fn neither_evicted_hits_nor_its_own_prefill_count_as_cached() {
-        for (kept, expected) in [
-            (900, (600, 200, 100)),
-            (550, (550, 200, 50)),
-            (400, (400, 100, 0)),
-            (0, (0, 0, 0)),
-        ] {
+        for (kept, expected) in
+            [(900, (600, 200, 100)), (550, (550, 200, 50)), (400, (400, 100, 0)), (0, (0, 0, 0))]
+        {
             let mut sequence = sequence();
             sequence.note_admitted(admission(300, Duration::ZERO), SECOND);
             // Restores have added to its hit in memory.
-            (
-                sequence.cached,
-                sequence.reuse.disk_tokens,
-                sequence.reuse.peer_tokens,
-            ) = (600, 200, 100);
+            (sequence.cached, sequence.reuse.disk_tokens, sequence.reuse.peer_tokens) = (600, 200, 100);
             sequence.note_admitted(admission(kept, SECOND), 2 * SECOND);
             let reuse = sequence.reuse;
             assert_eq!((sequence.cached, reuse.disk_tokens, reuse.peer_tokens), expected);

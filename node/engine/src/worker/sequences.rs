@@ -89,9 +89,7 @@ impl Sequences {
             self.fail(id, refused(refusal), events)?;
         }
         for id in scheduler.expire(now) {
-            let class = self
-                .get(id)
-                .map_or(Class::Batch, |sequence| sequence.request.class);
+            let class = self.get(id).map_or(Class::Batch, |sequence| sequence.request.class);
             let failure = Failure::Overloaded {
                 detail: "no slot became free in time".into(),
                 retry_after_s: scheduler.slot_comes_in(class, now),
@@ -104,11 +102,7 @@ impl Sequences {
     /// Builds the grammars of a model's sequences from their answers, since a failed step may have advanced one past a
     /// token that was not sent.
     pub(crate) fn rebuild_constraints(&mut self, model: &ModelName, lane: &Lane) {
-        for sequence in self
-            .0
-            .values_mut()
-            .filter(|sequence| sequence.request.model == *model)
-        {
+        for sequence in self.0.values_mut().filter(|sequence| sequence.request.model == *model) {
             match lane.constraint(&sequence.request, &sequence.answer) {
                 Ok(constraint) => {
                     sequence.constraint = constraint;
@@ -124,10 +118,7 @@ pub(crate) fn refused(refusal: Refusal) -> Failure {
     match refusal {
         Refusal::UnknownModel => Failure::EngineLost,
         Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
-        Refusal::QueueFull {
-            capacity,
-            retry_after_s,
-        } => Failure::Overloaded {
+        Refusal::QueueFull { capacity, retry_after_s } => Failure::Overloaded {
             detail: format!("{capacity} requests are waiting on this node"),
             retry_after_s,
         },

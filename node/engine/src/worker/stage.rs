@@ -92,9 +92,7 @@ impl StageWork {
     pub(super) fn begin_pass(&mut self, decoder: &Decoder, feed: Feed) -> Result<Pass, Exception> {
         let end = feed.start + feed.tokens.len() as u32;
         if feed.start != self.fed || end > self.arrived() {
-            return Err(Exception::custom(
-                "a stage was fed tokens without their activations",
-            ));
+            return Err(Exception::custom("a stage was fed tokens without their activations"));
         }
         if self.fed == 0 {
             // Not before, since the scheduler's evictions make room for it.

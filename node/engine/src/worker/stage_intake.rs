@@ -31,10 +31,7 @@ pub(crate) fn accept(
     let layers = stage.layers();
     let is_in_model = lane.staging().is_some_and(|all| stage.end_layer <= all.layers);
     if !is_in_model || layers.is_empty() || (layers.start == 0) != stage.upstream.is_none() {
-        let message = format!(
-            "{} has no stage with the layers {layers:?} and this input",
-            request.model
-        );
+        let message = format!("{} has no stage with the layers {layers:?} and this input", request.model);
         return Err(Failure::invalid("model", InvalidCode::InvalidValue, message));
     }
     let text = request.prompt.iter().copied();
@@ -52,14 +49,9 @@ pub(crate) fn accept(
         tokens,
         max_new: 1,
         begun: false,
-        caching: Caching {
-            images: Vec::new(),
-            ..Caching::of(&request)
-        },
+        caching: Caching { images: Vec::new(), ..Caching::of(&request) },
     };
-    scheduler
-        .submit_stage(new, work.kv.cost(), now)
-        .map_err(refused)?;
+    scheduler.submit_stage(new, work.kv.cost(), now).map_err(refused)?;
     let mut sequence = Sequence::new(request, now);
     sequence.stage = Some(work);
     Ok(sequence)

@@ -143,10 +143,7 @@ impl Steps {
             running.computed += self.run_pieces(step, pass, &lane.decoder, &mut lane.kv, scheduler)?;
             return Ok(Outcome::Interrupted(Box::new(running)));
         }
-        let emitting = step
-            .rows
-            .iter()
-            .filter(|row| row.emits && running.ids.contains(&row.id));
+        let emitting = step.rows.iter().filter(|row| row.emits && running.ids.contains(&row.id));
         let rows: Vec<&RowWork> = emitting.collect();
         let draws = sampling::draws(&rows, 0, sequences, &self.backend);
         let tokens = pass.tokens();
@@ -161,19 +158,13 @@ impl Steps {
         }
         let logits = if rests { None } else { lane.decoder.logits(pass)? };
         let on_device = logits.as_ref().zip(draws.as_ref());
-        let drawn = on_device
-            .map(|(logits, draws)| device::sample(logits, draws))
-            .transpose()?;
-        let check = (!rests)
-            .then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states))
-            .transpose()?;
+        let drawn = on_device.map(|(logits, draws)| device::sample(logits, draws)).transpose()?;
+        let check = (!rests).then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states)).transpose()?;
         // Without logits, the last layer only has to write its KV.
         let x = (rests || needs_states).then(|| pass.x());
         let results = x.into_iter().chain(drawn.as_ref().or(logits.as_ref()));
         timeline::wait(
-            pass.written(&lane.kv)
-                .chain(results)
-                .chain(check.iter().flat_map(FiniteCheck::arrays)),
+            pass.written(&lane.kv).chain(results).chain(check.iter().flat_map(FiniteCheck::arrays)),
         )?;
         let took = timeline::now() - began;
         running.computed += took;
@@ -187,14 +178,7 @@ impl Steps {
             return Ok(Outcome::Interrupted(Box::new(running)));
         };
         check.result(&running.ids)?;
-        self.finish_pass(
-            step,
-            running,
-            Head { rows, logits, drawn },
-            lane,
-            sequences,
-            scheduler,
-        )
+        self.finish_pass(step, running, Head { rows, logits, drawn }, lane, sequences, scheduler)
     }
 
     fn encoder_slice(
@@ -212,8 +196,7 @@ impl Steps {
         let left = encoder.layers_left(&work.pass);
         let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
         encoder.advance(&mut work.pass, layers)?;
-        self.pace
-            .record(&step.model, tokens, layers, timeline::now() - began);
+        self.pace.record(&step.model, tokens, layers, timeline::now() - began);
         if layers < left {
             running.encoder = Some(work);
             return Ok(Outcome::Interrupted(Box::new(running)));
@@ -294,11 +277,7 @@ impl Steps {
     ) -> Result<Outcome, StepError> {
         let queued = self.queued.take();
         let queued = queued.ok_or_else(|| Exception::custom("no step is queued"))?;
-        let indices: Vec<usize> = step
-            .rows
-            .iter()
-            .filter_map(|row| queued.index_of(row.id))
-            .collect();
+        let indices: Vec<usize> = step.rows.iter().filter_map(|row| queued.index_of(row.id)).collect();
         if let Some(lane) = models.lane_mut(&step.model)
             && self.queues_next(step, lane, scheduler)
         {
@@ -309,9 +288,7 @@ impl Steps {
         }
         let tokens = queued.read()?;
         let rows = step.rows.iter().zip(indices);
-        let outputs = rows
-            .map(|(row, index)| (row.id, Output::plain(tokens[index])))
-            .collect();
+        let outputs = rows.map(|(row, index)| (row.id, Output::plain(tokens[index]))).collect();
         let took = queued.started.map(|started| timeline::now() - started);
         Ok(Outcome::Done(Finished {
             outputs,
@@ -446,10 +423,6 @@ fn commit_accepted(running: &mut Running, outputs: &Outputs, lane: &mut Lane) ->
     let Some(pass) = running.pass.as_mut().filter(|pass| pass.has_drafts) else {
         return Ok(());
     };
-    let kept: Vec<u32> = running
-        .ids
-        .iter()
-        .map(|id| 1 + outputs[id].accepted_drafts() as u32)
-        .collect();
+    let kept: Vec<u32> = running.ids.iter().map(|id| 1 + outputs[id].accepted_drafts() as u32).collect();
     lane.decoder.commit_first(pass, &mut lane.kv, &kept)
 }

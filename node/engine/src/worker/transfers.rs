@@ -91,8 +91,7 @@ impl KvTransfers {
     ) {
         if !sequence.is_canary() {
             self.disk.note_weights(&sequence.request);
-            self.restores
-                .begin(admission, sequence, &self.disk, models, tuner, scheduler);
+            self.restores.begin(admission, sequence, &self.disk, models, tuner, scheduler);
         }
     }
 

@@ -48,12 +48,7 @@ impl PendingTrial {
         models.lanes().find_map(|(model, lane)| {
             let (variant, kv_bytes) = tuner.next_variant(model, &lane.decoder, memory)?;
             let model = model.clone();
-            Some(Self {
-                model,
-                variant,
-                memory,
-                kv_bytes,
-            })
+            Some(Self { model, variant, memory, kv_bytes })
         })
     }
 
@@ -79,9 +74,7 @@ impl PendingTrial {
         }
         let tuning = tuner.tuning(&self.model);
         let is_wrong = tuning.is_some_and(|tuning| tuning.wrong_defaults().contains(&self.variant));
-        Ok(Some(EndedTrial {
-            has_spoiled_kv: was_used && is_wrong,
-        }))
+        Ok(Some(EndedTrial { has_spoiled_kv: was_used && is_wrong }))
     }
 }
 
@@ -113,10 +106,7 @@ pub(crate) fn end_step(
 /// The loaded models that share their verdicts with `model`, itself included.
 pub(crate) fn of_same_shape(model: &ModelName, models: &Models, tuner: &Tuner) -> Vec<ModelName> {
     let names = models.lanes().map(|(name, _)| name);
-    names
-        .filter(|other| shape(other, tuner) == shape(model, tuner))
-        .cloned()
-        .collect()
+    names.filter(|other| shape(other, tuner) == shape(model, tuner)).cloned().collect()
 }
 
 fn shape<'a>(model: &ModelName, tuner: &'a Tuner) -> Option<&'a TuningKey> {

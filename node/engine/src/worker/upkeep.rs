@@ -60,10 +60,8 @@ impl Worker {
             Err(error) => {
                 self.loads.forget(load.model());
                 self.reserve_weights(0);
-                self.events.send(EngineEvent::LoadFailed {
-                    model: load.into_model(),
-                    reason: format!("{error:#}"),
-                })
+                self.events
+                    .send(EngineEvent::LoadFailed { model: load.into_model(), reason: format!("{error:#}") })
             }
         }
     }
@@ -81,8 +79,7 @@ impl Worker {
                 // A CPU dequantises the weights, which then take more than their files.
                 self.reserve_weights(self.loads.reserved_bytes().max(bytes));
                 let model = load.model().clone();
-                self.events
-                    .send_if_room(EngineEvent::Loading { model, done, total });
+                self.events.send_if_room(EngineEvent::Loading { model, done, total });
             }
             LoadProgress::Done(loaded) => {
                 self.loads.check_reloaded(load.model(), &loaded)?;
@@ -113,10 +110,7 @@ impl Worker {
         self.transfers.forget_weights(&model);
         retired?;
         self.loads.forget(&model);
-        let failure = Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail: "it was unloaded".into(),
-        };
+        let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: "it was unloaded".into() };
         self.close_lane(&model, &failure)?;
         self.transfers.copies.fail_model(&model, &failure, &self.events)?;
         self.models.remove(&model);
@@ -181,9 +175,7 @@ impl Worker {
     }
 
     pub(super) fn send_capacity(&self) -> Result<(), Disconnected> {
-        let capacity = self
-            .budget
-            .capacity(self.weight_bytes(), &self.models, &self.scheduler);
+        let capacity = self.budget.capacity(self.weight_bytes(), &self.models, &self.scheduler);
         self.events.send(EngineEvent::Capacity(capacity))
     }
 
@@ -233,11 +225,7 @@ impl Worker {
         let now = self.clock.now();
         self.send_progress(now)?;
         let mut wait = POLL_INTERVAL;
-        for id in self
-            .transfers
-            .restores
-            .due(&self.sequences, self.steps.are_interactive(), now)
-        {
+        for id in self.transfers.restores.due(&self.sequences, self.steps.are_interactive(), now) {
             // Waits count too, since each is bounded: a tail on a slow link outlasts the node's watchdog.
             self.progress += 1;
             let KvTransfers { restores, disk, .. } = &mut self.transfers;
@@ -262,13 +250,9 @@ impl Worker {
         // The wait for a queued step is not lost time, so it does not lengthen the pause.
         self.settle_rows()?;
         let restores = &mut self.transfers.restores;
-        if let Err(failed) = restores.import(
-            id,
-            &mut self.sequences,
-            &mut self.models,
-            &mut self.scheduler,
-            self.clock,
-        ) {
+        if let Err(failed) =
+            restores.import(id, &mut self.sequences, &mut self.models, &mut self.scheduler, self.clock)
+        {
             self.fail_model(&failed.model, &failed.error)?;
             self.scheduler.end_restore(id);
         }
@@ -277,9 +261,7 @@ impl Worker {
 
     /// Copies a batch for one other engine. Returns the time until there is more to do.
     fn serve_part(&mut self, has_steps: bool) -> Result<Duration, Disconnected> {
-        let KvTransfers {
-            serves, disk, pace, ..
-        } = &mut self.transfers;
+        let KvTransfers { serves, disk, pace, .. } = &mut self.transfers;
         if serves.is_empty() {
             return Ok(Duration::MAX);
         }
@@ -294,15 +276,9 @@ impl Worker {
             return Ok(POLL_INTERVAL);
         };
         let began = self.settle_rows()?;
-        if let Some(bytes) = self
-            .transfers
-            .serves
-            .copy_batch(serve, &self.models, &self.scheduler)
-        {
+        if let Some(bytes) = self.transfers.serves.copy_batch(serve, &self.models, &self.scheduler) {
             let now = self.clock.now();
-            self.transfers
-                .pace
-                .pause((now - began) * self.backend.kv_send_cost, bytes, now);
+            self.transfers.pace.pause((now - began) * self.backend.kv_send_cost, bytes, now);
         }
         Ok(Duration::ZERO)
     }
@@ -313,8 +289,7 @@ impl Worker {
             return Err(Disconnected);
         }
         self.scheduler.release_due_saves(self.clock.now());
-        self.transfers
-            .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
+        self.transfers.queue_saves(&self.models, &self.tuner, &mut self.scheduler);
         if self.transfers.saves.free_retired_kv(self.clock.now()) {
             self.buffers.note_unused();
             self.update_budget();
@@ -335,9 +310,7 @@ impl Worker {
             self.transfers.pace.pause(now - began, 0, now);
             return Ok(Duration::ZERO);
         }
-        let KvTransfers {
-            saves, disk, pace, ..
-        } = &mut self.transfers;
+        let KvTransfers { saves, disk, pace, .. } = &mut self.transfers;
         let copied = saves.copy(is_awaited, disk, &self.models, &mut self.scheduler);
         if copied.bytes > 0 {
             self.progress += 1;
@@ -350,11 +323,7 @@ impl Worker {
             // The node may have gone, and a stop has to finish the saves all the same.
             let _ = self.send_progress(began);
         }
-        Ok(if copied.is_blocked {
-            POLL_INTERVAL
-        } else {
-            Duration::ZERO
-        })
+        Ok(if copied.is_blocked { POLL_INTERVAL } else { Duration::ZERO })
     }
 
     fn settle_for_saves(&mut self) -> Result<Duration, Disconnected> {
@@ -364,21 +333,17 @@ impl Worker {
     /// Sets the KV of a model that is about to be unloaded aside, if some of it is not saved yet.
     fn retire_kv(&mut self, model: &ModelName) -> Result<(), Disconnected> {
         self.scheduler.release_saves(Some(model), self.clock.now());
-        self.transfers
-            .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
+        self.transfers.queue_saves(&self.models, &self.tuner, &mut self.scheduler);
         if self.transfers.saves.need_rows_of(model) && !self.is_spoiled(model)? {
             let now = self.settle_for_saves()?;
-            self.transfers
-                .saves
-                .retire_kv(model, now, &mut self.models, &self.scheduler);
+            self.transfers.saves.retire_kv(model, now, &mut self.models, &self.scheduler);
         }
         Ok(())
     }
 
     /// Copies pending saves without pauses, for a bounded time.
     fn copy_saves(&mut self, timeout: Duration) {
-        self.transfers
-            .queue_saves(&self.models, &self.tuner, &mut self.scheduler);
+        self.transfers.queue_saves(&self.models, &self.tuner, &mut self.scheduler);
         // On a CPU the canary alone could take all of that time.
         if let Some(model) = self.transfers.saves.unverified(&self.models)
             && self.verify_now(&model).is_err()
@@ -397,10 +362,7 @@ impl Worker {
     /// Saves the deferred tails that a new KV budget, in bytes, or memory pressure is about to evict.
     fn save_before_eviction(&mut self, budget: u64, begins_pressure: bool) {
         let now = self.clock.now();
-        if self
-            .scheduler
-            .release_saves_before_eviction(budget, begins_pressure, now)
-        {
+        if self.scheduler.release_saves_before_eviction(budget, begins_pressure, now) {
             self.copy_saves(EVICTION_TIMEOUT);
         }
     }

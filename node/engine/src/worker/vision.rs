@@ -113,11 +113,7 @@ impl Vision {
             self.tower.take_if(|tower| now >= tower.used + TOWER_IDLE_TIME);
             self.features.expire(&needs.held(limit), now);
         }
-        Ok(if self.bytes() < bytes {
-            Duration::ZERO
-        } else {
-            Duration::MAX
-        })
+        Ok(if self.bytes() < bytes { Duration::ZERO } else { Duration::MAX })
     }
 
     /// Makes an image the current one if its memory fits. Its sequence waits in the queue if other rows have that.
@@ -166,11 +162,9 @@ impl Vision {
         };
         let Owner { id, index, .. } = job.owner;
         let result = match tower_of(&job.key.model, models) {
-            Some((source, _)) => job.poll(
-                &sequences[id].request.images[index],
-                &source.folder,
-                &mut self.readers,
-            ),
+            Some((source, _)) => {
+                job.poll(&sequences[id].request.images[index], &source.folder, &mut self.readers)
+            }
             None => Err(Failure::EngineLost),
         };
         if let Err(failure) = result {
@@ -182,9 +176,7 @@ impl Vision {
 
     fn has_device_work(&self) -> bool {
         let is_loading = self.tower.as_ref().is_some_and(|tower| tower.loaded().is_none());
-        self.job
-            .as_ref()
-            .is_some_and(|job| job.has_pixels() || is_loading)
+        self.job.as_ref().is_some_and(|job| job.has_pixels() || is_loading)
     }
 
     /// Loads the tower or encodes the current image for about `time`, while no step is queued. An error ends the image.
@@ -192,8 +184,7 @@ impl Vision {
         let began = clock.now();
         while self.has_device_work() {
             let part_began = clock.now();
-            self.run_part(part_began, models)
-                .inspect_err(|_| self.job = None)?;
+            self.run_part(part_began, models).inspect_err(|_| self.job = None)?;
             let now = clock.now();
             // The next part would take about as long as this one.
             if (now - began) + (now - part_began) >= time {

@@ -58,28 +58,16 @@ impl Engine {
         let (commands, receiver) = sync_channel(64);
         let (sender, events) = sync_channel(buffered_events);
         let worker = std::thread::spawn(move || {
-            let backend = Backend {
-                dtype,
-                pipelines,
-                ..Backend::detect()
-            };
+            let backend = Backend { dtype, pipelines, ..Backend::detect() };
             Worker::new(backend, sender).run(&receiver);
         });
-        Self {
-            commands,
-            events,
-            worker: Some(worker),
-            answers: BTreeMap::new(),
-        }
+        Self { commands, events, worker: Some(worker), answers: BTreeMap::new() }
     }
 
     /// Sets the knobs, and waits until the model in `folder` is loaded.
     pub(crate) fn load(&mut self, folder: &Path, knobs: EngineKnobs) {
         self.send(EngineCommand::Knobs(knobs));
-        self.send(EngineCommand::Load {
-            model: model_name(),
-            folder: folder.display().to_string(),
-        });
+        self.send(EngineCommand::Load { model: model_name(), folder: folder.display().to_string() });
         loop {
             match self.next_event() {
                 EngineEvent::Loaded { .. } => return,

@@ -31,10 +31,7 @@ pub(crate) fn dtypes() -> Vec<Dtype> {
 
 /// This machine's back end, computing in this type.
 pub(crate) fn backend_in(dtype: Dtype) -> Backend {
-    Backend {
-        dtype,
-        ..Backend::detect()
-    }
+    Backend { dtype, ..Backend::detect() }
 }
 
 pub(crate) fn golden(tiny: &str) -> serde_json::Value {
@@ -62,11 +59,7 @@ impl Precision {
             Dtype::Float32 => F32_TOLERANCE,
             _ => ERROR_FACTOR * golden(tiny)["bf16_error"]["largest"].as_f64().unwrap() as f32,
         };
-        Self {
-            tiny: tiny.to_owned(),
-            dtype,
-            tolerance,
-        }
+        Self { tiny: tiny.to_owned(), dtype, tolerance }
     }
 
     pub(crate) fn is_f32(&self) -> bool {
@@ -110,11 +103,7 @@ impl Precision {
             let next = tokens.get(same.len()..=same.len());
             next.map_or_else(|| request.stop_tokens.clone(), <[u32]>::to_vec)
         });
-        let is_tie = |a: &u32| {
-            second
-                .iter()
-                .any(|b| a != b && can_win(*a, *b) && can_win(*b, *a))
-        };
+        let is_tie = |a: &u32| second.iter().any(|b| a != b && can_win(*a, *b) && can_win(*b, *a));
         first.iter().any(is_tie)
     }
 }
@@ -136,12 +125,7 @@ pub(crate) fn logits_after(tiny: &str, tokens: &[u32]) -> Vec<f32> {
 pub(crate) fn logits_by_chunk(model: &Decoder, tokens: &[u32], chunk: usize) -> Vec<Vec<f32>> {
     let (mut kv, capacity) = (model.new_slabs(), tokens.len().next_multiple_of(256) as u32);
     let slab = SlabId::Shared(capacity);
-    kv.apply(KvOp::Resize {
-        slab,
-        rows: 1,
-        capacity,
-    })
-    .unwrap();
+    kv.apply(KvOp::Resize { slab, rows: 1, capacity }).unwrap();
     let step = |(nth, tokens): (usize, &[u32])| {
         let feed = Feed {
             slot: KvSlot::shared(capacity, 0),

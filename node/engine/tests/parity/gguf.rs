@@ -13,12 +13,7 @@ use serde_json::{Value, from_value};
 use crate::precision::{F32_TOLERANCE, backend_in, largest_difference, logits_by_chunk};
 
 const WITH_MTP_HEAD: [&str; 3] = ["qwen3_5_q4", "qwen3_5_moe_q4", "qwen3_5_moe_ollama"];
-const WITHOUT_MTP_HEAD: [&str; 4] = [
-    "gemma4_moe_q4",
-    "gemma4_e2b_ollama",
-    "gpt_oss_q4",
-    "gpt_oss_ollama",
-];
+const WITHOUT_MTP_HEAD: [&str; 4] = ["gemma4_moe_q4", "gemma4_e2b_ollama", "gpt_oss_q4", "gpt_oss_ollama"];
 
 struct Golden {
     prompt: Vec<u32>,
@@ -49,17 +44,11 @@ fn imported_files_give_the_originals_logits() {
     for name in WITH_MTP_HEAD.into_iter().chain(WITHOUT_MTP_HEAD) {
         let (_place, folder, golden) = imported(name);
         for keep_quantized in [false, true] {
-            let backend = Backend {
-                keep_quantized,
-                ..backend_in(Dtype::Float32)
-            };
+            let backend = Backend { keep_quantized, ..backend_in(Dtype::Float32) };
             let model = loader::load(&folder, &backend).unwrap_or_else(|error| panic!("{name}: {error}"));
             let logits = logits_by_chunk(&model, &golden.prompt, 12).pop().unwrap();
             let largest = largest_difference(&logits, &golden.logits);
-            assert!(
-                largest < F32_TOLERANCE,
-                "{name}, quantised {keep_quantized}: {largest}"
-            );
+            assert!(largest < F32_TOLERANCE, "{name}, quantised {keep_quantized}: {largest}");
         }
     }
 }
@@ -82,9 +71,6 @@ fn a_files_mtp_head_loads_with_its_norms_shifted_once() {
             while loading.advance().unwrap().is_none() {}
             loading.bytes()
         });
-        assert!(
-            with > without,
-            "{name}: {with} bytes, and {without} without a head"
-        );
+        assert!(with > without, "{name}: {with} bytes, and {without} without a head");
     }
 }

@@ -18,16 +18,10 @@ const MODELS: [&str; 8] = [
 
 /// This machine's back end in f32; on a CPU also the operations of Metal, which multiplies with packed numbers.
 fn backends() -> Vec<Backend> {
-    let like_metal = || Backend {
-        dtype: Dtype::Float32,
-        ..Backend::emulated(Emulation::default())
-    };
+    let like_metal = || Backend { dtype: Dtype::Float32, ..Backend::emulated(Emulation::default()) };
     let own = backend_in(Dtype::Float32);
     let like_metal = (!own.is_gpu()).then(like_metal);
-    let quantized = |backend| Backend {
-        quantizes_kv: true,
-        ..backend
-    };
+    let quantized = |backend| Backend { quantizes_kv: true, ..backend };
     [own].into_iter().chain(like_metal).map(quantized).collect()
 }
 
@@ -45,10 +39,7 @@ fn summary(mut errors: Vec<f32>) -> (f32, f32) {
 #[test]
 fn logits_stay_close_to_those_with_plain_kv() {
     for name in MODELS {
-        let (plain, bounds) = (
-            load(name, &backend_in(Dtype::Float32)),
-            Precision::of(name, Dtype::Bfloat16),
-        );
+        let (plain, bounds) = (load(name, &backend_in(Dtype::Float32)), Precision::of(name, Dtype::Bfloat16));
         let prompt = &plain.prompt[..48];
         let exact = logits_by_chunk(&plain.model, prompt, 1);
         for tiny in backends().iter().map(|backend| load(name, backend)) {
@@ -90,10 +81,7 @@ fn ragged_rows_get_the_logits_that_they_get_alone() {
             for kv in [&mut together, &mut alone] {
                 resize(kv, 5);
             }
-            for (row, (start, len)) in [(3, 1), (70, 1), (17, 1), (64, 1), (20, 30)]
-                .into_iter()
-                .enumerate()
-            {
+            for (row, (start, len)) in [(3, 1), (70, 1), (17, 1), (64, 1), (20, 30)].into_iter().enumerate() {
                 for kv in [&mut together, &mut alone] {
                     step(vec![feed(row, 0, start)], kv);
                 }

@@ -58,11 +58,7 @@ pub(super) fn find(
     reports.sort();
     for (_, report) in reports.into_iter().rev().take(MAX_REPORTS) {
         let text = read(&folder.join(&report))?;
-        let found = if is_panic(&report) {
-            of_panic(&text, pid, boot)
-        } else {
-            of_jetsam(&text, pid, name)
-        };
+        let found = if is_panic(&report) { of_panic(&text, pid, boot) } else { of_jetsam(&text, pid, name) };
         if found.is_some() {
             return Ok(found);
         }
@@ -71,17 +67,12 @@ pub(super) fn find(
 }
 
 fn is_panic(name: &str) -> bool {
-    name.starts_with("panic-")
-        || Path::new(name)
-            .extension()
-            .is_some_and(|extension| extension == "panic")
+    name.starts_with("panic-") || Path::new(name).extension().is_some_and(|extension| extension == "panic")
 }
 
 fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    fs::File::open(path)?
-        .take(MAX_REPORT_BYTES)
-        .read_to_end(&mut bytes)?;
+    fs::File::open(path)?.take(MAX_REPORT_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -92,10 +83,7 @@ fn body(text: &str) -> &str {
 
 fn of_jetsam(text: &str, pid: u32, name: &str) -> Option<String> {
     let report: Jetsam = serde_json::from_str(body(text)).ok()?;
-    let process = report
-        .processes
-        .into_iter()
-        .find(|one| one.pid == pid && one.name == name)?;
+    let process = report.processes.into_iter().find(|one| one.pid == pid && one.name == name)?;
     Some(format!("killed by jetsam: {}", process.reason?))
 }
 
@@ -105,14 +93,10 @@ fn of_panic(text: &str, pid: u32, boot: &str) -> Option<String> {
     let text = parsed.map_or_else(|| text.to_owned(), |panic| panic.panic_string);
     let is_task = |line: &str| {
         line.starts_with("Panicked task")
-            && line
-                .split_once("pid ")
-                .is_some_and(|(_, rest)| rest.starts_with(&format!("{pid}:")))
+            && line.split_once("pid ").is_some_and(|(_, rest)| rest.starts_with(&format!("{pid}:")))
     };
     let is_of_memory = text.contains("@IOGPU")
-        || text
-            .lines()
-            .any(|line| line.starts_with("Compressor Info:") && line.contains("(BAD)"));
+        || text.lines().any(|line| line.starts_with("Compressor Info:") && line.contains("(BAD)"));
     let is_then = text.lines().any(|line| {
         line.strip_prefix("Boot session UUID:")
             .is_some_and(|uuid| !boot.is_empty() && uuid.trim().eq_ignore_ascii_case(boot))
@@ -121,10 +105,7 @@ fn of_panic(text: &str, pid: u32, boot: &str) -> Option<String> {
         return None;
     }
     let first = text.lines().find(|line| line.starts_with("panic("))?;
-    Some(format!(
-        "the Mac crashed: {}",
-        first.chars().take(MAX_PANIC_CHARS).collect::<String>()
-    ))
+    Some(format!("the Mac crashed: {}", first.chars().take(MAX_PANIC_CHARS).collect::<String>()))
 }
 
 #[cfg(test)]
@@ -153,15 +134,8 @@ mod tests {
     #[test]
     fn jetsam_report_gives_victim_and_reason() {
         let explanation = of_jetsam(JETSAM, 812, ENGINE);
-        assert_eq!(
-            explanation.as_deref(),
-            Some("killed by jetsam: vm-compressor-space-shortage")
-        );
-        assert_eq!(
-            of_jetsam(JETSAM, 90, "Xcode"),
-            None,
-            "it was there, and was left alone"
-        );
+        assert_eq!(explanation.as_deref(), Some("killed by jetsam: vm-compressor-space-shortage"));
+        assert_eq!(of_jetsam(JETSAM, 90, "Xcode"), None, "it was there, and was left alone");
         assert_eq!(of_jetsam(JETSAM, 5, ENGINE), None);
         assert_eq!(of_jetsam(JETSAM, 812, "ollama"), None, "the number was another's");
         let server = JETSAM.replace("pomona-engine", "ollama");
@@ -199,10 +173,7 @@ mod tests {
         assert_eq!(find(after)?, None);
         fs::remove_file(folder.path().join("JetsamEvent-2026-11-20-101112.ips"))?;
         assert_eq!(find(before)?, None, "a crash is no kill");
-        write(
-            "panic-full-2026-11-20-101112.0002.panic",
-            &panic("x @IOGPU", "OK", 1),
-        )?;
+        write("panic-full-2026-11-20-101112.0002.panic", &panic("x @IOGPU", "OK", 1))?;
         assert!(find(before)?.is_some());
         assert!(super::find(&folder.path().join("none"), (812, ENGINE), BOOT, before).is_err());
         Ok(())

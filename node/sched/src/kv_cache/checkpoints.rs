@@ -72,9 +72,7 @@ impl KvCache {
         &self,
         id: RowId,
         (prompt, longest): (u32, u32),
-        Prompt {
-            boundaries, images, ..
-        }: Prompt<'_>,
+        Prompt { boundaries, images, .. }: Prompt<'_>,
         branch: u32,
     ) -> Vec<Cut> {
         let row = &self.rows[&id];
@@ -82,26 +80,13 @@ impl KvCache {
             return Vec::new();
         }
         let guessed = [prompt.saturating_sub(GENERATION_PROMPT_TOKENS)];
-        let boundaries = if boundaries.is_empty() {
-            &guessed
-        } else {
-            boundaries
-        };
-        let cut = |rank| {
-            move |position| Cut {
-                position: end_before(images, position),
-                rank,
-            }
-        };
+        let boundaries = if boundaries.is_empty() { &guessed } else { boundaries };
+        let cut = |rank| move |position| Cut { position: end_before(images, position), rank };
         let periodic = (CHECKPOINT_INTERVAL..prompt.saturating_sub(CHECKPOINT_INTERVAL / 4))
             .step_by(CHECKPOINT_INTERVAL as usize);
         let wanted = boundaries.iter().copied().map(cut(Rank::Boundary));
         let wanted = wanted
-            .chain(
-                (branch >= row.len() + MIN_STATE_TOKENS)
-                    .then_some(branch)
-                    .map(cut(Rank::Branch)),
-            )
+            .chain((branch >= row.len() + MIN_STATE_TOKENS).then_some(branch).map(cut(Rank::Branch)))
             .chain(periodic.map(cut(Rank::Periodic)));
         let mut cuts: Vec<Cut> = Vec::new();
         for cut in wanted.filter(|cut| (row.len().max(MIN_STATE_TOKENS)..prompt).contains(&cut.position)) {

@@ -127,8 +127,7 @@ impl KvCache {
     /// Rows in a scope, each with the number of leading tokens that it shares with `tokens`.
     fn sharing(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> Vec<(&Row, u32)> {
         let rows = self.rows.values().filter(|row| row.is_in_scope(model, salt));
-        rows.map(|row| (row, common_prefix(&row.tokens, tokens)))
-            .collect()
+        rows.map(|row| (row, common_prefix(&row.tokens, tokens))).collect()
     }
 
     /// Marks the cached rows of a turn that is saved with all its tails.
@@ -167,11 +166,8 @@ impl KvCache {
         };
         let is_needed = |end: &u32| cost.has_checkpoints() && *end < prompt_end && Some(*end) != system;
         let question = reusable(question_end).filter(|end| serves(*end, question_end) && is_needed(end));
-        let mut tails: Vec<u32> = [answer, system, question]
-            .into_iter()
-            .flatten()
-            .take(further_tails(cost, len))
-            .collect();
+        let mut tails: Vec<u32> =
+            [answer, system, question].into_iter().flatten().take(further_tails(cost, len)).collect();
         tails.push(prompt_end);
         tails.sort_unstable();
         Some(SavePlan {
@@ -232,9 +228,8 @@ impl KvCache {
         let cached = longest_reusable(&rows, u32::MAX);
         let cuts = prompt.boundaries.iter().filter(|at| **at > cached).count().max(1) as u64;
         let checkpoints = cuts * self.cost(prompt.model).checkpoint(prompt.tokens.len() as u32);
-        let last_turns = rows
-            .iter()
-            .filter(|(row, common)| row.is_continued_by(*common) && row.expiry() > now);
+        let last_turns =
+            rows.iter().filter(|(row, common)| row.is_continued_by(*common) && row.expiry() > now);
         let reused = last_turns.map(|(row, _)| row.size().bytes).max().unwrap_or(0);
         // A shared row is copied out when its turn ends.
         let row = if size.is_own { size.bytes } else { 2 * size.bytes };

@@ -64,8 +64,7 @@ impl KvCache {
     /// Bytes of the cached rows that are also on disk, with their checkpoints.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
         let rows = self.cached().filter(|(_, row)| row.is_on_disk);
-        rows.map(|(_, row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary))
-            .sum()
+        rows.map(|(_, row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary)).sum()
     }
 
     /// Frees such rows until `bytes` more fit the budget.
@@ -92,8 +91,7 @@ impl KvCache {
         let most = running
             .filter_map(|(id, row)| Some((row.checkpoints.len(), *id, row.least_checkpoint(up_to)?)))
             .max();
-        most.map(|(_, id, index)| self.drop_checkpoint(id, index))
-            .is_some()
+        most.map(|(_, id, index)| self.drop_checkpoint(id, index)).is_some()
     }
 
     /// Takes about `deficit` bytes from a cached row, or all of it.
@@ -135,10 +133,7 @@ impl KvCache {
             short_limit = short_limit.min(self.budget / SHORT_RESERVE_DIVISOR);
             let long = || self.cached().filter(|(_, row)| row.is_long());
             let warm = || long().filter(|(_, row)| row.expiry() > now);
-            let kept = [
-                warm().max_by_key(|(_, row)| row.used),
-                warm().max_by_key(|(_, row)| row.len()),
-            ];
+            let kept = [warm().max_by_key(|(_, row)| row.used), warm().max_by_key(|(_, row)| row.len())];
             let is_kept = |id: &RowId| kept.iter().flatten().any(|(kept, _)| kept == id);
             let older: Vec<RowId> = long().map(|(id, _)| id).filter(|id| !is_kept(id)).collect();
             older.into_iter().for_each(|id| self.remove(id));

@@ -157,11 +157,7 @@ impl KvCache {
         now: Duration,
     ) -> Placement {
         let hits: Vec<Hit> = self.hits(prompt).collect();
-        let branch = if is_new {
-            self.branch_point(prompt, &hits)
-        } else {
-            0
-        };
+        let branch = if is_new { self.branch_point(prompt, &hits) } else { 0 };
         let hit = prompt.best_of(hits);
         let id = match hit.filter(|hit| self.should_take_over(*hit, size)) {
             Some(hit) => self.take_over(hit, size, now),
@@ -177,11 +173,7 @@ impl KvCache {
         row.was_continued = hit.is_some_and(|hit| hit.is_next_turn);
         row.is_superseded = false;
         row.rank_checkpoints(prompt.boundaries);
-        Placement {
-            row: id,
-            cached: row.len(),
-            branch,
-        }
+        Placement { row: id, cached: row.len(), branch }
     }
 
     /// Gives a stage an empty row with the cost of its layers.
@@ -197,11 +189,7 @@ impl KvCache {
         let row = self.last_row;
         let slot = self.pool.book(prompt.model, row, size.capacity, cost);
         self.rows.insert(row, prompt.empty_row(cost, slot, now));
-        Placement {
-            row,
-            cached: 0,
-            branch: 0,
-        }
+        Placement { row, cached: 0, branch: 0 }
     }
 
     /// Whether a sequence continues in a cached row itself, which loses what follows the prefix, instead of a copy.
@@ -274,8 +262,7 @@ impl KvCache {
                 && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);
             let added = if has_room { doubled } else { 1 };
             self.reclaim(u64::from(added) * size.bytes, Reclaim::All { source }, now);
-            self.pool
-                .resize(model, slab, rows + added, size.capacity, self.cost(model));
+            self.pool.resize(model, slab, rows + added, size.capacity, self.cost(model));
         }
         self.pool.occupy(model, slab, id)
     }

@@ -118,11 +118,7 @@ impl Row {
     /// Records a write of `len` tokens after its own, which replace the oldest ones of rings.
     pub(super) fn note_write(&mut self, len: u32) {
         if let Some(window) = self.cost.window {
-            let padded = if len > 1 {
-                len.next_multiple_of(MAX_PADDING)
-            } else {
-                len
-            };
+            let padded = if len > 1 { len.next_multiple_of(MAX_PADDING) } else { len };
             let reached = (self.len() + padded).min(self.slot.capacity);
             self.ring_start = self.ring_start.max(reached.saturating_sub(window.room));
         }

@@ -71,9 +71,7 @@ impl Scheduler {
         let most = self.max_chunk(sequence).min(self.within_slices(sequence));
         let context = sequence.prefilled().unwrap_or(0);
         let chunks = self.chunks.get(&sequence.model);
-        chunks.map_or(most, |chunks| {
-            chunks.cost.within_memory(context, most, self.scratch)
-        })
+        chunks.map_or(most, |chunks| chunks.cost.within_memory(context, most, self.scratch))
     }
 
     /// The same if its layers may run in pieces: the parts of its attention, and its MLP.
@@ -85,19 +83,12 @@ impl Scheduler {
         // The experts of a layer are one piece, which only a waiting user justifies beyond a slice.
         let for_experts = match chunk_class(sequence) {
             Class::Interactive => chunks.cost.expert_chunk,
-            class => chunks
-                .cost
-                .expert_chunk
-                .min(chunks.within_time(class, 0, self.slice())),
+            class => chunks.cost.expert_chunk.min(chunks.within_time(class, 0, self.slice())),
         };
         let most = most.min(self.within_slices(sequence).max(for_experts));
         let context = sequence.prefilled().unwrap_or(0);
         // The attention of a chunk whose image's tokens see each other is one piece.
-        let mut blocks = sequence
-            .caching
-            .images
-            .iter()
-            .filter(|image| image.unsplit_end == image.end);
+        let mut blocks = sequence.caching.images.iter().filter(|image| image.unsplit_end == image.end);
         if blocks.any(|image| context < image.end && image.start < context.saturating_add(most)) {
             return self.chunk(sequence);
         }
@@ -108,9 +99,7 @@ impl Scheduler {
     fn max_chunk(&self, sequence: &Sequence) -> u32 {
         let of_knobs = self.knobs.class(chunk_class(sequence)).prefill_chunk;
         let of_stage = sequence.stage.as_ref().map_or(u32::MAX, |_| MAX_STAGE_CHUNK);
-        of_knobs
-            .min(of_stage)
-            .min(self.cache.cost(&sequence.model).step())
+        of_knobs.min(of_stage).min(self.cache.cost(&sequence.model).step())
     }
 
     /// Next tokens of a sequence's prompt that a layer reads within its slices.

@@ -17,11 +17,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     scheduler.pace.end(now);
     let turn = turns::next(scheduler, now);
     if let Some(
-        Turn::Resume(Tier::Batch)
-        | Turn::Encode(Tier::Batch, _)
-        | Turn::Begin {
-            tier: Tier::Batch, ..
-        },
+        Turn::Resume(Tier::Batch) | Turn::Encode(Tier::Batch, _) | Turn::Begin { tier: Tier::Batch, .. },
     ) = turn
     {
         scheduler.pace.begin(now);
@@ -34,9 +30,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
         Some(Turn::Encode(_, id)) => Decision::Encode(id),
         Some(Turn::Begin { tier, model, rides }) => Decision::Begin(begin(scheduler, tier, model, rides)),
         None => {
-            let windows = Class::ALL
-                .iter()
-                .filter_map(|class| window_left(scheduler, *class, now));
+            let windows = Class::ALL.iter().filter_map(|class| window_left(scheduler, *class, now));
             let window = windows.min().map(|at| (at, "batch window"));
             let works = scheduler.sequence_counts(Some(Class::Batch), None).running > 0;
             let rest = scheduler.pace.rest(now).filter(|_| works);
@@ -94,14 +88,7 @@ fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier
         }
     }
     rows.sort_by_key(|row| row.kv_slot);
-    Step {
-        class: tier.class(),
-        tier,
-        model,
-        rows,
-        paused,
-        drafting: Drafting::default(),
-    }
+    Step { class: tier.class(), tier, model, rows, paused, drafting: Drafting::default() }
 }
 
 /// A prompt that takes part in a step.
@@ -141,25 +128,15 @@ fn share_chunk(prompts: &[Prompt]) -> BTreeMap<SequenceId, u32> {
 }
 
 fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec<(SequenceId, &'a Sequence)> {
-    let mut running: Vec<(SequenceId, &Sequence)> = scheduler
-        .running()
-        .filter(|(_, s)| s.model == *model)
-        .map(|(id, s)| (*id, s))
-        .collect();
+    let mut running: Vec<(SequenceId, &Sequence)> =
+        scheduler.running().filter(|(_, s)| s.model == *model).map(|(id, s)| (*id, s)).collect();
     running.sort_by_key(|(_, s)| s.admitted);
     running
 }
 
 fn row(scheduler: &Scheduler, id: SequenceId, start: u32, len: u32, emits: bool) -> Option<RowWork> {
     let kv_slot = scheduler.kv_slot(id)?;
-    Some(RowWork {
-        id,
-        kv_slot,
-        start,
-        len,
-        emits,
-        drafts: Vec::new(),
-    })
+    Some(RowWork { id, kv_slot, start, len, emits, drafts: Vec::new() })
 }
 
 #[cfg(test)]
@@ -169,21 +146,13 @@ mod tests {
     #[test]
     fn short_prompts_share_a_chunk_with_a_long_one() {
         let of_chunk = |chunk: u32, prompts: &[(SequenceId, u32)]| {
-            let prompt = |(id, left): &(SequenceId, u32)| Prompt {
-                id: *id,
-                left: *left,
-                chunk,
-            };
+            let prompt = |(id, left): &(SequenceId, u32)| Prompt { id: *id, left: *left, chunk };
             Vec::from_iter(share_chunk(&prompts.iter().map(prompt).collect::<Vec<_>>()))
         };
         let share = |prompts: &[(SequenceId, u32)]| of_chunk(100, prompts);
         assert_eq!(share(&[(1, 900)]), [(1, 100)]);
         assert_eq!(share(&[(1, 900), (2, 20), (3, 800)]), [(1, 80), (2, 20)]);
-        assert_eq!(
-            share(&[(1, 900), (2, 40), (3, 30)]),
-            [(1, 70), (3, 30)],
-            "half of it at most"
-        );
+        assert_eq!(share(&[(1, 900), (2, 40), (3, 30)]), [(1, 70), (3, 30)], "half of it at most");
         assert_eq!(share(&[(1, 30), (2, 900), (3, 900)]), [(1, 30), (2, 70)]);
         assert_eq!(of_chunk(1, &[(1, 5), (2, 1)]), [(1, 1)]);
     }

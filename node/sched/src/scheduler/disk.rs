@@ -166,14 +166,8 @@ impl Scheduler {
 
     /// Positions at which the prefill of a sequence would take checkpoints for later turns.
     pub fn boundary_cuts(&self, id: SequenceId) -> Vec<u32> {
-        let cuts = self
-            .sequences
-            .get(&id)
-            .into_iter()
-            .flat_map(|sequence| &sequence.cuts);
-        cuts.filter(|cut| cut.is_boundary())
-            .map(|cut| cut.position)
-            .collect()
+        let cuts = self.sequences.get(&id).into_iter().flat_map(|sequence| &sequence.cuts);
+        cuts.filter(|cut| cut.is_boundary()).map(|cut| cut.position).collect()
     }
 
     /// Keeps a sequence that was just admitted out of steps, while the engine fills its row.
@@ -185,9 +179,7 @@ impl Scheduler {
 
     /// Whether a sequence still waits for its restore. It stops when it ends or is preempted.
     pub fn is_restoring(&self, id: SequenceId) -> bool {
-        self.sequences
-            .get(&id)
-            .is_some_and(|sequence| sequence.is_restoring)
+        self.sequences.get(&id).is_some_and(|sequence| sequence.is_restoring)
     }
 
     /// Records that a tail is being written into the row of a sequence. The restore must [advance](Self::advance_restore)
@@ -217,8 +209,7 @@ impl Scheduler {
         };
         sequence.phase = Phase::Prefill { done: position };
         sequence.keeps_row = true;
-        self.cache
-            .note_restored(row, &sequence.tokens[..position as usize]);
+        self.cache.note_restored(row, &sequence.tokens[..position as usize]);
         if let Some(cut) = sequence.cuts.iter().find(|cut| cut.position == position) {
             self.cache.save_checkpoint(row, *cut, self.now);
         }

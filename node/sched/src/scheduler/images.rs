@@ -34,12 +34,7 @@ impl Scheduler {
             let all = &sequence.caching.images;
             let images = all.partition_point(|image| image.end <= prefilled)..all.len();
             if !images.is_empty() && !self.knobs.class(sequence.class).is_paused() {
-                pending.push(PendingImages {
-                    id: *id,
-                    class: sequence.class,
-                    prefilled,
-                    images,
-                });
+                pending.push(PendingImages { id: *id, class: sequence.class, prefilled, images });
             }
         }
         pending

@@ -105,12 +105,7 @@ impl Scheduler {
                     chooser.note_acceptance(row.drafts.len(), accepted(row.id));
                 }
             }
-            chooser.note(
-                Load::new(step.rows.len(), step.context()),
-                step.drafting,
-                drafts,
-                took,
-            );
+            chooser.note(Load::new(step.rows.len(), step.context()), step.drafting, drafts, took);
         }
     }
 
@@ -207,11 +202,7 @@ impl Scheduler {
             true => Source::Drafter,
             false => Source::Lookup,
         };
-        (depth > 0).then(|| Plan {
-            source,
-            depth: depth.min(self.max_depth(step, source)),
-            gain: 1.0,
-        })
+        (depth > 0).then(|| Plan { source, depth: depth.min(self.max_depth(step, source)), gain: 1.0 })
     }
 }
 

@@ -50,11 +50,7 @@ pub(crate) enum Turn {
     Encode(Tier, SequenceId),
     /// A new step of this tier and model; `rides` says which less urgent tiers' decoding rows
     /// take part.
-    Begin {
-        tier: Tier,
-        model: ModelName,
-        rides: [bool; Tier::COUNT],
-    },
+    Begin { tier: Tier, model: ModelName, rides: [bool; Tier::COUNT] },
 }
 
 /// Work of one tier that no interrupted step holds.
@@ -79,23 +75,15 @@ impl Claim {
             let sequence = scheduler.sequences.get(id);
             sequence.is_some_and(|one| one.is_running() && Tier::of_tower(one.class) == tier)
         });
-        let mut claim = Self {
-            models: Vec::new(),
-            decodes_only: !parked && encoding.is_none(),
-            parked,
-            encoding,
-        };
+        let mut claim =
+            Self { models: Vec::new(), decodes_only: !parked && encoding.is_none(), parked, encoding };
         for (id, sequence) in scheduler.running() {
             if scheduler.tier(sequence) != tier || sequence.is_stalled() || scheduler.is_parked(*id) {
                 continue;
             }
             let prefills = matches!(sequence.phase, Phase::Prefill { .. });
             claim.decodes_only &= !prefills;
-            match claim
-                .models
-                .iter_mut()
-                .find(|(model, _)| *model == sequence.model)
-            {
+            match claim.models.iter_mut().find(|(model, _)| *model == sequence.model) {
                 Some((_, first)) => *first |= prefills,
                 None => claim.models.push((sequence.model.clone(), prefills)),
             }
@@ -142,11 +130,7 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
         }
     }
     let tier = turns.tier(top, first_token);
-    let others = || {
-        Tier::ALL
-            .into_iter()
-            .filter(|other| *other > top && claim(*other).exists())
-    };
+    let others = || Tier::ALL.into_iter().filter(|other| *other > top && claim(*other).exists());
     let encoding = turns.encoding(claim(tier));
     // A user waits: others earn credit by each interactive step, not by each slice.
     let earns = match (top.class(), encoding) {
@@ -185,9 +169,7 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
 impl Turns {
     /// The tier that runs: the top one, or a less urgent one that has earned its turn.
     fn tier(&mut self, top: Tier, first_token: bool) -> Tier {
-        let earned = Tier::ALL
-            .into_iter()
-            .find(|tier| *tier > top && self.credit[tier.index()] >= TURN_COST);
+        let earned = Tier::ALL.into_iter().find(|tier| *tier > top && self.credit[tier.index()] >= TURN_COST);
         match earned {
             Some(_) if first_token && self.passed_tier < FIRST_TOKENS_IN_A_ROW => {
                 self.passed_tier += 1;

@@ -28,10 +28,7 @@ const FORGIVING_TIME: Duration = Duration::from_secs(600);
 /// attention costs as much as the weights.
 pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Duration {
     let cost = |context: u32| 1.0 + f64::from(context) / f64::from(context_unit.max(1));
-    let work: f64 = rows
-        .iter()
-        .map(|row| f64::from(row.fed()) * cost(row.start))
-        .sum();
+    let work: f64 = rows.iter().map(|row| f64::from(row.fed()) * cost(row.start)).sum();
     let longest = rows.iter().map(|row| cost(row.start)).fold(1.0, f64::max);
     // Fewer tokens read the same weights and KV.
     let growth = (work / f64::from(measured.tokens.max(1))).max(longest) / cost(measured.context);
@@ -182,11 +179,7 @@ mod tests {
     fn occasional_stalls_add_up_and_rare_slow_steps_do_not() {
         for (interval, is_dropped) in [(300, true), (1500, false)] {
             let slowness = |nth: u32, _: &[FastPath]| {
-                if nth.is_multiple_of(interval) {
-                    50.0
-                } else {
-                    NORMAL
-                }
+                if nth.is_multiple_of(interval) { 50.0 } else { NORMAL }
             };
             let dropped = run(&mut StallWatch::default(), false, slowness);
             assert_eq!(dropped.is_some(), is_dropped, "{interval}");
@@ -249,11 +242,7 @@ mod tests {
                 emits: true,
                 drafts: Vec::new(),
             };
-            let measured = StepTime {
-                tokens: 16,
-                context: 0,
-                seconds: measured,
-            };
+            let measured = StepTime { tokens: 16, context: 0, seconds: measured };
             slow_from(&measured, &[row], 50_000).as_secs()
         };
         assert_eq!([seconds(0.5, 0, 5), seconds(0.01, 0, 5)], [4, 2]);

@@ -64,17 +64,9 @@ struct World {
 
 impl World {
     fn new(kv_budget_bytes: u64, weights: u64) -> Self {
-        let mut scheduler = Scheduler::new(EngineKnobs {
-            kv_budget_bytes,
-            ..EngineKnobs::default()
-        });
+        let mut scheduler = Scheduler::new(EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() });
         scheduler.add_model(model(), 1u64, 8192);
-        Self {
-            scheduler,
-            tower: Tower::new(weights),
-            now: Duration::ZERO,
-            open: BTreeMap::new(),
-        }
+        Self { scheduler, tower: Tower::new(weights), now: Duration::ZERO, open: BTreeMap::new() }
     }
 
     fn submit(&mut self, id: SequenceId, request: &Request) {
@@ -83,11 +75,7 @@ impl World {
             let start = end + text;
             end = start + IMAGE_TOKENS;
             let unsplit_end = if is_whole { end } else { start + 8 };
-            spans.push(ImageSpan {
-                start,
-                end,
-                unsplit_end,
-            });
+            spans.push(ImageSpan { start, end, unsplit_end });
         }
         let len = end + request.text;
         let new = NewSequence {
@@ -98,10 +86,7 @@ impl World {
             tokens: vec![id as u32; len as usize],
             max_new: request.max_new,
             begun: false,
-            caching: Caching {
-                images: spans.clone(),
-                ..Caching::default()
-            },
+            caching: Caching { images: spans.clone(), ..Caching::default() },
         };
         // Its queue may be full.
         if self.scheduler.submit(new, self.now).is_ok() {
@@ -137,10 +122,7 @@ impl World {
             for (index, span) in self.tower.prompts[&row.id].spans.iter().enumerate() {
                 let is_read = span.start < row.start + row.len && row.start < span.end;
                 let has_features = self.tower.features.contains(&(row.id, index));
-                assert!(
-                    has_features || !is_read,
-                    "{row:?} reads an image without features"
-                );
+                assert!(has_features || !is_read, "{row:?} reads an image without features");
             }
             if self.scheduler.left(row.id) == 0 {
                 self.scheduler.end(row.id);
@@ -159,10 +141,7 @@ impl World {
 
     fn check_budget(&self) {
         let (kv, tower) = (self.scheduler.kv_allocated(), self.tower.bytes());
-        assert!(
-            kv + tower <= self.scheduler.knobs().kv_budget_bytes,
-            "{kv} + {tower}"
-        );
+        assert!(kv + tower <= self.scheduler.knobs().kv_budget_bytes, "{kv} + {tower}");
     }
 
     fn check_kept_out(&self) {
@@ -177,17 +156,9 @@ impl World {
 
 #[test]
 fn the_budget_holds_and_every_request_ends_beside_the_tower() {
-    let config = Config {
-        cases: CASES,
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    let cases = (
-        2048..5000u64,
-        200..2800u64,
-        prop::collection::vec(request(), 3..10),
-    );
+    let cases = (2048..5000u64, 200..2800u64, prop::collection::vec(request(), 3..10));
     let result = runner.run(&cases, |(budget, weights, requests)| {
         let mut world = World::new(budget, weights);
         for (id, request) in requests.iter().enumerate() {

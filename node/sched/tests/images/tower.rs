@@ -60,10 +60,7 @@ pub(crate) struct Tower {
 
 impl Tower {
     pub(crate) fn new(weights: u64) -> Self {
-        Self {
-            weights,
-            ..Self::default()
-        }
+        Self { weights, ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -172,11 +169,7 @@ impl Tower {
                 self.features.remove(&victim);
             }
             self.is_resident = is_resident;
-            self.job = Some(Job {
-                image,
-                reserve,
-                slices_left: SLICES_PER_IMAGE,
-            });
+            self.job = Some(Job { image, reserve, slices_left: SLICES_PER_IMAGE });
         }
         None
     }

@@ -14,25 +14,10 @@ use proptest::test_runner::RngSeed;
 use world::{ANSWER, World};
 
 /// Costs in KiB, in the proportions of Qwen3-Coder-30B, Qwen3.5-27B and Gemma 4 26B.
-const ATTENTION: RowCost = RowCost {
-    token: 96,
-    state: 0,
-    window: None,
-};
-const RECURRENT: RowCost = RowCost {
-    token: 64,
-    state: 147 << 10,
-    window: None,
-};
-const WINDOWED: RowCost = RowCost {
-    token: 20,
-    state: 0,
-    window: Some(WindowCost {
-        token: 200,
-        room: 2048,
-        tokens: 1024,
-    }),
-};
+const ATTENTION: RowCost = RowCost { token: 96, state: 0, window: None };
+const RECURRENT: RowCost = RowCost { token: 64, state: 147 << 10, window: None };
+const WINDOWED: RowCost =
+    RowCost { token: 20, state: 0, window: Some(WindowCost { token: 200, room: 2048, tokens: 1024 }) };
 const FAMILIES: [RowCost; 3] = [ATTENTION, RECURRENT, WINDOWED];
 const SYSTEM: u32 = 13_000;
 /// Ends a prompt; the next turn has other tokens there.
@@ -48,11 +33,8 @@ struct Conversation {
 
 impl Conversation {
     fn new(system: u32, name: u32) -> Self {
-        let mut conversation = Self {
-            tokens: (100..100 + system).collect(),
-            system_end: system,
-            question_end: 0,
-        };
+        let mut conversation =
+            Self { tokens: (100..100 + system).collect(), system_end: system, question_end: 0 };
         conversation.question(name, 200);
         conversation
     }
@@ -207,9 +189,7 @@ fn a_stream_of_smaller_prompts_does_not_starve_a_large_one() {
     let mut latest = world.submit(Class::Interactive, &[2; 10_000], &[], 20).unwrap();
     let large = world.submit(Class::Interactive, &[3; 30_000], &[], 3).unwrap();
     for token in 4..8 {
-        let next = world
-            .submit(Class::Interactive, &[token; 10_000], &[], 20)
-            .unwrap();
+        let next = world.submit(Class::Interactive, &[token; 10_000], &[], 20).unwrap();
         world.finish(std::mem::replace(&mut latest, next));
     }
     assert!(!world.running.contains_key(&large));
@@ -244,11 +224,7 @@ fn an_editors_completions_do_not_evict_a_conversation() {
 #[test]
 fn answers_that_outgrow_the_budget_together_both_finish() {
     let mut world = world_for(ATTENTION, 12_288);
-    let ids = [2, 3].map(|token| {
-        world
-            .submit(Class::Interactive, &[token; 5000], &[], 2500)
-            .unwrap()
-    });
+    let ids = [2, 3].map(|token| world.submit(Class::Interactive, &[token; 5000], &[], 2500).unwrap());
     for id in ids {
         world.finish(id);
     }
@@ -263,10 +239,7 @@ fn memory_pressure_keeps_the_longest_and_latest_conversations() {
         world.ask(prompt, &[], 3);
     }
     world.scheduler.set_memory_pressure(true);
-    assert_eq!(
-        [2, 0, 1].map(|nth| world.ask(&prompts[nth], &[], 3)),
-        [9999, 29_999, 0]
-    );
+    assert_eq!([2, 0, 1].map(|nth| world.ask(&prompts[nth], &[], 3)), [9999, 29_999, 0]);
 }
 
 #[test]
@@ -294,10 +267,7 @@ fn a_chat_is_cached_beside_agents_that_fill_the_budget() {
 fn prompt_over_the_usable_context_is_rejected_with_both_sizes() {
     let mut world = world_for(ATTENTION, 20_480);
     let refusal = |tokens, context| Refusal::ContextExceeded { tokens, context };
-    assert_eq!(
-        world.submit(Class::Interactive, &[2; 20_480], &[], 1),
-        Err(refusal(20_480, 20_480))
-    );
+    assert_eq!(world.submit(Class::Interactive, &[2; 20_480], &[], 1), Err(refusal(20_480, 20_480)));
     // Another model is loaded while it waits.
     let id = world.submit(Class::Interactive, &[2; 20_479], &[], 1).unwrap();
     let mut knobs = world.scheduler.knobs().clone();
@@ -341,32 +311,18 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 fn take_turn(world: &mut World, conversations: &mut [Conversation], event: &Event, token: u32) {
-    let Event::Turn {
-        conversation,
-        dropped,
-        repeats_answer,
-        added,
-        max_new,
-        class,
-    } = *event
-    else {
+    let Event::Turn { conversation, dropped, repeats_answer, added, max_new, class } = *event else {
         return;
     };
     let conversation = &mut conversations[conversation];
-    let kept = (conversation.tokens.len() as u32)
-        .saturating_sub(dropped)
-        .max(conversation.system_end);
+    let kept = (conversation.tokens.len() as u32).saturating_sub(dropped).max(conversation.system_end);
     conversation.tokens.truncate(kept as usize);
     match dropped {
         0 => conversation.add(token, added),
         _ => conversation.question(token, added),
     }
     let (tokens, boundaries) = conversation.prompt();
-    let boundaries = if token.is_multiple_of(5) {
-        &[][..]
-    } else {
-        &boundaries
-    };
+    let boundaries = if token.is_multiple_of(5) { &[][..] } else { &boundaries };
     if world.submit(class, &tokens, boundaries, max_new).is_ok() && repeats_answer {
         conversation.tokens = tokens;
         conversation.add(ANSWER, max_new);

@@ -22,9 +22,7 @@ pub(crate) struct Memory {
 /// Hashes of all prefixes of `tokens`, from the empty one on.
 fn hashes(tokens: &[u32]) -> Vec<u64> {
     let next = |hash: &mut u64, token: &u32| {
-        *hash = (*hash ^ u64::from(*token))
-            .wrapping_mul(0x0100_0000_01b3)
-            .wrapping_add(1);
+        *hash = (*hash ^ u64::from(*token)).wrapping_mul(0x0100_0000_01b3).wrapping_add(1);
         Some(*hash)
     };
     [0].into_iter().chain(tokens.iter().scan(0, next)).collect()
@@ -32,24 +30,12 @@ fn hashes(tokens: &[u32]) -> Vec<u64> {
 
 impl Memory {
     pub(crate) fn new(cost: RowCost) -> Self {
-        Self {
-            cost,
-            slabs: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
-            copied: 0,
-        }
+        Self { cost, slabs: BTreeMap::new(), checkpoints: BTreeMap::new(), copied: 0 }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        let rows = self
-            .slabs
-            .values()
-            .flatten()
-            .map(|row| self.cost.of(row.full.len() as u64));
-        let checkpoints = self
-            .checkpoints
-            .values()
-            .map(|(position, _)| self.cost.checkpoint(*position));
+        let rows = self.slabs.values().flatten().map(|row| self.cost.of(row.full.len() as u64));
+        let checkpoints = self.checkpoints.values().map(|(position, _)| self.cost.checkpoint(*position));
         rows.chain(checkpoints).sum()
     }
 
@@ -112,24 +98,14 @@ impl Memory {
         if window > 0 {
             (start..end).for_each(|at| row.ring[at % room] = hashes[at + 1]);
             // CUDA pads chunks.
-            let padded = if work.len > 1 {
-                work.len.next_multiple_of(64) as usize
-            } else {
-                0
-            };
+            let padded = if work.len > 1 { work.len.next_multiple_of(64) as usize } else { 0 };
             (end..row.full.len().min(start + padded)).for_each(|at| row.ring[at % room] = 0);
             let mut seen = (start + 1).saturating_sub(window)..end;
-            assert!(
-                seen.all(|at| row.ring[at % room] == hashes[at + 1]),
-                "wrong window before {start}"
-            );
+            assert!(seen.all(|at| row.ring[at % room] == hashes[at + 1]), "wrong window before {start}");
         }
         if has_state {
             let is_resumed = work.len == 1 && row.state == hashes[end];
-            assert!(
-                row.state == hashes[start] || is_resumed,
-                "wrong state before {start}"
-            );
+            assert!(row.state == hashes[start] || is_resumed, "wrong state before {start}");
             if is_complete || work.len == 1 {
                 row.state = hashes[end];
             }

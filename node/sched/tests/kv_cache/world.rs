@@ -26,10 +26,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(cost: RowCost, budget: u64) -> Self {
-        let mut knobs = EngineKnobs {
-            kv_budget_bytes: budget,
-            ..EngineKnobs::default()
-        };
+        let mut knobs = EngineKnobs { kv_budget_bytes: budget, ..EngineKnobs::default() };
         (knobs.interactive.prefill_chunk, knobs.batch.prefill_chunk) = (2048, 1024);
         let (mut scheduler, model) = (Scheduler::new(knobs), "m".parse::<ModelName>().unwrap());
         scheduler.add_model(model.clone(), cost, 262_144);
@@ -61,10 +58,7 @@ impl World {
             max_new,
             is_unmarked: false,
             begun: false,
-            caching: Caching {
-                boundaries: boundaries.to_vec(),
-                ..Caching::default()
-            },
+            caching: Caching { boundaries: boundaries.to_vec(), ..Caching::default() },
         };
         self.scheduler.submit(new, self.now)?;
         self.running.insert(self.last_id, tokens.to_vec());
@@ -123,9 +117,7 @@ impl World {
 
     /// Answers an interactive prompt, and returns its cached tokens.
     pub(crate) fn ask(&mut self, tokens: &[u32], boundaries: &[u32], max_new: u32) -> u32 {
-        let id = self
-            .submit(Class::Interactive, tokens, boundaries, max_new)
-            .unwrap();
+        let id = self.submit(Class::Interactive, tokens, boundaries, max_new).unwrap();
         self.finish(id);
         self.cached[&id]
     }

@@ -18,11 +18,8 @@ const MAX_LOAD: u64 = 1024;
 /// Path of a load endpoint, and how one model's load is read from its answer.
 type Endpoint = (&'static str, fn(&Value, &str) -> Option<u64>);
 
-const ENDPOINTS: [Endpoint; 3] = [
-    ("/v1/batch/stats", of_batch_server),
-    ("/v1/status", of_vllm_mlx),
-    ("/slots", of_llama_server),
-];
+const ENDPOINTS: [Endpoint; 3] =
+    [("/v1/batch/stats", of_batch_server), ("/v1/status", of_vllm_mlx), ("/slots", of_llama_server)];
 
 /// The load of one server.
 #[derive(Default)]
@@ -62,10 +59,7 @@ impl Load {
 }
 
 async fn get_json(client: &Client, path: &str) -> Option<Value> {
-    tokio::time::timeout(LOAD_QUERY_TIMEOUT, client.get_at(path))
-        .await
-        .ok()?
-        .ok()
+    tokio::time::timeout(LOAD_QUERY_TIMEOUT, client.get_at(path)).await.ok()?.ok()
 }
 
 /// mlx-batch-server: a coordinator a model, which is made with the first request.

@@ -82,10 +82,8 @@ impl Queue {
                 };
                 count(&|one| one.0 == *model) + kept < all
             };
-            let next = self
-                .0
-                .iter()
-                .find(|(_, job)| job.request.class == class && has_slot(&job.request.model));
+            let next =
+                self.0.iter().find(|(_, job)| job.request.class == class && has_slot(&job.request.model));
             if let Some(sequence) = next.map(|(sequence, _)| *sequence) {
                 return self.0.remove(&sequence).map(|job| (sequence, job));
             }
@@ -104,10 +102,7 @@ mod tests {
     fn job(model: &str, class: Class) -> Option<Job> {
         let model: ModelName = model.parse().ok()?;
         let text = TextRequest::new(model.clone(), TextPrompt::Text("a".into()), 1);
-        let request = Request {
-            class,
-            ..Request::new(model)
-        };
+        let request = Request { class, ..Request::new(model) };
         Some(Job {
             request,
             text,

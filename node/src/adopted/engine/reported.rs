@@ -51,9 +51,6 @@ impl Adapter {
 
     /// Requests of ours that servers work on.
     pub(super) fn count(&self, is_it: impl Fn(&Request) -> bool) -> u32 {
-        self.running
-            .values()
-            .filter(|running| is_it(&running.job.request))
-            .count() as u32
+        self.running.values().filter(|running| is_it(&running.job.request)).count() as u32
     }
 }

@@ -75,10 +75,7 @@ impl Server {
     }
 
     pub(super) fn slots(&self) -> Slots {
-        Slots {
-            all: if self.is_up { self.adopted.slots } else { 0 },
-            others: self.others.count(),
-        }
+        Slots { all: if self.is_up { self.adopted.slots } else { 0 }, others: self.others.count() }
     }
 
     /// Reports its state and its load until the receiver is gone.
@@ -116,21 +113,14 @@ impl Server {
                     }
                 };
                 if let Some(state) = state
-                    && updates
-                        .send(ServerUpdate::Server(model.clone(), state))
-                        .await
-                        .is_err()
+                    && updates.send(ServerUpdate::Server(model.clone(), state)).await.is_err()
                 {
                     return;
                 }
                 for _ in 0..if known.is_some() { POLLS_PER_MODEL_CHECK } else { 1 } {
                     if known.is_some() {
                         let requests = load.poll(&client, &adopted.model).await;
-                        if updates
-                            .send(ServerUpdate::Load(model.clone(), requests))
-                            .await
-                            .is_err()
-                        {
+                        if updates.send(ServerUpdate::Load(model.clone(), requests)).await.is_err() {
                             return;
                         }
                     }
@@ -170,10 +160,7 @@ async fn check(client: &Client, adopted: &Adopted) -> Result<(), (String, bool)>
         return Err((format!("{url} no longer has `{}`", adopted.model), true));
     }
     if servers::is_unhealthy(client).await {
-        return Err((
-            format!("{url} answers 503 at /health: see its log, and restart it"),
-            true,
-        ));
+        return Err((format!("{url} answers 503 at /health: see its log, and restart it"), true));
     }
     Ok(())
 }
@@ -294,14 +281,9 @@ fn failure(error: &UpstreamError, job: &Job) -> Failure {
     let text = format!("the server of this model: {error}");
     match error {
         _ if error.is_context_exceeded() => Failure::invalid("", InvalidCode::ContextLengthExceeded, text),
-        UpstreamError::Refused {
-            status: 400 | 413 | 422,
-            ..
+        UpstreamError::Refused { status: 400 | 413 | 422, .. } | UpstreamError::Filtered => {
+            Failure::invalid("", InvalidCode::InvalidValue, text)
         }
-        | UpstreamError::Filtered => Failure::invalid("", InvalidCode::InvalidValue, text),
-        _ => Failure::ModelNotLoaded {
-            model: job.request.model.to_string(),
-            detail: text,
-        },
+        _ => Failure::ModelNotLoaded { model: job.request.model.to_string(), detail: text },
     }
 }

@@ -69,11 +69,7 @@ fn plain_http_takes_https_proxy_only_without_a_direct_way() {
     assert_eq!(status(&agent, &mirror.url), Ok(200));
     assert_eq!((mirror.heads().len(), proxy.heads().len()), (1, 0));
     assert_eq!(status(&agent, CLOSED), Ok(200));
-    assert!(
-        proxy.heads()[0].contains("Basic bWU6cEBzcw=="),
-        "{:?}",
-        proxy.heads()
-    );
+    assert!(proxy.heads()[0].contains("Basic bWU6cEBzcw=="), "{:?}", proxy.heads());
 }
 
 #[test]
@@ -86,10 +82,7 @@ fn each_redirect_has_its_own_route_and_another_host_gets_no_token() {
     let [head] = &proxy.heads()[..] else {
         panic!("{:?}", proxy.heads());
     };
-    assert!(
-        head.starts_with("CONNECT localhost:1") && head.contains("/a'b?c='d'"),
-        "{head}"
-    );
+    assert!(head.starts_with("CONNECT localhost:1") && head.contains("/a'b?c='d'"), "{head}");
     assert!(head.contains("bytes=1-") && !head.contains("hf_x"), "{head}");
 }
 
@@ -110,10 +103,7 @@ fn a_failure_names_the_proxy_without_its_password() {
     ] {
         let agent = agent(&[(variable, &url.replace("//", "//me:secret@"))]);
         let why = status(&agent, &mirror.url).unwrap_err();
-        assert!(
-            why.contains(variable) && why.contains(word) && !why.contains("secret"),
-            "{why}"
-        );
+        assert!(why.contains(variable) && why.contains(word) && !why.contains("secret"), "{why}");
     }
     assert!(mirror.heads().is_empty());
 }
@@ -136,20 +126,12 @@ fn an_unknown_issuer_names_the_variable_and_is_not_retried() {
 #[test]
 fn private_ca_is_trusted_alongside_public_roots() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(
-        &file,
-        "-----BEGIN CERTIFICATE-----\ncHJpdmF0ZSBwcm94eSBD\n-----END CERTIFICATE-----\n",
-    )
-    .unwrap();
+    fs::write(&file, "-----BEGIN CERTIFICATE-----\ncHJpdmF0ZSBwcm94eSBD\n-----END CERTIFICATE-----\n")
+        .unwrap();
     let RootCerts::Specific(roots) = trusted_roots(file.path().to_str()) else {
         panic!("the file was ignored");
     };
     for name in ["private proxy", "Amazon Root CA 1", "ISRG Root X1"] {
-        assert!(
-            roots
-                .iter()
-                .any(|root| String::from_utf8_lossy(root.der()).contains(name)),
-            "{name}"
-        );
+        assert!(roots.iter().any(|root| String::from_utf8_lossy(root.der()).contains(name)), "{name}");
     }
 }

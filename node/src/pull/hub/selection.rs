@@ -19,25 +19,16 @@ pub(super) struct Selection<'a> {
 
 /// Takes safetensors, unless there are none or the source names GGUF files.
 pub(super) fn select<'a>(all: &[&'a str], source: &HubSource) -> Result<Selection<'a>, String> {
-    let root = source
-        .folder
-        .as_ref()
-        .map(|folder| format!("{folder}/"))
-        .unwrap_or_default();
+    let root = source.folder.as_ref().map(|folder| format!("{folder}/")).unwrap_or_default();
     let paths: Vec<&str> = all.iter().filter_map(|path| path.strip_prefix(&root)).collect();
     let has_safetensors = paths.iter().any(|path| is_safetensors(path));
     let is_only_gguf = !has_safetensors && paths.iter().any(|path| is_gguf(path));
     let of_folder = source.folder.clone().map(GgufChoice::Path);
     let gguf = gguf_choice::select(all, of_folder.as_ref().or(source.gguf.as_ref()));
     if source.gguf.is_some() || is_only_gguf || of_folder.is_some() && gguf.is_ok() {
-        return gguf.map(|paths| Selection {
-            root: String::new(),
-            paths,
-        });
+        return gguf.map(|paths| Selection { root: String::new(), paths });
     }
-    let missing = ["config.json", "tokenizer.json"]
-        .into_iter()
-        .find(|name| !paths.contains(name));
+    let missing = ["config.json", "tokenizer.json"].into_iter().find(|name| !paths.contains(name));
     if let Some(name) = (!has_safetensors).then_some("model*.safetensors").or(missing) {
         return Err(refusal(all, &paths, source, name));
     }
@@ -65,10 +56,7 @@ fn refusal(all: &[&str], paths: &[&str], source: &HubSource, missing: &str) -> S
     models.truncate(MAX_LISTED);
     match models.is_empty() {
         true => format!("{problem}: take the model in MLX's format, or as GGUF"),
-        false => format!(
-            "{problem}: pull one of these folders by its URL: {}",
-            models.join(", ")
-        ),
+        false => format!("{problem}: pull one of these folders by its URL: {}", models.join(", ")),
     }
 }
 
@@ -80,9 +68,7 @@ fn model_folders<'a>(all: &[&'a str]) -> Vec<&'a str> {
         files.map(|(folder, _)| folder).collect::<BTreeSet<&'a str>>()
     };
     let whole = &with(is_safetensors) & &with(|name| name == "tokenizer.json");
-    (&whole & &with(|name| name == "config.json"))
-        .into_iter()
-        .collect()
+    (&whole & &with(|name| name == "config.json")).into_iter().collect()
 }
 
 #[cfg(test)]
@@ -92,15 +78,9 @@ mod tests {
     const MODEL: [&str; 3] = ["config.json", "model.safetensors", "tokenizer.json"];
 
     fn selected(models: &[&str], others: &[&str], link: &str) -> Result<String, String> {
-        let models = models
-            .iter()
-            .flat_map(|folder| MODEL.map(|file| format!("{folder}{file}")));
+        let models = models.iter().flat_map(|folder| MODEL.map(|file| format!("{folder}{file}")));
         let files: Vec<String> = models.collect();
-        let all: Vec<&str> = files
-            .iter()
-            .map(String::as_str)
-            .chain(others.iter().copied())
-            .collect();
+        let all: Vec<&str> = files.iter().map(String::as_str).chain(others.iter().copied()).collect();
         let source = HubSource::parse(&format!("hf.co/o/m{link}"), "").unwrap();
         select(&all, &source).map(|Selection { root, paths }| format!("{root}{}", paths.join(" ")))
     }
@@ -126,26 +106,11 @@ mod tests {
         let lora = ["adapter_config.json", "adapters.safetensors", "config.json"];
         let cases: [(&[&str], &[&str], &str, &str); 7] = [
             (&[""], &[], "/tree/main/8-bit", "no folder `8-bit`: pull `o/m`"),
-            (
-                &[""],
-                &["onnx/model.onnx"],
-                "/blob/main/onnx/model.onnx",
-                "`onnx` has no model*",
-            ),
-            (
-                &[""],
-                &["a/model.safetensors", "a/config.json"],
-                "/tree/main/a",
-                "`a` has no tokenizer",
-            ),
+            (&[""], &["onnx/model.onnx"], "/blob/main/onnx/model.onnx", "`onnx` has no model*"),
+            (&[""], &["a/model.safetensors", "a/config.json"], "/tree/main/a", "`a` has no tokenizer"),
             (&["4-bit/", "8-bit/"], &[], "", "by its URL: 4-bit, 8-bit"),
             (&[], &lora, "", "LoRA adapter"),
-            (
-                &[""],
-                &["step-9/adapter_model.safetensors"],
-                "/tree/main/step-9",
-                "LoRA adapter",
-            ),
+            (&[""], &["step-9/adapter_model.safetensors"], "/tree/main/step-9", "LoRA adapter"),
             (&[], &["pytorch_model.bin"], "", "MLX's format"),
         ];
         for (models, others, link, words) in cases {

@@ -25,10 +25,9 @@ pub(super) fn locate(name: &str, usual: &Path) -> Result<PathBuf, PullError> {
             &folder,
             "LM Studio keeps its models there, and the folder is missing: connect its disk",
         )),
-        chosen => Err(no_model(
-            &chosen.as_deref().unwrap_or(usual).join(name),
-            "LM Studio has no such model",
-        )),
+        chosen => {
+            Err(no_model(&chosen.as_deref().unwrap_or(usual).join(name), "LM Studio has no such model"))
+        }
     }
 }
 

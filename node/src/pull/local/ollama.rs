@@ -19,10 +19,7 @@ pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<PathBuf, PullErro
     };
     let places = manifest_paths(model, tag);
     let found = stores.iter().find_map(|store| {
-        let mut paths = places
-            .iter()
-            .filter(|place| is_path(place))
-            .map(|place| store.join(place));
+        let mut paths = places.iter().filter(|place| is_path(place)).map(|place| store.join(place));
         Some((store, paths.find(|path| path.is_file())?))
     });
     let Some((store, path)) = found else {
@@ -33,14 +30,8 @@ pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<PathBuf, PullErro
         return Err(no_model(Path::new(name), problem));
     };
     let manifests = variants(store, read(&path)?);
-    let Some(manifest) = manifests
-        .iter()
-        .find(|manifest| layer(manifest, "model").is_some())
-    else {
-        let problem = match manifests
-            .iter()
-            .any(|manifest| layer(manifest, "tensor").is_some())
-        {
+    let Some(manifest) = manifests.iter().find(|manifest| layer(manifest, "model").is_some()) else {
+        let problem = match manifests.iter().any(|manifest| layer(manifest, "tensor").is_some()) {
             true => format!(
                 "Ollama keeps it in its own MLX format, which Pomona does not read: `pomona model search {}` finds \
                  it on the hub",
@@ -66,11 +57,7 @@ fn manifest_paths(model: &str, tag: &str) -> Vec<String> {
         Some((host, rest)) if rest.contains('/') => (host, rest.to_owned()),
         Some(_) => (REGISTRIES[0], model.to_owned()),
     };
-    let [host, older_host] = if REGISTRIES.contains(&host) {
-        REGISTRIES
-    } else {
-        [host; 2]
-    };
+    let [host, older_host] = if REGISTRIES.contains(&host) { REGISTRIES } else { [host; 2] };
     vec![
         format!("manifests-v2/{}/{model}/{tag}", host.replace(':', "%3A")),
         format!("manifests/{older_host}/{model}/{tag}"),
@@ -83,12 +70,10 @@ fn variants(store: &Path, manifest: Value) -> Vec<Value> {
     let Some(listed) = manifest["manifests"].as_array() else {
         return vec![manifest];
     };
-    let resolved = listed
-        .iter()
-        .filter_map(|child| match child["layers"].is_array() {
-            true => Some(child.clone()),
-            false => read(&blob(store, child)?).ok(),
-        });
+    let resolved = listed.iter().filter_map(|child| match child["layers"].is_array() {
+        true => Some(child.clone()),
+        false => read(&blob(store, child)?).ok(),
+    });
     let lacks_weights = |child: &Value| {
         let weights = layer(child, "model").and_then(|layer| blob(store, layer));
         weights.is_some_and(|path| !path.exists())
@@ -129,9 +114,7 @@ mod tests {
     }
 
     fn list(digests: &[&str]) -> Value {
-        let children = digests
-            .iter()
-            .map(|digest| json!({ "digest": format!("sha256:{digest}") }));
+        let children = digests.iter().map(|digest| json!({ "digest": format!("sha256:{digest}") }));
         json!({ "manifests": children.collect::<Value>() })
     }
 
@@ -139,20 +122,14 @@ mod tests {
     fn both_layouts_give_the_gguf_file_or_the_cause() {
         let home = tempfile::tempdir().unwrap();
         let stores = [home.path().join("nowhere"), home.path().join("ollama")];
-        let (gguf, mlx) = (
-            manifest(&[("template", "aa"), ("model", "bb")]),
-            manifest(&[("tensor", "cc")]),
-        );
+        let (gguf, mlx) = (manifest(&[("template", "aa"), ("model", "bb")]), manifest(&[("tensor", "cc")]));
         for (path, json) in [
             ("blobs/sha256-bb".to_owned(), json!("weights")),
             ("blobs/sha256-gguf".to_owned(), gguf.clone()),
             ("blobs/sha256-mlx".to_owned(), mlx.clone()),
             ("blobs/sha256-unpulled".to_owned(), manifest(&[("model", "dd")])),
             (format!("{OLD}/m/old"), gguf.clone()),
-            (
-                format!("{OLD}/m/latest"),
-                manifest(&[("model", "bb"), ("adapter", "cc")]),
-            ),
+            (format!("{OLD}/m/latest"), manifest(&[("model", "bb"), ("adapter", "cc")])),
             (format!("{OLD}/m/mlx"), mlx.clone()),
             (format!("{OLD}/m/cloud"), manifest(&[])),
             (format!("{OLD}/m/both"), manifest(&[("model", "outdated")])),
@@ -172,11 +149,7 @@ mod tests {
             "registry.ollama.ai/library/m:both",
             "office.test:5000/team/m",
         ] {
-            assert_eq!(
-                locate(name, &stores).unwrap(),
-                stores[1].join("blobs/sha256-bb"),
-                "{name}"
-            );
+            assert_eq!(locate(name, &stores).unwrap(), stores[1].join("blobs/sha256-bb"), "{name}");
         }
         for (name, words) in [
             ("m", "adapter"),

@@ -163,10 +163,7 @@ impl Actor {
         let Some(engine) = self.engine.process() else {
             return;
         };
-        match self
-            .models
-            .on_second_event(model, event, self.sequences.next_number(), engine)
-        {
+        match self.models.on_second_event(model, event, self.sequences.next_number(), engine) {
             SecondOutcome::Ignored => return,
             SecondOutcome::CanAnswer => self.sequences.resume_parked(model, &mut self.models, engine),
             SecondOutcome::CannotAnswer => {}
@@ -177,25 +174,20 @@ impl Actor {
 
     fn on_sequence_event(&mut self, sequence: u64, mut event: GenerationEvent) {
         if self.health.is_canary(sequence) {
-            self.health
-                .on_canary_event(&event, &mut self.engine, &self.models);
+            self.health.on_canary_event(&event, &mut self.engine, &self.models);
             return;
         }
         if matches!(event, GenerationEvent::Finished { .. }) {
             self.engine.on_answer();
         }
         let engine = self.engine.process();
-        if self
-            .sequences
-            .retry_after(sequence, &event, &mut self.models, engine)
-        {
+        if self.sequences.retry_after(sequence, &event, &mut self.models, engine) {
             return;
         }
         if let GenerationEvent::Finished { accounting, .. } = &mut event {
             let slo = self.settings.interactive_slo();
             let shared = &self.shared;
-            self.sequences
-                .account(sequence, accounting, &slo, &shared.prompts, &shared.machine);
+            self.sequences.account(sequence, accounting, &slo, &shared.prompts, &shared.machine);
         }
         self.sequences.deliver(sequence, event, engine);
     }

@@ -33,9 +33,7 @@ impl Crashes {
     }
 
     pub(super) fn verdict(&self) -> Option<String> {
-        let Self {
-            count, latest_cause, ..
-        } = self;
+        let Self { count, latest_cause, .. } = self;
         (*count >= REPORTED_FROM)
             .then(|| format!("{ENGINE_CRASHES} ({count} times in a row, last {latest_cause})"))
     }

@@ -49,11 +49,7 @@ impl Ended {
 impl Served {
     /// `None` if it is gone already.
     pub(super) fn by(pid: u32) -> Option<Self> {
-        Some(Self {
-            server: Seen::of(pid)?,
-            started: Vec::new(),
-            asked: None,
-        })
+        Some(Self { server: Seen::of(pid)?, started: Vec::new(), asked: None })
     }
 
     /// Notes that the server works for this node.
@@ -74,11 +70,7 @@ impl Served {
             let largest = &family.started[..family.started.len().min(MOST)];
             self.started.retain(|one| largest.contains(&one.pid));
             let is_new = |pid: &&u32| self.started.iter().all(|one| one.pid != **pid);
-            let new: Vec<Seen> = largest
-                .iter()
-                .filter(is_new)
-                .filter_map(|pid| Seen::of(*pid))
-                .collect();
+            let new: Vec<Seen> = largest.iter().filter(is_new).filter_map(|pid| Seen::of(*pid)).collect();
             self.started.extend(new);
         }
         if self.asked.is_none_or(|asked| asked.elapsed() > LATELY) {
@@ -112,12 +104,7 @@ pub(super) struct Seen {
 impl Seen {
     fn of(pid: u32) -> Option<Self> {
         let tally = KillTally::of_program(pid);
-        pomona_probe::lives(pid).then(|| Self {
-            pid,
-            latest: tally.clone(),
-            tally,
-            began: SystemTime::now(),
-        })
+        pomona_probe::lives(pid).then(|| Self { pid, latest: tally.clone(), tally, began: SystemTime::now() })
     }
 
     /// Kills counted while the process lives are not its own. One check late, since a kill is counted before the
@@ -159,10 +146,7 @@ mod tests {
     use super::*;
 
     fn waits() -> std::io::Result<Child> {
-        Command::new("cat")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()
+        Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
     }
 
     /// Number of processes that a check finds gone.

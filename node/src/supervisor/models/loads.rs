@@ -142,13 +142,9 @@ impl Loads {
         let model = self.names.translate(name);
         let stored = self.stored();
         if engine.supports_reuse()
-            && let Some(options) = self
-                .settings
-                .for_load(&record.name, &stored, |draft| self.store.path(draft))
-            && !engine.send(EngineCommand::ModelOptions {
-                model: model.clone(),
-                options,
-            })
+            && let Some(options) =
+                self.settings.for_load(&record.name, &stored, |draft| self.store.path(draft))
+            && !engine.send(EngineCommand::ModelOptions { model: model.clone(), options })
         {
             return false;
         }
@@ -180,11 +176,7 @@ impl Loads {
 
     /// Exchanges the serving version with the second one. False if none serves.
     pub(super) fn swap(&mut self, model: &ModelName, second: &mut ModelRecord) -> bool {
-        let Some(serving) = self
-            .requested
-            .get_mut(model)
-            .filter(|_| self.loaded.contains(model))
-        else {
+        let Some(serving) = self.requested.get_mut(model).filter(|_| self.loaded.contains(model)) else {
             return false;
         };
         std::mem::swap(serving, second);
@@ -197,12 +189,8 @@ impl Loads {
             return;
         }
         let settings = &self.settings;
-        self.failed
-            .retain(|model, _| !settings.has_draft_changed(model, stored));
-        let outdated = self
-            .loaded
-            .iter()
-            .find(|model| settings.has_draft_changed(model, stored));
+        self.failed.retain(|model, _| !settings.has_draft_changed(model, stored));
+        let outdated = self.loaded.iter().find(|model| settings.has_draft_changed(model, stored));
         if let Some(model) = outdated.cloned()
             && is_idle
             && self.unload_for_reload(&model, engine)
@@ -245,10 +233,7 @@ impl Loads {
         self.loaded.remove(model);
         self.reloading.insert(model.clone());
         self.loading.insert(model.clone(), (0, 0));
-        self.reloads
-            .entry(model.clone())
-            .or_default()
-            .note_failure(self.started.elapsed())
+        self.reloads.entry(model.clone()).or_default().note_failure(self.started.elapsed())
     }
 
     pub(super) fn on_unloaded(&mut self, model: &ModelName) {

@@ -23,9 +23,7 @@ impl EngineNames {
         if self.exchanged.contains(name) {
             return name.next_version();
         }
-        let model = name
-            .next_version_of()
-            .filter(|model| self.exchanged.contains(model));
+        let model = name.next_version_of().filter(|model| self.exchanged.contains(model));
         model.unwrap_or_else(|| name.clone())
     }
 

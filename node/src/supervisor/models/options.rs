@@ -23,10 +23,7 @@ impl ModelSettings {
                 model.draft_model = None;
             }
         }
-        Self {
-            configured,
-            loaded_drafts: BTreeMap::new(),
-        }
+        Self { configured, loaded_drafts: BTreeMap::new() }
     }
 
     /// Options for a load that starts now; `None` for the default.
@@ -39,8 +36,7 @@ impl ModelSettings {
         let config = self.configured.get(model)?;
         let draft = self.draft(model, stored);
         if let Some(record) = draft {
-            self.loaded_drafts
-                .insert(model.clone(), record.digests.weights.clone());
+            self.loaded_drafts.insert(model.clone(), record.digests.weights.clone());
         } else {
             self.loaded_drafts.remove(model);
             if let Some(draft) = &config.draft_model {
@@ -61,9 +57,7 @@ impl ModelSettings {
 
     fn draft<'a>(&self, model: &ModelName, stored: &'a [ModelRecord]) -> Option<&'a ModelRecord> {
         let name = self.configured.get(model)?.draft_model.as_ref()?;
-        stored
-            .iter()
-            .find(|record| record.name == *name && record.can_draft())
+        stored.iter().find(|record| record.name == *name && record.can_draft())
     }
 }
 
@@ -82,10 +76,7 @@ mod tests {
     fn small(weights: &str) -> [ModelRecord; 1] {
         [ModelRecord {
             name: "small".parse().unwrap(),
-            digests: ModelDigests {
-                weights: weights.into(),
-                ..ModelDigests::default()
-            },
+            digests: ModelDigests { weights: weights.into(), ..ModelDigests::default() },
             weight_bytes: 1,
             dequantized_bytes: 1,
             kv_bytes_per_token: 1,
@@ -95,9 +86,7 @@ mod tests {
     }
 
     fn load(settings: &mut ModelSettings, model: &str, stored: &[ModelRecord]) -> Option<ModelOptions> {
-        settings.for_load(&model.parse().unwrap(), stored, |name| {
-            format!("/store/{name}").into()
-        })
+        settings.for_load(&model.parse().unwrap(), stored, |name| format!("/store/{name}").into())
     }
 
     #[test]
@@ -106,10 +95,7 @@ mod tests {
         assert_eq!(load(&mut on, "small", &stored), None);
         assert_eq!(load(&mut on, "long", &stored).unwrap().kv_bits, Some(8));
         let large = load(&mut on, "large", &stored).unwrap();
-        assert_eq!(
-            (large.kv_bits, large.draft_folder.as_deref()),
-            (None, Some("/store/small"))
-        );
+        assert_eq!((large.kv_bits, large.draft_folder.as_deref()), (None, Some("/store/small")));
         assert_eq!(load(&mut on, "large", &small("adopted:a")), None);
 
         let mut off = settings(&format!("{FILE}[engine]\nspeculation = false"));

@@ -35,9 +35,7 @@ impl Room<'_> {
             // The report lacks a model that drains, or that has only just loaded.
             let bytes = match report.models.get(model) {
                 Some(reported) => reported.weight_bytes,
-                None => loads
-                    .serving(model)
-                    .map_or(0, |serving| weight_bytes(serving, backend)),
+                None => loads.serving(model).map_or(0, |serving| weight_bytes(serving, backend)),
             };
             weights = weights.saturating_add(bytes);
         }

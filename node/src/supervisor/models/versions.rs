@@ -86,18 +86,12 @@ impl VersionChanges {
     /// The model whose next version has a test request with this number.
     pub(super) fn tested_by(&self, number: u64) -> Option<ModelName> {
         let has_it = |second: &&Second| matches!(second.state, SecondState::Testing { sequence, .. } if sequence == number);
-        self.second
-            .values()
-            .find(has_it)
-            .map(|second| second.record.name.clone())
+        self.second.values().find(has_it).map(|second| second.record.name.clone())
     }
 
     /// The loaded second versions.
     pub(super) fn loaded(&self) -> impl Iterator<Item = &ModelRecord> {
-        let loaded = self
-            .second
-            .values()
-            .filter(|second| second.state == SecondState::Loaded);
+        let loaded = self.second.values().filter(|second| second.state == SecondState::Loaded);
         loaded.map(|second| &second.record)
     }
 
@@ -128,9 +122,7 @@ impl VersionChanges {
 
     /// Releases the withheld outcomes of models that are back, or are not going to be.
     pub(super) fn release_withheld(&mut self, target: &BTreeSet<ModelName>, loads: &Loads) {
-        let due = self
-            .withheld
-            .extract_if(.., |model, _| loads.is_settled(model) || !target.contains(model));
+        let due = self.withheld.extract_if(.., |model, _| loads.is_settled(model) || !target.contains(model));
         self.test_loads.extend(due);
     }
 
@@ -152,10 +144,7 @@ impl VersionChanges {
             return false;
         }
         let digests = &second.record.digests;
-        if running
-            .iter()
-            .any(|request| request.model == *model && request.digests.loads_like(digests))
-        {
+        if running.iter().any(|request| request.model == *model && request.digests.loads_like(digests)) {
             second.used = Instant::now();
         }
         let version = SecondVersion {
@@ -163,14 +152,8 @@ impl VersionChanges {
             idle_for: second.used.elapsed(),
             age: second.since.elapsed(),
         };
-        let is_outdated = loads
-            .serving(model)
-            .is_some_and(|serving| !serving.digests.loads_like(digests));
-        let step = if second.is_alone || !is_wanted {
-            SecondStep::Unload
-        } else {
-            version.step(is_outdated)
-        };
+        let is_outdated = loads.serving(model).is_some_and(|serving| !serving.digests.loads_like(digests));
+        let step = if second.is_alone || !is_wanted { SecondStep::Unload } else { version.step(is_outdated) };
         if step == SecondStep::Unload {
             second.unload(loads, engine);
         }
@@ -260,20 +243,14 @@ impl VersionChanges {
         };
         match event {
             EngineEvent::Loaded { .. } if second.is_test => {
-                second.state = SecondState::Testing {
-                    sequence,
-                    is_sent: false,
-                };
+                second.state = SecondState::Testing { sequence, is_sent: false };
                 second.used = Instant::now();
                 second.send_test_request(loads, engine);
                 self.second.insert(model.clone(), second);
                 false
             }
             EngineEvent::Loaded { .. }
-            | EngineEvent::Sequence {
-                event: GenerationEvent::Finished { .. },
-                ..
-            } => {
+            | EngineEvent::Sequence { event: GenerationEvent::Finished { .. }, .. } => {
                 second.state = SecondState::Loaded;
                 second.used = Instant::now();
                 let is_intact = loads.store().folder_of(&second.record).is_some();
@@ -290,10 +267,7 @@ impl VersionChanges {
                     GenerationEvent::Failed(Failure::Overloaded { .. })
                         if second.used.elapsed() < MAX_DRAIN =>
                     {
-                        second.state = SecondState::Testing {
-                            sequence: *sequence,
-                            is_sent: false,
-                        };
+                        second.state = SecondState::Testing { sequence: *sequence, is_sent: false };
                     }
                     GenerationEvent::Failed(failure) => {
                         self.fail_test_request(&second, &failure.to_string());
@@ -356,8 +330,7 @@ impl VersionChanges {
             return None;
         }
         if is_serving(next, loads) || self.use_second(model, &next.digests) {
-            self.test_loads
-                .insert(model.clone(), (next.clone(), TestLoad::Passed));
+            self.test_loads.insert(model.clone(), (next.clone(), TestLoad::Passed));
             return None;
         }
         Some(next)
@@ -381,18 +354,11 @@ impl VersionChanges {
 
     fn fail_test_request(&mut self, second: &Second, reason: &str) {
         tracing::error!(model = %second.record.name, reason, "the model's new version does not answer");
-        self.record_test_load(
-            second,
-            TestLoad::failed(&format!("its first request failed: {reason}")),
-        );
+        self.record_test_load(second, TestLoad::failed(&format!("its first request failed: {reason}")));
     }
 
     fn record_test_load(&mut self, second: &Second, outcome: TestLoad) {
-        let outcomes = if second.is_alone {
-            &mut self.withheld
-        } else {
-            &mut self.test_loads
-        };
+        let outcomes = if second.is_alone { &mut self.withheld } else { &mut self.test_loads };
         outcomes.insert(second.record.name.clone(), (second.record.clone(), outcome));
     }
 }
@@ -404,18 +370,9 @@ impl Second {
 
     /// Does nothing unless one is due.
     fn send_test_request(&mut self, loads: &Loads, engine: &EngineProcess) {
-        if let SecondState::Testing {
-            sequence,
-            is_sent: is_sent @ false,
-        } = &mut self.state
-        {
-            let request = Box::new(Request::canary(
-                loads.name_in_engine(&self.record.name.next_version()),
-            ));
-            *is_sent = engine.send(EngineCommand::Start {
-                sequence: *sequence,
-                request,
-            });
+        if let SecondState::Testing { sequence, is_sent: is_sent @ false } = &mut self.state {
+            let request = Box::new(Request::canary(loads.name_in_engine(&self.record.name.next_version())));
+            *is_sent = engine.send(EngineCommand::Start { sequence: *sequence, request });
         }
     }
 
@@ -428,13 +385,7 @@ impl Second {
 
 impl Waiting {
     fn new(record: ModelRecord, is_test: bool) -> Self {
-        Self {
-            record,
-            is_test,
-            since: Instant::now(),
-            is_draining: false,
-            has_failed_beside: false,
-        }
+        Self { record, is_test, since: Instant::now(), is_draining: false, has_failed_beside: false }
     }
 
     fn step(&self, is_test: bool, running: &[&Request], room: &Room<'_>, loads: &Loads) -> WaitingStep {

@@ -94,13 +94,7 @@ mod tests {
     #[test]
     fn a_first_token_after_a_new_image_is_not_judged() {
         let mut request = Request::new("m".parse().unwrap());
-        request.images.push(PromptImage {
-            start: 0,
-            end: 8,
-            width: 64,
-            height: 128,
-            file: [0].into(),
-        });
+        request.images.push(PromptImage { start: 0, end: 8, width: 64, height: 128, file: [0].into() });
         let (mut stats, slo) = (AnswerStats::default(), SloSet::in_force(None, Class::Interactive));
         for (cached_tokens, judged) in [(0, 0), (8, 1)] {
             let accounting = Accounting {

@@ -98,10 +98,7 @@ mod tests {
     use super::*;
 
     fn start_frame(request: Request, protocol: u16) -> Vec<u8> {
-        let command = EngineCommand::Start {
-            sequence: 1,
-            request: Box::new(request),
-        };
+        let command = EngineCommand::Start { sequence: 1, request: Box::new(request) };
         pomona_wire::encode_for(&command, protocol).unwrap()
     }
 
@@ -116,10 +113,7 @@ mod tests {
             ("[engine]\nloop_guard = false", PROTOCOL, true, false),
         ] {
             let features = Features::new(&Config::load(file, &variables)?, watch::channel(None).1);
-            let unguarded = Request {
-                stop_tokens: vec![2],
-                ..Request::new("m".parse()?)
-            };
+            let unguarded = Request { stop_tokens: vec![2], ..Request::new("m".parse()?) };
             let mut request = unguarded.clone();
             request.hints.loop_guard = loop_guard;
             features.restrict(&mut request);

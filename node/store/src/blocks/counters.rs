@@ -77,19 +77,11 @@ pub(super) struct Totals {
 
 impl Totals {
     pub(super) fn written_today(&self, now_ms: u64) -> u64 {
-        if self.day == now_ms / DAY_MS {
-            self.day_bytes
-        } else {
-            0
-        }
+        if self.day == now_ms / DAY_MS { self.day_bytes } else { 0 }
     }
 
     pub(super) fn copied_today(&self, now_ms: u64) -> u64 {
-        if self.day == now_ms / DAY_MS {
-            self.day_copied_bytes
-        } else {
-            0
-        }
+        if self.day == now_ms / DAY_MS { self.day_copied_bytes } else { 0 }
     }
 
     /// Counts bytes against the daily limit.

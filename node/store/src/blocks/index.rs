@@ -45,17 +45,14 @@ impl Index {
 
     /// Forgets the blocks of a scope that are not among `present`.
     pub(super) fn retain(&mut self, scope: u64, present: &BTreeSet<BlockId>) {
-        self.entries
-            .retain(|id, _| id.scope != scope || present.contains(id));
+        self.entries.retain(|id, _| id.scope != scope || present.contains(id));
         self.bytes = self.entries.values().map(|entry| entry.bytes).sum();
     }
 
     /// Iterates by kind, then by number of tokens.
     pub(super) fn children(&self, scope: u64, parent: u128) -> impl Iterator<Item = BlockId> {
         let later = self.entries.range(BlockId::first_child(scope, parent)..);
-        later
-            .map(|(id, _)| *id)
-            .take_while(move |id| id.scope == scope && id.parent == parent)
+        later.map(|(id, _)| *id).take_while(move |id| id.scope == scope && id.parent == parent)
     }
 
     /// Returns the blocks that were last used before this time, as were all their descendants.

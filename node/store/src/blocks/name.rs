@@ -25,10 +25,7 @@ impl BlockId {
 
     /// Has all that the index needs, so that a start opens no block.
     pub fn file_name(&self) -> String {
-        format!(
-            "{:016x}-{:032x}-{}-{}-{:032x}",
-            self.weights, self.parent, self.kind, self.tokens, self.name
-        )
+        format!("{:016x}-{:032x}-{}-{}-{:032x}", self.weights, self.parent, self.kind, self.tokens, self.name)
     }
 
     /// Inverts [`file_name`](Self::file_name), and accepts no other spelling.
@@ -47,14 +44,7 @@ impl BlockId {
 
     /// A lower bound of the children of a block.
     pub(super) fn first_child(scope: u64, parent: u128) -> Self {
-        Self {
-            scope,
-            parent,
-            kind: 0,
-            tokens: 0,
-            name: 0,
-            weights: 0,
-        }
+        Self { scope, parent, kind: 0, tokens: 0, name: 0, weights: 0 }
     }
 }
 
@@ -72,12 +62,7 @@ impl Chain {
         let key = hmac::Key::new(hmac::HMAC_SHA256, subkey(secret, b"kv names 1", scope).as_ref());
         let length = (weights.len() as u64).to_le_bytes();
         let end = name(&key, &[b"root", &length, weights.as_bytes(), layout.as_bytes()]);
-        Self {
-            key,
-            weights: weights_tag(weights),
-            scope,
-            end,
-        }
+        Self { key, weights: weights_tag(weights), scope, end }
     }
 
     /// Names the block with the tokens that follow the chain's end. The meaning of `kind` is the caller's.
@@ -125,8 +110,7 @@ fn name(key: &hmac::Key, parts: &[&[u8]]) -> u128 {
 }
 
 fn leading_bits(hash: &[u8]) -> u128 {
-    hash.first_chunk::<16>()
-        .map_or(0, |bytes| u128::from_be_bytes(*bytes))
+    hash.first_chunk::<16>().map_or(0, |bytes| u128::from_be_bytes(*bytes))
 }
 
 #[cfg(test)]
@@ -160,12 +144,7 @@ mod tests {
         let id = Chain::new(&[1; 32], "w", "l", 7).child(1, &[1, 2, 3]);
         let name = id.file_name();
         assert_eq!(BlockId::parse(7, &name), Some(id));
-        for other in [
-            format!("{name}.tmp"),
-            format!("{name}-1"),
-            format!("0{name}"),
-            String::new(),
-        ] {
+        for other in [format!("{name}.tmp"), format!("{name}-1"), format!("0{name}"), String::new()] {
             assert_eq!(BlockId::parse(7, &other), None, "{other}");
         }
     }

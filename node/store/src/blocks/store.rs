@@ -40,15 +40,9 @@ impl Pending {
 impl BlockStore {
     /// Starts the I/O thread, and waits until it has listed the folder.
     pub fn open(settings: &DiskCacheSettings) -> io::Result<Self> {
-        let shared = Arc::new(Shared {
-            state: Mutex::new(State::new(settings.clone())),
-            changed: Condvar::new(),
-        });
-        let io_thread = IoThread::new(
-            Arc::clone(&shared),
-            settings.folder.clone().into(),
-            settings.secret,
-        );
+        let shared =
+            Arc::new(Shared { state: Mutex::new(State::new(settings.clone())), changed: Condvar::new() });
+        let io_thread = IoThread::new(Arc::clone(&shared), settings.folder.clone().into(), settings.secret);
         let builder = thread::Builder::new().name("kv-blocks".to_owned());
         builder.spawn(move || {
             let _lasting = EndOnPanic;
@@ -196,8 +190,6 @@ impl Drop for BlockStore {
         state.is_working = true;
         self.shared.changed.notify_all();
         let is_working = |state: &mut State| state.is_working;
-        self.shared
-            .changed
-            .wait_while_for(&mut state, is_working, KV_STORE_WAIT);
+        self.shared.changed.wait_while_for(&mut state, is_working, KV_STORE_WAIT);
     }
 }

@@ -42,10 +42,7 @@ impl Cache {
             daily_write_bytes: 64 * GIB,
             scopes: BTreeSet::from([1, 2]),
         };
-        Self {
-            settings,
-            _state: state,
-        }
+        Self { settings, _state: state }
     }
 
     fn open(&self) -> BlockStore {
@@ -136,15 +133,8 @@ fn other_scopes_weights_and_secrets_miss() {
     let ([id], [foreign]) = (cache.ids(1, [1]), cache.ids(2, [1]));
     let store = cache.open();
     write(&store, &[id, foreign]);
-    assert!(
-        store
-            .matches(&store.chain("changed", "layout", 1), &[1])
-            .is_empty()
-    );
-    assert_eq!(
-        store.matches(&store.chain("weights", "layout", 2), &[1]),
-        [foreign]
-    );
+    assert!(store.matches(&store.chain("changed", "layout", 1), &[1]).is_empty());
+    assert_eq!(store.matches(&store.chain("weights", "layout", 2), &[1]), [foreign]);
     fs::copy(cache.path(id), cache.path(foreign)).unwrap();
     assert_eq!(read(&store, foreign), Err(Miss::Damaged));
 
@@ -152,11 +142,7 @@ fn other_scopes_weights_and_secrets_miss() {
     assert!(!store.configure(&cache.settings));
     drop(store);
     let store = cache.open();
-    assert!(
-        store
-            .matches(&store.chain("weights", "layout", 1), &[1])
-            .is_empty()
-    );
+    assert!(store.matches(&store.chain("weights", "layout", 1), &[1]).is_empty());
     assert_eq!(read(&store, id), Err(Miss::Damaged));
 }
 
@@ -258,19 +244,12 @@ fn limits_follow_the_free_disk() {
     let mut cache = Cache::new();
     cache.settings.min_free_bytes = 10 * GIB;
     let verdict = |free: u64, bytes: u64| {
-        let disk = Disk {
-            free,
-            cached: 0,
-            written_today: 0,
-        };
+        let disk = Disk { free, cached: 0, written_today: 0 };
         admit(&cache.settings, disk, bytes)
     };
     assert_eq!(verdict(10 * GIB + 5, 5), Ok(()));
     assert_eq!(verdict(10 * GIB + 5, 6), Err(Refusal::LowDisk));
-    assert_eq!(
-        verdict(500 * GIB, KV_BLOCK_BYTES as u64 + 1),
-        Err(Refusal::TooLarge)
-    );
+    assert_eq!(verdict(500 * GIB, KV_BLOCK_BYTES as u64 + 1), Err(Refusal::TooLarge));
 }
 
 #[test]
@@ -288,10 +267,7 @@ fn the_daily_limit_survives_a_restart_and_a_clear() {
     state.free_bytes = GIB;
     assert_eq!(state.room(PAYLOAD_BYTES + 1, then_ms), Room::Never);
     assert_eq!(state.totals.counters.dropped_daily_limit, 1);
-    assert_eq!(
-        state.room(PAYLOAD_BYTES + 1, then_ms + DAY.as_millis() as u64),
-        Room::Free
-    );
+    assert_eq!(state.room(PAYLOAD_BYTES + 1, then_ms + DAY.as_millis() as u64), Room::Free);
 }
 
 #[test]
@@ -305,10 +281,7 @@ fn copies_leave_half_of_the_daily_limit_to_own_turns() {
     let queued = [first, first, second, third].map(|id| state.push_copy(id, payload(id), day_ms));
     assert_eq!(queued, [true, true, true, false]);
     let counters = state.totals.counters;
-    assert_eq!(
-        (counters.copied_bytes, counters.dropped_copy_limit),
-        (2 * PAYLOAD_BYTES as u64, 1)
-    );
+    assert_eq!((counters.copied_bytes, counters.dropped_copy_limit), (2 * PAYLOAD_BYTES as u64, 1));
     assert!(state.push_write(third, payload(third), day_ms));
 
     // On the next day, own turns leave less than the share.
@@ -326,15 +299,9 @@ fn a_full_cache_keeps_the_start_of_the_latest_chain() {
     write(&store, &new[..2]);
     assert_eq!(old.map(|id| cache.path(id).exists()), [true, false]);
     write(&store, &new);
-    assert_eq!(
-        new.map(|id| store.contains(&id)),
-        [true, true, true, false, false]
-    );
+    assert_eq!(new.map(|id| store.contains(&id)), [true, true, true, false, false]);
     let counters = store.counters();
-    assert_eq!(
-        (cache.files(), counters.evicted, counters.dropped_too_large),
-        (3, 2, 2)
-    );
+    assert_eq!((cache.files(), counters.evicted, counters.dropped_too_large), (3, 2, 2));
 
     cache.settings.max_bytes = FILE_BYTES;
     assert!(store.configure(&cache.settings) && store.flush(TIMEOUT));

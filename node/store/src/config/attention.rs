@@ -87,14 +87,9 @@ impl AttentionConfig {
 
     /// Attention with the common heads, and the rope that `of_layer` gives.
     pub(super) fn with_ropes(config: &DecoderConfig, of_layer: impl Fn(usize) -> Option<RopeConfig>) -> Self {
-        let layer = |layer: usize| LayerAttention {
-            heads: config.num_attention_heads,
-            rope: of_layer(layer),
-        };
-        Self {
-            layers: (0..config.layer_kinds.len()).map(layer).collect(),
-            ..Self::default()
-        }
+        let layer =
+            |layer: usize| LayerAttention { heads: config.num_attention_heads, rope: of_layer(layer) };
+        Self { layers: (0..config.layer_kinds.len()).map(layer).collect(), ..Self::default() }
     }
 
     /// The distinct pairs of query heads and rope in [`Self::layers`].

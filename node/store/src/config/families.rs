@@ -107,9 +107,7 @@ impl Family {
             Value::String(named) => named.as_str(),
             _ => return Err("model_type is not a string".to_owned()),
         };
-        let found = FAMILIES
-            .iter()
-            .find(|family| family.model_types.contains(&model_type));
+        let found = FAMILIES.iter().find(|family| family.model_types.contains(&model_type));
         found.ok_or_else(|| format!("model_type `{model_type}` is not supported: {SUPPORTED_MODELS_HINT}"))
     }
 
@@ -118,9 +116,6 @@ impl Family {
     }
 
     pub(super) fn tensor_names(&self) -> TensorNames {
-        TensorNames {
-            aliases: self.aliases,
-            non_text: self.non_text,
-        }
+        TensorNames { aliases: self.aliases, non_text: self.non_text }
     }
 }

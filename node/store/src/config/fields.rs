@@ -25,10 +25,7 @@ impl Fields<'_> {
         let rope_scaling = self.rope().map_or(Ok(RopeScaling::None), rope::scaling)?;
         let foreign_quantization = raw.quantization_config.as_ref();
         let quant_method = foreign_quantization.and_then(|value| value.get("quant_method")?.as_str());
-        let mlp_width = raw
-            .block_ff_dim
-            .or(raw.intermediate_size)
-            .or(raw.moe_intermediate_size);
+        let mlp_width = raw.block_ff_dim.or(raw.intermediate_size).or(raw.moe_intermediate_size);
         let scalar = raw.query_pre_attn_scalar.unwrap_or(self.head_dim() as f32);
         Ok(DecoderConfig {
             hidden_size: raw.hidden_size,
@@ -39,10 +36,7 @@ impl Fields<'_> {
             head_dim: self.head_dim(),
             vocab_size: raw.vocab_size,
             context: self.context_within_window(rope_scaling, raw.use_sliding_window.unwrap_or(true)),
-            rms_norm_eps: raw
-                .rms_norm_eps
-                .or(raw.norm_eps)
-                .ok_or("rms_norm_eps is missing")?,
+            rms_norm_eps: raw.rms_norm_eps.or(raw.norm_eps).ok_or("rms_norm_eps is missing")?,
             rope_theta: self.rope_theta(1e4),
             rope_traditional: raw.rope_traditional,
             rope_scaling,
@@ -91,11 +85,7 @@ impl Fields<'_> {
         let of_windows = self.rope_section().and_then(|all| all.get("sliding_attention"));
         let layer_kinds = layers::with_windows(self.raw, rope::theta(of_windows))?;
         let usual = self.decoder()?;
-        Ok(DecoderConfig {
-            layer_kinds,
-            context: self.context(usual.rope_scaling),
-            ..usual
-        })
+        Ok(DecoderConfig { layer_kinds, context: self.context(usual.rope_scaling), ..usual })
     }
 
     /// As [`Self::decoder`], with sliding windows in the layers that `layer_types` names, if any.
@@ -104,10 +94,7 @@ impl Fields<'_> {
             return self.decoder_with_windows();
         }
         let usual = self.decoder()?;
-        Ok(DecoderConfig {
-            context: self.context(usual.rope_scaling),
-            ..usual
-        })
+        Ok(DecoderConfig { context: self.context(usual.rope_scaling), ..usual })
     }
 
     /// Reads the keys that only one family has.
@@ -124,11 +111,9 @@ impl Fields<'_> {
         let named = self.raw.max_position_embeddings.unwrap_or(2048);
         match scaling {
             // Files may still name the context from before it was stretched.
-            RopeScaling::Yarn {
-                factor,
-                original_context,
-                ..
-            } => named.max((factor * original_context) as u32),
+            RopeScaling::Yarn { factor, original_context, .. } => {
+                named.max((factor * original_context) as u32)
+            }
             _ => named,
         }
     }
@@ -141,22 +126,16 @@ impl Fields<'_> {
 
     /// Returns the RoPE parameters, which are either one set or a set per layer type.
     pub(super) fn rope_section(&self) -> Option<&Value> {
-        self.raw
-            .rope_parameters
-            .as_ref()
-            .or(self.raw.rope_scaling.as_ref())
+        self.raw.rope_parameters.as_ref().or(self.raw.rope_scaling.as_ref())
     }
 
     /// Returns the RoPE parameters of the layers with full attention.
     pub(super) fn rope(&self) -> Option<&Value> {
-        self.rope_section()
-            .map(|all| all.get("full_attention").unwrap_or(all))
+        self.rope_section().map(|all| all.get("full_attention").unwrap_or(all))
     }
 
     pub(super) fn rope_theta(&self, default: f32) -> f32 {
-        rope::theta(self.rope())
-            .or(self.raw.rope_theta)
-            .unwrap_or(default)
+        rope::theta(self.rope()).or(self.raw.rope_theta).unwrap_or(default)
     }
 
     /// Returns the fraction of a head's dimensions that are rotated.

@@ -98,16 +98,8 @@ mod tests {
     fn mrope_sections_come_from_the_file_or_the_family() {
         let sections = json!({ "mrope_section": [3, 3, 2] });
         for (model_type, extra, expected) in [
-            (
-                "qwen3_5_text",
-                json!({ "rope_parameters": sections }),
-                Some([3, 3, 2]),
-            ),
-            (
-                "qwen3_vl_text",
-                json!({ "rope_scaling": sections }),
-                Some([3, 3, 2]),
-            ),
+            ("qwen3_5_text", json!({ "rope_parameters": sections }), Some([3, 3, 2])),
+            ("qwen3_vl_text", json!({ "rope_scaling": sections }), Some([3, 3, 2])),
             ("qwen3_5_moe_text", json!({}), Some([11, 11, 10])),
             ("qwen3_vl_moe_text", json!({}), Some([24, 20, 20])),
             ("qwen3", json!({ "rope_scaling": sections }), None),
@@ -141,11 +133,7 @@ mod tests {
             "text_config": { "model_type": "llama", "hidden_size": 2048, "head_dim": 64, "tie_word_embeddings": true },
         });
         let config = DecoderConfig::parse(config.to_string().as_bytes()).unwrap();
-        let got = (
-            config.num_attention_heads,
-            config.vocab_size,
-            config.tie_word_embeddings,
-        );
+        let got = (config.num_attention_heads, config.vocab_size, config.tie_word_embeddings);
         assert_eq!(got, (32, 49_280, None));
     }
 }

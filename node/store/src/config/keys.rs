@@ -75,10 +75,7 @@ pub(crate) fn check(json: &[u8]) -> Result<(), String> {
         [key] => format!("{key} is"),
         keys => format!("{} are", keys.join(", ")),
     };
-    Err(format!(
-        "{keys} not supported for `{}`, and answers would be wrong otherwise",
-        family.model_type()
-    ))
+    Err(format!("{keys} not supported for `{}`, and answers would be wrong otherwise", family.model_type()))
 }
 
 /// The keys that speak of the computation, are not off, and are neither shared nor among `known`.

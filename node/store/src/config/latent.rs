@@ -23,9 +23,7 @@ struct Keys {
 /// A decoder with latent attention in every layer. Its `head_dim` and key heads describe the rotary key.
 pub(super) fn decoder(fields: &Fields<'_>, has_gate: bool) -> Result<DecoderConfig, String> {
     let keys: Keys = fields.own()?;
-    let query_rank = keys
-        .q_lora_rank
-        .map(|rank| number("q_lora_rank", Some(rank), MAX_RANK));
+    let query_rank = keys.q_lora_rank.map(|rank| number("q_lora_rank", Some(rank), MAX_RANK));
     let latent = LatentConfig {
         query_rank: query_rank.transpose()?,
         rank: number("kv_lora_rank", keys.kv_lora_rank, MAX_RANK)?,
@@ -57,8 +55,6 @@ fn stretch(fields: &Fields<'_>, scaling: RopeScaling) -> f32 {
         | RopeScaling::Llama3 { factor, .. }
         | RopeScaling::Yarn { factor, .. } => factor,
     };
-    let of_all = fields
-        .rope()
-        .and_then(|rope| rope.get("mscale_all_dim")?.as_f64());
+    let of_all = fields.rope().and_then(|rope| rope.get("mscale_all_dim")?.as_f64());
     1.0 + 0.1 * of_all.unwrap_or(0.0) as f32 * factor.max(1.0).ln()
 }

@@ -12,12 +12,7 @@ const KINDS: [(&[&str], &str); 3] = [
     (&["kv_lora_rank"], "glm4_moe_lite"),
     (EXPERT_KEYS, "qwen3_5_moe"),
 ];
-const EXPERT_KEYS: &[&str] = &[
-    "num_experts",
-    "num_local_experts",
-    "n_routed_experts",
-    "moe_num_experts",
-];
+const EXPERT_KEYS: &[&str] = &["num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts"];
 /// For a model that resembles no family.
 const GENERAL: &str = "qwen3_5";
 
@@ -36,9 +31,7 @@ fn nearest(config: &Value) -> Option<&'static Family> {
         let mut values = keys.iter().flat_map(|key| sections.map(|section| &section[*key]));
         values.any(|value| value.as_u64().is_some_and(|number| number > 1))
     };
-    let mut types = sections
-        .iter()
-        .filter_map(|section| section["model_type"].as_str());
+    let mut types = sections.iter().filter_map(|section| section["model_type"].as_str());
     let relative = types.find_map(|named| relative_of(named, has(EXPERT_KEYS) || named.contains("moe")));
     relative.or_else(|| {
         let kind = KINDS.iter().find(|(keys, _)| has(keys));
@@ -49,9 +42,7 @@ fn nearest(config: &Value) -> Option<&'static Family> {
 /// Among the families whose name it contains, as `qwen4_exp` does `qwen`: the closest, and of equals the newest.
 fn relative_of(named: &str, has_experts: bool) -> Option<&'static Family> {
     let is_related = |family: &&Family| {
-        let mut words = family
-            .model_type()
-            .split(|letter: char| !letter.is_ascii_alphabetic());
+        let mut words = family.model_type().split(|letter: char| !letter.is_ascii_alphabetic());
         words.next().is_some_and(|name| named.contains(name))
     };
     FAMILIES.iter().filter(is_related).min_by_key(|family| {
@@ -84,22 +75,14 @@ mod tests {
             ("granitemoe", json!({ "num_local_experts": 32 }), "granite"),
             ("glm_moe_dsa", json!({}), "glm4_moe_lite"),
             ("llava", json!({ "model_type": "llama4_text" }), "llama"),
-            (
-                "deepseek_v3",
-                json!({ "kv_lora_rank": 512, "n_routed_experts": 256 }),
-                "glm4_moe_lite",
-            ),
+            ("deepseek_v3", json!({ "kv_lora_rank": 512, "n_routed_experts": 256 }), "glm4_moe_lite"),
             ("falcon_h1", json!({ "mamba_d_state": 128 }), "nemotron_h"),
             ("olmoe", experts, "qwen3_5_moe_text"),
             ("phi3", json!({ "num_experts": 0 }), "qwen3_5_text"),
             ("", Value::Null, "qwen3_5_text"),
         ] {
             let config = json!({ "model_type": model_type, "text_config": text_config });
-            assert_eq!(
-                nearest(&config).map(Family::model_type),
-                Some(expected),
-                "{model_type}"
-            );
+            assert_eq!(nearest(&config).map(Family::model_type), Some(expected), "{model_type}");
         }
     }
 
@@ -107,18 +90,9 @@ mod tests {
     fn an_unknown_architecture_gets_a_suggestion_and_a_damaged_file_none() {
         let refusal = |json: &str| crate::preflight::of_config(json.as_bytes()).unwrap_err();
         let unknown = refusal(r#"{"model_type":"gemma2"}"#);
-        assert!(
-            unknown.starts_with("model_type `gemma2` is not supported"),
-            "{unknown}"
-        );
-        assert!(
-            unknown.ends_with("works is mlx-community/gemma-4-e4b-it-4bit"),
-            "{unknown}"
-        );
-        assert_eq!(
-            refusal(r#"{"model_type":"llama"}"#),
-            "missing field `hidden_size`"
-        );
+        assert!(unknown.starts_with("model_type `gemma2` is not supported"), "{unknown}");
+        assert!(unknown.ends_with("works is mlx-community/gemma-4-e4b-it-4bit"), "{unknown}");
+        assert_eq!(refusal(r#"{"model_type":"llama"}"#), "missing field `hidden_size`");
     }
 
     #[test]

@@ -24,11 +24,7 @@ pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
         };
         return Err(format!("{key} `{other}` is not supported"));
     }
-    (family.resolve)(&Fields {
-        json: &text,
-        raw: &raw,
-        tensor_names: family.tensor_names(),
-    })
+    (family.resolve)(&Fields { json: &text, raw: &raw, tensor_names: family.tensor_names() })
 }
 
 /// The part for text of a `config.json`, with its canonical `model_type`; `None` unless that type runs.
@@ -36,8 +32,7 @@ pub(crate) fn text_section(config: Value) -> Option<Value> {
     let mut text = text_config(config);
     let family = Family::named(&text["model_type"]).ok()?;
     (family.prepare)(&mut text);
-    text.as_object_mut()?
-        .insert("model_type".to_owned(), family.model_type().into());
+    text.as_object_mut()?.insert("model_type".to_owned(), family.model_type().into());
     Some(text)
 }
 

@@ -10,9 +10,7 @@ const MAX_VALUE: u64 = 1024;
 
 /// Takes the global layers' heads from `section`, which lists by layer what differs from the common fields.
 pub(super) fn apply(config: &mut DecoderConfig, section: &Value, rotary_factor: f32) -> Result<(), String> {
-    let Some(layers) = section
-        .as_object()
-        .filter(|layers| !layers.is_empty() && config.gemma4.is_some())
+    let Some(layers) = section.as_object().filter(|layers| !layers.is_empty() && config.gemma4.is_some())
     else {
         return Ok(());
     };
@@ -23,16 +21,10 @@ pub(super) fn apply(config: &mut DecoderConfig, section: &Value, rotary_factor: 
     for (layer, fields) in layers {
         let number = |name: &str, common: u32| match &fields[name] {
             Value::Null => Some(common),
-            value => value
-                .as_u64()
-                .filter(|value| (1..=MAX_VALUE).contains(value))
-                .map(|value| value as u32),
+            value => value.as_u64().filter(|value| (1..=MAX_VALUE).contains(value)).map(|value| value as u32),
         };
         let heads = number("head_dim", common.0).zip(number("num_key_value_heads", common.1));
-        let layer = layer
-            .parse::<u32>()
-            .ok()
-            .filter(|layer| *layer < config.num_hidden_layers);
+        let layer = layer.parse::<u32>().ok().filter(|layer| *layer < config.num_hidden_layers);
         let (layer, heads) = layer.zip(heads).ok_or_else(unsupported)?;
         let expected = match config.has_window(layer) {
             true => common,
@@ -66,19 +58,14 @@ mod tests {
         for (key, value) in heads.as_object().into_iter().flatten() {
             text[key] = value.clone();
         }
-        DecoderConfig::parse(
-            json!({ "model_type": "gemma4", "text_config": text })
-                .to_string()
-                .as_bytes(),
-        )
+        DecoderConfig::parse(json!({ "model_type": "gemma4", "text_config": text }).to_string().as_bytes())
     }
 
     #[test]
     fn per_layer_heads_match_legacy_fields() -> Result<(), String> {
-        for (layer, kv_heads) in [
-            (json!({ "head_dim": 64, "num_key_value_heads": 2 }), 2),
-            (json!({ "head_dim": 64 }), 8),
-        ] {
+        for (layer, kv_heads) in
+            [(json!({ "head_dim": 64, "num_key_value_heads": 2 }), 2), (json!({ "head_dim": 64 }), 8)]
+        {
             let older = json!({ "global_head_dim": 64, "num_global_key_value_heads": kv_heads });
             let newer = json!({ "per_layer_config": { "00": {}, "01": layer, "3": layer } });
             assert_eq!(gemma4(&newer)?, gemma4(&older)?);
@@ -95,10 +82,7 @@ mod tests {
             json!({ "4294967295": { "head_dim": 64 } }),
         ] {
             let refused = gemma4(&json!({ "per_layer_config": layers }));
-            assert!(
-                refused.is_err_and(|why| why.contains("per_layer_config")),
-                "{layers}"
-            );
+            assert!(refused.is_err_and(|why| why.contains("per_layer_config")), "{layers}");
         }
     }
 }

@@ -9,11 +9,8 @@ pub(super) fn theta(rope: Option<&Value>) -> Option<f32> {
 }
 
 pub(super) fn scaling(value: &Value) -> Result<RopeScaling, String> {
-    let kind = value
-        .get("rope_type")
-        .or_else(|| value.get("type"))
-        .and_then(Value::as_str)
-        .unwrap_or("default");
+    let kind =
+        value.get("rope_type").or_else(|| value.get("type")).and_then(Value::as_str).unwrap_or("default");
     let number = |name: &str| {
         value
             .get(name)

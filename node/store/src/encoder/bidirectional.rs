@@ -99,18 +99,10 @@ impl EncoderNames {
 
 impl NormNames {
     pub(super) const fn of_input(name: &'static str) -> Self {
-        Self {
-            input: Some(name),
-            output: None,
-            sum: None,
-        }
+        Self { input: Some(name), output: None, sum: None }
     }
 
     pub(super) const fn of_sum(name: &'static str) -> Self {
-        Self {
-            input: None,
-            output: None,
-            sum: Some(name),
-        }
+        Self { input: None, output: None, sum: Some(name) }
     }
 }

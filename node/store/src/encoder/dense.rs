@@ -38,10 +38,7 @@ impl DenseLayer {
     /// EmbeddingGemma's two modules, for conversions that keep their weights but not their settings.
     pub(super) fn of_embedding_gemma(config: &Value) -> Vec<Self> {
         let hidden = config["hidden_size"].as_u64().unwrap_or(0).min(1 << 16) as u32;
-        let linear = |width: u32| Self {
-            width,
-            has_tanh: false,
-        };
+        let linear = |width: u32| Self { width, has_tanh: false };
         vec![linear(4 * hidden), linear(hidden)]
     }
 }

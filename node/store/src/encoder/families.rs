@@ -48,9 +48,7 @@ impl Family {
         let known = format!("{own} sbert_ce_default_activation_function");
         let unknown = json.as_object().map(|keys| unknown_keys(keys, &known));
         match unknown.unwrap_or_default().first() {
-            Some(key) => Err(format!(
-                "`{key}` is not supported, and results would be wrong otherwise"
-            )),
+            Some(key) => Err(format!("`{key}` is not supported, and results would be wrong otherwise")),
             None => Ok(()),
         }
     }

@@ -30,18 +30,14 @@ impl Sidecars {
     /// Class names of the modules, in order.
     pub(super) fn module_names(&self) -> Vec<&str> {
         let modules = self.modules.as_array().into_iter().flatten();
-        modules
-            .map(|module| class_name(module["type"].as_str().unwrap_or_default()))
-            .collect()
+        modules.map(|module| class_name(module["type"].as_str().unwrap_or_default())).collect()
     }
 
     /// Folders of the `Dense` modules, in order.
     pub(crate) fn dense_folders(&self) -> Vec<&str> {
         let modules = self.modules.as_array().into_iter().flatten();
         let dense = modules.filter(|module| module["type"].as_str().map(class_name) == Some("Dense"));
-        dense
-            .map(|module| module["path"].as_str().unwrap_or_default())
-            .collect()
+        dense.map(|module| module["path"].as_str().unwrap_or_default()).collect()
     }
 
     pub(super) fn max_tokens(&self) -> Option<u32> {
@@ -107,9 +103,7 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
 fn check_modules(modules: &[&str]) -> Result<(), String> {
     let known = ["Transformer", "Pooling", "Dense", "Normalize"];
     if let Some(other) = modules.iter().find(|module| !known.contains(module)) {
-        return Err(format!(
-            "module `{other}` of modules.json is not supported: {SUPPORTED_MODELS_HINT}"
-        ));
+        return Err(format!("module `{other}` of modules.json is not supported: {SUPPORTED_MODELS_HINT}"));
     }
     let is_misplaced = |pair: &[&str]| pair[1] == "Dense" && !matches!(pair[0], "Pooling" | "Dense");
     match modules.windows(2).any(is_misplaced) {
@@ -164,8 +158,7 @@ fn pooling_of(file: &Value) -> Result<&'static str, String> {
         _ => {
             let flags = file.as_object().into_iter().flatten();
             let set = flags.filter(|(_, value)| value.as_bool() == Some(true));
-            set.filter_map(|(key, _)| key.strip_prefix("pooling_mode_"))
-                .collect()
+            set.filter_map(|(key, _)| key.strip_prefix("pooling_mode_")).collect()
         }
     };
     match modes[..] {

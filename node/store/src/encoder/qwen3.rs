@@ -94,10 +94,7 @@ impl Candidate<'_> {
             "max_tokens": self.files.max_tokens(),
             "prefix": default_prompt(&self.files.model)?,
         });
-        Ok(Recognized {
-            config: self.config_with(section),
-            tokenizer,
-        })
+        Ok(Recognized { config: self.config_with(section), tokenizer })
     }
 
     fn as_reranker(&self) -> Result<Recognized, String> {
@@ -115,10 +112,7 @@ impl Candidate<'_> {
             "max_tokens": self.files.max_tokens(),
             "prefix": instruction,
         });
-        Ok(Recognized {
-            config: self.config_with(section),
-            tokenizer: None,
-        })
+        Ok(Recognized { config: self.config_with(section), tokenizer: None })
     }
 
     fn config_with(&self, section: Value) -> Value {
@@ -133,8 +127,7 @@ impl Candidate<'_> {
             Some(token) => &token["id"],
             None => &self.tokenizer["model"]["vocab"][text],
         };
-        id.as_u64()
-            .ok_or_else(|| format!("tokenizer.json lacks the token `{text}`, which this model needs"))
+        id.as_u64().ok_or_else(|| format!("tokenizer.json lacks the token `{text}`, which this model needs"))
     }
 }
 

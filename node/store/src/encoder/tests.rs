@@ -24,11 +24,7 @@ fn reranker() -> Value {
 
 fn sidecars(modules: &[&str], pooling: Value) -> Sidecars {
     let module = |name: &&str| json!({ "type": format!("sentence_transformers.models.{name}") });
-    Sidecars {
-        modules: modules.iter().map(module).collect(),
-        pooling,
-        ..Sidecars::default()
-    }
+    Sidecars { modules: modules.iter().map(module).collect(), pooling, ..Sidecars::default() }
 }
 
 fn pooled(mode: &str) -> Sidecars {
@@ -36,10 +32,7 @@ fn pooled(mode: &str) -> Sidecars {
 }
 
 fn with_dense(config: Value) -> Sidecars {
-    let mut files = sidecars(
-        &["Transformer", "Pooling", "Dense"],
-        json!({ "pooling_mode": "cls" }),
-    );
+    let mut files = sidecars(&["Transformer", "Pooling", "Dense"], json!({ "pooling_mode": "cls" }));
     files.modules[2]["path"] = "2_Dense".into();
     files.dense.insert("2_Dense".to_owned(), config);
     files
@@ -85,16 +78,8 @@ fn xlm_roberta_counts_positions_from_behind_its_padding() {
     let config = json!({
         "model_type": "xlm-roberta", "max_position_embeddings": 8194, "pad_token_id": 1, "type_vocab_size": 1,
     });
-    let files = Sidecars {
-        tokenizer: json!({ "model_max_length": 1e30 }),
-        ..pooled("cls")
-    };
-    let EncoderConfig {
-        bidirectional,
-        pooling,
-        spec,
-        ..
-    } = imported(bert(&config), &files).unwrap();
+    let files = Sidecars { tokenizer: json!({ "model_max_length": 1e30 }), ..pooled("cls") };
+    let EncoderConfig { bidirectional, pooling, spec, .. } = imported(bert(&config), &files).unwrap();
     let table = bidirectional.unwrap().position_table.unwrap();
     assert_eq!((table.first, pooling), (2, Pooling::Cls));
     assert_eq!(spec.max_tokens, 8192);
@@ -105,10 +90,7 @@ fn xlm_roberta_counts_positions_from_behind_its_padding() {
 fn reranker_has_a_sigmoid_unless_its_files_name_the_identity() {
     let identity = "torch.nn.modules.linear.Identity";
     let spec = |config: Value, model: Value| {
-        let files = Sidecars {
-            model,
-            ..Sidecars::default()
-        };
+        let files = Sidecars { model, ..Sidecars::default() };
         imported(config, &files).unwrap().spec
     };
     let usual = spec(reranker(), Value::Null);
@@ -146,18 +128,9 @@ fn unsupported_sidecars_are_refused_by_name() {
     };
     for (files, word) in [
         (sidecars(&["Pooling", "LayerNorm"], Value::Null), "`LayerNorm`"),
-        (
-            sidecars(&["Pooling", "Normalize", "Dense"], Value::Null),
-            "right after",
-        ),
-        (
-            sidecars(&["Pooling", "Dense"], json!({ "pooling_mode": "cls" })),
-            "config.json is missing",
-        ),
-        (
-            with_dense(json!({ "activation_function": "torch.nn.ReLU" })),
-            "`ReLU`",
-        ),
+        (sidecars(&["Pooling", "Normalize", "Dense"], Value::Null), "right after"),
+        (sidecars(&["Pooling", "Dense"], json!({ "pooling_mode": "cls" })), "config.json is missing"),
+        (with_dense(json!({ "activation_function": "torch.nn.ReLU" })), "`ReLU`"),
         (with_dense(json!({ "use_residual": true })), "use_residual"),
         (with_dense(json!({ "out_features": 0 })), "out_features"),
         (sidecars(&["Pooling"], Value::Null), "1_Pooling/config.json"),
@@ -177,14 +150,8 @@ fn unsupported_or_contradictory_config_is_refused_by_name() {
         (json!({ "position_embedding_type": "alibi" }), "alibi"),
         (json!({ "hidden_act": "relu" }), "relu"),
         (json!({ "is_decoder": true }), "is_decoder"),
-        (
-            json!({ "architectures": ["BertForQuestionAnswering"] }),
-            "Question",
-        ),
-        (
-            json!({ "architectures": ["BertForSequenceClassification"] }),
-            "2 labels",
-        ),
+        (json!({ "architectures": ["BertForQuestionAnswering"] }), "Question"),
+        (json!({ "architectures": ["BertForSequenceClassification"] }), "2 labels"),
         (json!({ "hidden_size": 385 }), "multiple"),
         (json!({ "hidden_size": 12288 }), "12288 numbers"),
         (json!({ "num_attention_heads": 0 }), "num_attention_heads"),
@@ -202,10 +169,7 @@ fn unsupported_or_contradictory_config_is_refused_by_name() {
 #[test]
 fn tensors_that_the_engine_would_ignore_are_not_taken() {
     let takes = |config: Value, name: &str| imported(config, &pooled("mean")).unwrap().takes(name, 6);
-    assert_eq!(
-        takes(bert(&json!({})), "encoder.layer.5.output.dense.scales"),
-        Some(true)
-    );
+    assert_eq!(takes(bert(&json!({})), "encoder.layer.5.output.dense.scales"), Some(true));
     assert_eq!(takes(reranker(), "classifier.out_proj.bias"), Some(true));
     for name in [
         "encoder.layer.6.output.dense.weight",
@@ -230,10 +194,7 @@ fn older_releases_find_no_pooling_in_a_model_with_dense_modules() {
 
 #[test]
 fn named_prompts_leave_the_template_of_a_model_that_older_releases_run() {
-    let files = Sidecars {
-        model: json!({ "prompts": { "query": "query: " } }),
-        ..pooled("mean")
-    };
+    let files = Sidecars { model: json!({ "prompts": { "query": "query: " } }), ..pooled("mean") };
     for (model_type, has_prompts) in [("bert", false), ("mpnet", true)] {
         let encoder = imported(bert(&json!({ "model_type": model_type })), &files).unwrap();
         let template = encoder.as_template();
@@ -250,10 +211,7 @@ fn nomic_is_read_from_the_keys_of_its_makers() {
         "rotary_emb_fraction": 1.0, "rotary_scaling_factor": 2, "scale_attn_weights": true, "vocab_size": 30528,
     });
     let config = bert_shape(config.to_string().as_bytes()).unwrap().unwrap();
-    assert_eq!(
-        (config.num_hidden_layers, config.head_dim, config.context),
-        (12, 64, 2048)
-    );
+    assert_eq!((config.num_hidden_layers, config.head_dim, config.context), (12, 64, 2048));
     assert_eq!((config.rope_theta, config.rms_norm_eps), (2000.0, 1e-6));
 }
 
@@ -267,10 +225,7 @@ fn modernbert_is_read_from_the_keys_of_older_releases() {
     let has_window = [0, 1, 2, 3].map(|layer| config.layer_kind(layer).window().is_some());
     assert_eq!(has_window, [false, true, true, false]);
     let window = config.window().unwrap();
-    assert_eq!(
-        (window.tokens, window.rope_theta, config.rope_theta),
-        (128, Some(20_000.0), 80_000.0)
-    );
+    assert_eq!((window.tokens, window.rope_theta, config.rope_theta), (128, Some(20_000.0), 80_000.0));
 }
 
 #[test]

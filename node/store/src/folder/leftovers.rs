@@ -72,9 +72,7 @@ mod tests {
     /// Files are given without their extension, with a letter for each tensor.
     fn leftovers(indexed: &[&str], files: &[(&str, Option<&str>)]) -> Vec<String> {
         let named = |stem: &str| format!("{stem}.safetensors");
-        let places = indexed
-            .iter()
-            .map(|stem| ((*stem).to_owned(), json!(named(stem))));
+        let places = indexed.iter().map(|stem| ((*stem).to_owned(), json!(named(stem))));
         let index = json!({ "weight_map": Value::Object(places.collect()) });
         let names: Vec<String> = files.iter().map(|(stem, _)| named(stem)).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -82,10 +80,7 @@ mod tests {
             let (_, tensors) = files.iter().find(|(stem, _)| named(stem) == name).unwrap();
             Ok::<_, Infallible>(tensors.map(|tensors| tensors.chars().map(String::from).collect()))
         });
-        found
-            .iter()
-            .map(|name| name.replace(".safetensors", ""))
-            .collect()
+        found.iter().map(|name| name.replace(".safetensors", "")).collect()
     }
 
     #[test]

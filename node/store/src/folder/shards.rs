@@ -38,10 +38,7 @@ pub(crate) fn has_stale_index(folder: &Path, files: &[TensorFile]) -> Result<boo
         let mut files = files.iter();
         files.any(|file| shard.as_str() == Some(name_of(file)) && file.tensors.contains_key(tensor))
     };
-    if json["weight_map"]
-        .as_object()
-        .is_some_and(|map| map.iter().all(is_there))
-    {
+    if json["weight_map"].as_object().is_some_and(|map| map.iter().all(is_there)) {
         return Ok(false);
     }
     let names: BTreeSet<&str> = files.iter().map(name_of).collect();
@@ -52,10 +49,7 @@ pub(crate) fn has_stale_index(folder: &Path, files: &[TensorFile]) -> Result<boo
 }
 
 fn name_of(file: &TensorFile) -> &str {
-    file.path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or_default()
+    file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// Finds the first gap in the series of a name such as `model-00001-of-00003.safetensors`.

@@ -26,9 +26,7 @@ impl Gguf {
         };
         let mut whole: Option<Self> = None;
         for part in 1..=count {
-            let path = self
-                .path
-                .with_file_name(format!("{stem}{}{ending}", numbered(part)));
+            let path = self.path.with_file_name(format!("{stem}{}{ending}", numbered(part)));
             if !path.exists() {
                 return Err(refuse(format!(
                     "part {own} of {count}: `{}` is missing beside it",

@@ -48,10 +48,8 @@ const NOMIC_LAYER: Modules = &[
     ("layer_output_norm", "norm2"),
 ];
 /// Each `Dense` module of EmbeddingGemma as llama.cpp names it, and as Ollama's library does.
-const GEMMA_DENSE: [[&str; 2]; 2] = [
-    ["dense_2.weight", "dense.0.weight"],
-    ["dense_3.weight", "dense.1.weight"],
-];
+const GEMMA_DENSE: [[&str; 2]; 2] =
+    [["dense_2.weight", "dense.0.weight"], ["dense_3.weight", "dense.1.weight"]];
 const GEMMA_KEYS: [&str; 12] = [
     "pooling_type",
     "normalize_embeddings",
@@ -96,11 +94,7 @@ fn converted(gguf: &Gguf) -> Result<Converted<'_>, String> {
         true => tokenizers::of_gemma(gguf)?,
         false => tokenizers::of_bert(gguf)?,
     };
-    Ok(Converted {
-        config,
-        tokenizer,
-        tensors,
-    })
+    Ok(Converted { config, tokenizer, tensors })
 }
 
 fn pooling(metadata: &Metadata<'_>) -> Result<Pooling, String> {
@@ -122,16 +116,10 @@ fn pooling(metadata: &Metadata<'_>) -> Result<Pooling, String> {
 /// The fields that all architectures have.
 fn sizes(metadata: &Metadata<'_>) -> Result<Value, String> {
     if metadata.optional("attention.causal") == Some(1.0) {
-        return Err(format!(
-            "`{}.attention.causal` is not supported",
-            metadata.architecture
-        ));
+        return Err(format!("`{}.attention.causal` is not supported", metadata.architecture));
     }
     for key in ["rope.scaling.factor", "rope.scale_linear", "expert_count"] {
-        if metadata
-            .optional(key)
-            .is_some_and(|value| value != 0.0 && value != 1.0)
-        {
+        if metadata.optional(key).is_some_and(|value| value != 0.0 && value != 1.0) {
             return Err(format!("`{}.{key}` is not supported", metadata.architecture));
         }
     }
@@ -167,10 +155,7 @@ fn bert<'a>(metadata: &Metadata<'a>) -> Result<Model<'a>, String> {
         config["max_position_embeddings"] = json!(rows(gguf, "position_embd.weight"));
         (BERT_OUTER, "encoder.layer", BERT_LAYER)
     } else {
-        metadata.check_equals(
-            "rope.dimension_count",
-            hidden / metadata.count("attention.head_count")?,
-        )?;
+        metadata.check_equals("rope.dimension_count", hidden / metadata.count("attention.head_count")?)?;
         config["model_type"] = "nomic_bert".into();
         config["rope_theta"] = json!(metadata.optional("rope.freq_base"));
         (NOMIC_OUTER, "encoder.layers", NOMIC_LAYER)
@@ -206,48 +191,25 @@ fn embedding_gemma<'a>(metadata: &Metadata<'a>) -> Result<Model<'a>, String> {
     let own = [
         ("model_type", json!("gemma3_text")),
         ("use_bidirectional_attention", json!(true)),
-        (
-            "num_key_value_heads",
-            json!(metadata.count("attention.head_count_kv")?),
-        ),
+        ("num_key_value_heads", json!(metadata.count("attention.head_count_kv")?)),
         ("head_dim", json!(head_dim)),
         ("query_pre_attn_scalar", json!(head_dim)),
-        (
-            "rms_norm_eps",
-            json!(metadata.required("attention.layer_norm_rms_epsilon")?),
-        ),
-        (
-            "sliding_window",
-            json!(metadata.count("attention.sliding_window")?),
-        ),
+        ("rms_norm_eps", json!(metadata.required("attention.layer_norm_rms_epsilon")?)),
+        ("sliding_window", json!(metadata.count("attention.sliding_window")?)),
         ("layer_types", layer_types(metadata)?),
-        (
-            "rope_theta",
-            json!(either(["rope.freq_base", "rope.global.freq_base"])),
-        ),
-        (
-            "rope_local_base_freq",
-            json!(either(["rope.freq_base_swa", "rope.local.freq_base"])),
-        ),
+        ("rope_theta", json!(either(["rope.freq_base", "rope.global.freq_base"]))),
+        ("rope_local_base_freq", json!(either(["rope.freq_base_swa", "rope.local.freq_base"]))),
     ];
     for (key, value) in own {
         config[key] = value;
     }
     // llama.cpp's converter leaves the modules out unless it is asked for them.
-    let widths = GEMMA_DENSE
-        .iter()
-        .map_while(|names| names.iter().find_map(|name| rows(gguf, name)));
-    let linear = |width: u64| DenseLayer {
-        width: width as u32,
-        has_tanh: false,
-    };
+    let widths = GEMMA_DENSE.iter().map_while(|names| names.iter().find_map(|name| rows(gguf, name)));
+    let linear = |width: u64| DenseLayer { width: width as u32, has_tanh: false };
     config[SECTION]["dense"] = json!(widths.map(linear).collect::<Vec<_>>());
     let mut tensors = Vec::new();
     for (name, tensor) in &gguf.tensors {
-        let stored = match GEMMA_DENSE
-            .iter()
-            .position(|names| names.contains(&name.as_str()))
-        {
+        let stored = match GEMMA_DENSE.iter().position(|names| names.contains(&name.as_str())) {
             Some(number) => Some(format!("dense.{number}.weight")),
             None if name == "norm.weight" => Some("model.norm.weight".to_owned()),
             None => names::decoder(name, &[("ffn_norm", "pre_feedforward_layernorm")]),
@@ -272,11 +234,7 @@ fn layer_types(metadata: &Metadata<'_>) -> Result<Value, String> {
             Some(list) => list.get(layer) != Some(&0.0),
             None => !(layer + 1).is_multiple_of(period),
         };
-        if has_window {
-            "sliding_attention"
-        } else {
-            "full_attention"
-        }
+        if has_window { "sliding_attention" } else { "full_attention" }
     };
     Ok((0..metadata.layers()?).map(of_layer).collect())
 }

@@ -118,9 +118,7 @@ fn mlp_width(metadata: &Metadata<'_>, layers: usize, shared: usize) -> Result<(u
     }
     match metadata.common_to(key, first_shared..layers)? {
         last if last == width || last == 2 * width => Ok((width, last != width)),
-        last => Err(format!(
-            "`gemma4.{key}` is {width}, and {last} in the last layers: not supported"
-        )),
+        last => Err(format!("`gemma4.{key}` is {width}, and {last} in the last layers: not supported")),
     }
 }
 
@@ -159,9 +157,7 @@ fn rotary_factor(metadata: &Metadata<'_>, head_dim: u64) -> Result<f64, String> 
     let turning = factors.iter().take_while(|factor| **factor == 1.0).count();
     match factors[turning..].iter().all(|factor| *factor > 1e20) {
         true => Ok(2.0 * turning as f64 / head_dim as f64),
-        false => Err(format!(
-            "`{ROPE_FACTORS}` scales frequencies, which is not supported"
-        )),
+        false => Err(format!("`{ROPE_FACTORS}` scales frequencies, which is not supported")),
     }
 }
 
@@ -180,11 +176,7 @@ impl Layout {
                 dim: metadata.head_dim(suffix)?,
             })
         };
-        Ok(Self {
-            local: heads(true, "_swa")?,
-            global: heads(false, "")?,
-            has_window,
-        })
+        Ok(Self { local: heads(true, "_swa")?, global: heads(false, "")?, has_window })
     }
 
     fn tensors<'a>(&self, name: &str, source: &'a GgufTensor) -> Result<Vec<Mapping<'a>>, String> {

@@ -64,9 +64,7 @@ pub(super) struct Part {
 impl Part {
     pub(super) fn bytes(&self) -> usize {
         let size = self.dtype.bitsize() / 8;
-        self.shape
-            .iter()
-            .fold(size, |bytes, dim| dim.saturating_mul(bytes))
+        self.shape.iter().fold(size, |bytes, dim| dim.saturating_mul(bytes))
     }
 }
 
@@ -135,10 +133,8 @@ impl<'a> Mapping<'a> {
     }
 
     pub(super) fn storage(&self) -> Storage {
-        let splits_groups = self
-            .selection
-            .as_ref()
-            .is_some_and(|selection| !selection.piece.is_multiple_of(GROUP));
+        let splits_groups =
+            self.selection.as_ref().is_some_and(|selection| !selection.piece.is_multiple_of(GROUP));
         match (self.source.kind, self.source.kind.bits()) {
             _ if self.values != Values::Kept => Storage::Floats(Dtype::F32),
             (GgufType::F16, _) => Storage::Floats(Dtype::F16),
@@ -161,11 +157,9 @@ impl<'a> Mapping<'a> {
             Part { name, dtype, shape }
         };
         match self.storage() {
-            Storage::Floats(dtype) => vec![Part {
-                name: self.name.clone(),
-                dtype,
-                shape: self.shape.clone(),
-            }],
+            Storage::Floats(dtype) => {
+                vec![Part { name: self.name.clone(), dtype, shape: self.shape.clone() }]
+            }
             // A group of 32 takes as many 32-bit words as a weight has bits.
             Storage::Affine { bits } => vec![
                 part("weight", Dtype::U32, bits as usize),

@@ -115,9 +115,7 @@ fn recurrent_layers(metadata: &Metadata<'_>) -> Result<Vec<bool>, String> {
     let of_head = metadata.optional("nextn_predict_layers").unwrap_or(0.0) as usize;
     let layers = metadata.layers()?.saturating_sub(of_head);
     let listed = metadata.list("attention.recurrent_layers");
-    let kv_heads = metadata
-        .list("attention.head_count_kv")
-        .filter(|heads| heads.contains(&0.0));
+    let kv_heads = metadata.list("attention.head_count_kv").filter(|heads| heads.contains(&0.0));
     let interval = metadata.optional("full_attention_interval").unwrap_or(4.0) as usize;
     let is_recurrent = |layer: usize| match (listed, kv_heads) {
         (Some(listed), _) => listed.get(layer).map(|flag| *flag != 0.0),

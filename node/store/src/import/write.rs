@@ -39,8 +39,7 @@ fn write_in_chunks(
         for start in (0..tensor.source.bytes).step_by(step as usize) {
             let bytes = gguf.data_in(tensor.source, start..tensor.source.bytes.min(start + step))?;
             for (converted, place) in tensor.convert(bytes).iter().zip(&mut left) {
-                file.write_all_at(converted, place.start)
-                    .map_err(StoreError::io(path))?;
+                file.write_all_at(converted, place.start).map_err(StoreError::io(path))?;
                 place.start += converted.len() as u64;
             }
         }
@@ -58,17 +57,10 @@ fn header(mut parts: Vec<Part>) -> Result<(Vec<u8>, Places), String> {
     for part in parts {
         let start = end;
         end = end.saturating_add(part.bytes());
-        if places
-            .insert(part.name.clone(), start as u64..end as u64)
-            .is_some()
-        {
+        if places.insert(part.name.clone(), start as u64..end as u64).is_some() {
             return Err(format!("two of its tensors are both `{}`", part.name));
         }
-        let info = TensorInfo {
-            dtype: part.dtype,
-            shape: part.shape,
-            data_offsets: (start, end),
-        };
+        let info = TensorInfo { dtype: part.dtype, shape: part.shape, data_offsets: (start, end) };
         entries.push((part.name, info));
     }
     let format = HashMap::from([("format".to_owned(), "mlx".to_owned())]);

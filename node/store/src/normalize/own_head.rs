@@ -20,10 +20,7 @@ type Tensor<'a> = (&'a Path, &'a TensorInfo);
 /// Returns a `config.json` without tying if the head is no exact copy of the embedding. A copy in another precision
 /// counts as a head: it gives the model's own answers too.
 pub(super) fn untied_config(model: &ModelFolder) -> Result<Option<Value>, StoreError> {
-    let uses_head = model
-        .encoder
-        .as_ref()
-        .is_none_or(|encoder| encoder.spec.asks_yes_no);
+    let uses_head = model.encoder.as_ref().is_none_or(|encoder| encoder.spec.asks_yes_no);
     let has_head = tensor(model, "lm_head.weight").is_some();
     if !uses_head || !has_head || !model.is_tied() || is_copy_of_embedding(model)? {
         return Ok(None);

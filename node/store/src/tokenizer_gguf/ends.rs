@@ -45,10 +45,5 @@ pub(super) fn by_text(tokens: &Tokens<'_>, architecture: &str) -> impl Iterator<
         // Vocabularies may have `</s>` as ordinary text, but not `<|im_end|>`.
         None => END_TOKENS.contains(&text.as_str()) && (tokens.kind(*id) != NORMAL || text.starts_with("<|")),
     };
-    tokens
-        .texts
-        .iter()
-        .enumerate()
-        .filter(is_end)
-        .map(|(id, _)| id as u32)
+    tokens.texts.iter().enumerate().filter(is_end).map(|(id, _)| id as u32)
 }

@@ -13,9 +13,7 @@ pub(super) fn tokenizer(gguf: &Gguf, tokens: &Tokens<'_>, merges: &[String]) -> 
         tokens.kind(*id) == CONTROL || is_mark
     };
     let special = tokens.texts.iter().enumerate().filter(is_special);
-    let added: Vec<Value> = special
-        .map(|(id, text)| super::added_token(id, text, true))
-        .collect();
+    let added: Vec<Value> = special.map(|(id, text)| super::added_token(id, text, true)).collect();
     let unknown = gguf.number("tokenizer.ggml.unknown_token_id");
     let vocab = tokens.vocab();
     let merges = sound_merges(&vocab, merges);

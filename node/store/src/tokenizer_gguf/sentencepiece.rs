@@ -25,10 +25,7 @@ pub(super) fn tokenizer(gguf: &Gguf, tokens: &Tokens<'_>) -> Result<Value, Store
         return Err(StoreError::invalid(&gguf.path, problem));
     }
     let merges = merges(tokens, scores).ok_or_else(|| {
-        StoreError::invalid(
-            &gguf.path,
-            "its vocabulary is implausible: it yields too many merges",
-        )
+        StoreError::invalid(&gguf.path, "its vocabulary is implausible: it yields too many merges")
     })?;
     let unknown = gguf.number("tokenizer.ggml.unknown_token_id").unwrap_or(0.0) as usize;
     let begins_with_space = gguf.number("tokenizer.ggml.add_space_prefix") != Some(0.0);
@@ -65,11 +62,7 @@ pub(super) fn tokenizer(gguf: &Gguf, tokens: &Tokens<'_>) -> Result<Value, Store
 /// many.
 fn merges<'a>(tokens: &Tokens<'a>, scores: &[f64]) -> Option<Vec<[&'a str; 2]>> {
     let texts = tokens.texts;
-    let ids: BTreeMap<&str, usize> = texts
-        .iter()
-        .enumerate()
-        .map(|(id, text)| (text.as_str(), id))
-        .collect();
+    let ids: BTreeMap<&str, usize> = texts.iter().enumerate().map(|(id, text)| (text.as_str(), id)).collect();
     let mut merges = Vec::new();
     let pieces = texts.iter().enumerate();
     for (id, piece) in
@@ -89,10 +82,7 @@ fn merges<'a>(tokens: &Tokens<'a>, scores: &[f64]) -> Option<Vec<[&'a str; 2]>> 
     let chars = |text: &str| text.chars().count();
     merges.sort_by(|(a, order_a, pair_a), (b, order_b, pair_b)| {
         let longer = |i: usize| chars(pair_b[i]).cmp(&chars(pair_a[i]));
-        b.total_cmp(a)
-            .then_with(|| longer(0))
-            .then_with(|| longer(1))
-            .then_with(|| order_a.cmp(order_b))
+        b.total_cmp(a).then_with(|| longer(0)).then_with(|| longer(1)).then_with(|| order_a.cmp(order_b))
     });
     Some(merges.into_iter().map(|(_, _, pair)| pair).collect())
 }

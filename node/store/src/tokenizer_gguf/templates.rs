@@ -14,9 +14,8 @@ const GEMMA4_EMPTY_REASONING: &str = r"{{- '<|channel>thought\n<channel|>' if op
 pub(super) fn of(gguf: &Gguf) -> Option<String> {
     let own = gguf.text("tokenizer.chat_template");
     // E2B and E4B, which alone have per-layer embeddings.
-    let is_small_gemma = gguf
-        .number("gemma4.embedding_length_per_layer_input")
-        .is_some_and(|width| width > 0.0);
+    let is_small_gemma =
+        gguf.number("gemma4.embedding_length_per_layer_input").is_some_and(|width| width > 0.0);
     Some(match gguf.architecture() {
         _ if own.is_some_and(|own| !own.is_empty()) => own?.to_owned(),
         "gemma3" => GEMMA3.to_owned(),

@@ -28,11 +28,7 @@ impl<S> Frames<S> {
         let Ok(key) = UnboundKey::new(&AES_128_GCM, CHECKSUM_KEY) else {
             unreachable!("the key has 128 bits");
         };
-        Self {
-            stream,
-            key: LessSafeKey::new(key),
-            count: 0,
-        }
+        Self { stream, key: LessSafeKey::new(key), count: 0 }
     }
 
     fn checksum(&mut self, header: u32, content: &[u8]) -> io::Result<Tag> {
@@ -83,11 +79,7 @@ impl<S: Read> Frames<S> {
             let (mut header, mut checksum) = ([0; 4], [0; MAX_TAG_LEN]);
             self.stream.read_exact(&mut header)?;
             let header = u32::from_le_bytes(header);
-            let (start, len, ends) = (
-                message.len(),
-                (header & !LAST_FRAME) as usize,
-                header >= LAST_FRAME,
-            );
+            let (start, len, ends) = (message.len(), (header & !LAST_FRAME) as usize, header >= LAST_FRAME);
             if len > FRAME_BYTES.min(limit.saturating_sub(start)) || (len == 0 && !ends) {
                 return Err(invalid("a frame has a wrong length"));
             }

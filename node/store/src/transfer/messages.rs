@@ -92,11 +92,7 @@ pub enum StageOutput {
     /// The input of this layer, in pieces of whole tokens.
     Activations { layer: u32 },
     /// The stage's range of layers, and then their part of the blocks and tails from `cached` tokens to each end.
-    Kv {
-        cached: u32,
-        ends: Vec<u32>,
-        needs_tail: bool,
-    },
+    Kv { cached: u32, ends: Vec<u32>, needs_tail: bool },
 }
 
 impl StageRequest {

@@ -52,10 +52,7 @@ impl Connection {
         run: impl FnOnce(Frames<&UnixStream>, &Traffic) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let socket = UnixStream::connect(path)?;
-        let traffic = Arc::new(Traffic {
-            bytes: AtomicU64::new(0),
-            last: Mutex::new(Instant::now()),
-        });
+        let traffic = Arc::new(Traffic { bytes: AtomicU64::new(0), last: Mutex::new(Instant::now()) });
         let (stream, counted) = (socket.try_clone()?, Arc::clone(&traffic));
         let builder = thread::Builder::new().name("kv-transfer".to_owned());
         let thread = builder.spawn(move || {
@@ -63,11 +60,7 @@ impl Connection {
                 tracing::info!(%error, "a KV transfer ended early");
             }
         })?;
-        Ok(Self {
-            socket,
-            traffic,
-            thread,
-        })
+        Ok(Self { socket, traffic, thread })
     }
 
     /// Queues a job for the thread. Later jobs must not pass one that is dropped, so that ends the transfer.
@@ -116,11 +109,7 @@ impl Download {
             }
             Ok(())
         })?;
-        Ok(Self {
-            connection,
-            offer,
-            reads,
-        })
+        Ok(Self { connection, offer, reads })
     }
 
     /// Takes the source's offer once it has arrived. After a failure it is empty.
@@ -226,14 +215,7 @@ impl Upload {
                 unsent.fetch_sub(queued_bytes, Ordering::Relaxed);
             }
         })?;
-        Ok(Self {
-            connection,
-            request,
-            stage_request,
-            pieces,
-            queued,
-            spare,
-        })
+        Ok(Self { connection, request, stage_request, pieces, queued, spare })
     }
 
     /// Takes the target's request once it has arrived.

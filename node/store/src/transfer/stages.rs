@@ -68,11 +68,7 @@ impl StageDownload {
     /// bytes.
     pub fn read(&self, limit: usize, is_valid: Validator) -> Pending {
         let (reply, result) = sync_channel(1);
-        let read = JoinedRead {
-            limit,
-            is_valid,
-            reply,
-        };
+        let read = JoinedRead { limit, is_valid, reply };
         // Later reads must not get the payload of one that is dropped.
         if self.reads.try_send(read).is_err() {
             self.close();
@@ -102,9 +98,7 @@ fn download(sockets: &[UnixStream], request: &StageRequest, jobs: &Receiver<Join
             Ok(read) => {
                 let payload = join(&mut sources, read.limit)?;
                 let is_valid = (read.is_valid)(&payload);
-                let _ = read
-                    .reply
-                    .try_send(is_valid.then_some(payload).ok_or(Miss::Damaged));
+                let _ = read.reply.try_send(is_valid.then_some(payload).ok_or(Miss::Damaged));
             }
             Err(RecvTimeoutError::Timeout) => sources.iter_mut().for_each(Source::keep_alive),
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -133,10 +127,7 @@ impl<'a> Source<'a> {
     fn ask(socket: &'a UnixStream, request: &[u8]) -> io::Result<Self> {
         let mut frames = Frames::new(socket);
         frames.write(request, true, |_| {})?;
-        Ok(Self {
-            frames,
-            replied: Some(Instant::now()),
-        })
+        Ok(Self { frames, replied: Some(Instant::now()) })
     }
 
     /// Returns whether a payload follows.

@@ -26,10 +26,7 @@ impl<'a> Config<'a> {
     pub(super) fn new(value: &'a Value, decoder: &'a DecoderConfig) -> Self {
         Self {
             model: Fields { value, prefix: "" },
-            vision: Fields {
-                value: &value["vision_config"],
-                prefix: "vision_config.",
-            },
+            vision: Fields { value: &value["vision_config"], prefix: "vision_config." },
             decoder,
         }
     }
@@ -93,9 +90,7 @@ impl Fields<'_> {
     pub(super) fn indexes(&self, name: &str, default: &[u32], count: u32) -> Result<Vec<u32>, String> {
         let expected = format!("a list of numbers below {count}");
         let index = |value: &Value| u32::try_from(value.as_u64()?).ok().filter(|index| *index < count);
-        self.read(name, default.to_vec(), &expected, |value| {
-            value.as_array()?.iter().map(index).collect()
-        })
+        self.read(name, default.to_vec(), &expected, |value| value.as_array()?.iter().map(index).collect())
     }
 
     pub(super) fn activation(&self, name: &str, default: Activation) -> Result<Activation, String> {
@@ -114,19 +109,12 @@ impl Fields<'_> {
             return Err(self.refuse(name, &format!("a divisor of {hidden}")));
         }
         let dim = hidden / heads;
-        Ok(Attention {
-            heads,
-            kv_heads: heads,
-            dim,
-            scale: (dim as f32).sqrt().recip(),
-        })
+        Ok(Attention { heads, kv_heads: heads, dim, scale: (dim as f32).sqrt().recip() })
     }
 
     pub(super) fn rotary(&self, kind: RotaryKind, dim: u32, default_theta: f32) -> Result<Rotary, String> {
         if !dim.is_multiple_of(4) {
-            return Err(format!(
-                "the vision tower's heads of {dim} cannot be rotated along two axes"
-            ));
+            return Err(format!("the vision tower's heads of {dim} cannot be rotated along two axes"));
         }
         self.read("rope_parameters.rope_type", (), "default or axial", |value| {
             matches!(value.as_str()?, "default" | "axial").then_some(())

@@ -16,27 +16,17 @@ const LAYER_NORM_EPS: f32 = 1e-5;
 pub(super) fn with_layers(config: &Config<'_>) -> Result<(VisionSpec, TowerConfig), String> {
     let vision = &config.vision;
     let (patching, shape) = (patching(config)?, LayerShape::parse(config)?);
-    let (hidden, size) = (
-        shape.hidden,
-        vision.size("position_embedding_size", 10_240, WIDTHS)?,
-    );
+    let (hidden, size) = (shape.hidden, vision.size("position_embedding_size", 10_240, WIDTHS)?);
     let table = "vision_tower.patch_embedder.position_embedding_table";
     let embedder = vec![
-        Step::linear(
-            "vision_tower.patch_embedder.input_proj",
-            hidden,
-            patching.width(),
-            false,
-        ),
+        Step::linear("vision_tower.patch_embedder.input_proj", hidden, patching.width(), false),
         Step::AddPositions {
             table: Matrix::new(table, 2 * size, hidden, Storage::Split([2, size])),
             positions: Positions::Stacked { size },
         },
     ];
-    let mut projector = vec![Step::PoolCell {
-        patches: patching.cell_patches(),
-        factor: (hidden as f32).sqrt(),
-    }];
+    let mut projector =
+        vec![Step::PoolCell { patches: patching.cell_patches(), factor: (hidden as f32).sqrt() }];
     if vision.flag("standardize")? {
         projector.push(Step::Standardize {
             bias: Vector::new("vision_tower", "std_bias", hidden),
@@ -58,11 +48,8 @@ pub(super) fn with_layers(config: &Config<'_>) -> Result<(VisionSpec, TowerConfi
 
 pub(super) fn unified(config: &Config<'_>) -> Result<(VisionSpec, TowerConfig), String> {
     let vision = &config.vision;
-    let patching = Patching {
-        mean: [0.0; 3],
-        deviation: [1.0; 3],
-        ..Patching::new(patching(config)?.cell_side(), 1)
-    };
+    let patching =
+        Patching { mean: [0.0; 3], deviation: [1.0; 3], ..Patching::new(patching(config)?.cell_side(), 1) };
     let hidden = vision.size("mm_embed_dim", 3840, WIDTHS)?;
     let size = vision.size("mm_posemb_size", 1120, WIDTHS)?;
     let table = "vision_embedder.pos_embedding";
@@ -101,9 +88,7 @@ fn eps(config: &Config<'_>) -> Result<f32, String> {
 fn spec(config: &Config<'_>, patching: &Patching, table_cells: u32) -> Result<VisionSpec, String> {
     let max_tokens = MAX_TOKENS.min(table_cells).min(config.decoder.max_image_tokens());
     let of_tower = config.vision.size("default_output_length", 280, WIDTHS)?;
-    let tokens = config
-        .model
-        .size("vision_soft_tokens_per_image", of_tower, WIDTHS)?;
+    let tokens = config.model.size("vision_soft_tokens_per_image", of_tower, WIDTHS)?;
     Ok(VisionSpec {
         family: VisionFamily::Gemma4 {
             cell: patching.cell_side(),
@@ -123,12 +108,7 @@ fn projection(config: &Config<'_>, hidden: u32) -> Result<Vec<Step>, String> {
 }
 
 fn unweighted_norm(width: u32, eps: f32) -> Step {
-    Step::RmsNorm {
-        width,
-        weight: None,
-        lacks_one: false,
-        eps,
-    }
+    Step::RmsNorm { width, weight: None, lacks_one: false, eps }
 }
 
 struct LayerShape {
@@ -175,12 +155,7 @@ impl LayerShape {
         let mut mlp = vec![
             norm("pre_feedforward_layernorm", hidden),
             Step::Gated([
-                linear(
-                    "mlp.gate_proj",
-                    inner,
-                    hidden,
-                    Some(Step::Activate(self.activation)),
-                ),
+                linear("mlp.gate_proj", inner, hidden, Some(Step::Activate(self.activation))),
                 linear("mlp.up_proj", inner, hidden, None),
             ]),
         ];
@@ -191,24 +166,9 @@ impl LayerShape {
             attention: self.attention,
             norm: norm("input_layernorm", hidden),
             qkv: [
-                linear(
-                    "self_attn.q_proj",
-                    queries,
-                    hidden,
-                    Some(norm("self_attn.q_norm", dim)),
-                ),
-                linear(
-                    "self_attn.k_proj",
-                    keys,
-                    hidden,
-                    Some(norm("self_attn.k_norm", dim)),
-                ),
-                linear(
-                    "self_attn.v_proj",
-                    keys,
-                    hidden,
-                    Some(unweighted_norm(dim, self.eps)),
-                ),
+                linear("self_attn.q_proj", queries, hidden, Some(norm("self_attn.q_norm", dim))),
+                linear("self_attn.k_proj", keys, hidden, Some(norm("self_attn.k_norm", dim))),
+                linear("self_attn.v_proj", keys, hidden, Some(unweighted_norm(dim, self.eps))),
             ],
             output: linear("self_attn.o_proj", hidden, queries, after_attention),
             mlp,
@@ -223,11 +183,7 @@ impl LayerShape {
             max: Vector::new(path, max, 1),
         };
         match self.is_clipped {
-            true => vec![
-                clip("input_min", "input_max"),
-                linear,
-                clip("output_min", "output_max"),
-            ],
+            true => vec![clip("input_min", "input_max"), linear, clip("output_min", "output_max")],
             false => vec![linear],
         }
     }

@@ -34,10 +34,7 @@ pub(super) fn mistral3(config: &Config<'_>) -> Result<(VisionSpec, TowerConfig),
             mlp: vec![
                 Step::rms_norm(&path("ffn_norm"), hidden, EPS),
                 Step::Gated([
-                    vec![
-                        linear("feed_forward.gate_proj", inner, hidden),
-                        Step::Activate(activation),
-                    ],
+                    vec![linear("feed_forward.gate_proj", inner, hidden), Step::Activate(activation)],
                     vec![linear("feed_forward.up_proj", inner, hidden)],
                 ]),
                 linear("feed_forward.down_proj", hidden, inner),
@@ -78,16 +75,8 @@ fn projector(config: &Config<'_>, hidden: u32, patches: u32) -> Result<Vec<Step>
     let path = |rest: &str| format!("multi_modal_projector.{rest}");
     Ok(vec![
         Step::rms_norm(&path("norm"), hidden, config.decoder.rms_norm_eps),
-        Step::JoinCell {
-            patches,
-            is_by_channel: true,
-        },
-        Step::linear(
-            &path("patch_merger.merging_layer"),
-            hidden,
-            patches * hidden,
-            false,
-        ),
+        Step::JoinCell { patches, is_by_channel: true },
+        Step::linear(&path("patch_merger.merging_layer"), hidden, patches * hidden, false),
         Step::linear(&path("linear_1"), output, hidden, has_bias),
         Step::Activate(model.activation("projector_hidden_act", Activation::Gelu)?),
         Step::linear(&path("linear_2"), output, output, has_bias),

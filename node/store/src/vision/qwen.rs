@@ -67,9 +67,7 @@ fn describe(
         output_width,
     };
     let spec = VisionSpec {
-        family: VisionFamily::Qwen {
-            cell: patching.cell_side(),
-        },
+        family: VisionFamily::Qwen { cell: patching.cell_side() },
         image_token: config.image_token(image_token)?,
     };
     Ok((spec, tower))
@@ -83,18 +81,10 @@ fn embedder(config: &Config<'_>, patching: &Patching, hidden: u32) -> Result<Vec
     };
     let positions = vision.size("num_position_embeddings", 2304, WIDTHS)?;
     Ok(vec![
-        Step::stored_linear(
-            "vision_tower.patch_embed.proj",
-            hidden,
-            patching.width(),
-            true,
-            kernel,
-        ),
+        Step::stored_linear("vision_tower.patch_embed.proj", hidden, patching.width(), true, kernel),
         Step::AddPositions {
             table: Matrix::new("vision_tower.pos_embed.weight", positions, hidden, Storage::Plain),
-            positions: Positions::Grid {
-                side: positions.isqrt(),
-            },
+            positions: Positions::Grid { side: positions.isqrt() },
         },
     ])
 }
@@ -102,10 +92,7 @@ fn embedder(config: &Config<'_>, patching: &Patching, hidden: u32) -> Result<Vec
 fn merger(path: &str, hidden: u32, patches: u32, output: u32, norms_cells: bool) -> Vec<Step> {
     let joined = hidden * patches;
     let norm = |width| Step::layer_norm(&format!("{path}.norm"), width, EPS);
-    let join = Step::JoinCell {
-        patches,
-        is_by_channel: false,
-    };
+    let join = Step::JoinCell { patches, is_by_channel: false };
     let mut steps = match norms_cells {
         true => vec![join, norm(joined)],
         false => vec![norm(hidden), join],

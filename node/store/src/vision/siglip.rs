@@ -18,35 +18,20 @@ pub(super) fn gemma3(config: &Config<'_>) -> Result<(VisionSpec, TowerConfig), S
     let (merge, hidden) = (siglip.patches / cells, siglip.hidden);
     let projection = "multi_modal_projector.mm_input_projection_weight";
     let projector = vec![
-        Step::PoolCell {
-            patches: merge * merge,
-            factor: 1.0,
-        },
+        Step::PoolCell { patches: merge * merge, factor: 1.0 },
         Step::RmsNorm {
             width: hidden,
-            weight: Some(Vector::new(
-                "multi_modal_projector.mm_soft_emb_norm",
-                "weight",
-                hidden,
-            )),
+            weight: Some(Vector::new("multi_modal_projector.mm_soft_emb_norm", "weight", hidden)),
             lacks_one: true,
             eps: siglip.eps,
         },
         Step::Linear {
-            weight: Matrix::new(
-                projection,
-                config.decoder.hidden_size,
-                hidden,
-                Storage::Transposed,
-            ),
+            weight: Matrix::new(projection, config.decoder.hidden_size, hidden, Storage::Transposed),
             bias: None,
         },
     ];
     let spec = VisionSpec {
-        family: VisionFamily::Gemma3 {
-            side: siglip.tile,
-            tokens,
-        },
+        family: VisionFamily::Gemma3 { side: siglip.tile, tokens },
         image_token: config.image_token(262_144)?,
     };
     Ok((spec, siglip.tower(merge, projector, config.decoder.hidden_size)))
@@ -61,16 +46,8 @@ pub(super) fn smolvlm(config: &Config<'_>) -> Result<(VisionSpec, TowerConfig), 
     }
     let (patches, output) = (merge * merge, config.decoder.hidden_size);
     let projector = vec![
-        Step::JoinCell {
-            patches,
-            is_by_channel: false,
-        },
-        Step::linear(
-            "connector.modality_projection.proj",
-            output,
-            patches * siglip.hidden,
-            false,
-        ),
+        Step::JoinCell { patches, is_by_channel: false },
+        Step::linear("connector.modality_projection.proj", output, patches * siglip.hidden, false),
     ];
     let spec = VisionSpec {
         family: VisionFamily::SmolVlm {
@@ -121,19 +98,10 @@ impl Siglip {
 
     fn tower(&self, merge: u32, mut projector: Vec<Step>, output_width: u32) -> TowerConfig {
         let (hidden, side) = (self.hidden, self.patches);
-        let patching = Patching {
-            tile: Some(self.tile),
-            ..Patching::new(self.patch, merge)
-        };
-        let kernel = Storage::Convolution {
-            side: self.patch,
-            frames: None,
-        };
+        let patching = Patching { tile: Some(self.tile), ..Patching::new(self.patch, merge) };
+        let kernel = Storage::Convolution { side: self.patch, frames: None };
         let path = |rest: &str| format!("vision_tower.embeddings.{rest}");
-        projector.insert(
-            0,
-            Step::layer_norm("vision_tower.post_layernorm", hidden, self.eps),
-        );
+        projector.insert(0, Step::layer_norm("vision_tower.post_layernorm", hidden, self.eps));
         TowerConfig {
             patching,
             embedder: vec![

@@ -7,18 +7,9 @@ use crate::header::TensorInfo;
 use crate::quantization::Packing;
 
 /// Starts of the tower's names in the makers' files and in mlx-vlm's. The first that matches counts.
-const TOWER_PREFIXES: [&str; 4] = [
-    "vision_tower.vision_model.",
-    "vision_tower.",
-    "vision_model.",
-    "visual.",
-];
-const PROJECTOR_PREFIXES: [&str; 4] = [
-    "multi_modal_projector.",
-    "connector.",
-    "embed_vision.",
-    "vision_embedder.",
-];
+const TOWER_PREFIXES: [&str; 4] = ["vision_tower.vision_model.", "vision_tower.", "vision_model.", "visual."];
+const PROJECTOR_PREFIXES: [&str; 4] =
+    ["multi_modal_projector.", "connector.", "embed_vision.", "vision_embedder."];
 const FLOATS: [&str; 3] = ["F16", "BF16", "F32"];
 
 /// The name that a tensor of a tower or projector has in a [`TowerConfig`]; `None` for other tensors.
@@ -80,9 +71,7 @@ impl Inventory {
     fn add_dense(&mut self, name: &str, tensor: &TensorInfo, shapes: &[Vec<u32>]) -> Result<(), String> {
         if !FLOATS.contains(&tensor.dtype.as_str()) {
             let dtype = &tensor.dtype;
-            return Err(format!(
-                "tensor `{name}` has the type {dtype}, which is not supported"
-            ));
+            return Err(format!("tensor `{name}` has the type {dtype}, which is not supported"));
         }
         if !shapes.iter().any(|shape| has_shape(tensor, shape)) {
             let (got, want) = (&tensor.shape, &shapes[0]);
@@ -107,17 +96,12 @@ impl Inventory {
                 && columns.is_multiple_of(packing.group_size)
                 && words.dtype == "U32"
                 && has_shape(words, &[rows, columns * packing.bits / 32])
-                && biases
-                    .into_iter()
-                    .chain([scales])
-                    .all(|part| has_shape(part, &groups))
+                && biases.into_iter().chain([scales]).all(|part| has_shape(part, &groups))
         };
         let packing = Packing::of_row(columns.into(), width(words), width(scales), biases.is_some());
         let Some(packing) = packing.filter(fits) else {
             let name = &matrix.name;
-            return Err(format!(
-                "tensor `{name}` is no quantised matrix of shape [{rows}, {columns}]"
-            ));
+            return Err(format!("tensor `{name}` is no quantised matrix of shape [{rows}, {columns}]"));
         };
         self.quantized_numbers += u64::from(rows) * u64::from(columns);
         self.quantized_bytes += words.bytes + scales.bytes + biases.map_or(0, |biases| biases.bytes);
@@ -127,11 +111,7 @@ impl Inventory {
 }
 
 fn has_shape(tensor: &TensorInfo, shape: &[u32]) -> bool {
-    tensor
-        .shape
-        .iter()
-        .copied()
-        .eq(shape.iter().copied().map(u64::from))
+    tensor.shape.iter().copied().eq(shape.iter().copied().map(u64::from))
 }
 
 /// The shapes that a matrix may have in floating point, the makers' first.
@@ -144,13 +124,9 @@ fn dense_shapes(matrix: &Matrix) -> Vec<Vec<u32>> {
         Storage::Convolution { side, frames: None } => {
             vec![vec![rows, 3, side, side], vec![rows, side, side, 3]]
         }
-        Storage::Convolution {
-            side,
-            frames: Some(frames),
-        } => vec![
-            vec![rows, 3, frames, side, side],
-            vec![rows, frames, side, side, 3],
-        ],
+        Storage::Convolution { side, frames: Some(frames) } => {
+            vec![vec![rows, 3, frames, side, side], vec![rows, frames, side, side, 3]]
+        }
     }
 }
 

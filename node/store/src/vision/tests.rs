@@ -6,20 +6,11 @@ use serde_json::json;
 use super::*;
 use crate::header::{self, TensorInfo};
 
-const FAMILIES: [&str; 7] = [
-    "qwen3_5",
-    "qwen3_vl",
-    "gemma4",
-    "gemma4_e2b",
-    "gemma4_unified",
-    "gemma3",
-    "mistral3",
-];
+const FAMILIES: [&str; 7] =
+    ["qwen3_5", "qwen3_vl", "gemma4", "gemma4_e2b", "gemma4_unified", "gemma3", "mistral3"];
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../engine/tests/vision")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/vision").join(name)
 }
 
 fn config_of(name: &str) -> Value {
@@ -32,9 +23,7 @@ fn parsed(config: &Value) -> Result<Option<(VisionSpec, TowerConfig)>, String> {
 
 fn tower_of(name: &str) -> (TowerConfig, BTreeMap<String, TensorInfo>) {
     let all = header::read(&fixture(name).join("model.safetensors")).unwrap();
-    let own = all
-        .into_iter()
-        .filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor)));
+    let own = all.into_iter().filter_map(|(name, tensor)| Some((tensor_name(&name)?, tensor)));
     (parsed(&config_of(name)).unwrap().unwrap().1, own.collect())
 }
 
@@ -43,11 +32,7 @@ fn both_layouts_of_a_family_have_the_same_tower() {
     for name in FAMILIES {
         let open = |name: &str| VisionFolder::open(&fixture(name)).unwrap().expect(name);
         let (made, converted) = (open(name), open(&format!("{name}_mlx")));
-        assert_eq!(
-            (made.spec, made.tower),
-            (converted.spec, converted.tower),
-            "{name}"
-        );
+        assert_eq!((made.spec, made.tower), (converted.spec, converted.tower), "{name}");
     }
 }
 
@@ -55,23 +40,12 @@ fn both_layouts_of_a_family_have_the_same_tower() {
 fn each_stored_tensor_of_a_tower_is_needed() {
     for name in FAMILIES.into_iter().chain(["smolvlm"]) {
         let (tower, stored) = tower_of(name);
-        let numbers: u64 = stored
-            .values()
-            .map(|tensor| tensor.shape.iter().product::<u64>())
-            .sum();
-        assert_eq!(
-            Inventory::take(&tower, &stored).unwrap().unwrap().dense_numbers,
-            numbers,
-            "{name}"
-        );
+        let numbers: u64 = stored.values().map(|tensor| tensor.shape.iter().product::<u64>()).sum();
+        assert_eq!(Inventory::take(&tower, &stored).unwrap().unwrap().dense_numbers, numbers, "{name}");
         for missing in stored.keys() {
             let mut others = stored.clone();
             others.remove(missing);
-            assert_eq!(
-                Inventory::take(&tower, &others),
-                Ok(None),
-                "{name} without {missing}"
-            );
+            assert_eq!(Inventory::take(&tower, &others), Ok(None), "{name} without {missing}");
         }
     }
 }
@@ -80,19 +54,12 @@ fn each_stored_tensor_of_a_tower_is_needed() {
 fn a_model_that_lacks_a_tensor_of_its_tower_is_blind() {
     let (source, folder) = (fixture("qwen3_5"), tempfile::tempdir().unwrap());
     let weights = folder.path().join("model.safetensors");
-    fs::write(
-        folder.path().join("config.json"),
-        config_of("qwen3_5").to_string(),
-    )
-    .unwrap();
+    fs::write(folder.path().join("config.json"), config_of("qwen3_5").to_string()).unwrap();
     let mut bytes = fs::read(source.join("model.safetensors")).unwrap();
     fs::write(&weights, &bytes).unwrap();
     assert!(vision_spec(folder.path()).unwrap().is_some());
     let name = b"blocks.1.norm2.bias";
-    let at = bytes
-        .windows(name.len())
-        .position(|window| window == name)
-        .unwrap();
+    let at = bytes.windows(name.len()).position(|window| window == name).unwrap();
     bytes[at] = b'c';
     fs::write(&weights, &bytes).unwrap();
     assert_eq!(vision_spec(folder.path()).unwrap(), None);
@@ -109,50 +76,16 @@ fn text_models_and_unknown_towers_are_blind() {
 
 #[test]
 fn omitted_fields_take_the_published_defaults() {
-    let gemma4 = VisionFamily::Gemma4 {
-        cell: 48,
-        tokens: 280,
-        max_tokens: 1120,
-    };
-    let gemma3 = VisionFamily::Gemma3 {
-        side: 896,
-        tokens: 256,
-    };
-    let pixtral = VisionFamily::Pixtral {
-        cell: 32,
-        longest_side: 1024,
-    };
-    let smolvlm = VisionFamily::SmolVlm {
-        tile_side: 512,
-        tile_tokens: 64,
-    };
+    let gemma4 = VisionFamily::Gemma4 { cell: 48, tokens: 280, max_tokens: 1120 };
+    let gemma3 = VisionFamily::Gemma3 { side: 896, tokens: 256 };
+    let pixtral = VisionFamily::Pixtral { cell: 32, longest_side: 1024 };
+    let smolvlm = VisionFamily::SmolVlm { tile_side: 512, tile_tokens: 64 };
     for (name, vision, family, image_token, layers, deepstack) in [
-        (
-            "qwen3_5",
-            json!({}),
-            VisionFamily::Qwen { cell: 32 },
-            248_056,
-            27,
-            0,
-        ),
-        (
-            "qwen3_vl",
-            json!({}),
-            VisionFamily::Qwen { cell: 32 },
-            151_655,
-            27,
-            3,
-        ),
+        ("qwen3_5", json!({}), VisionFamily::Qwen { cell: 32 }, 248_056, 27, 0),
+        ("qwen3_vl", json!({}), VisionFamily::Qwen { cell: 32 }, 151_655, 27, 3),
         ("gemma4", json!({}), gemma4, 258_880, 16, 0),
         ("gemma4_unified", json!({}), gemma4, 258_880, 0, 0),
-        (
-            "gemma3",
-            json!({ "image_size": 896, "patch_size": 14 }),
-            gemma3,
-            262_144,
-            12,
-            0,
-        ),
+        ("gemma3", json!({ "image_size": 896, "patch_size": 14 }), gemma3, 262_144, 12, 0),
         ("mistral3", json!({}), pixtral, 10, 24, 0),
         ("smolvlm", json!({ "image_size": 512 }), smolvlm, 128_257, 12, 0),
     ] {
@@ -163,21 +96,14 @@ fn omitted_fields_take_the_published_defaults() {
         let (spec, tower) = parsed(&config).unwrap().unwrap();
         assert_eq!(spec, VisionSpec { family, image_token }, "{name}");
         let stacked = tower.layers.iter().filter(|layer| layer.deepstack.is_some());
-        assert_eq!(
-            (tower.layers.len(), stacked.count()),
-            (layers, deepstack),
-            "{name}"
-        );
+        assert_eq!((tower.layers.len(), stacked.count()), (layers, deepstack), "{name}");
     }
 }
 
 #[test]
 fn a_gemma_4_image_stays_within_its_position_table() {
     for (name, max_tokens) in [("gemma4", 256 / 3), ("gemma4_unified", 80)] {
-        assert_eq!(
-            vision_spec(&fixture(name)).unwrap().unwrap().max_tokens(),
-            max_tokens
-        );
+        assert_eq!(vision_spec(&fixture(name)).unwrap().unwrap().max_tokens(), max_tokens);
     }
 }
 
@@ -191,11 +117,7 @@ fn a_bad_field_is_named() {
         ("qwen3_vl", "/vision_config/deepstack_visual_indexes", json!([99])),
         ("gemma4", "/vision_config/num_key_value_heads", json!(3)),
         ("gemma4", "/vision_config/rms_norm_eps", json!("small")),
-        (
-            "gemma4",
-            "/vision_config/rope_parameters/rope_type",
-            json!("yarn"),
-        ),
+        ("gemma4", "/vision_config/rope_parameters/rope_type", json!("yarn")),
         ("gemma3", "/mm_tokens_per_image", json!(25)),
         ("mistral3", "/vision_feature_layer", json!([-1, -2])),
         ("smolvlm", "/scale_factor", json!(5)),

@@ -35,13 +35,7 @@ pub struct Patching {
 impl Patching {
     /// For pixels from -1 to 1.
     pub(super) fn new(side: u32, merge: u32) -> Self {
-        Self {
-            side,
-            merge,
-            tile: None,
-            mean: [0.5; 3],
-            deviation: [0.5; 3],
-        }
+        Self { side, merge, tile: None, mean: [0.5; 3], deviation: [0.5; 3] }
     }
 
     /// Side of a cell in pixels.
@@ -191,12 +185,7 @@ impl Step {
     }
 
     pub(super) fn rms_norm(path: &str, width: u32, eps: f32) -> Self {
-        Self::RmsNorm {
-            width,
-            weight: Some(Vector::new(path, "weight", width)),
-            lacks_one: false,
-            eps,
-        }
+        Self::RmsNorm { width, weight: Some(Vector::new(path, "weight", width)), lacks_one: false, eps }
     }
 }
 
@@ -231,12 +220,7 @@ pub struct Matrix {
 
 impl Matrix {
     pub(super) fn new(name: impl Into<String>, rows: u32, columns: u32, storage: Storage) -> Self {
-        Self {
-            name: name.into(),
-            rows,
-            columns,
-            storage,
-        }
+        Self { name: name.into(), rows, columns, storage }
     }
 
     /// The name of its `scales` or `biases`, which it has if it is quantised.
@@ -278,9 +262,6 @@ pub struct Vector {
 
 impl Vector {
     pub(super) fn new(path: &str, name: &str, len: u32) -> Self {
-        Self {
-            name: format!("{path}.{name}"),
-            len,
-        }
+        Self { name: format!("{path}.{name}"), len }
     }
 }

@@ -77,27 +77,12 @@ fn unknown_keys_and_tensors_are_refused_by_name_from_the_header() {
         ("qwen3_5_q4", "qwen35.context_length", "prism.hadamard.layout"),
         ("qwen3_5_q4", "blk.0.ssm_norm.weight", "blk.0.ssm_gate.weight"),
         ("qwen3_5_q4", "blk.1.ffn_up.weight", "blk.3.ffn_up.weight"),
-        (
-            "gemma4_moe_q4",
-            "gemma4.final_logit_softcapping",
-            "gemma4.other_logit_softcapping",
-        ),
-        (
-            "gemma4_e2b_ollama",
-            "blk.0.inp_gate.weight",
-            "blk.0.altup_in.weight",
-        ),
-        (
-            "gpt_oss_ollama",
-            "gptoss.rope.scaling.factor",
-            "gptoss.rope.scaling.offset",
-        ),
+        ("gemma4_moe_q4", "gemma4.final_logit_softcapping", "gemma4.other_logit_softcapping"),
+        ("gemma4_e2b_ollama", "blk.0.inp_gate.weight", "blk.0.altup_in.weight"),
+        ("gpt_oss_ollama", "gptoss.rope.scaling.factor", "gptoss.rope.scaling.offset"),
     ] {
         let refusal = judged(&edited(name, old.as_bytes(), new.as_bytes()));
-        assert!(
-            refusal.as_ref().is_err_and(|why| why.contains(new)),
-            "{new}: {refusal:?}"
-        );
+        assert!(refusal.as_ref().is_err_and(|why| why.contains(new)), "{new}: {refusal:?}");
     }
 }
 
@@ -114,9 +99,6 @@ fn metadata_that_contradicts_the_tensors_is_refused() {
         ("gpt_oss_ollama", "head_count_kv", 2, 64, "does not fit"),
     ] {
         let refusal = judged(&edited(name, &with(key, old), &with(key, new)));
-        assert!(
-            refusal.as_ref().is_err_and(|why| why.contains(words)),
-            "{key} = {new}: {refusal:?}"
-        );
+        assert!(refusal.as_ref().is_err_and(|why| why.contains(words)), "{key} = {new}: {refusal:?}");
     }
 }

@@ -72,10 +72,7 @@ impl<P: Copy + Eq> Answer<P> {
             node: None,
         });
         *asking += usize::from(is_batch);
-        let sent = Request {
-            seek: next.seek,
-            ..places.prepare(&next, place, &[source])
-        };
+        let sent = Request { seek: next.seek, ..places.prepare(&next, place, &[source]) };
         vec![Effect::Open(place, number, Box::new(sent))]
     }
 

@@ -39,9 +39,7 @@ impl Errands {
     /// The node of each running stage.
     pub(super) fn in_flight(&self) -> impl Iterator<Item = NodeId> {
         let stages = self.running.values();
-        stages
-            .filter(|(_, errand)| matches!(errand, Errand::Stage { .. }))
-            .map(|(node, _)| *node)
+        stages.filter(|(_, errand)| matches!(errand, Errand::Stage { .. })).map(|(node, _)| *node)
     }
 
     /// Starts an answer's stages, unless a helper has become `busy` since the plan.
@@ -72,10 +70,9 @@ impl Errands {
 
     pub(super) fn on_event(&mut self, number: u64, event: &GenerationEvent) -> Vec<Order> {
         match event {
-            GenerationEvent::Finished {
-                reason: FinishReason::Stop,
-                ..
-            } => self.end(number, CopyOutcome::Done),
+            GenerationEvent::Finished { reason: FinishReason::Stop, .. } => {
+                self.end(number, CopyOutcome::Done)
+            }
             GenerationEvent::Finished { .. } | GenerationEvent::Failed(_) => {
                 self.end(number, CopyOutcome::Pending)
             }

@@ -55,12 +55,7 @@ impl Coordinator {
 
     /// Queues the standby copy of a turn. A `holder` that is its own `ingress` has asked for it.
     pub(super) fn queue_copy(&mut self, request: Request, holder: NodeId, ingress: Option<NodeId>, now: u64) {
-        let turn = Turn {
-            request,
-            holder,
-            ingress,
-            is_asked: ingress == Some(holder),
-        };
+        let turn = Turn { request, holder, ingress, is_asked: ingress == Some(holder) };
         if self.router.is_none() && self.state.refuses_copy(&turn).is_none() {
             self.errands.copies.push(turn, Duration::from_millis(now));
         }
@@ -70,9 +65,8 @@ impl Coordinator {
         let mut orders = Vec::new();
         while let Some(copy) = self.errands.copies.next(Duration::from_millis(now)) {
             let turn = &copy.turn;
-            let targets = self.with_view(now, now_s, |_, view| {
-                view.snapshot(&turn.request).standby_targets(turn)
-            });
+            let targets =
+                self.with_view(now, now_s, |_, view| view.snapshot(&turn.request).standby_targets(turn));
             let outcome = match targets.as_deref() {
                 Ok([target, ..]) => {
                     orders.push(self.errands.start_copy(*target, copy.request(), turn.holder));

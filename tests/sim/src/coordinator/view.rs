@@ -54,30 +54,18 @@ impl View<'_> {
                 just_ended: self.just_ended(*id),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
-                protocol: if is_by_load {
-                    by_load::PROTOCOL
-                } else {
-                    STAGES_SINCE
-                },
+                protocol: if is_by_load { by_load::PROTOCOL } else { STAGES_SINCE },
                 // Simulated models have one version.
                 is_outdated: false,
                 is_blind: false,
             });
         }
-        Cluster {
-            state: &self.coordinator.state,
-            nodes,
-            now_s: self.now_s,
-        }
+        Cluster { state: &self.coordinator.state, nodes, now_s: self.now_s }
     }
 
     fn search<'a>(&self, request: &'a Request, avoid: &'a [NodeId]) -> Search<'a> {
         let number = request.id.bits() as u64;
-        Search {
-            request,
-            avoid,
-            ingress: self.coordinator.asked_by.get(&number).copied(),
-        }
+        Search { request, avoid, ingress: self.coordinator.asked_by.get(&number).copied() }
     }
 
     /// The nodes that the product would ask, in its order.
@@ -88,19 +76,12 @@ impl View<'_> {
         let by_load = by_load.filter(|_| request.class != Class::Batch);
         let hits = match by_load {
             Some(_) => self.warm(request),
-            None => self
-                .coordinator
-                .affinity
-                .hits(request.class, &PrefixHashes::of(request), now),
+            None => self.coordinator.affinity.hits(request.class, &PrefixHashes::of(request), now),
         };
         let candidates = cluster.worth_asking(search, cluster.candidates(request, &hits));
         match by_load {
             Some(by_load) => by_load.order(&candidates, &request.model, avoid, now),
-            None => search
-                .tries(candidates)
-                .into_iter()
-                .map(|route| route.node)
-                .collect(),
+            None => search.tries(candidates).into_iter().map(|route| route.node).collect(),
         }
     }
 

@@ -62,12 +62,7 @@ impl Agents {
                 });
             }
         }
-        Self {
-            model,
-            agents,
-            turns: Vec::new(),
-            failed: 0,
-        }
+        Self { model, agents, turns: Vec::new(), failed: 0 }
     }
 
     /// Asks the turns that are due, and gives up those of people who close their lids. `at` is the time of the day.
@@ -121,12 +116,7 @@ impl Agents {
         let unfinished = self.agents.iter().filter_map(|agent| {
             let client = agent.running.and_then(|(number, _)| world.clients.get(&number));
             let took_ms = agent.waited + client.map_or(0, |client| world.now - client.asked);
-            (took_ms > 0).then_some(Turn {
-                took_ms,
-                cached: 0,
-                prompt: 0,
-                made_by: None,
-            })
+            (took_ms > 0).then_some(Turn { took_ms, cached: 0, prompt: 0, made_by: None })
         });
         self.turns.iter().copied().chain(unfinished).collect()
     }

@@ -74,8 +74,7 @@ impl Conversation {
             return 0;
         }
         let seed = tokens::seed(&self.prompt);
-        self.prompt
-            .extend((0..self.answer).map(|i| tokens::token(seed, i)));
+        self.prompt.extend((0..self.answer).map(|i| tokens::token(seed, i)));
         self.reasoning += self.answer as usize / 2;
         if !self.random.one_in(TURNS) {
             self.call_tool();
@@ -130,8 +129,7 @@ impl Conversation {
 
     fn add_message(&mut self, tokens: u32) {
         let id = self.random.draw() as u32;
-        self.prompt
-            .extend(repeat_n(id, tokens as usize).chain(repeat_n(2, OPENING_TOKENS)));
+        self.prompt.extend(repeat_n(id, tokens as usize).chain(repeat_n(2, OPENING_TOKENS)));
         self.answer = length(&mut self.random, ANSWER);
     }
 }
@@ -154,10 +152,7 @@ mod tests {
         }
         lengths.sort_unstable();
         let (least, median, most) = (lengths[0], lengths[1000], lengths[1999]);
-        assert!(
-            least > 13_000 && (25_000..60_000).contains(&median),
-            "{least}, {median}"
-        );
+        assert!(least > 13_000 && (25_000..60_000).contains(&median), "{least}, {median}");
         assert!((MAX_CONTEXT..130_000).contains(&most), "{most}");
         assert!((1750..1950).contains(&continued), "{continued}");
     }

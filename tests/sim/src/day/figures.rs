@@ -47,23 +47,13 @@ pub fn budget(kind: &Kind, weight_bytes: u64, uncached: u32) -> f64 {
 pub fn minutes(answers: &[Interactive]) -> (usize, usize) {
     let mut by_minute: BTreeMap<(usize, u64), Vec<&Interactive>> = BTreeMap::new();
     for one in answers {
-        by_minute
-            .entry((one.owner, one.at / 60_000))
-            .or_default()
-            .push(one);
+        by_minute.entry((one.owner, one.at / 60_000)).or_default().push(one);
     }
     let is_missed = |answers: &&Vec<&Interactive>| {
         let over = |one: &&&Interactive| one.ttft.is_none_or(|ttft| ttft as f64 > one.budget);
         let late = answers.iter().filter(over).count();
-        let may_be = if answers.len() >= MIN_REQUESTS {
-            answers.len() / 20
-        } else {
-            0
-        };
-        late > may_be
-            || answers
-                .iter()
-                .any(|one| !one.finished || one.longest_pause > STALL_MS)
+        let may_be = if answers.len() >= MIN_REQUESTS { answers.len() / 20 } else { 0 };
+        late > may_be || answers.iter().any(|one| !one.finished || one.longest_pause > STALL_MS)
     };
     let missed = by_minute.values().filter(is_missed).count();
     (by_minute.len(), missed)
@@ -164,9 +154,7 @@ impl Figures {
 /// The value below which this share of sorted values is.
 pub fn percentile(sorted: &[u64], share: f64) -> f64 {
     let index = (sorted.len() as f64 * share) as usize;
-    sorted
-        .get(index.min(sorted.len().saturating_sub(1)))
-        .map_or(0.0, |value| *value as f64)
+    sorted.get(index.min(sorted.len().saturating_sub(1))).map_or(0.0, |value| *value as f64)
 }
 
 #[cfg(test)]
@@ -179,10 +167,7 @@ mod tests {
         for kind in kinds.values() {
             let of = |uncached| budget(kind, MEASURED_WEIGHTS as u64, uncached);
             assert!((of(0) - 800.0).abs() < 1e-6);
-            assert!(
-                (of(kind.prefill_tok_s.value as u32) - 1800.0).abs() < 2.0,
-                "{kind:?}"
-            );
+            assert!((of(kind.prefill_tok_s.value as u32) - 1800.0).abs() < 2.0, "{kind:?}");
             assert!((budget(kind, MEASURED_WEIGHTS as u64 / 4, 4000) - of(1000)).abs() < 1e-3);
         }
     }
@@ -198,24 +183,15 @@ mod tests {
             finished: true,
             given_up: false,
         };
-        let late = |at| Interactive {
-            ttft: Some(901),
-            ..good(at)
-        };
+        let late = |at| Interactive { ttft: Some(901), ..good(at) };
         assert_eq!(minutes(&[good(1), good(2), late(60_001)]), (2, 1));
         // One of twenty may be late, one of nineteen not.
         let many = |count: u64| (0..count).map(good).chain([late(59_999)]).collect::<Vec<_>>();
         assert_eq!(minutes(&many(19)), (1, 0));
         assert_eq!(minutes(&many(18)), (1, 1));
         // One stalled or failed answer makes the minute missed; other people's minutes are separate.
-        let stalls = Interactive {
-            longest_pause: 2_001,
-            ..good(7)
-        };
-        let lost = Interactive {
-            finished: false,
-            ..good(7)
-        };
+        let stalls = Interactive { longest_pause: 2_001, ..good(7) };
+        let lost = Interactive { finished: false, ..good(7) };
         let other = Interactive { owner: 1, ..good(7) };
         assert_eq!(minutes(&[stalls, good(8), other]), (2, 1));
         assert_eq!(minutes(&[lost, other]), (2, 1));

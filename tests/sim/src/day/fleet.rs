@@ -58,10 +58,7 @@ pub fn machines(seed: u64) -> anyhow::Result<Vec<Machine>> {
         Machine {
             comfort: usual_comfort(kind.role, &kind.chip),
             mac: Mac::new(kind),
-            knobs: EngineKnobs {
-                kv_budget_bytes: (kv_gib * GIB as f64) as u64,
-                ..EngineKnobs::default()
-            },
+            knobs: EngineKnobs { kv_budget_bytes: (kv_gib * GIB as f64) as u64, ..EngineKnobs::default() },
             has_agent: true,
         }
     };
@@ -74,16 +71,9 @@ pub fn world(seed: u64, machines: &[Machine], policy: Policy, tuning: Tuning, ag
     let models = [editor(), agent.record()];
     let roles: Vec<MachineRole> = machines.iter().map(|machine| machine.mac.kind.role).collect();
     let mut commands = founding(&roles, &models);
-    let everywhere = ModelPolicy {
-        replicas: Replicas::Everywhere,
-        keep: Keep::Always,
-        ..ModelPolicy::default()
-    };
-    commands.extend(
-        models
-            .iter()
-            .map(|model| place(model.name.clone(), everywhere.clone())),
-    );
+    let everywhere =
+        ModelPolicy { replicas: Replicas::Everywhere, keep: Keep::Always, ..ModelPolicy::default() };
+    commands.extend(models.iter().map(|model| place(model.name.clone(), everywhere.clone())));
     let nodes = machines.iter().enumerate().map(|(node, machine)| {
         let mut knobs = machine.knobs.clone();
         knobs.batch.max_slots = tuning.slots;

@@ -47,17 +47,10 @@ impl Kept {
             _ => String::new(),
         };
         // The last line may have been cut off.
-        let lines = text
-            .lines()
-            .filter_map(|line| serde_json::from_str::<Line<Figures>>(line).ok());
-        let days: Vec<Figures> = lines
-            .filter(|line| line.origin == origin)
-            .map(|line| line.figures)
-            .collect();
-        let kept = Self {
-            origin,
-            file: Mutex::new(File::create(path)?),
-        };
+        let lines = text.lines().filter_map(|line| serde_json::from_str::<Line<Figures>>(line).ok());
+        let days: Vec<Figures> =
+            lines.filter(|line| line.origin == origin).map(|line| line.figures).collect();
+        let kept = Self { origin, file: Mutex::new(File::create(path)?) };
         days.iter().try_for_each(|day| kept.add(day))?;
         Ok((kept, days))
     }
@@ -67,10 +60,7 @@ impl Kept {
     /// # Errors
     /// The disk does not take it.
     pub fn add(&self, figures: &Figures) -> io::Result<()> {
-        let line = Line {
-            origin: self.origin.clone(),
-            figures,
-        };
+        let line = Line { origin: self.origin.clone(), figures };
         let text = serde_json::to_string(&line)? + "\n";
         let mut file = self.file.lock();
         file.write_all(text.as_bytes())
@@ -110,14 +100,8 @@ mod tests {
         fs::write(&path, &whole[..whole.len() - 9]).unwrap();
         let (_, had) = open(b"one", true);
         assert_eq!(had.len(), 1);
-        assert_eq!(
-            serde_json::to_string(&had[0]).unwrap(),
-            serde_json::to_string(&day).unwrap()
-        );
+        assert_eq!(serde_json::to_string(&had[0]).unwrap(), serde_json::to_string(&day).unwrap());
         assert!(open(b"another", true).1.is_empty());
-        assert!(
-            open(b"one", true).1.is_empty(),
-            "the other one began the file anew"
-        );
+        assert!(open(b"one", true).1.is_empty(), "the other one began the file anew");
     }
 }

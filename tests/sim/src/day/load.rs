@@ -133,11 +133,7 @@ mod tests {
         let people: Vec<Day> = (0..4).map(|node| Day::draw(node, LENGTH, &mut random)).collect();
         for wanted in [50.0, 900.0] {
             let load = Load::deal(&hour, &people, wanted, 32_768, &mut random);
-            assert!(
-                (load.offered / wanted - 1.0).abs() < 0.05,
-                "{} of {wanted}",
-                load.offered
-            );
+            assert!((load.offered / wanted - 1.0).abs() < 0.05, "{} of {wanted}", load.offered);
             let there = |due: &&Due| !due.interactive || people[due.owner].is_open(due.at);
             assert!(load.due.iter().all(|due| there(&due) && due.at < LENGTH));
             assert!(load.due.iter().filter(|due| due.interactive).count() > 6_000);

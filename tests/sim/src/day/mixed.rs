@@ -63,10 +63,7 @@ pub fn machines(seed: u64, agent: Agent) -> anyhow::Result<Vec<Machine>> {
         machines.push(Machine {
             comfort: usual_comfort(kind.role, &kind.chip),
             mac: Mac::new(kind),
-            knobs: EngineKnobs {
-                kv_budget_bytes: budget.kv,
-                ..EngineKnobs::default()
-            },
+            knobs: EngineKnobs { kv_budget_bytes: budget.kv, ..EngineKnobs::default() },
             has_agent,
         });
     }

@@ -48,11 +48,8 @@ impl Day {
         }
         let is_in = |spans: &[Span], at: u64| spans.iter().any(|(from, to)| (*from..*to).contains(&at));
         let open = vec![(arrives, lunch.0), (lunch.1, leaves)];
-        let mut moments: Vec<u64> = [&open, &calls, &builds]
-            .into_iter()
-            .flatten()
-            .flat_map(|(from, to)| [*from, *to])
-            .collect();
+        let mut moments: Vec<u64> =
+            [&open, &calls, &builds].into_iter().flatten().flat_map(|(from, to)| [*from, *to]).collect();
         moments.sort_unstable();
         moments.dedup();
         let mut actions = vec![(100, Action::Sleep(Id::Node(node)))];

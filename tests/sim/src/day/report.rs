@@ -29,10 +29,7 @@ impl Mean {
         }
         let variance = values.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (n - 1.0);
         let t = T[(values.len() - 2).min(T.len() - 1)];
-        Self {
-            mean,
-            half: t * (variance / n).sqrt(),
-        }
+        Self { mean, half: t * (variance / n).sqrt() }
     }
 }
 
@@ -45,48 +42,18 @@ struct Column {
 }
 
 const COLUMNS: [Column; 7] = [
-    Column {
-        name: "missed_minutes",
-        title: "missed min",
-        of: |run| run.missed_minutes,
-        digits: 2,
-    },
-    Column {
-        name: "ttft_p95_ms",
-        title: "TTFT p95",
-        of: |run| run.ttft_p95,
-        digits: 0,
-    },
-    Column {
-        name: "aggregate_tok_s",
-        title: "agg tok/s",
-        of: |run| run.aggregate_tok_s,
-        digits: 1,
-    },
-    Column {
-        name: "joules_per_token",
-        title: "J/token",
-        of: |run| run.joules_per_token,
-        digits: 2,
-    },
-    Column {
-        name: "hot_s",
-        title: "hot s",
-        of: |run| run.hot_s,
-        digits: 0,
-    },
+    Column { name: "missed_minutes", title: "missed min", of: |run| run.missed_minutes, digits: 2 },
+    Column { name: "ttft_p95_ms", title: "TTFT p95", of: |run| run.ttft_p95, digits: 0 },
+    Column { name: "aggregate_tok_s", title: "agg tok/s", of: |run| run.aggregate_tok_s, digits: 1 },
+    Column { name: "joules_per_token", title: "J/token", of: |run| run.joules_per_token, digits: 2 },
+    Column { name: "hot_s", title: "hot s", of: |run| run.hot_s, digits: 0 },
     Column {
         name: "hot_with_aggregate_s",
         title: "hot s (agg)",
         of: |run| run.hot_with_aggregate_s,
         digits: 0,
     },
-    Column {
-        name: "speed",
-        title: "x real time",
-        of: |run| run.speed,
-        digits: 0,
-    },
+    Column { name: "speed", title: "x real time", of: |run| run.speed, digits: 0 },
 ];
 
 /// What the figures mean.
@@ -103,10 +70,7 @@ const DEFINITIONS: [(&str, &str); 5] = [
         "load",
         "an hour of requests is a day of eight: whole conversations at eight times their time, with their own time between turns; interactive ones dealt in turn to those whose lid is open, aggregate ones thinned or repeated to the wanted share of capacity",
     ),
-    (
-        "hot s",
-        "seconds of all laptops together above comfortable watts; (agg): with aggregate work there",
-    ),
+    ("hot s", "seconds of all laptops together above comfortable watts; (agg): with aggregate work there"),
     (
         "tuning",
         "six slots for aggregate work on each machine, a latency buffer of 1: the best of those tried (src/policy.rs)",
@@ -186,10 +150,7 @@ impl<'a> Report<'a> {
                 policies.insert(policy.to_string(), Value::Object(cells));
             }
             let judged = self.judge(load);
-            loads.insert(
-                load.to_string(),
-                json!({ "policies": policies, "promised": judged }),
-            );
+            loads.insert(load.to_string(), json!({ "policies": policies, "promised": judged }));
         }
         let definitions: BTreeMap<&str, &str> = DEFINITIONS.into();
         loads.insert("definitions".into(), json!(definitions));

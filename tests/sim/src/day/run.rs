@@ -79,9 +79,7 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
     };
     let capacities: Vec<f64> = machines.iter().map(of_machine).collect();
     let capacity: f64 = capacities.iter().sum();
-    let people: Vec<Day> = (0..PEOPLE)
-        .map(|node| Day::draw(node, LENGTH, &mut random))
-        .collect();
+    let people: Vec<Day> = (0..PEOPLE).map(|node| Day::draw(node, LENGTH, &mut random)).collect();
     let wanted = capacity * f64::from(case.load) / 100.0;
     let load = Load::deal(hour, &people, wanted, case.agent.record().context, &mut random);
     let mut world = fleet::world(case.seed, &machines, case.policy, case.tuning, case.agent);
@@ -197,11 +195,7 @@ impl Running<'_> {
     fn goes_on(&mut self, index: usize) {
         let due = &self.load.due[index];
         self.tools[due.owner].under_way -= 1;
-        match self
-            .talks
-            .get_mut(&due.conversation)
-            .and_then(VecDeque::pop_front)
-        {
+        match self.talks.get_mut(&due.conversation).and_then(VecDeque::pop_front) {
             Some(next) => self.tools[due.owner].begun.push_back(next),
             None => drop(self.talks.remove(&due.conversation)),
         }
@@ -209,12 +203,7 @@ impl Running<'_> {
     }
 
     fn ask(&mut self, index: usize) {
-        let Due {
-            owner,
-            interactive,
-            request,
-            ..
-        } = &self.load.due[index];
+        let Due { owner, interactive, request, .. } = &self.load.due[index];
         let (model, class) = match interactive {
             true => (editor().name, Class::Interactive),
             false => (self.case.agent.record().name, Class::Batch),
@@ -293,13 +282,9 @@ impl Running<'_> {
 
     fn figures(mut self, capacities: &[f64], speed: f64) -> Figures {
         // Work in progress at the end makes up for the empty start of the day.
-        let under_way = self
-            .asked
-            .iter()
-            .filter(|(_, index)| !self.load.due[**index].interactive);
-        let tokens = under_way
-            .filter_map(|(number, _)| self.world.clients.get(number))
-            .map(|one| u64::from(one.got));
+        let under_way = self.asked.iter().filter(|(_, index)| !self.load.due[**index].interactive);
+        let tokens =
+            under_way.filter_map(|(number, _)| self.world.clients.get(number)).map(|one| u64::from(one.got));
         self.delivered[1] += tokens.sum::<u64>();
         let seconds = (LENGTH * self.case.hours / HOURS) as f64 / 1000.0;
         let came = self.interactive.iter().filter(|one| !one.given_up);
@@ -373,15 +358,7 @@ mod tests {
         let hour = Hour::fitted(0);
         let morning = |policy| {
             let tuning = Tuning::BEST;
-            let case = Case {
-                agent: Agent::Dense,
-                rules: None,
-                policy,
-                tuning,
-                load: 70,
-                seed: 5,
-                hours: 2,
-            };
+            let case = Case { agent: Agent::Dense, rules: None, policy, tuning, load: 70, seed: 5, hours: 2 };
             let mut figures = run(case, &hour).unwrap();
             figures.speed = 0.0;
             figures
@@ -390,15 +367,9 @@ mod tests {
         let again = serde_json::to_string(&morning(Policy::Pomona)).unwrap();
         assert_eq!(serde_json::to_string(&ours).unwrap(), again);
         assert_eq!(ours.broken, 0, "{:?}", ours.first_broken);
-        assert!(
-            ours.aggregate_tok_s > 0.0 && ours.asked_minutes > 10.0,
-            "{ours:?}"
-        );
+        assert!(ours.aggregate_tok_s > 0.0 && ours.asked_minutes > 10.0, "{ours:?}");
         let busy = morning(Policy::LeastBusy);
-        assert!(
-            ours.hot_with_aggregate_s < 0.5 * busy.hot_with_aggregate_s,
-            "{ours:?} {busy:?}"
-        );
+        assert!(ours.hot_with_aggregate_s < 0.5 * busy.hot_with_aggregate_s, "{ours:?} {busy:?}");
         assert!(ours.missed_minutes < busy.missed_minutes, "{ours:?} {busy:?}");
     }
 }

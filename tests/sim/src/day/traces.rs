@@ -43,10 +43,7 @@ impl Recorded {
             0 => *block,
             _ => (block ^ round.wrapping_mul(0x9e37_79b9)).wrapping_mul(0x85eb_ca6b),
         };
-        Self {
-            blocks: self.blocks.iter().map(other).collect(),
-            ..self.clone()
-        }
+        Self { blocks: self.blocks.iter().map(other).collect(), ..self.clone() }
     }
 }
 
@@ -82,32 +79,16 @@ impl Hour {
     /// unequal.
     pub fn fitted(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let code = Fit {
-            requests: 8_819,
-            minutes: 1.4,
-            prompt: (7.00, 1.36, 7_437),
-            answer: (2.79, 0.85, 1_899),
-        };
-        let conv = Fit {
-            requests: 19_366,
-            minutes: 0.2,
-            prompt: (6.63, 0.99, 14_050),
-            answer: (5.02, 0.86, 1_000),
-        };
+        let code =
+            Fit { requests: 8_819, minutes: 1.4, prompt: (7.00, 1.36, 7_437), answer: (2.79, 0.85, 1_899) };
+        let conv =
+            Fit { requests: 19_366, minutes: 0.2, prompt: (6.63, 0.99, 14_050), answer: (5.02, 0.86, 1_000) };
         // First turns of conversations, and those that follow.
-        let long = Fit {
-            requests: 7_404,
-            minutes: 0.1,
-            prompt: (8.34, 1.12, 123_192),
-            answer: (5.34, 1.36, 2_000),
-        };
+        let long =
+            Fit { requests: 7_404, minutes: 0.1, prompt: (8.34, 1.12, 123_192), answer: (5.34, 1.36, 2_000) };
         let mut aggregate = conv.draw(&mut random);
         let first = long.draw(&mut random);
-        aggregate.extend(
-            first
-                .iter()
-                .flat_map(|first| TURNS.draw(first, &long, &mut random)),
-        );
+        aggregate.extend(first.iter().flat_map(|first| TURNS.draw(first, &long, &mut random)));
         aggregate.extend(first);
         aggregate.sort_by_key(|request| request.at);
         Self {
@@ -131,11 +112,7 @@ struct Turns {
     more: LogNormal,
 }
 
-const TURNS: Turns = Turns {
-    go_on: 385,
-    gap: (4.85, 0.98, 3_600),
-    more: (4.67, 2.45, 60_000),
-};
+const TURNS: Turns = Turns { go_on: 385, gap: (4.85, 0.98, 3_600), more: (4.67, 2.45, 60_000) };
 
 impl Turns {
     /// The turns that follow one, within the hour.
@@ -207,10 +184,7 @@ fn blocks(conversation: u32, prompt: u32) -> Arc<[u32]> {
 /// A normal deviate (Box and Muller, 1958).
 pub fn normal(random: &mut Random) -> f64 {
     let unit = |random: &mut Random| (random.between(0, 1 << 32) as f64 + 0.5) / (1u64 << 32) as f64;
-    let (radius, angle) = (
-        (-2.0 * unit(random).ln()).sqrt(),
-        std::f64::consts::TAU * unit(random),
-    );
+    let (radius, angle) = ((-2.0 * unit(random).ln()).sqrt(), std::f64::consts::TAU * unit(random));
     radius * angle.cos()
 }
 
@@ -226,9 +200,7 @@ fn azure(path: &Path) -> anyhow::Result<Vec<Recorded>> {
     for (number, line) in (0u32..).zip(lines(path)?).skip(1) {
         let bad = || format!("{}: line {} is no request: `{line}`", path.display(), number + 1);
         let fields: Vec<&str> = line.split(',').collect();
-        let [at, prompt, answer] = fields[..] else {
-            bail!(bad())
-        };
+        let [at, prompt, answer] = fields[..] else { bail!(bad()) };
         let at = time_of_day(at).with_context(bad)?;
         let first = *first.get_or_insert(at);
         let prompt: u32 = prompt.parse().with_context(bad)?;
@@ -250,9 +222,7 @@ fn azure(path: &Path) -> anyhow::Result<Vec<Recorded>> {
 fn time_of_day(text: &str) -> anyhow::Result<u64> {
     let clock = text.split(' ').nth(1).context("no time")?;
     let fields: Vec<&str> = clock.split(':').collect();
-    let [hours, minutes, seconds] = fields[..] else {
-        bail!("no time")
-    };
+    let [hours, minutes, seconds] = fields[..] else { bail!("no time") };
     let (hours, minutes): (u64, u64) = (hours.parse()?, minutes.parse()?);
     let seconds: f64 = seconds.parse()?;
     Ok((hours * 3600 + minutes * 60) * 1000 + (seconds * 1000.0) as u64)

@@ -58,20 +58,12 @@ const ROWS: [(&str, Measure); 14] = [
     ("failed_tries", |_, turns| turns.failed as f64),
     ("missed_minutes", |day, _| day.missed_minutes),
     ("hot_s", |day, _| day.hot_s),
-    ("uncached_percent", |_, turns| {
-        100.0 * turns.uncached_tokens as f64 / turns.prompt_tokens.max(1) as f64
-    }),
+    ("uncached_percent", |_, turns| 100.0 * turns.uncached_tokens as f64 / turns.prompt_tokens.max(1) as f64),
     ("from_disk_ktok", |_, turns| turns.restored.from_disk as f64 / 1e3),
-    ("from_peers_ktok", |_, turns| {
-        turns.restored.from_peers as f64 / 1e3
-    }),
-    ("from_stages_ktok", |_, turns| {
-        turns.restored.from_stages as f64 / 1e3
-    }),
+    ("from_peers_ktok", |_, turns| turns.restored.from_peers as f64 / 1e3),
+    ("from_stages_ktok", |_, turns| turns.restored.from_stages as f64 / 1e3),
     ("copied_gb", |_, turns| turns.copied_bytes as f64 / 1e9),
-    ("most_written_gb", |_, turns| {
-        turns.most_written_bytes as f64 / 1e9
-    }),
+    ("most_written_gb", |_, turns| turns.most_written_bytes as f64 / 1e9),
     ("broken", |day, _| day.broken as f64),
 ];
 
@@ -86,9 +78,7 @@ impl<'a> Comparison<'a> {
         let mut days: BTreeMap<Rules, BTreeMap<_, _>> = BTreeMap::new();
         for day in runs {
             if let Some(turns) = &day.turns {
-                days.entry(turns.rules)
-                    .or_default()
-                    .insert(day.seed, (day, turns));
+                days.entry(turns.rules).or_default().insert(day.seed, (day, turns));
             }
         }
         Self { days }
@@ -105,11 +95,7 @@ impl<'a> Comparison<'a> {
             text += &format!("\n{name:28}");
             for column in &columns {
                 let Mean { mean, half } = column[index].1;
-                let digits = if name.starts_with("p95") || name.starts_with("missed") {
-                    2
-                } else {
-                    1
-                };
+                let digits = if name.starts_with("p95") || name.starts_with("missed") { 2 } else { 1 };
                 text += &format!("{:>20}", format!("{mean:.digits$} ± {half:.digits$}"));
             }
         }
@@ -142,16 +128,10 @@ impl<'a> Comparison<'a> {
             Mean::of(&values)
         };
         let (p95, missed) = self.against_by_load(rules);
-        let mut column = vec![
-            ("p95_share_of_by_load".to_owned(), p95),
-            ("missed_beyond_by_load".to_owned(), missed),
-        ];
+        let mut column =
+            vec![("p95_share_of_by_load".to_owned(), p95), ("missed_beyond_by_load".to_owned(), missed)];
         column.extend(ROWS.iter().map(|(name, of)| ((*name).to_owned(), mean(of))));
-        for machine in days
-            .values()
-            .take(1)
-            .flat_map(|(_, turns)| turns.by_machine.keys())
-        {
+        for machine in days.values().take(1).flat_map(|(_, turns)| turns.by_machine.keys()) {
             let share =
                 mean(&|_, turns| 100.0 * turns.by_machine[machine] as f64 / turns.count.max(1) as f64);
             column.push((format!("% on {machine}"), share));
@@ -163,10 +143,7 @@ impl<'a> Comparison<'a> {
     fn against_by_load(&self, rules: Rules) -> (Mean, Mean) {
         let pairs = self.days[&rules].iter().filter_map(|(seed, (day, turns))| {
             let (day_before, before) = self.days.get(&Rules::ByLoad)?.get(seed)?;
-            Some((
-                turns.p95_s / before.p95_s,
-                day.missed_minutes - day_before.missed_minutes,
-            ))
+            Some((turns.p95_s / before.p95_s, day.missed_minutes - day_before.missed_minutes))
         });
         let (shares, missed): (Vec<f64>, Vec<f64>) = pairs.unzip();
         (Mean::of(&shares), Mean::of(&missed))

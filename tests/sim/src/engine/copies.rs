@@ -59,16 +59,8 @@ mod tests {
     #[test]
     fn reads_and_writes_are_counted() {
         let model: ModelName = "m".parse().unwrap();
-        let resize = |rows| KvOp::Resize {
-            slab: SlabId::Shared(256),
-            rows,
-            capacity: 256,
-        };
-        let moved = KvOp::Copy {
-            from: KvSlot::shared(256, 1),
-            to: KvSlot::shared(256, 0),
-            tokens: 256,
-        };
+        let resize = |rows| KvOp::Resize { slab: SlabId::Shared(256), rows, capacity: 256 };
+        let moved = KvOp::Copy { from: KvSlot::shared(256, 1), to: KvSlot::shared(256, 0), tokens: 256 };
         let mut copies = Copies::default();
         for op in [resize(1), resize(2), moved, resize(1), resize(0)] {
             copies.follow(&model, op, 10.into());

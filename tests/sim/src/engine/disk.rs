@@ -40,10 +40,7 @@ pub struct Stored {
 
 impl Stored {
     pub fn prefix(&self) -> StoredPrefix<'_> {
-        StoredPrefix {
-            in_blocks: self.in_blocks,
-            tails: &self.tails,
-        }
+        StoredPrefix { in_blocks: self.in_blocks, tails: &self.tails }
     }
 }
 
@@ -121,21 +118,14 @@ impl Disk {
         let blocks = (0..path.chain.len() - 1).take_while(is_stored).count();
         let mut tails = Vec::new();
         for &parent in &path.chain[..=blocks] {
-            let first = Name {
-                parent,
-                tail_end: Some(0),
-                hash: 0,
-            };
+            let first = Name { parent, tail_end: Some(0), hash: 0 };
             let names = self.files.range(first..).map(|(name, _)| *name);
             for name in names.take_while(|name| name.parent == parent) {
                 let matches = |end: &u32| *end as usize <= path.tokens.len() && path.tail(*end) == name;
                 tails.extend(name.tail_end.filter(matches));
             }
         }
-        Stored {
-            in_blocks: blocks as u32 * BLOCK_TOKENS,
-            tails,
-        }
+        Stored { in_blocks: blocks as u32 * BLOCK_TOKENS, tails }
     }
 
     fn add(&mut self, name: Name, bytes: u64, origin: Origin) -> bool {
@@ -172,11 +162,7 @@ impl<'a> Path<'a> {
     }
 
     fn block(&self, index: usize) -> Name {
-        Name {
-            parent: self.chain[index],
-            tail_end: None,
-            hash: self.chain[index + 1],
-        }
+        Name { parent: self.chain[index], tail_end: None, hash: self.chain[index + 1] }
     }
 
     fn tail(&self, end: u32) -> Name {
@@ -239,9 +225,7 @@ mod tests {
         let mut disk = Disk::default();
         let origins = [Origin::Copy, Origin::Copy, Origin::Own, Origin::Own];
         let turns = (1..).zip(origins);
-        let fitted: Vec<bool> = turns
-            .map(|(id, origin)| write(&mut disk, id, 20_480, origin))
-            .collect();
+        let fitted: Vec<bool> = turns.map(|(id, origin)| write(&mut disk, id, 20_480, origin)).collect();
         assert_eq!(fitted, [true, false, true, false]);
         assert_eq!((disk.copied, disk.written), (32 << 30, 64 << 30));
     }

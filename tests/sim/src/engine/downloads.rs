@@ -107,10 +107,7 @@ impl Engine {
 
     /// The longest prefix of these tokens that it can send, from memory or disk.
     pub fn offerable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
-        let needs_tail = self
-            .models
-            .get(model)
-            .is_none_or(|record| row_cost(record).has_checkpoints());
+        let needs_tail = self.models.get(model).is_none_or(|record| row_cost(record).has_checkpoints());
         let stored = self.disk.as_ref().map(|disk| disk.find(model, tokens));
         let on_disk = stored.map_or(0, |stored| stored.prefix().restorable(needs_tail));
         self.scheduler.exportable(model, salt, tokens).max(on_disk)
@@ -166,20 +163,14 @@ impl Engine {
             received: download.received,
             elapsed: Duration::from_micros(self.now - download.began),
             silence: Duration::from_micros(silence),
-            prefill: self
-                .scheduler
-                .prefill_time(model, reached..download.end(), layers),
+            prefill: self.scheduler.prefill_time(model, reached..download.end(), layers),
             fetches: 1 + self.downloads.values().filter(is_fetch).count() as u32,
         };
         progress.should_continue()
     }
 
     fn end_restore(&mut self, id: SequenceId, download: &Download) {
-        let Some(sequence) = self
-            .sequences
-            .get_mut(&id)
-            .filter(|_| self.scheduler.is_restoring(id))
-        else {
+        let Some(sequence) = self.sequences.get_mut(&id).filter(|_| self.scheduler.is_restoring(id)) else {
             return;
         };
         let mut reached = download.from;
@@ -237,10 +228,7 @@ impl Engine {
         let tokens = self.scheduler.restorable(id)?;
         let (len, hints) = (tokens.len() as u32, &request.hints);
         let cost = row_cost(self.models.get(&request.model)?);
-        let disk = self
-            .disk
-            .as_ref()
-            .filter(|_| after.is_none() && len >= BLOCK_TOKENS);
+        let disk = self.disk.as_ref().filter(|_| after.is_none() && len >= BLOCK_TOKENS);
         let on_disk = disk.and_then(|disk| {
             let stored = disk.find(&request.model, tokens);
             let tail = stored.tails.last().copied();

@@ -29,11 +29,7 @@ impl Engine {
             return self.begin_copy(asked, request, source);
         }
         // Some repeat the last tokens of `resume`. Long ones would lose recurrent states by that.
-        let again = if request.has_long_context() {
-            0
-        } else {
-            (asked.1 % 3) as u32
-        };
+        let again = if request.has_long_context() { 0 } else { (asked.1 % 3) as u32 };
         let emitted = (request.resume.len() as u32).saturating_sub(again);
         let id = self.last_id + 1;
         let now = Duration::from_micros(self.now);
@@ -124,15 +120,13 @@ impl Engine {
 
 fn failure(refusal: Refusal, request: &Request) -> Failure {
     match refusal {
-        Refusal::UnknownModel => Failure::ModelNotLoaded {
-            model: request.model.to_string(),
-            detail: "not here".into(),
-        },
+        Refusal::UnknownModel => {
+            Failure::ModelNotLoaded { model: request.model.to_string(), detail: "not here".into() }
+        }
         Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
-        Refusal::QueueFull { retry_after_s, .. } => Failure::Overloaded {
-            detail: "queue is full".into(),
-            retry_after_s,
-        },
+        Refusal::QueueFull { retry_after_s, .. } => {
+            Failure::Overloaded { detail: "queue is full".into(), retry_after_s }
+        }
     }
 }
 

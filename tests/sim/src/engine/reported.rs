@@ -17,23 +17,15 @@ impl Engine {
         let models = self.models.values().map(|record| {
             let SequenceCounts { waiting, running } =
                 self.scheduler.sequence_counts(None, Some(&record.name));
-            let loaded = LoadedModel {
-                running,
-                waiting,
-                weight_bytes: record.weight_bytes,
-                ..LoadedModel::default()
-            };
+            let loaded =
+                LoadedModel { running, waiting, weight_bytes: record.weight_bytes, ..LoadedModel::default() };
             (record.name.clone(), loaded)
         });
         let models = models.collect();
         let classes = Class::ALL.map(|class| {
             let SequenceCounts { waiting, running } = self.scheduler.sequence_counts(Some(class), None);
-            let report = ClassReport {
-                waiting,
-                running,
-                tokens: self.tokens[class],
-                ..ClassReport::default()
-            };
+            let report =
+                ClassReport { waiting, running, tokens: self.tokens[class], ..ClassReport::default() };
             (class, report)
         });
         EngineReport {
@@ -62,10 +54,8 @@ impl Engine {
     pub fn model_speeds(&self) -> ModelSpeeds {
         let now = Duration::from_micros(self.now);
         let speeds = self.models.values().map(|record| {
-            let speed = ModelSpeed {
-                staging: staging(record),
-                ..self.scheduler.model_speed(&record.name, now)
-            };
+            let speed =
+                ModelSpeed { staging: staging(record), ..self.scheduler.model_speed(&record.name, now) };
             (record.name.clone(), speed)
         });
         speeds.collect()
@@ -76,14 +66,8 @@ impl Engine {
         let models = self.models.keys();
         let contexts =
             models.filter_map(|model| Some((model.clone(), self.scheduler.usable_context(model)?)));
-        let engine = EngineCapacity {
-            contexts: contexts.collect(),
-            ..EngineCapacity::default()
-        };
-        NodeCapacity {
-            engine: Some(engine),
-            ..NodeCapacity::default()
-        }
+        let engine = EngineCapacity { contexts: contexts.collect(), ..EngineCapacity::default() };
+        NodeCapacity { engine: Some(engine), ..NodeCapacity::default() }
     }
 
     /// Bytes of KV cache: of rows, and of cached prefixes.

@@ -44,8 +44,7 @@ impl Sequence {
 
     /// From there to its first token.
     pub(super) fn prefilled_us(&self) -> u64 {
-        self.began
-            .map_or(0, |began| began - self.started.unwrap_or(self.arrived))
+        self.began.map_or(0, |began| began - self.started.unwrap_or(self.arrived))
     }
 
     pub(super) fn chunk(&mut self) -> Option<EngineEvent> {
@@ -53,11 +52,7 @@ impl Sequence {
             return None;
         }
         let tokens = std::mem::take(&mut self.unsent);
-        let chunk = Chunk {
-            position: self.emitted - tokens.len() as u32,
-            tokens,
-            logprobs: Vec::new(),
-        };
+        let chunk = Chunk { position: self.emitted - tokens.len() as u32, tokens, logprobs: Vec::new() };
         Some((self.asked, GenerationEvent::Chunk(chunk)))
     }
 }

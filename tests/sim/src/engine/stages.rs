@@ -26,9 +26,7 @@ impl Engine {
 /// Share of its model's layers that a request computes.
 pub(super) fn layer_share(request: &Request) -> f64 {
     let stage = request.task.stage().zip(shape(&request.model));
-    stage.map_or(1.0, |(stage, shape)| {
-        stage.layers().len() as f64 / f64::from(shape.layers)
-    })
+    stage.map_or(1.0, |(stage, shape)| stage.layers().len() as f64 / f64::from(shape.layers))
 }
 
 /// KV cost of a share of the layers.
@@ -37,9 +35,6 @@ pub(super) fn stage_cost(whole: RowCost, share: f64) -> RowCost {
     RowCost {
         token: part(whole.token),
         state: part(whole.state),
-        window: whole.window.map(|window| WindowCost {
-            token: part(window.token),
-            ..window
-        }),
+        window: whole.window.map(|window| WindowCost { token: part(window.token), ..window }),
     }
 }

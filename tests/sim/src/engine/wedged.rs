@@ -13,9 +13,7 @@ pub enum Wedged {
 
 impl Engine {
     pub fn sends_reports(&self) -> bool {
-        self.wedged
-            .as_ref()
-            .is_none_or(|(how, _)| *how == Wedged::Reporting)
+        self.wedged.as_ref().is_none_or(|(how, _)| *how == Wedged::Reporting)
     }
 
     pub fn is_wedged(&self) -> bool {

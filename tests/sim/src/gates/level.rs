@@ -68,10 +68,7 @@ impl Levels {
             self.recent.pop_front();
         }
         let recent = self.recent.iter().copied();
-        let (least, most) = (
-            recent.clone().fold(f64::MAX, f64::min),
-            recent.fold(0.0, f64::max),
-        );
+        let (least, most) = (recent.clone().fold(f64::MAX, f64::min), recent.fold(0.0, f64::max));
         if self.leader != Some(leader) {
             self.begins(leader, seen.is_open);
         } else if std::mem::take(&mut self.unreported) > 0 {

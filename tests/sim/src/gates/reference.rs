@@ -163,20 +163,15 @@ impl History {
         let comfort = one.comfort.map_or(0.0, |comfort| 100.0 * mean / comfort);
         let resident = 100.0 * one.mac.engine_bytes / one.mac.total();
         let resident = overrides.resident.map_or(resident, f64::from);
-        let (used, writes) = overrides
-            .swap
-            .map_or((one.mac.swap / 1e6, false), |(mb, writes)| (mb.into(), writes));
+        let (used, writes) =
+            overrides.swap.map_or((one.mac.swap / 1e6, false), |(mb, writes)| (mb.into(), writes));
         let (leader, is_reporting) = led_by(world, node);
         let is_open = leader.is_some_and(|(leader, _)| {
             let book = &world.coordinators[leader as usize - 1].state.gates;
             book.stage(one.id, &(Gate::Swap, None)) != Stage::Clear
         });
         let made = one.engine.tokens[Class::Batch];
-        let wrote = before
-            .iter()
-            .rev()
-            .take(SWAP_WRITE_WINDOW_S + TRANSITION_MARGIN_S)
-            .any(|one| one.writes);
+        let wrote = before.iter().rev().take(SWAP_WRITE_WINDOW_S + TRANSITION_MARGIN_S).any(|one| one.writes);
         let level = self.levels[node].next(&Observation {
             reports_to: leader.filter(|_| is_reporting),
             batch: one.engine.of_class(Class::Batch) > 0,
@@ -221,19 +216,15 @@ impl History {
         let lasts = |window: usize, is_so: &dyn Fn(&Second) -> bool| {
             under_it(window, &|one| one.is_reporting && is_so(one))
         };
-        let is_away = under_it(RESET_AFTER_S + SESSION_TIMEOUT_S + REACTION_DELAY_S, &|one| {
-            !one.is_reporting
-        });
+        let is_away =
+            under_it(RESET_AFTER_S + SESSION_TIMEOUT_S + REACTION_DELAY_S, &|one| !one.is_reporting);
         for (i, line) in TABLE.iter().enumerate() {
             let passed = |one: &Second| line.is_above(one.counts[i]);
             let over = |one: &Second| line.is_clear(one.counts[i]);
             let trips = line.trips_s + REACTION_DELAY_S + line.lag;
             let must = match () {
                 () if is_away => Case::Clear,
-                () if line
-                    .second_s
-                    .is_some_and(|more| lasts(trips + more + REACTION_DELAY_S, &passed)) =>
-                {
+                () if line.second_s.is_some_and(|more| lasts(trips + more + REACTION_DELAY_S, &passed)) => {
                     Case::Escalated
                 }
                 () if lasts(trips, &passed) => Case::Tripped,
@@ -268,9 +259,7 @@ impl History {
             }
             *self.judged.entry((Gate::Kills, Case::Tripped)).or_default() += 1;
             if book.stage(id, &(Gate::Kills, Some(model.clone()))) == Stage::Clear {
-                broken.push(format!(
-                    "{now}: {model} was killed twice on node {node}, and its gate is clear"
-                ));
+                broken.push(format!("{now}: {model} was killed twice on node {node}, and its gate is clear"));
             }
         }
         broken
@@ -289,17 +278,12 @@ impl History {
             let Some(node) = (0..NODES).find(|node| node_id(*node) == one.node) else {
                 continue;
             };
-            let line = TABLE
-                .iter()
-                .enumerate()
-                .find(|(_, line)| line.gate == one.subject.0);
+            let line = TABLE.iter().enumerate().find(|(_, line)| line.gate == one.subject.0);
             let is_above = |window, (i, line): (usize, &Line)| {
                 self.all(node, at, window, line, &|one| line.may_be_above(one.counts[i]))
             };
             let is_calm = |(i, line): (usize, &Line)| {
-                self.all(node, at, line.clears_s, line, &|one| {
-                    line.may_be_clear(one.counts[i])
-                })
+                self.all(node, at, line.clears_s, line, &|one| line.may_be_clear(one.counts[i]))
             };
             let subject = (one.node, one.subject.clone());
             let (stage, before) = last.get(&subject).copied().unwrap_or((Stage::Clear, None));
@@ -360,8 +344,6 @@ impl History {
     fn killed_by(&self, one: &Transition, at: usize) -> usize {
         let subject = one.subject.1.clone().map(|model| (one.node, model));
         let times = subject.and_then(|subject| self.kills.get(&subject));
-        times.map_or(0, |times| {
-            times.iter().filter(|time| **time / 1000 <= at as u64).count()
-        })
+        times.map_or(0, |times| times.iter().filter(|time| **time / 1000 <= at as u64).count())
     }
 }

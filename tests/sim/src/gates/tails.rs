@@ -160,10 +160,7 @@ fn excursions(world: &mut World) -> Vec<[LatencyPattern; NODES]> {
         let mut draw = |low: usize, high: usize| world.random.between(low as u64, high as u64) as usize;
         let mut at = draw(60, 200);
         while at < until {
-            let (pattern, span) = (
-                LatencyPattern::ALL[draw(0, LatencyPattern::ALL.len())],
-                draw(20, 420),
-            );
+            let (pattern, span) = (LatencyPattern::ALL[draw(0, LatencyPattern::ALL.len())], draw(20, 420));
             let seconds = &mut patterns[at..(at + span).min(until)];
             seconds.iter_mut().for_each(|second| second[node] = pattern);
             at += span + draw(60, 600);
@@ -284,10 +281,7 @@ impl History {
 
     /// Number of late answers in these seconds before a transition.
     fn lateness(&self, node: usize, at: usize, window: usize) -> usize {
-        self.before(node, at, window)
-            .iter()
-            .filter(|one| one.is_late)
-            .count()
+        self.before(node, at, window).iter().filter(|one| one.is_late).count()
     }
 
     /// The seconds before a transition.
@@ -309,10 +303,8 @@ impl History {
             })
         };
         let lasted = (at.saturating_sub(TRIP_AFTER_S - TRANSITION_MARGIN_S)..=at).all(has_tail);
-        let had_batch = self
-            .before(node, at, BLAME_WINDOW_S + TRANSITION_MARGIN_S)
-            .iter()
-            .any(|one| one.batch > 0);
+        let had_batch =
+            self.before(node, at, BLAME_WINDOW_S + TRANSITION_MARGIN_S).iter().any(|one| one.batch > 0);
         let is_small = self
             .before(node, at, 1 + TRANSITION_MARGIN_S)
             .iter()
@@ -324,21 +316,14 @@ impl History {
     /// unheard.
     fn may_clear(&self, node: usize, at: usize, since: usize) -> bool {
         let is_calm = |at: usize| {
-            let window = at
-                .saturating_sub(since.max(self.anew_since(node, at)))
-                .min(WINDOW_S);
+            let window = at.saturating_sub(since.max(self.anew_since(node, at))).min(WINDOW_S);
             let seconds = self.before(node, at, window);
             // Those that are all slow are no tail by themselves.
-            let late = seconds
-                .iter()
-                .filter(|one| one.is_late && one.pattern.is_tail())
-                .count();
+            let late = seconds.iter().filter(|one| one.is_late && one.pattern.is_tail()).count();
             late <= seconds.len() / 20 + TRANSITION_MARGIN_S
         };
-        let is_away = self
-            .before(node, at, RESET_AFTER_S - SESSION_TIMEOUT_S)
-            .iter()
-            .all(|one| !one.is_reporting);
+        let is_away =
+            self.before(node, at, RESET_AFTER_S - SESSION_TIMEOUT_S).iter().all(|one| !one.is_reporting);
         (at.saturating_sub(CLEAR_AFTER_S - TRANSITION_MARGIN_S)..=at).all(is_calm)
             || is_away
             || self.is_gone(node, at)
@@ -357,8 +342,6 @@ impl History {
     }
 
     fn is_gone(&self, node: usize, at: usize) -> bool {
-        self.before(node, at, EXCUSE_AFTER_S - TRANSITION_MARGIN_S)
-            .iter()
-            .all(|one| one.batch == 0)
+        self.before(node, at, EXCUSE_AFTER_S - TRANSITION_MARGIN_S).iter().all(|one| one.batch == 0)
     }
 }

@@ -24,18 +24,10 @@ impl Node {
         let is_late = self.is_late(&request, 0, now);
         let may_leave = is_busy || self.is_offloadable(&request) || self.may_leave(number, &request, now);
         self.answers.ask(number, request, hold, now);
-        let within = self
-            .offload
-            .as_ref()
-            .and_then(|offload| offload.finish_within(number));
+        let within = self.offload.as_ref().and_then(|offload| offload.finish_within(number));
         let bounds = within.filter(|_| !is_late).map(|within| (number, within));
         let mut answers = std::mem::take(&mut self.answers);
-        let view = View {
-            is_late,
-            is_busy,
-            bounds: bounds.into_iter().collect(),
-            ..self.view(now)
-        };
+        let view = View { is_late, is_busy, bounds: bounds.into_iter().collect(), ..self.view(now) };
         let next = answers.advance_one(number, &view, now);
         self.answers = answers;
         let strays = class == Class::Interactive
@@ -70,12 +62,7 @@ impl Node {
             bounds.extend(self.handover_within(number, now).map(|within| (number, within)));
         }
         let mut answers = std::mem::take(&mut self.answers);
-        let view = View {
-            late,
-            surplus,
-            bounds,
-            ..self.view(now)
-        };
+        let view = View { late, surplus, bounds, ..self.view(now) };
         let next = answers.tick(&view, now);
         self.answers = answers;
         self.follow(next, now)

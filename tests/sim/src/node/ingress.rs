@@ -45,14 +45,8 @@ impl View<'_> {
             model if self.expected.contains(model) => LocalModel::Expected,
             _ => LocalModel::Absent,
         };
-        let reachable: Vec<Reachable> = self
-            .reachable
-            .iter()
-            .map(|number| Reachable {
-                number: *number,
-                rtt_us: 0,
-            })
-            .collect();
+        let reachable: Vec<Reachable> =
+            self.reachable.iter().map(|number| Reachable { number: *number, rtt_us: 0 }).collect();
         let list = Fallback::of(request.class);
         attempts(request.class, (here, self.shed_level), &list, &reachable, avoid)
     }
@@ -97,10 +91,7 @@ impl Targets<IngressTarget> for View<'_> {
 
     fn better(&self, request: &Request, than: IngressTarget) -> Option<IngressTarget> {
         let others = self.places(request, &[than]);
-        others
-            .into_iter()
-            .map(|ask| ask.target)
-            .find(|place| *place != than)
+        others.into_iter().map(|ask| ask.target).find(|place| *place != than)
     }
 
     fn grant(&self, seek: Seek) -> u64 {

@@ -25,10 +25,7 @@ impl Offload {
     pub fn new(rules: Rules) -> Self {
         let speed_rules = match rules {
             Rules::ByLoad | Rules::Defaults => SpeedRules::default(),
-            Rules::OptedIn => SpeedRules {
-                max_slowdown: Some(MAX_SLOWDOWN),
-                prefer_faster: true,
-            },
+            Rules::OptedIn => SpeedRules { max_slowdown: Some(MAX_SLOWDOWN), prefer_faster: true },
         };
         Self {
             rules,
@@ -83,11 +80,7 @@ impl Offload {
         here: NodeId,
         now: Duration,
     ) {
-        let Some((id, known)) = self
-            .entries
-            .get_mut(&number)
-            .filter(|(_, known)| *known != location)
-        else {
+        let Some((id, known)) = self.entries.get_mut(&number).filter(|(_, known)| *known != location) else {
             return;
         };
         // A handover has an entry of its own.

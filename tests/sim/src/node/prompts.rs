@@ -42,11 +42,7 @@ impl Node {
     /// takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
     pub(super) fn may_leave(&self, number: u64, asked: &Request, now: u64) -> bool {
         let running = self.machine.running(now);
-        let counts = if Strain::of(&self.mac.report()).is_warm {
-            SLOW_STEPS
-        } else {
-            PROBE_LAG_MS
-        };
+        let counts = if Strain::of(&self.mac.report()).is_warm { SLOW_STEPS } else { PROBE_LAG_MS };
         let lately = self.slowed.filter(|(at, _)| running - at <= counts);
         let times = lately.map_or(1.0, |(_, times)| times).max(self.mac.times());
         let record = self.engine.models().find(|record| record.name == asked.model);
@@ -69,9 +65,6 @@ impl Node {
     pub(super) fn is_late(&self, asked: &Request, waited: u64, now: u64) -> bool {
         let at = Duration::from_millis(self.machine.running(now));
         let slo = Slo::of(asked.class);
-        self.leaves_late
-            && self
-                .promptness
-                .is_late((asked, Duration::from_millis(waited)), &slo, at)
+        self.leaves_late && self.promptness.is_late((asked, Duration::from_millis(waited)), &slo, at)
     }
 }

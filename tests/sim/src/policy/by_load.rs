@@ -30,10 +30,7 @@ impl ByLoad {
     pub fn note(&mut self, request: &Request, accounting: &Accounting, now: Duration) {
         let uncached = accounting.prompt_tokens.saturating_sub(accounting.cached_tokens);
         let is_sample = request.class == Class::Interactive && uncached >= LONG_PROMPT_TOKENS;
-        let Some(node) = accounting
-            .node
-            .filter(|_| is_sample && accounting.prefill_ms > 0.0)
-        else {
+        let Some(node) = accounting.node.filter(|_| is_sample && accounting.prefill_ms > 0.0) else {
             return;
         };
         let samples = self.prefills.entry((request.model.clone(), node)).or_default();
@@ -52,9 +49,7 @@ impl ByLoad {
         let usable = candidates.iter().filter(|c| c.context.refusal().is_none());
         let (avoided, fresh): (Vec<&Candidate>, Vec<&Candidate>) =
             usable.partition(|c| avoid.contains(&c.node));
-        let order = [fresh, avoided]
-            .into_iter()
-            .flat_map(|group| self.sorted(&group, model, now));
+        let order = [fresh, avoided].into_iter().flat_map(|group| self.sorted(&group, model, now));
         order.take(1 + limits::RETRIES as usize).collect()
     }
 
@@ -105,10 +100,5 @@ fn load(candidate: &Candidate) -> u32 {
 }
 
 fn unfit(candidate: &Candidate) -> [bool; 4] {
-    [
-        candidate.draining,
-        candidate.is_shedding,
-        candidate.report_age.is_late(),
-        candidate.context.is_poor(),
-    ]
+    [candidate.draining, candidate.is_shedding, candidate.report_age.is_late(), candidate.context.is_poor()]
 }

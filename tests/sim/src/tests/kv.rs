@@ -22,10 +22,7 @@ fn cluster(rules: Rules, laptops: usize, chips: &[&str]) -> World {
     let find = |(index, chip): (usize, &&str)| {
         let (people, rack) = all.split_at(PEOPLE);
         let mut group = if index < laptops { people } else { rack }.iter();
-        group
-            .find(|one| one.mac.kind.chip == format!("Apple {chip}"))
-            .unwrap()
-            .clone()
+        group.find(|one| one.mac.kind.chip == format!("Apple {chip}")).unwrap().clone()
     };
     let machines: Vec<Machine> = chips.iter().enumerate().map(find).collect();
     let mut world = fleet::world(0, &machines, Policy::Pomona, Tuning::BEST, MODEL);
@@ -110,10 +107,7 @@ fn idle_replicas_share_a_cold_prompt_and_leave_nothing() {
         (client.last - client.asked) as f64 / 1000.0
     };
     let (alone, together) = (seconds(Rules::ByLoad), seconds(Rules::Defaults));
-    assert!(
-        (2.0..3.0).contains(&(alone / together)),
-        "{alone} s, {together} s"
-    );
+    assert!((2.0..3.0).contains(&(alone / together)), "{alone} s, {together} s");
 }
 
 #[test]
@@ -122,11 +116,7 @@ fn a_hot_laptop_hands_over_its_third_answer_with_its_kv() {
     assert_eq!(world.nodes[0].mac.kind.role, MachineRole::Laptop);
     // Its sensors say that it is cool until all three have begun.
     world.act(Action::OverrideWatts(0, Some(10.0)));
-    let ask = |id| {
-        world
-            .ask(Id::Node(0), completion(id, 5_000, 2_000), None)
-            .unwrap()
-    };
+    let ask = |id| world.ask(Id::Node(0), completion(id, 5_000, 2_000), None).unwrap();
     let numbers = [1, 2, 3].map(ask);
     while numbers.iter().any(|number| world.clients[number].first.is_none()) {
         world.run_until(world.now + 1_000);
@@ -135,8 +125,5 @@ fn a_hot_laptop_hands_over_its_third_answer_with_its_kv() {
     let makers = numbers.map(|number| finish(&mut world, number).made_by);
     let moved = makers.iter().filter(|node| **node == Some(node_id(1))).count();
     let restored = world.nodes[1].engine.restored;
-    assert!(
-        moved == 1 && restored.from_peers > 4_000,
-        "{makers:?}, {restored:?}"
-    );
+    assert!(moved == 1 && restored.from_peers > 4_000, "{makers:?}, {restored:?}");
 }

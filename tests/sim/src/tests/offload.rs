@@ -20,10 +20,7 @@ const COMFORT_WATTS: f64 = 45.0;
 const STEP_UP_DELAY_MS: u64 = 60_000;
 
 fn person(watts: f64) -> Person {
-    Person {
-        watts,
-        ..Person::default()
-    }
+    Person { watts, ..Person::default() }
 }
 
 /// Batch work that only the laptop can do, at first or for good, and interactive work beside it.
@@ -36,12 +33,7 @@ fn hot(seed: u64, for_good: bool) -> World {
         pins: [node_id(LAPTOP)].into(),
         ..ModelPolicy::default()
     };
-    let policy = |policy: ModelPolicy| {
-        Action::Commit(Command::SetPolicy {
-            model: model(0),
-            policy,
-        })
-    };
+    let policy = |policy: ModelPolicy| Action::Commit(Command::SetPolicy { model: model(0), policy });
     world.at(1_000, policy(only_here));
     let ask = |i: u64, class, tokens| ask(1 + i % COORDINATORS, model(0), class, tokens);
     for i in 0..8 {
@@ -91,11 +83,7 @@ fn trouble(world: &mut World) {
 
 /// Steps up and down do not follow each other closer than the ladder promises.
 fn does_not_oscillate(world: &World, node: NodeId, seed: u64) {
-    let steps: Vec<_> = world
-        .shed_levels
-        .iter()
-        .filter(|(_, id, ..)| *id == node)
-        .collect();
+    let steps: Vec<_> = world.shed_levels.iter().filter(|(_, id, ..)| *id == node).collect();
     for pair in steps.windows(2) {
         let ((fell_at, _, from, to), (rose_at, _, _, up)) = (pair[0], pair[1]);
         let reversal = to < from && up > to;
@@ -130,18 +118,11 @@ fn a_hot_laptop_cools_down_by_itself_and_loses_nothing() {
         settled(&world, seed);
         does_not_oscillate(&world, node_id(LAPTOP), seed);
         let agreed = world.agreed();
-        assert_eq!(
-            agreed.shedding(node_id(LAPTOP)).shed_level,
-            ShedLevel::Normal,
-            "seed {seed}"
-        );
+        assert_eq!(agreed.shedding(node_id(LAPTOP)).shed_level, ShedLevel::Normal, "seed {seed}");
         if seed % 2 == 0 {
             all_finished(&world, seed);
         }
-        let batch = world
-            .clients
-            .values()
-            .filter(|client| client.class == Class::Batch);
+        let batch = world.clients.values().filter(|client| client.class == Class::Batch);
         let lost = batch.filter(|client| client.end != Some(End::Finished));
         assert_eq!(lost.count(), 0, "seed {seed}: batch work was lost");
     }
@@ -159,10 +140,7 @@ fn hot_laptop_without_offload_target_does_not_oscillate() {
         let highest = world.shed_levels.iter().map(|(.., to)| *to).max();
         assert_eq!(highest, Some(ShedLevel::Pause), "seed {seed}");
         does_not_oscillate(&world, node_id(LAPTOP), seed);
-        let batch = world
-            .clients
-            .values()
-            .filter(|client| client.class == Class::Batch);
+        let batch = world.clients.values().filter(|client| client.class == Class::Batch);
         let lost = batch.filter(|client| client.end.is_some_and(|end| end != End::Finished));
         assert_eq!(lost.count(), 0, "seed {seed}: batch work was lost");
     }

@@ -35,10 +35,7 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
     let first = [(LONG_PROMPT, false); 6];
     for (i, (tokens, builds)) in (0..).zip(first.iter().chain(of)) {
         let at = 20_000 + PAUSE * u64::from(i);
-        let person = Person {
-            builds: *builds,
-            ..Person::default()
-        };
+        let person = Person { builds: *builds, ..Person::default() };
         // Let the probe notice.
         world.at(at - 15_000, Action::Person(LAPTOP, person));
         let prompt = (0..*tokens).map(|token| token + i * LONG_PROMPT).collect();
@@ -47,11 +44,7 @@ fn asked(world: &mut World, of: &[(u32, bool)]) -> Vec<Option<NodeId>> {
     }
     world.run_until(20_000 + PAUSE * (6 + of.len() as u64));
     let ends = world.clients.values().map(|client| client.end);
-    assert!(
-        ends.clone().all(|end| end == Some(End::Finished)),
-        "{:?}",
-        ends.collect::<Vec<_>>()
-    );
+    assert!(ends.clone().all(|end| end == Some(End::Finished)), "{:?}", ends.collect::<Vec<_>>());
     world.clients.values().map(|client| client.made_by).collect()
 }
 
@@ -95,12 +88,7 @@ fn prompts_stay_local_without_a_faster_node() {
         }
         let by = asked(
             &mut world,
-            &[
-                (LONG_PROMPT, true),
-                (LONG_PROMPT, true),
-                (LONG_PROMPT, true),
-                (LONG_PROMPT, true),
-            ],
+            &[(LONG_PROMPT, true), (LONG_PROMPT, true), (LONG_PROMPT, true), (LONG_PROMPT, true)],
         );
         let elsewhere = by.iter().filter(|node| **node != Some(node_id(LAPTOP))).count();
         // Two tries show that the others are slower.

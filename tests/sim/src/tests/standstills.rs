@@ -17,22 +17,11 @@ const LAPTOP: usize = 1;
 /// A model of which a replica is at the laptop, and answers that go on for half a minute.
 fn busy(seed: u64) -> World {
     let mut world = world(seed);
-    let policy = ModelPolicy {
-        pins: [node_id(LAPTOP)].into(),
-        ..ModelPolicy::default()
-    };
+    let policy = ModelPolicy { pins: [node_id(LAPTOP)].into(), ..ModelPolicy::default() };
     let model = model(0);
     world.at(1_000, Action::Commit(Command::SetPolicy { model, policy }));
     for i in 0..12 {
-        world.at(
-            9_000 + i * 50,
-            ask(
-                1 + i % 3,
-                crate::cluster::model(0),
-                Class::ALL[i as usize % 3],
-                2_000,
-            ),
-        );
+        world.at(9_000 + i * 50, ask(1 + i % 3, crate::cluster::model(0), Class::ALL[i as usize % 3], 2_000));
     }
     world
 }
@@ -47,10 +36,7 @@ fn only_wedged_engines_are_restarted() {
         let mut world = busy(seed);
         world.at(12_000, Action::Wedge(LAPTOP, Some(how)));
         world.run_until(50_000);
-        assert_eq!(
-            world.nodes[LAPTOP].wedged, 0,
-            "seed {seed}: slow steps are no standstill"
-        );
+        assert_eq!(world.nodes[LAPTOP].wedged, 0, "seed {seed}: slow steps are no standstill");
         assert!(world.nodes[LAPTOP].engine.is_wedged());
         world.run_until(found);
         assert_eq!(world.nodes[LAPTOP].wedged, 1, "seed {seed}");
@@ -73,10 +59,7 @@ fn only_wedged_engines_are_restarted() {
 fn battery_depletion_loses_no_response() {
     for seed in 0..10 {
         let mut world = busy(seed);
-        let unplugged = Person {
-            unplugged: true,
-            ..Person::default()
-        };
+        let unplugged = Person { unplugged: true, ..Person::default() };
         world.at(12_000, Action::Battery(LAPTOP, 0.05));
         world.at(12_000, Action::Person(LAPTOP, unplugged));
         world.run_until(100_000);
@@ -110,10 +93,7 @@ fn engine_waiting_for_memory_is_not_wedged() {
         }
         world.at(46_000, Action::OverridePressure(LAPTOP, Some(90.0)));
         world.run_until(240_000);
-        assert!(
-            !world.nodes[LAPTOP].engine.is_empty(),
-            "seed {seed}: something waits"
-        );
+        assert!(!world.nodes[LAPTOP].engine.is_empty(), "seed {seed}: something waits");
         assert_eq!(world.nodes[LAPTOP].wedged, 0, "seed {seed}");
         world.at(240_000, Action::OverridePressure(LAPTOP, None));
         world.run_until(400_000);

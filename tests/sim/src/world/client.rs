@@ -61,14 +61,7 @@ pub enum End {
 impl ClientRequest {
     /// An unmarked completion.
     pub fn new(model: ModelName, class: Class, prompt: Vec<u32>, tokens: u32) -> Self {
-        Self {
-            model,
-            class,
-            prompt,
-            tokens,
-            is_marked: false,
-            boundaries: Vec::new(),
-        }
+        Self { model, class, prompt, tokens, is_marked: false, boundaries: Vec::new() }
     }
 
     /// The request as an endpoint makes it, with the answer's number as its id.
@@ -76,17 +69,10 @@ impl ClientRequest {
         Request {
             id: RequestId::from_bits(number.into()),
             class: self.class,
-            class_reason: if self.is_marked {
-                ClassReason::Client
-            } else {
-                ClassReason::Default
-            },
+            class_reason: if self.is_marked { ClassReason::Client } else { ClassReason::Default },
             prompt: self.prompt.into(),
             max_tokens: self.tokens,
-            hints: Hints {
-                boundaries: self.boundaries,
-                ..Hints::default()
-            },
+            hints: Hints { boundaries: self.boundaries, ..Hints::default() },
             ..Request::new(self.model)
         }
     }
@@ -100,8 +86,7 @@ impl World {
             return;
         };
         if client.end.is_some() {
-            self.broken
-                .push(format!("{now}: answer {number} goes on after its end"));
+            self.broken.push(format!("{now}: answer {number} goes on after its end"));
             return;
         }
         if event == GenerationEvent::Progress {
@@ -116,9 +101,7 @@ impl World {
             let expected = (client.got..).map(|i| tokens::token(client.seed, i));
             if chunk.position != client.got || !expected.zip(&chunk.tokens).all(|(a, b)| a == *b) {
                 let (got, position) = (client.got, chunk.position);
-                self.broken.push(format!(
-                    "{now}: answer {number} had {got} tokens, then came {position}"
-                ));
+                self.broken.push(format!("{now}: answer {number} had {got} tokens, then came {position}"));
                 return;
             }
             client.got += chunk.tokens.len() as u32;
@@ -141,9 +124,7 @@ impl World {
         self.ended.push(number);
         let (got, wanted) = (client.got, client.tokens);
         if end == End::Finished && got != wanted {
-            self.broken.push(format!(
-                "{now}: answer {number} finished with {got} of {wanted} tokens"
-            ));
+            self.broken.push(format!("{now}: answer {number} finished with {got} of {wanted} tokens"));
         }
         self.log_event(format_args!("answer {number}: {end:?} after {moves} moves"));
     }
@@ -156,11 +137,7 @@ impl World {
             let effects = self.nodes[node].catch_up(self.now);
             self.apply_node_effects(node, effects);
         }
-        let Some(client) = self
-            .clients
-            .get_mut(&number)
-            .filter(|client| client.end.is_none())
-        else {
+        let Some(client) = self.clients.get_mut(&number).filter(|client| client.end.is_none()) else {
             return;
         };
         let requester = match client.entry {
@@ -168,9 +145,7 @@ impl World {
             Id::Coordinator(coordinator) => Requester::Coordinator(coordinator),
         };
         let mut engines = self.nodes.iter().map(|node| &node.engine);
-        client.cached = engines
-            .find_map(|engine| engine.cached_of((requester, number)))
-            .unwrap_or(0);
+        client.cached = engines.find_map(|engine| engine.cached_of((requester, number))).unwrap_or(0);
         client.end = Some(End::GivenUp);
         let (entry, now) = (client.entry, self.now);
         self.ended.push(number);
@@ -216,9 +191,7 @@ impl World {
                     router.enters(number, owner);
                 }
                 let now_s = self.now_s_at(coordinator);
-                let effects = self
-                    .coordinator(coordinator)
-                    .on_client(number, request, now, now_s);
+                let effects = self.coordinator(coordinator).on_client(number, request, now, now_s);
                 self.apply_coordinator_effects(coordinator, effects);
             }
             Id::Node(node) => {

@@ -42,9 +42,7 @@ impl World {
         if let Command::Unload { node, model, .. } = command {
             let waits = |node: &&Node| {
                 let asked = node.engine.asked();
-                asked
-                    .map(|(_, one)| one)
-                    .any(|one| one.class == Class::Interactive && one.model == *model)
+                asked.map(|(_, one)| one).any(|one| one.class == Class::Interactive && one.model == *model)
             };
             let its = self.nodes.iter().find(|one| one.id == *node).filter(waits);
             broken.extend(
@@ -64,13 +62,7 @@ impl World {
             let shed_level = shed.shedding.shed_level;
             let swings = fell.is_some_and(|(at, ..)| shed_level > seen && self.now < at + may_after);
             // A gate that has just tripped is in the log already.
-            if swings
-                && !self
-                    .agreed()
-                    .gates
-                    .shed_levels(node)
-                    .any(|(wanted, _)| wanted >= shed_level)
-            {
+            if swings && !self.agreed().gates.shed_levels(node).any(|(wanted, _)| wanted >= shed_level) {
                 broken.push(format!("{} swings: {}", node.short(), shed.reason));
             }
             // `70 W, over the power budget of 45 W`: no reason may cite an implausible reading.
@@ -81,8 +73,7 @@ impl World {
             }
         }
         let now = self.now;
-        self.broken
-            .extend(broken.into_iter().map(|text| format!("{now}: {text}")));
+        self.broken.extend(broken.into_iter().map(|text| format!("{now}: {text}")));
     }
 
     fn plan_breaks(&self, state: &ClusterState, step: &PlanStep) -> Vec<String> {
@@ -96,10 +87,7 @@ impl World {
             }
             let name = node.id.short();
             if state.availability(node.id, now_s).is_draining() {
-                broken.push(format!(
-                    "{name} is drained, and {} is planned there",
-                    loads[0].model
-                ));
+                broken.push(format!("{name} is drained, and {} is planned there", loads[0].model));
             }
             let before = state.plan.nodes.get(&node.id).map(|target| &target.models);
             let mut holds: BTreeSet<&ModelName> =
@@ -112,9 +100,7 @@ impl World {
             if needed as f64 > node.mac.total() {
                 let total = node.mac.total() / 1e9;
                 let needed = needed as f64 / 1e9;
-                broken.push(format!(
-                    "{name} has {total:.1} GB, and {needed:.1} GB are planned for"
-                ));
+                broken.push(format!("{name} has {total:.1} GB, and {needed:.1} GB are planned for"));
             }
         }
         broken

@@ -17,11 +17,7 @@ impl World {
         let mut reported = BTreeMap::new();
         for (index, proposal) in self.log.entries.iter().enumerate() {
             let mut proposal = proposal.clone();
-            if let Command::ChargeKeys {
-                charges,
-                now_s: proposed_s,
-            } = &mut proposal.command
-            {
+            if let Command::ChargeKeys { charges, now_s: proposed_s } = &mut proposal.command {
                 // Rebase times from the leader's clock to now.
                 for one in charges.iter_mut().flat_map(|(_, batch)| &mut batch.spent) {
                     one.at_s = (one.at_s + now_s).saturating_sub(*proposed_s);
@@ -36,12 +32,8 @@ impl World {
             apply_proposal(&mut state, index as u64 + 1, &proposal);
         }
         let of_node = |quota: &Quota| {
-            let Quota {
-                node, taken, lost, ..
-            } = *quota;
-            let its = reported
-                .iter()
-                .filter(|((entry, ..), _)| *entry == IngressId::Node(node));
+            let Quota { node, taken, lost, .. } = *quota;
+            let its = reported.iter().filter(|((entry, ..), _)| *entry == IngressId::Node(node));
             let (reported, is) = (its.map(|(_, tokens)| tokens).sum(), counted(&state, node, now_s));
             let by_their_clocks = counted(agreed, node, now_s);
             let holds = (taken - lost..=taken).contains(&is) && is.max(by_their_clocks) <= reported;
@@ -52,9 +44,6 @@ impl World {
                 )
             })
         };
-        self.nodes
-            .iter()
-            .filter_map(|node| of_node(&node.quota))
-            .collect()
+        self.nodes.iter().filter_map(|node| of_node(&node.quota)).collect()
     }
 }

@@ -84,13 +84,7 @@ impl World {
         };
         let spill = Spill {
             id,
-            reserved: Reserved {
-                cloud: cloud(),
-                key: None,
-                money: MONEY,
-                tokens,
-                at_s,
-            },
+            reserved: Reserved { cloud: cloud(), key: None, money: MONEY, tokens, at_s },
             address: ADDRESS.into(),
             model: model(self.random.between(0, 2) as usize),
             class: Class::Batch,
@@ -109,8 +103,7 @@ impl World {
         self.book.tokens.insert(id, tokens);
         if let Some(why) = why_not {
             let now = self.now;
-            self.broken
-                .push(format!("{now}: a request went to a cloud, and {why}"));
+            self.broken.push(format!("{now}: a request went to a cloud, and {why}"));
         }
         // Some never report their usage.
         if !self.random.one_in(5) {
@@ -124,8 +117,7 @@ impl World {
     pub(crate) fn settle(&mut self, id: SpillId, tokens: u64) {
         self.book.tokens.insert(id, tokens);
         let took = CloudUsage { money: MONEY, tokens };
-        self.log
-            .commit(Command::SettleSpill { id, took }, &mut self.random);
+        self.log.commit(Command::SettleSpill { id, took }, &mut self.random);
     }
 }
 

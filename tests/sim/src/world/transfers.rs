@@ -95,18 +95,11 @@ impl World {
     fn rate(&self, node: usize, download: &Download) -> u64 {
         if download.source == Source::Disk {
             let downloads = self.nodes[node].engine.downloads();
-            return DISK_RATE
-                / downloads
-                    .filter(|(_, other)| other.source == Source::Disk)
-                    .count() as u64;
+            return DISK_RATE / downloads.filter(|(_, other)| other.source == Source::Disk).count() as u64;
         }
         let (mut wired, mut wireless) = (0, 0);
         for (target, other) in self.nodes.iter().enumerate() {
-            for (_, one) in other
-                .engine
-                .downloads()
-                .filter(|(_, one)| one.source != Source::Disk)
-            {
+            for (_, one) in other.engine.downloads().filter(|(_, one)| one.source != Source::Disk) {
                 wired += 1;
                 wireless += self.wifi_hops(target, one);
             }
@@ -120,7 +113,6 @@ impl World {
     fn wifi_hops(&self, target: usize, download: &Download) -> u64 {
         let nodes = self.nodes.iter().enumerate();
         let ends = nodes.filter(|(index, node)| *index == target || download.source == Source::Peer(node.id));
-        ends.filter(|(_, node)| node.mac.kind.role == MachineRole::Laptop)
-            .count() as u64
+        ends.filter(|(_, node)| node.mac.kind.role == MachineRole::Laptop).count() as u64
     }
 }

@@ -86,10 +86,7 @@ fn of_scale_model(
 ) -> anyhow::Result<()> {
     let turns = |(system, longest): (u64, u64)| -> anyhow::Result<Vec<Value>> {
         let requests = models.requests(model.name, system, longest)?.into_iter();
-        Ok(requests
-            .filter(|request| request.kind == Kind::Turn)
-            .map(|request| request.body)
-            .collect())
+        Ok(requests.filter(|request| request.kind == Kind::Turn).map(|request| request.body).collect())
     };
     let mut pomona = start(programs, models, model.name, &models.folder(model.name))?;
 
@@ -106,10 +103,8 @@ fn of_scale_model(
     group.require("disk over KV", disk / kv, Bound::AtMost(MAX_DISK_OVER_KV));
 
     let mut turns = turns(INTERRUPTED)?.into_iter().rev().map(with_new_system_prompt);
-    let (second, first) = turns
-        .next()
-        .zip(turns.next())
-        .context("the conversation has fewer than two turns")?;
+    let (second, first) =
+        turns.next().zip(turns.next()).context("the conversation has fewer than two turns")?;
     ask(&pomona, first, ANSWER_TOKENS)?;
     let third = with_another_call(second.clone())?;
     for ((event, interrupt), body) in INTERRUPTIONS.into_iter().zip([second, third]) {
@@ -152,26 +147,15 @@ fn of_real_model(
 }
 
 fn report_share(event: &str, turns: &[Turn], group: &mut Group<'_>) {
-    let shares = turns
-        .iter()
-        .map(|turn| turn.disk_tokens as f64 / turn.prompt_tokens as f64);
+    let shares = turns.iter().map(|turn| turn.disk_tokens as f64 / turn.prompt_tokens as f64);
     let least = shares.reduce(f64::min).unwrap_or(f64::NAN);
-    group.set(
-        &format!("{event}: prompt"),
-        turns.last().map(|turn| turn.prompt_tokens),
-    );
-    group.require(
-        &format!("{event}: share from disk"),
-        least,
-        Bound::AtLeast(MIN_CACHED_SHARE),
-    );
+    group.set(&format!("{event}: prompt"), turns.last().map(|turn| turn.prompt_tokens));
+    group.require(&format!("{event}: share from disk"), least, Bound::AtLeast(MIN_CACHED_SHARE));
 }
 
 /// Makes a further turn by repeating the last tool call and its result.
 fn with_another_call(mut body: Value) -> anyhow::Result<Value> {
-    let messages = body["messages"]
-        .as_array_mut()
-        .context("a chat without messages")?;
+    let messages = body["messages"].as_array_mut().context("a chat without messages")?;
     messages.extend_from_within(messages.len().saturating_sub(2)..);
     Ok(body)
 }
@@ -185,9 +169,7 @@ fn with_new_system_prompt(mut body: Value) -> Value {
 
 /// Loads model and tokeniser with a short request, so that no measured turn pays for them.
 fn warm_up(pomona: &Single) -> anyhow::Result<()> {
-    ask(pomona, chat("pear"), 1)
-        .context("the first request after a load")
-        .map(drop)
+    ask(pomona, chat("pear"), 1).context("the first request after a load").map(drop)
 }
 
 /// Restarts when the writes are complete.
@@ -215,18 +197,9 @@ fn decode_while_writing(
 ) -> anyhow::Result<()> {
     let gguf = model::gguf()?;
     let with = Single::start(programs, work.join("on"), &gguf, &[SPECULATION_OFF])?;
-    let without = Single::start(
-        programs,
-        work.join("off"),
-        &gguf,
-        &[SPECULATION_OFF, DISK_CACHE_OFF],
-    )?;
+    let without = Single::start(programs, work.join("off"), &gguf, &[SPECULATION_OFF, DISK_CACHE_OFF])?;
     let decode = |pomona: &Single, pair: usize| -> anyhow::Result<f64> {
-        ask(
-            pomona,
-            chat(&format!("{pair}. {}", load::text(WRITTEN_TOKENS))),
-            1,
-        )?;
+        ask(pomona, chat(&format!("{pair}. {}", load::text(WRITTEN_TOKENS))), 1)?;
         let mut body = chat(&format!("Write story number {pair}."));
         body["ignore_eos"] = true.into();
         let turn = ask(pomona, body, DECODED_TOKENS)?;

@@ -79,14 +79,9 @@ impl Stream {
     pub(super) fn finish(mut self) -> anyhow::Result<Usage> {
         let mut usage = None;
         while let Some(event) = self.next_event()? {
-            ensure!(
-                event["choices"][0]["finish_reason"] != "length",
-                "the answer was cut"
-            );
+            ensure!(event["choices"][0]["finish_reason"] != "length", "the answer was cut");
             let count = |pointer: &str| event["usage"].pointer(pointer)?.as_u64();
-            usage = count("/prompt_tokens")
-                .zip(count("/prompt_tokens_details/cached_tokens"))
-                .or(usage);
+            usage = count("/prompt_tokens").zip(count("/prompt_tokens_details/cached_tokens")).or(usage);
         }
         let (prompt, cached) = usage.context("the stream has no usage with cached tokens")?;
         Ok(Usage { prompt, cached })

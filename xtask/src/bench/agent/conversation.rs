@@ -59,11 +59,7 @@ pub(super) fn run<'a>(
     let pomona = Pomona::start(programs, models, &[model.name], model.budget_mib, device)?;
     let context = pomona.usable_context(model.name)?;
     let (system, longest) = size.tokens();
-    let requests = models.requests(
-        model.name,
-        system,
-        longest.min(context.saturating_sub(ANSWER_ROOM)),
-    )?;
+    let requests = models.requests(model.name, system, longest.min(context.saturating_sub(ANSWER_ROOM)))?;
     let replay_on = |side: &str, endpoint: &Endpoint| {
         let label = format!("{} on {side}", model.name);
         replay(endpoint, &requests, &label, size).context(label)
@@ -78,15 +74,7 @@ pub(super) fn run<'a>(
         let joined = peer.map(|peer| peer.join().unwrap_or_else(|_| Err(anyhow!("a client panicked"))));
         (usages, joined)
     });
-    Ok(Run {
-        model,
-        size,
-        context,
-        requests,
-        usages: usages?,
-        memory: pomona.memory()?,
-        peer,
-    })
+    Ok(Run { model, size, context, requests, usages: usages?, memory: pomona.memory()?, peer })
 }
 
 fn replay(endpoint: &Endpoint, requests: &[Request], label: &str, size: Size) -> anyhow::Result<Vec<Usage>> {
@@ -124,10 +112,7 @@ fn prefilled(usages: &[Usage]) -> u64 {
 impl Run<'_> {
     pub(super) fn report(&self, group: &mut Group<'_>) {
         let turns = || self.of_kind(Kind::Turn).map(|(_, usage)| usage);
-        group.set(
-            "KV budget, real GiB",
-            (self.memory.budget * SCALE) as f64 / f64::from(1 << 30),
-        );
+        group.set("KV budget, real GiB", (self.memory.budget * SCALE) as f64 / f64::from(1 << 30));
         group.set("usable context", self.context);
         group.set("longest prompt", turns().map(|usage| usage.prompt).max());
         self.report_prefills(group);
@@ -208,24 +193,14 @@ mod tests {
             let usage = |((_, prompt, _), cached)| Usage { prompt, cached };
             requests.into_iter().zip(cached).map(usage).collect()
         };
-        let request = |(kind, tokens, differing)| Request {
-            kind,
-            tokens,
-            differing,
-            body: Value::Null,
-        };
+        let request = |(kind, tokens, differing)| Request { kind, tokens, differing, body: Value::Null };
         let run = Run {
             model: &ATTENTION,
             size: Size::Full,
             context: longest,
             requests: requests.map(request).to_vec(),
             usages: usages(cached),
-            memory: Memory {
-                weights: 1 << 20,
-                budget: 23 << 20,
-                scratch: 8 << 20,
-                peak,
-            },
+            memory: Memory { weights: 1 << 20, budget: 23 << 20, scratch: 8 << 20, peak },
             peer: Some(Ok(usages(peer_cached))),
         };
         let mut results = Results::default();
@@ -239,14 +214,8 @@ mod tests {
         assert_eq!(missed(60_000, best, best, peak), [""; 0]);
         for (missed, row) in [
             (missed(62_000, [0, 55_000, 13_000], none, peak), "over differing"),
-            (
-                missed(60_000, [0, 59_899, 13_000], best, peak),
-                "over mlx_lm.server's",
-            ),
-            (
-                missed(60_000, [0, 59_900, 12_800], none, peak),
-                "second conversation",
-            ),
+            (missed(60_000, [0, 59_899, 13_000], best, peak), "over mlx_lm.server's"),
+            (missed(60_000, [0, 59_900, 12_800], none, peak), "second conversation"),
             (missed(50_000, [0, 49_900, 13_000], none, peak), "used and kept"),
             (missed(60_000, best, best, peak + 1), "peak"),
         ] {

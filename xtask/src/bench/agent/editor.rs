@@ -43,13 +43,7 @@ pub(super) fn measure(
     rounds: usize,
     group: &mut Group<'_>,
 ) -> anyhow::Result<()> {
-    let pomona = Pomona::start(
-        programs,
-        models,
-        &[ATTENTION.name, MODEL],
-        ATTENTION.budget_mib,
-        super::CPU,
-    )?;
+    let pomona = Pomona::start(programs, models, &[ATTENTION.name, MODEL], ATTENTION.budget_mib, super::CPU)?;
     let clients = Clients {
         agent: pomona.endpoint(ATTENTION.name),
         editor: pomona.endpoint(MODEL),
@@ -81,11 +75,7 @@ fn report(rounds: &[anyhow::Result<Round>], group: &mut Group<'_>) {
     let prefill = |round: &Round| quantile(&round.beside_prefill, 1.0) / idle(round);
     let bound = Some(Bound::AtMost(MAX_SLOWDOWN));
     group.median("first token when idle, s", each(&idle), None);
-    group.median(
-        "slowest over idle, while the second agent waits",
-        each(&waiting),
-        bound,
-    );
+    group.median("slowest over idle, while the second agent waits", each(&waiting), bound);
     group.median("slowest over idle, while it prefills", each(&prefill), bound);
     let served = || rounds.iter().flatten();
     let longest = served().map(|round| round.second_agent).reduce(f64::max);
@@ -146,10 +136,7 @@ impl Clients {
             samples.push(self.edit().context("editor")?);
             std::thread::sleep(PAUSE);
         }
-        ensure!(
-            !samples.is_empty(),
-            "the phase ended before the editor's first request"
-        );
+        ensure!(!samples.is_empty(), "the phase ended before the editor's first request");
         Ok(samples)
     }
 

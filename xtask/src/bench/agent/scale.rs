@@ -90,10 +90,7 @@ impl ScaleModels {
     pub(super) fn write(work: PathBuf) -> anyhow::Result<Self> {
         let packages = python::install_alone("scale")?;
         let models = Self { work, packages };
-        run(
-            "scale models",
-            models.script("scale_models.py").arg(models.work.join("models")),
-        )?;
+        run("scale models", models.script("scale_models.py").arg(models.work.join("models")))?;
         Ok(models)
     }
 
@@ -104,9 +101,7 @@ impl ScaleModels {
     /// An agent's requests, in order, from a system prompt of `system` tokens to prompts of nearly `longest`.
     pub(super) fn requests(&self, name: &str, system: u64, longest: u64) -> anyhow::Result<Vec<Request>> {
         let mut script = self.script("agent_requests.py");
-        script
-            .arg(self.folder(name))
-            .args([system.to_string(), longest.to_string()]);
+        script.arg(self.folder(name)).args([system.to_string(), longest.to_string()]);
         let printed: Vec<Value> = serde_json::from_str(&output("agent's requests", &mut script)?)?;
         let requests: Option<Vec<Request>> = printed.into_iter().map(request).collect();
         requests.context("a request lacks its kind or its counts")

@@ -56,10 +56,7 @@ impl Pomona {
     }
 
     pub(super) fn endpoint(&self, name: &str) -> Endpoint {
-        Endpoint {
-            port: self.port,
-            model: name.to_owned(),
-        }
+        Endpoint { port: self.port, model: name.to_owned() }
     }
 
     pub(super) fn usable_context(&self, name: &str) -> anyhow::Result<u64> {
@@ -76,9 +73,6 @@ pub(super) fn peer(packages: &Path, models: &ScaleModels, name: &str) -> anyhow:
     let mut command = mlx_lm(packages, &models.folder(name));
     let log = models.work.join(format!("{name}-mlx_lm.log"));
     let server = Server::start(command.envs([BLAS_THREADS]), &log, "/health")?;
-    let endpoint = Endpoint {
-        port: server.port,
-        model: "default_model".to_owned(),
-    };
+    let endpoint = Endpoint { port: server.port, model: "default_model".to_owned() };
     Ok((server, endpoint))
 }

@@ -24,19 +24,13 @@ pub(super) fn alone(programs: &Path, work: &Path, weights: &Path) -> anyhow::Res
     let state = work.join("alone");
     model::import(&programs.join("pomona"), &state, MODEL, weights)?;
     let (process, base) = default_cluster(programs, &state, &work.join("alone.log"))?;
-    Ok(Server {
-        base,
-        _processes: vec![process],
-    })
+    Ok(Server { base, _processes: vec![process] })
 }
 
 /// A coordinator with so many rack nodes.
 pub(super) fn rack(programs: &Path, work: &Path, weights: &Path, nodes: usize) -> anyhow::Result<Server> {
     let rack = Rack::start(programs, work, MODEL, weights, nodes)?;
-    Ok(Server {
-        base: rack.base,
-        _processes: rack.processes,
-    })
+    Ok(Server { base: rack.base, _processes: rack.processes })
 }
 
 /// Ollama with its default settings, after its own import of the weights.
@@ -55,10 +49,7 @@ pub(super) fn ollama(work: &Path, weights: &Path) -> anyhow::Result<Server> {
     let ready = format!("{base}/api/version");
     let process = Process::serve(ollama().arg("serve"), &work.join("ollama.log"), &ready)?;
     output("ollama create", ollama().args(["create", MODEL]))?;
-    Ok(Server {
-        base,
-        _processes: vec![process],
-    })
+    Ok(Server { base, _processes: vec![process] })
 }
 
 /// Ollama's import reads no subfolders, so the pooling settings move into `config.json`.
@@ -74,9 +65,6 @@ fn write_for_ollama(weights: &Path, folder: &Path) -> anyhow::Result<()> {
     config.extend(read(POOLING)?);
     fs::write(folder.join("config.json"), Value::Object(config).to_string())?;
     let modules = fs::read_to_string(weights.join("modules.json"))?;
-    fs::write(
-        folder.join("modules.json"),
-        modules.replace("\"1_Pooling\"", "\".\""),
-    )?;
+    fs::write(folder.join("modules.json"), modules.replace("\"1_Pooling\"", "\".\""))?;
     Ok(fs::write(folder.join("Modelfile"), "FROM .\n")?)
 }

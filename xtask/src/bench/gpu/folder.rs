@@ -104,8 +104,7 @@ impl Folder {
     }
 
     pub(super) fn log(&self, model: &str, side: Side) -> PathBuf {
-        self.state(model)
-            .join(format!("{}.log", side.name().replace(' ', "-")))
+        self.state(model).join(format!("{}.log", side.name().replace(' ', "-")))
     }
 
     pub(super) fn print_log_tail(&self, model: &str, side: Side) {
@@ -142,10 +141,8 @@ impl Folder {
     /// Generates missing weights, all models at once: hashing them for the store takes one core each.
     pub(super) fn prepare(&self, models: &[&str]) -> anyhow::Result<()> {
         std::thread::scope(|scope| {
-            let threads: Vec<_> = models
-                .iter()
-                .map(|model| scope.spawn(move || self.prepare_model(model)))
-                .collect();
+            let threads: Vec<_> =
+                models.iter().map(|model| scope.spawn(move || self.prepare_model(model))).collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
@@ -162,11 +159,7 @@ impl Folder {
         }
         // Listing the store records new folders.
         let listed = output(model, self.pomona(model).args(["--json", "model", "list"]))?;
-        anyhow::ensure!(
-            listed.contains(model),
-            "Pomona's store refuses {}",
-            weights.display()
-        );
+        anyhow::ensure!(listed.contains(model), "Pomona's store refuses {}", weights.display());
         Ok(())
     }
 }
@@ -177,11 +170,7 @@ fn library_path(here: &Path) -> anyhow::Result<OsString> {
         "import glob, sys; print(':'.join(d for p in sys.path for d in glob.glob(p + '/nvidia/*/lib')))";
     let nvidia = output("python3", Command::new("python3").args(["-c", find]))?;
     let mut path = OsString::new();
-    for folder in [
-        here.join("python/mlx/lib"),
-        here.join("python/mlx_cuda_13.libs"),
-        here.to_owned(),
-    ] {
+    for folder in [here.join("python/mlx/lib"), here.join("python/mlx_cuda_13.libs"), here.to_owned()] {
         path.push(folder);
         path.push(":");
     }

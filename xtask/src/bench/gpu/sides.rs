@@ -84,12 +84,7 @@ impl Session {
         };
         // Before the warm-up, because a request puts trials off for a minute.
         let tuning = (side == Side::Pomona).then(|| tuning::wait(&folder.state(model), started, tuning_wait));
-        Ok(Self {
-            client,
-            is_warm: false,
-            tuning,
-            _process: process,
-        })
+        Ok(Self { client, is_warm: false, tuning, _process: process })
     }
 
     /// Describes Pomona's variants, and its drafts since the last call. Random weights can repeat themselves, and drafts
@@ -101,9 +96,7 @@ impl Session {
         let answers = endpoint.take_answers();
         let tokens: u64 = answers.iter().map(|answer| answer.tokens).sum();
         let accepted: u64 = answers.iter().map(|answer| answer.accepted_tokens).sum();
-        Some(format!(
-            "{tuning}; {accepted} of {tokens} answer tokens were accepted drafts"
-        ))
+        Some(format!("{tuning}; {accepted} of {tokens} answer tokens were accepted drafts"))
     }
 
     /// Measures one round, after a warm-up if it is the first.
@@ -135,8 +128,7 @@ impl Session {
     }
 
     fn warm_up(&mut self, workload: Workload) -> anyhow::Result<()> {
-        self.client
-            .conversation(WARM_UP_TOKENS, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
+        self.client.conversation(WARM_UP_TOKENS, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
         if let (Client::Http(endpoint), Workload::Streams(streams)) = (&self.client, workload) {
             endpoint.streams(streams, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
         }
@@ -173,11 +165,7 @@ struct Endpoint {
 
 impl Endpoint {
     fn new(base: String, model: String) -> Self {
-        Self {
-            base,
-            model,
-            answers: Mutex::new(Vec::new()),
-        }
+        Self { base, model, answers: Mutex::new(Vec::new()) }
     }
 
     fn take_answers(&self) -> Vec<Answer> {
@@ -191,11 +179,7 @@ impl Endpoint {
         body["max_tokens"] = json!(tokens);
         let (answer, text) = load::chat(&http::agent_with_timeout(timeout), &self.base, body)
             .with_context(|| format!("request with a timeout of {} s", timeout.as_secs()))?;
-        ensure!(
-            answer.tokens == tokens as u64,
-            "the answer has {} of {tokens} tokens",
-            answer.tokens
-        );
+        ensure!(answer.tokens == tokens as u64, "the answer has {} of {tokens} tokens", answer.tokens);
         self.answers.lock().push(answer);
         Ok((answer, text))
     }
@@ -241,9 +225,7 @@ impl Endpoint {
 fn user_message(tokens: usize) -> Value {
     let word = |_| {
         let letters = load::nonce().to_le_bytes().into_iter().take(3);
-        letters
-            .map(|byte| char::from(b'a' + byte % 26))
-            .collect::<String>()
+        letters.map(|byte| char::from(b'a' + byte % 26)).collect::<String>()
     };
     json!({ "role": "user", "content": (0..tokens).map(word).collect::<Vec<_>>().join(" ") })
 }
@@ -260,30 +242,16 @@ impl Pipes {
         self.input.write_all(format!("{request}\n").as_bytes())?;
         let mut line = String::new();
         self.output.read_line(&mut line)?;
-        ensure!(
-            !line.is_empty(),
-            "the loop crashed or exceeded its timeout of {} s",
-            timeout.as_secs()
-        );
+        ensure!(!line.is_empty(), "the loop crashed or exceeded its timeout of {} s", timeout.as_secs());
         serde_json::from_str(&line).context("the loop's answer is not JSON")
     }
 }
 
 fn compare_logits(folder: &Folder, model: &str, pipes: &mut Pipes) -> anyhow::Result<f64> {
-    let tokens: Vec<usize> = (0..LOGITS_PROMPT_TOKENS)
-        .map(|nth| 1000 + nth * 7919 % 17_000)
-        .collect();
+    let tokens: Vec<usize> = (0..LOGITS_PROMPT_TOKENS).map(|nth| 1000 + nth * 7919 % 17_000).collect();
     let list: Vec<String> = tokens.iter().map(ToString::to_string).collect();
     let mut engine = folder.engine(START_TIMEOUT.as_secs());
-    engine.args([
-        "greedy",
-        "--count",
-        "1",
-        "--chunk",
-        "512",
-        "--tokens",
-        &list.join(","),
-    ]);
+    engine.args(["greedy", "--count", "1", "--chunk", "512", "--tokens", &list.join(",")]);
     engine.arg("--model").arg(folder.weights(model));
     let mut ours: Value = serde_json::from_str(&output("pomona-engine", &mut engine)?)?;
     let mut theirs = pipes.ask(json!({ "logits_of": tokens }), START_TIMEOUT)?;

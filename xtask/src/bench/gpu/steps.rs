@@ -54,9 +54,7 @@ fn rows(context: usize, times: &anyhow::Result<Value>) -> Value {
         for arm in ARMS {
             let mut samples = Samples::default();
             match times.as_ref().map(|times| times[arm][nth].as_array()) {
-                Ok(Some(rounds)) => rounds
-                    .iter()
-                    .for_each(|ms| samples.push(ms.as_f64().context("no time"))),
+                Ok(Some(rounds)) => rounds.iter().for_each(|ms| samples.push(ms.as_f64().context("no time"))),
                 Ok(None) => samples.push(Err(anyhow!("the engine gave no times"))),
                 Err(error) => samples.push(Err(anyhow!("{error:#}"))),
             }
@@ -72,9 +70,7 @@ pub(super) fn figures(raw: &Value) -> Value {
         let rows = entries(contexts).flat_map(|(_, context)| entries(&context["rows"]));
         rows.map(|(row, cell)| (row.clone(), cell.clone())).collect()
     };
-    entries(raw)
-        .map(|(model, contexts)| (model.clone(), of_model(contexts)))
-        .collect()
+    entries(raw).map(|(model, contexts)| (model.clone(), of_model(contexts))).collect()
 }
 
 pub(super) fn write(out: &Path, raw: &Value) -> anyhow::Result<()> {

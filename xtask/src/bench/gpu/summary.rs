@@ -46,9 +46,7 @@ fn rows(side: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 pub(super) fn figures(raw: &Value) -> Value {
-    entries(raw)
-        .map(|(model, sides)| (model.clone(), model_figures(sides)))
-        .collect()
+    entries(raw).map(|(model, sides)| (model.clone(), model_figures(sides))).collect()
 }
 
 fn model_figures(sides: &Value) -> Value {
@@ -73,11 +71,8 @@ fn model_figures(sides: &Value) -> Value {
         });
         if let Some((peer, _)) = peers.max_by(|a, b| a.1.total_cmp(&b.1)) {
             let (ours, theirs) = (samples(Side::Pomona, row), samples(peer, row));
-            figures[format!("{row}: Pomona's speedup over {}", peer.name())] = if is_rate {
-                ratio(&ours, &theirs)
-            } else {
-                ratio(&theirs, &ours)
-            };
+            figures[format!("{row}: Pomona's speedup over {}", peer.name())] =
+                if is_rate { ratio(&ours, &theirs) } else { ratio(&theirs, &ours) };
         }
     }
     figures
@@ -92,15 +87,9 @@ pub(super) fn skip_reason(
 ) -> Option<String> {
     let context = workload.context()?;
     entries(stored).find_map(|(_, earlier)| {
-        let shorter = earlier["context"]
-            .as_u64()
-            .filter(|tokens| *tokens < context as u64)?;
+        let shorter = earlier["context"].as_u64().filter(|tokens| *tokens < context as u64)?;
         let (_, prefill) = entries(&earlier["rows"]).next()?;
-        let fastest = Samples::from_cell(prefill)
-            .values()
-            .iter()
-            .copied()
-            .reduce(f64::max);
+        let fastest = Samples::from_cell(prefill).values().iter().copied().reduce(f64::max);
         match fastest {
             None => Some(format!("not run: no round succeeded at {shorter} tokens")),
             // The loop bounds a slow prefill by itself, and Pomona's has to show as a failure.
@@ -114,18 +103,10 @@ pub(super) fn skip_reason(
 
 /// The RMS error relative to the reference's RMS; an error beyond the tolerance.
 pub(super) fn logit_difference(logits: &[f64], reference: &[f64]) -> anyhow::Result<f64> {
-    ensure!(
-        logits.len() == reference.len(),
-        "{} logits instead of {}",
-        logits.len(),
-        reference.len()
-    );
+    ensure!(logits.len() == reference.len(), "{} logits instead of {}", logits.len(), reference.len());
     let error: f64 = logits.iter().zip(reference).map(|(a, b)| (a - b).powi(2)).sum();
     let difference = (error / reference.iter().map(|logit| logit.powi(2)).sum::<f64>()).sqrt();
-    ensure!(
-        difference <= LOGIT_TOLERANCE,
-        "logits differ by {difference:.3}, more than {LOGIT_TOLERANCE}"
-    );
+    ensure!(difference <= LOGIT_TOLERANCE, "logits differ by {difference:.3}, more than {LOGIT_TOLERANCE}");
     Ok(difference)
 }
 
@@ -147,14 +128,8 @@ mod tests {
     fn ratios_are_against_the_faster_peer() {
         let sides = json!({ "Pomona": side(Some(8.0)), "mlx_lm.server": side(Some(2.0)), "mlx-lm loop": side(Some(4.0)) });
         let figures = model_figures(&sides);
-        assert_eq!(
-            figures["decode at 100, tok/s: Pomona's speedup over mlx-lm loop"]["value"],
-            2.0
-        );
-        assert_eq!(
-            figures["next turn's TTFT at 100, s: Pomona's speedup over mlx_lm.server"]["value"],
-            0.25
-        );
+        assert_eq!(figures["decode at 100, tok/s: Pomona's speedup over mlx-lm loop"]["value"], 2.0);
+        assert_eq!(figures["next turn's TTFT at 100, s: Pomona's speedup over mlx_lm.server"]["value"], 0.25);
         assert_eq!(entries(&figures).count(), 12);
     }
 
@@ -187,12 +162,7 @@ mod tests {
 
     #[test]
     fn logits_beyond_the_tolerance_fail() {
-        assert_eq!(
-            logit_difference(&[3.0, 4.125], &[3.0, 4.0])
-                .map(|d| (d * 1e3).round())
-                .ok(),
-            Some(25.0)
-        );
+        assert_eq!(logit_difference(&[3.0, 4.125], &[3.0, 4.0]).map(|d| (d * 1e3).round()).ok(), Some(25.0));
         assert!(logit_difference(&[3.0, 5.0], &[3.0, 4.0]).is_err());
         assert!(logit_difference(&[3.0, f64::NAN], &[3.0, 4.0]).is_err());
         assert!(logit_difference(&[3.0], &[3.0, 4.0]).is_err());

@@ -44,10 +44,7 @@ fn describe(record: Option<&TuningRecord>) -> String {
     let pending = Vec::from_iter(record.pending.iter().map(|variant| format!("`{variant}`")));
     match pending.is_empty() {
         true => format!("the tuner had finished, and Pomona used {used}"),
-        false => format!(
-            "the tuner had not tried {}, and Pomona used {used}",
-            pending.join(", ")
-        ),
+        false => format!("the tuner had not tried {}, and Pomona used {used}", pending.join(", ")),
     }
 }
 

@@ -28,10 +28,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(pomona: &Single) -> Self {
-        Self {
-            url: format!("{}/chat/completions", pomona.base()),
-            edits: AtomicUsize::new(0),
-        }
+        Self { url: format!("{}/chat/completions", pomona.base()), edits: AtomicUsize::new(0) }
     }
 
     /// An unmarked request, as agents send them.
@@ -59,10 +56,7 @@ impl Client {
             streamed.broken
         );
         let usage = &streamed.usage;
-        ensure!(
-            usage["unseen_images"].is_null(),
-            "the model did not get the image"
-        );
+        ensure!(usage["unseen_images"].is_null(), "the model did not get the image");
         let count = |pointer: &str| usage.pointer(pointer).and_then(Value::as_u64);
         Ok(Answer {
             ttft_s: streamed.first.context("the answer has no text")?.as_secs_f64(),

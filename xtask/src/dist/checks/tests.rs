@@ -14,12 +14,7 @@ const NEWER_MLX: &str = "mlx-26.2/libmlx.dylib";
 
 /// An arm64 object file with one function, which calls another.
 fn object(function: &str, callee: &str) -> Vec<u8> {
-    let words = |words: &[u32]| {
-        words
-            .iter()
-            .flat_map(|word| word.to_le_bytes())
-            .collect::<Vec<_>>()
-    };
+    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let name = |name: &str| format!("{name:\0<16}").into_bytes();
     let strings = format!("\0{function}\0{callee}\0");
     let (text, relocations, symbols) = (208, 216, 224);
@@ -53,11 +48,7 @@ impl Package {
             fs::write(package.path(folder).join(KERNELS), "").unwrap();
         }
         std::os::unix::fs::symlink("mlx-14.0", package.path("mlx")).unwrap();
-        package.stub(
-            "system.tbd",
-            "/usr/lib/libSystem.B.dylib",
-            "_exit dyld_stub_binder",
-        );
+        package.stub("system.tbd", "/usr/lib/libSystem.B.dylib", "_exit dyld_stub_binder");
         package.link("pomona", "_main", "_exit", "14.0", "");
         package.library("mlx-14.0/libmlx.dylib", "_matmul", "_exit", "14.0", "");
         package.library("mlx-26.2/libjaccl.dylib", "_send", "_exit", "26.2", "");
@@ -78,16 +69,7 @@ impl Package {
         fs::write(self.path("input.o"), object(function, callee)).unwrap();
         let mut lld = rust_tool("rust-lld").unwrap();
         lld.current_dir(self.0.path())
-            .args([
-                "-flavor",
-                "darwin",
-                "-arch",
-                "arm64",
-                "-platform_version",
-                "macos",
-                min_macos,
-                min_macos,
-            ])
+            .args(["-flavor", "darwin", "-arch", "arm64", "-platform_version", "macos", min_macos, min_macos])
             .args(["input.o", "system.tbd", "-o", name])
             .args(options.split_whitespace());
         run("lld", &mut lld).unwrap();
@@ -124,10 +106,7 @@ fn valid_package_passes_even_when_stripped() {
 fn symbol_missing_from_one_mlx_build_is_detected() {
     let package = Package::new();
     package.library(NEWER_MLX, "_matmul2", "_exit", "26.2", "");
-    assert_eq!(
-        package.faults(),
-        ["pomona-engine imports _matmul, which mlx-26.2/libmlx.dylib lacks"]
-    );
+    assert_eq!(package.faults(), ["pomona-engine imports _matmul, which mlx-26.2/libmlx.dylib lacks"]);
 }
 
 #[test]
@@ -197,10 +176,7 @@ fn a_byte_that_changed_after_signing_is_found() {
     // Padding of the code's segment.
     bytes[10_000] ^= 1;
     fs::write(package.path(ENGINE), bytes).unwrap();
-    assert_eq!(
-        package.faults(),
-        ["pomona-engine differs from its signature in 1 of its pages"]
-    );
+    assert_eq!(package.faults(), ["pomona-engine differs from its signature in 1 of its pages"]);
 }
 
 #[test]

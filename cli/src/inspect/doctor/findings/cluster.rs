@@ -20,11 +20,7 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
     if let Some(address) = facts.dial_back {
         return vec![dialled(facts, what, address.port())];
     }
-    let reachable = facts
-        .coordinators
-        .iter()
-        .filter(|(_, reached)| reached.is_ok())
-        .count();
+    let reachable = facts.coordinators.iter().filter(|(_, reached)| reached.is_ok()).count();
     let mut all: Vec<Finding> = facts
         .coordinators
         .iter()
@@ -83,12 +79,7 @@ fn reaches_all_listed(facts: &Facts) -> bool {
 
 /// Whether a clock keeps this machine from every coordinator that answers.
 pub(super) fn clocks_differ(facts: &Facts) -> bool {
-    let failures = || {
-        facts
-            .coordinators
-            .iter()
-            .map(|(_, reached)| reached.as_ref().err())
-    };
+    let failures = || facts.coordinators.iter().map(|(_, reached)| reached.as_ref().err());
     failures().all(|why| why.is_some()) && failures().flatten().any(|why| why.contains(CLOCKS_DIFFER))
 }
 
@@ -131,11 +122,7 @@ pub(super) fn discovery(facts: &Facts) -> Option<Finding> {
 }
 
 pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
-    let what = if facts.is_coordinator {
-        COORDINATOR_HERE
-    } else {
-        CLUSTER
-    };
+    let what = if facts.is_coordinator { COORDINATOR_HERE } else { CLUSTER };
     let mut all = Vec::new();
     if facts.is_coordinator && facts.listens_on_loopback {
         all.push(finding(
@@ -149,11 +136,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
         Some(Ok(status)) => {
             all.extend(raft(facts, what, status));
             if all.is_empty() {
-                let subject = if facts.is_coordinator {
-                    "it runs"
-                } else {
-                    "a coordinator responds"
-                };
+                let subject = if facts.is_coordinator { "it runs" } else { "a coordinator responds" };
                 all.push(good(what, format!("{subject}, and there is a leader")));
             }
             all.extend(only_coordinator(status));
@@ -187,11 +170,7 @@ fn of_item(what: &'static str, item: Item) -> Finding {
 }
 
 fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
-    let items = [
-        rules::raft(status),
-        rules::missing_coordinators(&status.coordinators),
-    ]
-    .concat();
+    let items = [rules::raft(status), rules::missing_coordinators(&status.coordinators)].concat();
     let mut all = Vec::from_iter(items.into_iter().map(|item| of_item(what, item)));
     if facts.is_coordinator && facts.is_laptop && status.coordinators.len() > 1 {
         all.push(finding(
@@ -230,7 +209,5 @@ pub(super) fn models(status: &Status) -> Vec<Finding> {
     let not_ready = rules::not_ready(status).into_iter();
     let not_ready = not_ready.map(|item| finding(Level::Warning, what, item.problem, item.remedy));
     let last_copies = rules::last_copies(status).into_iter();
-    not_ready
-        .chain(last_copies.map(|item| of_item(what, item)))
-        .collect()
+    not_ready.chain(last_copies.map(|item| of_item(what, item))).collect()
 }

@@ -10,10 +10,7 @@ const APPROVE: &str = "`pomona node approve`";
 
 pub(super) fn refusal(facts: &Facts) -> Option<Finding> {
     let node = facts.node?.short();
-    let of_probes = facts
-        .coordinators
-        .iter()
-        .filter_map(|(_, trip)| trip.as_ref().err());
+    let of_probes = facts.coordinators.iter().filter_map(|(_, trip)| trip.as_ref().err());
     let of_status = facts.status.iter().filter_map(|status| status.as_ref().err());
     let errors = Vec::from_iter(of_probes.chain(of_status));
     if errors.iter().any(|why| why.contains(REVOKED)) {

@@ -15,20 +15,10 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     let start = format!("start it with `{}`", facts.setup.start_command());
     if facts.has_removed_coordinator {
         let remedy = facts.setup.removed_coordinator_remedy();
-        return Some(finding(
-            Level::Bad,
-            COORDINATOR_HERE,
-            "it was removed from the cluster",
-            remedy,
-        ));
+        return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
     }
     if facts.is_coordinator && facts.status.is_none() {
-        return Some(finding(
-            Level::Bad,
-            COORDINATOR_HERE,
-            "it is stopped: it does not run",
-            start,
-        ));
+        return Some(finding(Level::Bad, COORDINATOR_HERE, "it is stopped: it does not run", start));
     }
     let node_runs = facts.setup.node.is_running;
     if facts.is_plain_node() {
@@ -38,12 +28,7 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     // Only the cluster knows whether a coordinator's machine has a node too.
     facts.own.as_ref().filter(|own| !own.connected)?;
     Some(match node_runs {
-        false => finding(
-            Level::Warning,
-            NODE,
-            "it is stopped: only the coordinator runs",
-            start,
-        ),
+        false => finding(Level::Warning, NODE, "it is stopped: only the coordinator runs", start),
         true => finding(
             Level::Warning,
             NODE,
@@ -66,10 +51,7 @@ pub(super) fn unlisted(facts: &Facts) -> Option<Finding> {
             Level::Warning,
             NODE,
             "the cluster does not list this machine's node: unless it has just started, it was removed",
-            format!(
-                "to add it as a new node: `rm {id}`, {}",
-                facts.setup.restart_commands()
-            ),
+            format!("to add it as a new node: `rm {id}`, {}", facts.setup.restart_commands()),
         )
     })
 }
@@ -108,10 +90,7 @@ mod tests {
 
     #[test]
     fn a_stopped_node_is_broken_and_its_service_is_started_as_one() {
-        let mut facts = Facts {
-            node: Some(NodeId::from_bits(7)),
-            ..Facts::default()
-        };
+        let mut facts = Facts { node: Some(NodeId::from_bits(7)), ..Facts::default() };
         facts.setup.node.is_service = true;
         let found = stopped(&facts).unwrap();
         assert_eq!(found.level, Level::Bad);
@@ -127,14 +106,8 @@ mod tests {
             blocked: Some("coder: the engine keeps crashing".into()),
             ..NodeReport::default()
         }));
-        let status = Status {
-            nodes: vec![mini.clone()],
-            ..Status::default()
-        };
-        let mut facts = Facts {
-            status: Some(Ok(status)),
-            ..Facts::default()
-        };
+        let status = Status { nodes: vec![mini.clone()], ..Status::default() };
+        let mut facts = Facts { status: Some(Ok(status)), ..Facts::default() };
         assert_eq!(node_states(&facts)[0].level, Level::Warning);
         assert_eq!(crashing_engine(&facts), None);
         facts.own = Some(mini);

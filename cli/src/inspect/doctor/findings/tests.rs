@@ -16,15 +16,9 @@ use crate::inspect::doctor::model_settings;
 use crate::inspect::status::fixtures::{model, node};
 
 fn healthy() -> Facts {
-    let running = Part {
-        is_service: true,
-        is_running: true,
-    };
+    let running = Part { is_service: true, is_running: true };
     Facts {
-        setup: Setup {
-            node: running,
-            ..Setup::default()
-        },
+        setup: Setup { node: running, ..Setup::default() },
         state: "/home/ada/.pomona".into(),
         state_mode: Some(0o700),
         disk_free: Some(500 << 30),
@@ -41,11 +35,7 @@ fn healthy() -> Facts {
 
 fn worst(facts: &Facts) -> Vec<(Level, &'static str)> {
     let found = findings(facts);
-    assert!(
-        found
-            .iter()
-            .all(|one| (one.level == Level::Good) == one.advice.is_none())
-    );
+    assert!(found.iter().all(|one| (one.level == Level::Good) == one.advice.is_none()));
     let bad = found.iter().filter(|one| one.level != Level::Good);
     bad.map(|one| (one.level, one.what)).collect()
 }
@@ -58,10 +48,7 @@ fn healthy_machine_has_no_findings_to_fix() {
 #[test]
 fn a_missing_expired_or_expiring_certificate_is_reported() {
     let valid_for = |hours: u64| {
-        Ok(Certificate {
-            hosts: vec!["mini.local".into()],
-            left: Some(Duration::from_secs(hours * 3600)),
-        })
+        Ok(Certificate { hosts: vec!["mini.local".into()], left: Some(Duration::from_secs(hours * 3600)) })
     };
     for (certificate, level) in [
         (valid_for(100), None),
@@ -69,14 +56,8 @@ fn a_missing_expired_or_expiring_certificate_is_reported() {
         (valid_for(0), Some(Level::Bad)),
         (Err("it does not match its key".to_owned()), Some(Level::Bad)),
     ] {
-        let facts = Facts {
-            tls: Some(certificate),
-            ..healthy()
-        };
-        assert_eq!(
-            worst(&facts),
-            Vec::from_iter(level.map(|level| (level, "TLS certificate")))
-        );
+        let facts = Facts { tls: Some(certificate), ..healthy() };
+        assert_eq!(worst(&facts), Vec::from_iter(level.map(|level| (level, "TLS certificate"))));
     }
 }
 
@@ -95,46 +76,19 @@ fn a_missing_draft_model_is_reported_with_its_pull_command() {
     let with_speculation = advice(file);
     assert!(with_speculation[0].contains("pomona model list"));
     assert_eq!(with_speculation[1..], ["pomona model pull a/small"]);
-    assert_eq!(
-        advice(&format!("{file}[engine]\nspeculation = false")),
-        with_speculation[..1]
-    );
+    assert_eq!(advice(&format!("{file}[engine]\nspeculation = false")), with_speculation[..1]);
 }
 
 fn machine_troubles() -> [(Facts, Level, &'static str); 6] {
     [
+        (Facts { state_mode: Some(0o755), ..healthy() }, Level::Warning, "state folder"),
+        (Facts { disk_free: Some(1 << 20), ..healthy() }, Level::Bad, "disk"),
         (
-            Facts {
-                state_mode: Some(0o755),
-                ..healthy()
-            },
-            Level::Warning,
-            "state folder",
-        ),
-        (
-            Facts {
-                disk_free: Some(1 << 20),
-                ..healthy()
-            },
-            Level::Bad,
-            "disk",
-        ),
-        (
-            Facts {
-                servers: vec![("mlx_lm.server", "http://127.0.0.1:8080/v1".into())],
-                ..healthy()
-            },
+            Facts { servers: vec![("mlx_lm.server", "http://127.0.0.1:8080/v1".into())], ..healthy() },
             Level::Warning,
             "other server",
         ),
-        (
-            Facts {
-                engine: Some(Err("gone".into())),
-                ..healthy()
-            },
-            Level::Bad,
-            "engine",
-        ),
+        (Facts { engine: Some(Err("gone".into())), ..healthy() }, Level::Bad, "engine"),
         (
             Facts {
                 ports: vec![("node's HTTP port", ([127, 0, 0, 1], 7710).into(), Port::Taken)],
@@ -143,49 +97,18 @@ fn machine_troubles() -> [(Facts, Level, &'static str); 6] {
             Level::Bad,
             "node's HTTP port",
         ),
-        (
-            Facts {
-                sleep_minutes: Some(10),
-                ..healthy()
-            },
-            Level::Warning,
-            "sleep",
-        ),
+        (Facts { sleep_minutes: Some(10), ..healthy() }, Level::Warning, "sleep"),
     ]
 }
 
 fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
     let unreached = (([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()));
     [
+        (Facts { expired: true, ..healthy() }, Level::Warning, "place in the cluster"),
+        (Facts { damaged: Some("x".into()), ..healthy() }, Level::Bad, "place in the cluster"),
+        (Facts { coordinators: vec![unreached.clone()], ..healthy() }, Level::Bad, "coordinators"),
         (
-            Facts {
-                expired: true,
-                ..healthy()
-            },
-            Level::Warning,
-            "place in the cluster",
-        ),
-        (
-            Facts {
-                damaged: Some("x".into()),
-                ..healthy()
-            },
-            Level::Bad,
-            "place in the cluster",
-        ),
-        (
-            Facts {
-                coordinators: vec![unreached.clone()],
-                ..healthy()
-            },
-            Level::Bad,
-            "coordinators",
-        ),
-        (
-            Facts {
-                coordinators: [healthy().coordinators, vec![unreached]].concat(),
-                ..healthy()
-            },
+            Facts { coordinators: [healthy().coordinators, vec![unreached]].concat(), ..healthy() },
             Level::Warning,
             "coordinators",
         ),
@@ -198,11 +121,7 @@ fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
             "service",
         ),
         (
-            Facts {
-                is_coordinator: true,
-                status: Some(Ok(Status::default())),
-                ..healthy()
-            },
+            Facts { is_coordinator: true, status: Some(Ok(Status::default())), ..healthy() },
             Level::Bad,
             "coordinator here",
         ),
@@ -213,17 +132,12 @@ fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
 fn a_far_coordinator_is_named_with_its_round_trip() {
     let mut status = Status::default();
     status.raft.leader = Some(1);
-    status
-        .coordinators
-        .push(pomona_admin::coordinators::CoordinatorStatus {
-            number: 2,
-            round_trip_ms: Some(700),
-            ..Default::default()
-        });
-    let facts = Facts {
-        status: Some(Ok(status)),
-        ..healthy()
-    };
+    status.coordinators.push(pomona_admin::coordinators::CoordinatorStatus {
+        number: 2,
+        round_trip_ms: Some(700),
+        ..Default::default()
+    });
+    let facts = Facts { status: Some(Ok(status)), ..healthy() };
     let findings = super::cluster::cluster(&facts);
     assert_eq!(findings[0].level, Level::Warning);
     assert!(findings[0].found.contains("coordinator 2 is 700 ms"));
@@ -246,22 +160,11 @@ fn the_self_test_is_reported_by_its_consequence() {
     for (outcome, levels, words) in [
         (tested(&[], &[]), &[Level::Good][..], "passed"),
         (tested(&rope, &[]), &[Level::Warning], "fused-rope"),
-        (
-            tested(&rope, &["norm/a"]),
-            &[Level::Warning, Level::Bad],
-            "norm/a",
-        ),
-        (
-            Outcome::Inconclusive("crashed".into()),
-            &[Level::Warning],
-            "crashed",
-        ),
+        (tested(&rope, &["norm/a"]), &[Level::Warning, Level::Bad], "norm/a"),
+        (Outcome::Inconclusive("crashed".into()), &[Level::Warning], "crashed"),
         (Outcome::Unsupported, &[Level::Warning], "has none"),
     ] {
-        let found = selftest(&Facts {
-            selftest: Some(outcome),
-            ..healthy()
-        });
+        let found = selftest(&Facts { selftest: Some(outcome), ..healthy() });
         assert_eq!(Vec::from_iter(found.iter().map(|one| one.level)), levels);
         assert!(found.iter().any(|one| one.found.contains(words)), "{found:?}");
     }
@@ -300,10 +203,7 @@ fn plain_node_gets_no_coordinator_findings() {
     };
     assert_eq!(worst(&facts), [(Level::Warning, "service")]);
     let text = format!("{:?}", findings(&facts));
-    assert!(
-        !text.contains("coordinator here") && !text.contains("coordinator install"),
-        "{text}"
-    );
+    assert!(!text.contains("coordinator here") && !text.contains("coordinator install"), "{text}");
 }
 
 #[test]
@@ -319,12 +219,7 @@ fn only_an_existing_unavailable_model_warns() {
         cause: "no room".into(),
         advice: "add a Mac".into(),
     });
-    let expected = finding(
-        Level::Warning,
-        "models",
-        "coder (pinned) cannot answer: no room",
-        "add a Mac",
-    );
+    let expected = finding(Level::Warning, "models", "coder (pinned) cannot answer: no room", "add a Mac");
     assert_eq!(models(&status), [expected]);
 }
 
@@ -342,10 +237,7 @@ fn frozen_coordinator_is_not_reported_as_a_port_conflict() {
 
 #[test]
 fn only_a_reachable_coordinator_is_to_be_restarted() {
-    let mut facts = Facts {
-        status: Some(Err("no coordinator responds".into())),
-        ..healthy()
-    };
+    let mut facts = Facts { status: Some(Err("no coordinator responds".into())), ..healthy() };
     let advises_restart = |facts: &Facts| format!("{:?}", findings(facts)).contains("restart it");
     assert!(advises_restart(&facts));
     facts.coordinators[0].1 = Err("timed out".into());
@@ -356,10 +248,7 @@ fn only_a_reachable_coordinator_is_to_be_restarted() {
 fn a_refused_node_gets_one_verdict_and_no_advice_about_the_network() {
     for (why, words) in [
         ("the coordinator refuses: this node was revoked", "was removed"),
-        (
-            "it must be approved again: `pomona node approve`",
-            "awaits approval",
-        ),
+        ("it must be approved again: `pomona node approve`", "awaits approval"),
     ] {
         let mut probed = healthy();
         probed.coordinators[0].1 = Err(why.into());
@@ -381,33 +270,21 @@ fn a_laptop_as_the_only_coordinator_is_a_warning() {
         let mut status = with_leader();
         status.coordinators.resize(count, Default::default());
         status.coordinators[0].laptop = laptop;
-        let facts = Facts {
-            status: Some(Ok(status)),
-            ..healthy()
-        };
-        assert_eq!(
-            worst(&facts).contains(&(Level::Warning, "only coordinator")),
-            warns
-        );
+        let facts = Facts { status: Some(Ok(status)), ..healthy() };
+        assert_eq!(worst(&facts).contains(&(Level::Warning, "only coordinator")), warns);
     }
 }
 
 #[test]
 fn json_keeps_the_released_name_of_the_cluster_check() {
-    let facts = Facts {
-        status: Some(Ok(with_leader())),
-        ..healthy()
-    };
+    let facts = Facts { status: Some(Ok(with_leader())), ..healthy() };
     let json = serde_json::to_string(&findings(&facts)).unwrap();
     assert!(json.contains(r#""what":"coordinator here""#), "{json}");
 }
 
 #[test]
 fn blocked_last_copy_is_broken_only_on_a_rented_node() {
-    for (role, level) in [
-        (MachineRole::Rack, Level::Warning),
-        (MachineRole::Rented, Level::Bad),
-    ] {
+    for (role, level) in [(MachineRole::Rack, Level::Warning), (MachineRole::Rented, Level::Bad)] {
         let mut status = with_leader();
         status.nodes[0].role = role;
         status.models.push(model("coder", 1, 8192));
@@ -426,9 +303,7 @@ fn blocked_last_copy_is_broken_only_on_a_rented_node() {
 fn a_silent_address_is_no_warning_while_every_coordinator_is_reached() {
     let mut facts = healthy();
     facts.reaches_all = true;
-    facts
-        .coordinators
-        .push((([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned())));
+    facts.coordinators.push((([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned())));
     assert_eq!(worst(&facts), []);
 }
 
@@ -436,15 +311,8 @@ fn a_silent_address_is_no_warning_while_every_coordinator_is_reached() {
 fn a_former_coordinators_address_is_no_warning() {
     let mut facts = healthy();
     let successor = facts.coordinators[0].clone();
-    let listed = CoordinatorStatus {
-        this: true,
-        address: Some(successor.0),
-        ..CoordinatorStatus::default()
-    };
-    facts.status = Some(Ok(Status {
-        coordinators: vec![listed],
-        ..with_leader()
-    }));
+    let listed = CoordinatorStatus { this: true, address: Some(successor.0), ..CoordinatorStatus::default() };
+    facts.status = Some(Ok(Status { coordinators: vec![listed], ..with_leader() }));
     facts.coordinators = vec![(([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()))];
     assert_eq!(coordinators(&facts)[0].level, Level::Bad);
     facts.is_coordinator = true;
@@ -467,14 +335,7 @@ fn dialled_machine_is_judged_by_the_session_of_its_node() {
             status,
             ..healthy()
         };
-        assert_eq!(
-            worst(&facts),
-            Vec::from_iter(level.map(|level| (level, "coordinators")))
-        );
-        assert!(
-            coordinators(&facts)[0]
-                .found
-                .contains("dial this machine at UDP port 7713")
-        );
+        assert_eq!(worst(&facts), Vec::from_iter(level.map(|level| (level, "coordinators"))));
+        assert!(coordinators(&facts)[0].found.contains("dial this machine at UDP port 7713"));
     }
 }

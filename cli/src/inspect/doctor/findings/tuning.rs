@@ -17,10 +17,7 @@ pub(super) fn findings(record: &TuningRecord) -> Vec<Finding> {
     };
     let mut summary = match record.in_use.is_empty() {
         true => format!("{models}: uses no variant"),
-        false => format!(
-            "{models}: uses {}",
-            Vec::from_iter(record.in_use.iter().map(describe)).join(", ")
-        ),
+        false => format!("{models}: uses {}", Vec::from_iter(record.in_use.iter().map(describe)).join(", ")),
     };
     if !record.pending.is_empty() {
         let pending = Vec::from_iter(record.pending.iter().map(|variant| variant.name())).join(", ");
@@ -41,12 +38,7 @@ pub(super) fn findings(record: &TuningRecord) -> Vec<Finding> {
 fn not_chosen(models: &str, variant: FastPath, verdict: &Verdict) -> Finding {
     let found = format!("{models}: {variant} is not used: {verdict}");
     if verdict.is_fault() {
-        finding(
-            Level::Warning,
-            WHAT,
-            format!("{found}; plain operations are used instead"),
-            ADVICE,
-        )
+        finding(Level::Warning, WHAT, format!("{found}; plain operations are used instead"), ADVICE)
     } else {
         good(WHAT, found)
     }
@@ -72,9 +64,7 @@ mod tests {
             },
         }))
         .unwrap();
-        let lines = findings(&record)
-            .into_iter()
-            .map(|one| format!("{} {}", one.level, one.found));
+        let lines = findings(&record).into_iter().map(|one| format!("{} {}", one.level, one.found));
         assert_eq!(
             Vec::from_iter(lines),
             [

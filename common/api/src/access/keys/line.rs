@@ -64,10 +64,7 @@ struct Collected {
 
 impl LineSink {
     pub(crate) fn new(options: LineOptions) -> Self {
-        Self(Arc::new(Mutex::new(Collected {
-            options,
-            ..Collected::default()
-        })))
+        Self(Arc::new(Mutex::new(Collected { options, ..Collected::default() })))
     }
 
     pub(crate) fn excluded(&self) -> Vec<NodeId> {

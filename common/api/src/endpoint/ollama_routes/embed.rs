@@ -16,20 +16,13 @@ pub(super) fn parse(body: &[u8]) -> Result<EmbedRequest, Failure> {
     let mut fields = object(body)?;
     let truncate = boolean(&fields, "truncate")?.unwrap_or(true);
     let context = context(&fields)?;
-    let form = VectorForm::Ollama {
-        model: text(&fields, "model")?.unwrap_or_default(),
-        began: Instant::now(),
-    };
+    let form =
+        VectorForm::Ollama { model: text(&fields, "model")?.unwrap_or_default(), began: Instant::now() };
     if !asks(&fields, "dimensions") {
         fields.remove("dimensions");
     }
     fields.retain(|name, _| matches!(name.as_str(), "model" | "input" | "dimensions"));
-    Ok(EmbedRequest {
-        fields,
-        truncate,
-        context,
-        form,
-    })
+    Ok(EmbedRequest { fields, truncate, context, form })
 }
 
 pub(super) fn parse_single(body: &[u8]) -> Result<EmbedRequest, Failure> {
@@ -38,12 +31,7 @@ pub(super) fn parse_single(body: &[u8]) -> Result<EmbedRequest, Failure> {
     let mut fields = Map::new();
     fields.insert("model".to_owned(), model(&sent)?.into());
     fields.insert("input".to_owned(), prompt.into());
-    Ok(EmbedRequest {
-        fields,
-        truncate: true,
-        context: context(&sent)?,
-        form: VectorForm::OllamaSingle,
-    })
+    Ok(EmbedRequest { fields, truncate: true, context: context(&sent)?, form: VectorForm::OllamaSingle })
 }
 
 /// Reads `options.num_ctx`, where zero or less leaves the model's own.
@@ -65,10 +53,7 @@ mod tests {
     fn texts_are_truncated_unless_the_request_forbids_it() -> Result<(), Failure> {
         let request = parse(br#"{"model":"m","input":["a"],"dimensions":0,"options":null}"#)?;
         assert!(request.truncate);
-        assert_eq!(
-            Value::from(request.fields),
-            json!({ "model": "m", "input": ["a"] })
-        );
+        assert_eq!(Value::from(request.fields), json!({ "model": "m", "input": ["a"] }));
         let request = parse(br#"{"model":"m","input":"a","dimensions":8,"truncate":false}"#)?;
         assert!(!request.truncate && request.fields["dimensions"] == 8);
         let request = parse_single(br#"{"model":"m","prompt":"a"}"#)?;
@@ -78,13 +63,9 @@ mod tests {
 
     #[test]
     fn num_ctx_is_read_in_every_form() -> Result<(), Failure> {
-        for (sent, expected) in [
-            ("8", Some(8)),
-            ("8.0", Some(8)),
-            ("1", Some(4)),
-            ("-1", None),
-            ("null", None),
-        ] {
+        for (sent, expected) in
+            [("8", Some(8)), ("8.0", Some(8)), ("1", Some(4)), ("-1", None), ("null", None)]
+        {
             let body = format!(r#"{{"model":"m","input":"a","prompt":"a","options":{{"num_ctx":{sent}}}}}"#);
             assert_eq!(parse(body.as_bytes())?.context, expected);
             assert_eq!(parse_single(body.as_bytes())?.context, expected);

@@ -40,11 +40,7 @@ pub(super) async fn events<B: Backend>(
     Extension(stopping): Extension<Stopping>,
     headers: HeaderMap,
 ) -> Response {
-    let permits = if operator.is_some() {
-        &page.operators
-    } else {
-        &page.viewers
-    };
+    let permits = if operator.is_some() { &page.operators } else { &page.viewers };
     let Ok(_permit) = permits.clone().try_acquire_owned() else {
         let full = Failure::Overloaded {
             detail: "too many pages are open at this endpoint".into(),
@@ -62,10 +58,7 @@ pub(super) async fn events<B: Backend>(
     };
     let events = stream::unfold((viewer, Duration::ZERO), |(viewer, pause)| async move {
         tokio::time::sleep(pause).await;
-        Some((
-            Ok::<_, Infallible>(viewer.next_event().await?),
-            (viewer, EVENT_INTERVAL),
-        ))
+        Some((Ok::<_, Infallible>(viewer.next_event().await?), (viewer, EVENT_INTERVAL)))
     });
     event_stream(Body::from_stream(events.take_until(stopping.wait())))
 }
@@ -84,11 +77,7 @@ impl<B: Backend> Viewer<B> {
             None => (access.caller(&self.headers).ok()?, Bytes::new()),
         };
         // The overview is one line of JSON already, and large.
-        let cluster = if cluster.is_empty() {
-            "null".into()
-        } else {
-            String::from_utf8_lossy(&cluster)
-        };
+        let cluster = if cluster.is_empty() { "null".into() } else { String::from_utf8_lossy(&cluster) };
         let endpoint = self.endpoint(&caller);
         Some(format!("data: {{\"endpoint\":{endpoint},\"cluster\":{cluster}}}\n\n").into())
     }
@@ -102,15 +91,10 @@ impl<B: Backend> Viewer<B> {
             of_task.map(|model| &model.name).collect::<Vec<_>>()
         };
         // Machines' names are as private here as in metrics.
-        let reports = backend
-            .access()
-            .may_see_metrics(caller)
-            .map(|()| backend.reports())
-            .unwrap_or_default();
-        let names: BTreeMap<_, _> = reports
-            .into_iter()
-            .map(|node| (node.node.to_string(), node.name))
-            .collect();
+        let reports =
+            backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();
+        let names: BTreeMap<_, _> =
+            reports.into_iter().map(|node| (node.node.to_string(), node.name)).collect();
         let is_operator = self.operator.is_some();
         let key = caller.key().map(|id| {
             let [minute, day] = backend.access().spent(id);

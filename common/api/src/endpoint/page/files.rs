@@ -72,10 +72,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/overview/map.js"),
     embed!("views/overview/today.js"),
     // The page shows the manual's own settings for each tool.
-    (
-        "clients.md",
-        include_str!("../../../../../docs/guides/clients.md"),
-    ),
+    ("clients.md", include_str!("../../../../../docs/guides/clients.md")),
 ];
 
 pub(crate) async fn index() -> Response {

@@ -68,9 +68,7 @@ pub(super) async fn parse<B: Backend>(
 
 async fn tree_json(threads: Arc<Semaphore>, body: Body) -> Result<String, NotParsed> {
     let body = timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
-    let body = body
-        .map_err(|_| NotParsed::TooSlow)?
-        .map_err(|_| NotParsed::TooLong)?;
+    let body = body.map_err(|_| NotParsed::TooSlow)?.map_err(|_| NotParsed::TooLong)?;
     let Ok(Ok(permit)) = timeout(MAX_WAIT, threads.acquire_owned()).await else {
         return Err(NotParsed::Busy);
     };

@@ -51,12 +51,7 @@ pub(super) async fn start<B: Backend>(
         if pull.is_running {
             return false;
         }
-        *pull = Pull {
-            model: Some(model.clone()),
-            is_running: true,
-            input: Some(writer),
-            ..Pull::default()
-        };
+        *pull = Pull { model: Some(model.clone()), is_running: true, input: Some(writer), ..Pull::default() };
         true
     });
     if !has_begun {
@@ -64,9 +59,7 @@ pub(super) async fn start<B: Backend>(
     }
     let (state, shown) = (page.state.clone(), page.pull.clone());
     std::thread::spawn(move || {
-        let error = run(&state, &model, reader, &shown)
-            .err()
-            .map(|error| error.to_string());
+        let error = run(&state, &model, reader, &shown).err().map(|error| error.to_string());
         shown.send_modify(|pull| (pull.is_running, pull.error) = (false, error));
     });
     Ok(json_response(StatusCode::ACCEPTED, &json!({})))
@@ -109,8 +102,6 @@ fn run(state: &Path, model: &ModelName, input: PipeReader, shown: &watch::Sender
     match errors.trim().strip_prefix("error: ") {
         Some(why) => Err(io::Error::other(why)),
         None if shown.borrow().is_cancelled => Ok(()),
-        None => Err(io::Error::other(
-            "the pull was interrupted: pull again to resume it",
-        )),
+        None => Err(io::Error::other("the pull was interrupted: pull again to resume it")),
     }
 }

@@ -51,10 +51,7 @@ pub(super) async fn search<B: Backend>(
         Ok(Ok(output)) => output,
         Ok(Err(error)) => return refused(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
         Err(_) => {
-            return refused(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "the search took too long: try again",
-            );
+            return refused(StatusCode::SERVICE_UNAVAILABLE, "the search took too long: try again");
         }
     };
     match serde_json::from_slice::<Value>(&output.stdout) {
@@ -62,10 +59,7 @@ pub(super) async fn search<B: Backend>(
         _ => {
             let errors = String::from_utf8_lossy(&output.stderr);
             let why = errors.lines().find_map(|line| line.strip_prefix("error: "));
-            refused(
-                StatusCode::BAD_REQUEST,
-                why.unwrap_or("the search was interrupted"),
-            )
+            refused(StatusCode::BAD_REQUEST, why.unwrap_or("the search was interrupted"))
         }
     }
 }

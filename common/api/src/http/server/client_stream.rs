@@ -20,10 +20,7 @@ pub(super) struct ClientStream<S> {
 
 impl<S: AsyncRead + AsyncWrite> ClientStream<S> {
     pub(super) fn new(stream: S, is_transfer: Arc<AtomicBool>) -> Self {
-        Self {
-            stream: Box::pin(TimeoutWriter::new(stream)),
-            is_transfer,
-        }
+        Self { stream: Box::pin(TimeoutWriter::new(stream)), is_transfer }
     }
 
     /// Discards the rest of a refused upload. Closing now would reset the connection before a client that is still
@@ -102,10 +99,7 @@ mod tests {
         let (server, _client) = tokio::io::duplex(1);
         let is_transfer = Arc::new(AtomicBool::new(false));
         let mut stream = ClientStream::new(server, is_transfer.clone());
-        for (flag, limit) in [
-            (true, limits::TRANSFER_WRITE_TIMEOUT),
-            (false, limits::IDLE_WRITE_TIMEOUT),
-        ] {
+        for (flag, limit) in [(true, limits::TRANSFER_WRITE_TIMEOUT), (false, limits::IDLE_WRITE_TIMEOUT)] {
             is_transfer.store(flag, Ordering::Relaxed);
             let began = Instant::now();
             assert!(stream.write_all(b"ab").await.is_err());

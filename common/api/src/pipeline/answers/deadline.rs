@@ -58,11 +58,7 @@ mod tests {
     use super::*;
 
     fn deadline(prompts: &[u32]) -> Deadline {
-        let timeouts = ProgressTimeouts {
-            progress_s: 10,
-            batch_progress_s: 10,
-            min_prefill_tok_s: 100,
-        };
+        let timeouts = ProgressTimeouts { progress_s: 10, batch_progress_s: 10, min_prefill_tok_s: 100 };
         let detector = |tokens: &u32| StallDetector::new(timeouts, Class::Interactive, *tokens);
         Deadline::new(prompts.iter().map(detector), Duration::from_secs(35))
     }
@@ -88,10 +84,8 @@ mod tests {
     async fn silent_prefill_deadline_survives_sibling_completions() {
         let mut deadline = deadline(&[100, 100_000]);
         deadline.observe(0, &GenerationEvent::Text("a".into()));
-        let finished = GenerationEvent::Finished {
-            reason: FinishReason::Stop,
-            accounting: Accounting::default(),
-        };
+        let finished =
+            GenerationEvent::Finished { reason: FinishReason::Stop, accounting: Accounting::default() };
         deadline.observe(0, &finished);
         assert_eq!(left_s(&deadline), 1010);
         deadline.observe(1, &GenerationEvent::Text("b".into()));

@@ -173,10 +173,7 @@ mod tests {
 
     #[test]
     fn upstream_tool_call_is_dropped_only_if_truncated_by_max_tokens() {
-        let call = Call {
-            name: "write".into(),
-            arguments: r#"{"text": "ro"#.into(),
-        };
+        let call = Call { name: "write".into(), arguments: r#"{"text": "ro"#.into() };
         let unchanged = vec![Delta::Piece(Piece::Call(0, call.clone()))];
         for (is_cut, expected) in [(true, Vec::new()), (false, unchanged)] {
             let mut reader = Reader::new(AnswerParser::default(), Vec::new(), false, true);

@@ -25,10 +25,7 @@ pub(super) struct Verdicts {
 
 impl Verdicts {
     const fn new() -> Self {
-        Self {
-            young: BTreeMap::new(),
-            old: BTreeMap::new(),
-        }
+        Self { young: BTreeMap::new(), old: BTreeMap::new() }
     }
 
     pub(super) fn get(&mut self, key: Key) -> Option<Verdict> {

@@ -56,11 +56,7 @@ impl Format for ChatFormat {
     fn event(&mut self, answers: &Answers, event: Event) -> String {
         let running = &answers.running;
         match event {
-            Event::More {
-                choice,
-                deltas,
-                logprobs,
-            } => {
+            Event::More { choice, deltas, logprobs } => {
                 let mut logprobs = self.logprobs(running, &logprobs);
                 let mut out = String::new();
                 for delta in deltas {
@@ -101,10 +97,7 @@ impl Format for ChatFormat {
 
 impl ChatFormat {
     pub(crate) fn new(is_chat: bool) -> Self {
-        Self {
-            is_chat,
-            raw_calls: RawCalls::default(),
-        }
+        Self { is_chat, raw_calls: RawCalls::default() }
     }
 
     fn data(

@@ -129,10 +129,7 @@ impl RawCalls {
                 call.arguments = raw_text(call).into();
             }
             Delta::CallStart(nth, name) if tools.raw.contains(name.as_str()) => {
-                let open = OpenCall {
-                    nth: *nth,
-                    ..OpenCall::default()
-                };
+                let open = OpenCall { nth: *nth, ..OpenCall::default() };
                 self.open.insert(choice, open);
             }
             Delta::Arguments(_, json) => {

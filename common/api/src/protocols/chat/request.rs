@@ -126,9 +126,7 @@ fn messages(fields: &Map<String, Value>) -> Result<Vec<Message>, Failure> {
 
 fn message(builder: &mut Builder, i: usize, item: &Value) -> Result<(), Failure> {
     let at = |field: &str| format!("messages[{i}].{field}");
-    let item = item
-        .as_object()
-        .ok_or_else(|| wrong_type(&format!("messages[{i}]"), "an object"))?;
+    let item = item.as_object().ok_or_else(|| wrong_type(&format!("messages[{i}]"), "an object"))?;
     let role = match item.get("role") {
         None => return Err(missing(&at("role"))),
         Some(role) => role.as_str().ok_or_else(|| wrong_type(&at("role"), "a string"))?,
@@ -159,10 +157,8 @@ fn message(builder: &mut Builder, i: usize, item: &Value) -> Result<(), Failure>
             builder.begin_answer(&reasoning(item));
             builder.answer(content);
             for call in calls {
-                let function = call
-                    .get("custom")
-                    .filter(|custom| custom.is_object())
-                    .unwrap_or(&call["function"]);
+                let function =
+                    call.get("custom").filter(|custom| custom.is_object()).unwrap_or(&call["function"]);
                 let name = function["name"].as_str();
                 let name =
                     name.ok_or_else(|| wrong_type(&at("tool_calls"), "calls with a `function.name`"))?;
@@ -175,10 +171,8 @@ fn message(builder: &mut Builder, i: usize, item: &Value) -> Result<(), Failure>
             }
         }
         other => {
-            let text = format!(
-                "`{}` is not a role: use system, developer, user, assistant or tool",
-                shown(other)
-            );
+            let text =
+                format!("`{}` is not a role: use system, developer, user, assistant or tool", shown(other));
             return Err(Failure::invalid(&at("role"), InvalidCode::InvalidValue, text));
         }
     }
@@ -192,22 +186,13 @@ fn reasoning(message: &Map<String, Value>) -> String {
     if let Some(text) = texts.find(|text| !text.is_empty()) {
         return text.to_owned();
     }
-    let parts = message
-        .get("content")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
+    let parts = message.get("content").and_then(Value::as_array).into_iter().flatten();
     let thoughts = parts.filter(|part| matches!(part["type"].as_str(), Some("thinking" | "reasoning")));
     let thoughts = thoughts.map(|part| part.get("thinking").unwrap_or(&part["text"]));
     // Mistral's thoughts are lists of text parts.
-    let pieces = thoughts.flat_map(|thought| {
-        thought
-            .as_array()
-            .map_or(std::slice::from_ref(thought), Vec::as_slice)
-    });
-    pieces
-        .filter_map(|piece| piece.as_str().or(piece["text"].as_str()))
-        .collect()
+    let pieces =
+        thoughts.flat_map(|thought| thought.as_array().map_or(std::slice::from_ref(thought), Vec::as_slice));
+    pieces.filter_map(|piece| piece.as_str().or(piece["text"].as_str())).collect()
 }
 
 fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
@@ -240,10 +225,7 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
         match tool["type"].as_str() {
             Some("function") => {}
             Some(other) => {
-                let text = format!(
-                    "tools of type `{}` are not supported, only functions",
-                    shown(other)
-                );
+                let text = format!("tools of type `{}` are not supported, only functions", shown(other));
                 return Err(unsupported(&at("type"), &text));
             }
             None => return Err(missing(&at("type"))),
@@ -271,10 +253,7 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
         }
         Some(choice) => {
             let name = choice["function"]["name"].as_str();
-            ToolChoice::Named(
-                name.ok_or_else(|| missing("tool_choice.function.name"))?
-                    .to_owned(),
-            )
+            ToolChoice::Named(name.ok_or_else(|| missing("tool_choice.function.name"))?.to_owned())
         }
     };
     let is_single = boolean(fields, "parallel_tool_calls")? == Some(false);
@@ -284,9 +263,7 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
 fn prompts(fields: &Map<String, Value>) -> Result<Vec<Prompt>, Failure> {
     let expected = || wrong_type("prompt", "a string, a list of token ids, or a list of either");
     let ids = |items: &[Value]| -> Option<Prompt> {
-        let ids = items
-            .iter()
-            .map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok()));
+        let ids = items.iter().map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok()));
         Some(Prompt::Tokens(ids.collect::<Option<_>>()?))
     };
     let value = fields.get("prompt").ok_or_else(|| missing("prompt"))?;
@@ -303,9 +280,7 @@ fn prompts(fields: &Map<String, Value>) -> Result<Vec<Prompt>, Failure> {
             .collect(),
         _ => None,
     };
-    let prompts = prompts
-        .filter(|prompts| !prompts.is_empty())
-        .ok_or_else(expected)?;
+    let prompts = prompts.filter(|prompts| !prompts.is_empty()).ok_or_else(expected)?;
     if prompts.len() > limits::CHOICES as usize {
         let text = format!("at most {} prompts", limits::CHOICES);
         return Err(out_of_range("prompt", &text));
@@ -330,11 +305,7 @@ fn stream_options(fields: &Map<String, Value>, stream: bool) -> Result<bool, Fai
         None | Some(Value::Null) => Ok(false),
         Some(Value::Object(_)) if !stream => {
             let text = "`stream_options` needs `stream: true`";
-            Err(Failure::invalid(
-                "stream_options",
-                InvalidCode::InvalidValue,
-                text,
-            ))
+            Err(Failure::invalid("stream_options", InvalidCode::InvalidValue, text))
         }
         Some(Value::Object(options)) => Ok(boolean(options, "include_usage")?.unwrap_or(false)),
         Some(_) => Err(wrong_type("stream_options", "an object")),
@@ -358,11 +329,7 @@ mod tests {
         let named = json!({ "type": "function", "function": { "name": "read" } });
         assert_eq!(with(named)?.required, Some(RequiredTool::Named("read".into())));
         assert!(with(json!({ "type": "function", "function": { "name": "rm" } })).is_err());
-        assert!(
-            parse(json!({ "tool_choice": "required" }))?
-                .definitions
-                .is_empty()
-        );
+        assert!(parse(json!({ "tool_choice": "required" }))?.definitions.is_empty());
         assert!(parse(json!({ "tools": [{ "type": "web_search" }] })).is_err());
         Ok(())
     }

@@ -23,10 +23,7 @@ pub(crate) struct InfillFormat {
 
 impl InfillFormat {
     pub(super) fn new(selected: Vec<String>) -> Self {
-        Self {
-            selected,
-            endings: BTreeMap::new(),
-        }
+        Self { selected, endings: BTreeMap::new() }
     }
 
     /// The last object of one answer, once all answers are complete.

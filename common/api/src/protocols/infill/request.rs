@@ -15,15 +15,8 @@ use crate::request::fields::{
 use crate::request::line_limits::LineLimits;
 
 /// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 7] = [
-    "dry_multiplier",
-    "dynatemp_range",
-    "grammar",
-    "json_schema",
-    "lora",
-    "n_probs",
-    "xtc_probability",
-];
+const REFUSED: [&str; 7] =
+    ["dry_multiplier", "dynatemp_range", "grammar", "json_schema", "lora", "n_probs", "xtc_probability"];
 const MAX_INTEGER: i64 = 1 << 24;
 
 pub(crate) fn parse(body: &[u8]) -> Result<(CompletionRequest, InfillFormat), Failure> {
@@ -40,9 +33,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(CompletionRequest, InfillFormat), Fa
     let length = either("n_predict", "max_tokens", -1, MAX_INTEGER)?;
     let time_ms = integer(&fields, "t_max_predict_ms", -1, MAX_INTEGER)?.filter(|ms| *ms > 0);
     let mut request = CompletionRequest {
-        max_tokens: length.map_or(Some(limits::SHORT_MAX_TOKENS), |length| {
-            u32::try_from(length).ok()
-        }),
+        max_tokens: length.map_or(Some(limits::SHORT_MAX_TOKENS), |length| u32::try_from(length).ok()),
         has_default_length: length.is_none(),
         ignore_eos: boolean(&fields, "ignore_eos")?.unwrap_or(false),
         line_limits: LineLimits {
@@ -61,10 +52,7 @@ fn fill(fields: &Map<String, Value>) -> Result<Fill, Failure> {
     let required = |name: &str| text(fields, name)?.ok_or_else(|| missing(name));
     let file = |item: &Value| {
         let name = item.get("filename").map_or(Some("tmp"), Value::as_str)?;
-        Some(ContextFile {
-            name: name.to_owned(),
-            text: item["text"].as_str()?.to_owned(),
-        })
+        Some(ContextFile { name: name.to_owned(), text: item["text"].as_str()?.to_owned() })
     };
     let files = list(fields, "input_extra", limits::FILL_FILES)?;
     let files: Option<Vec<ContextFile>> = files.iter().map(file).collect();
@@ -81,9 +69,6 @@ fn fill(fields: &Map<String, Value>) -> Result<Fill, Failure> {
 
 fn response_fields(fields: &Map<String, Value>) -> Result<Vec<String>, Failure> {
     let names = list(fields, "response_fields", limits::FILL_RESPONSE_FIELDS)?;
-    let names: Option<Vec<String>> = names
-        .iter()
-        .map(|name| name.as_str().map(str::to_owned))
-        .collect();
+    let names: Option<Vec<String>> = names.iter().map(|name| name.as_str().map(str::to_owned)).collect();
     names.ok_or_else(|| wrong_type("response_fields", "a list of strings"))
 }

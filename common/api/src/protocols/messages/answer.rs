@@ -72,10 +72,7 @@ impl Format for MessagesFormat {
             Event::Complete => {
                 let (reason, stop) = stop_reason(self.end.as_ref().unwrap_or(&Ending::Stop));
                 let delta = json!({ "stop_reason": reason, "stop_sequence": stop });
-                let last = event(
-                    "message_delta",
-                    json!({ "delta": delta, "usage": usage(answers) }),
-                );
+                let last = event("message_delta", json!({ "delta": delta, "usage": usage(answers) }));
                 last + &event("message_stop", json!({}))
             }
             Event::Failed(failure) => {
@@ -133,17 +130,11 @@ impl MessagesFormat {
     }
 
     fn start(&self, block: &Value) -> String {
-        event(
-            "content_block_start",
-            json!({ "index": self.index, "content_block": block }),
-        )
+        event("content_block_start", json!({ "index": self.index, "content_block": block }))
     }
 
     fn delta(&self, delta: Value) -> String {
-        event(
-            "content_block_delta",
-            json!({ "index": self.index, "delta": delta }),
-        )
+        event("content_block_delta", json!({ "index": self.index, "delta": delta }))
     }
 
     fn stop(&mut self) -> String {

@@ -18,15 +18,8 @@ use crate::request::output::of_format;
 use crate::request::tools::{ToolChoice, Tools, function};
 
 /// Fields of OpenAI's chats that have other names here.
-const OF_CHATS: [&str; 7] = [
-    "guided_choice",
-    "guided_json",
-    "guided_regex",
-    "n",
-    "response_format",
-    "stop",
-    "structured_outputs",
-];
+const OF_CHATS: [&str; 7] =
+    ["guided_choice", "guided_json", "guided_regex", "n", "response_format", "stop", "structured_outputs"];
 
 /// Reads a request. `metadata`, `context_management` and `cache_control` say nothing to a model.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
@@ -174,15 +167,12 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 content.push_image(UPLOADED.to_owned(), Detail::Auto)
             }
             Some("image") => {
-                let url = match (
-                    source["url"].as_str(),
-                    source["media_type"].as_str(),
-                    source["data"].as_str(),
-                ) {
-                    (Some(url), ..) => url.to_owned(),
-                    (None, Some(kind), Some(data)) => format!("data:{kind};base64,{data}"),
-                    _ => return Err(wrong_type(at, "images with a `source` of base64 or a URL")),
-                };
+                let url =
+                    match (source["url"].as_str(), source["media_type"].as_str(), source["data"].as_str()) {
+                        (Some(url), ..) => url.to_owned(),
+                        (None, Some(kind), Some(data)) => format!("data:{kind};base64,{data}"),
+                        _ => return Err(wrong_type(at, "images with a `source` of base64 or a URL")),
+                    };
                 content.push_image(url, Detail::Auto);
             }
             Some("document") if source["type"] == "text" => {

@@ -44,12 +44,7 @@ impl Format for OllamaFormat {
             thinking: answer.reasoning(),
             calls: calls.map(|(nth, call)| call_json(running, nth, call)).collect(),
         };
-        finish(
-            self.object(running, parts, &answer.logprobs),
-            answers,
-            &answer.text(),
-            &answer.ending,
-        )
+        finish(self.object(running, parts, &answer.logprobs), answers, &answer.text(), &answer.ending)
     }
 
     fn begin(&mut self, _: &Running) -> String {
@@ -91,20 +86,11 @@ impl Format for OllamaFormat {
 
 impl OllamaFormat {
     pub(super) fn new(is_chat: bool) -> Self {
-        Self {
-            is_chat,
-            is_load: false,
-            open_call: 0,
-            streamed: String::new(),
-            ending: Ending::Stop,
-        }
+        Self { is_chat, is_load: false, open_call: 0, streamed: String::new(), ending: Ending::Stop }
     }
 
     pub(super) fn load(is_chat: bool) -> Self {
-        Self {
-            is_load: true,
-            ..Self::new(is_chat)
-        }
+        Self { is_load: true, ..Self::new(is_chat) }
     }
 
     fn parts(&mut self, running: &Running, deltas: Vec<Delta>) -> Parts {

@@ -83,11 +83,8 @@ fn answer_ids(text: &ModelText, generated: &[u32], answer: &str, ending: &Ending
 }
 
 fn pack(messages: &[Message], answer: &str) -> Option<Vec<u32>> {
-    let mut turns = Vec::from_iter(
-        messages
-            .iter()
-            .map(|message| (message.role.as_str(), message.content.as_str())),
-    );
+    let mut turns =
+        Vec::from_iter(messages.iter().map(|message| (message.role.as_str(), message.content.as_str())));
     turns.push(("assistant", answer));
     let mut numbers = Vec::new();
     for part in serde_json::to_vec(&turns).ok()?.chunks(3) {
@@ -122,10 +119,7 @@ fn is_system(message: &Message) -> bool {
 }
 
 fn invalid() -> Failure {
-    out_of_range(
-        "context",
-        "the list that /api/generate returned for this model, or left out",
-    )
+    out_of_range("context", "the list that /api/generate returned for this model, or left out")
 }
 
 #[cfg(test)]
@@ -149,16 +143,10 @@ mod tests {
         // Every length of the last number.
         for answer in ["Ja 🍏", "Ja 🍏.", "Ja 🍏.."] {
             let context = pack(&[system("Old"), first.clone()], answer).unwrap();
-            for (turn, expected) in [
-                (vec![next.clone()], "Old"),
-                (vec![system("New"), next.clone()], "New"),
-            ] {
-                let whole = vec![
-                    system(expected),
-                    first.clone(),
-                    Message::new("assistant", answer),
-                    next.clone(),
-                ];
+            for (turn, expected) in [(vec![next.clone()], "Old"), (vec![system("New"), next.clone()], "New")]
+            {
+                let whole =
+                    vec![system(expected), first.clone(), Message::new("assistant", answer), next.clone()];
                 assert_eq!(continued(&context, turn), Ok(vec![Prompt::Chat(whole)]));
             }
             assert_eq!(continued(&context[1..], vec![next.clone()]), Err(invalid()));

@@ -56,10 +56,7 @@ pub(crate) fn parse_show(body: &[u8]) -> Result<String, Failure> {
 /// The name in a body of `/api/pull`, and whether the answer is a stream.
 pub(crate) fn parse_pull(body: &[u8]) -> Result<(String, bool), Failure> {
     let fields = object(body)?;
-    Ok((
-        model_or_name(&fields)?,
-        boolean(&fields, "stream")?.unwrap_or(true),
-    ))
+    Ok((model_or_name(&fields)?, boolean(&fields, "stream")?.unwrap_or(true)))
 }
 
 /// Older clients send `name`.
@@ -105,11 +102,7 @@ fn parameters(defaults: &SamplingDefaults) -> Vec<String> {
     let mut lines = Vec::new();
     for field in SamplingDefaults::FIELDS {
         if let Some(value) = defaults.get(field) {
-            lines.push(format!(
-                "{} {}",
-                field.replace("repetition", "repeat"),
-                value as f32
-            ));
+            lines.push(format!("{} {}", field.replace("repetition", "repeat"), value as f32));
         }
     }
     lines
@@ -136,9 +129,7 @@ fn entry(name: &str, record: &ModelRecord) -> Value {
     let digests = &record.digests;
     // Clients expect 64 hexadecimal digits, and the digests here may have a prefix.
     let digest = Sha256::digest(
-        [&digests.weights, &digests.tokenizer, &digests.template]
-            .map(String::as_str)
-            .concat(),
+        [&digests.weights, &digests.tokenizer, &digests.template].map(String::as_str).concat(),
     );
     json!({
         "name": name,
@@ -159,10 +150,7 @@ fn details(record: &ModelRecord) -> Value {
             true => format!("{:.0}M", parameters / 1e6),
             false => format!("{:.1}B", parameters / 1e9),
         };
-        (
-            size,
-            format!("{:.1} bits", record.weight_bytes as f64 * 8.0 / parameters),
-        )
+        (size, format!("{:.1} bits", record.weight_bytes as f64 * 8.0 / parameters))
     };
     json!({
         "parent_model": "",
@@ -213,10 +201,7 @@ mod tests {
 
     #[test]
     fn encoders_offer_no_completion() {
-        assert_eq!(
-            capabilities(ModelTask::Chat, None, false),
-            ["completion", "tools"]
-        );
+        assert_eq!(capabilities(ModelTask::Chat, None, false), ["completion", "tools"]);
         assert_eq!(capabilities(ModelTask::Embedding, None, false), ["embedding"]);
         assert!(capabilities(ModelTask::Rerank, None, false).is_empty());
     }

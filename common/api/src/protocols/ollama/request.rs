@@ -24,12 +24,8 @@ const LOAD_PROMPT: &str = "Hi";
 /// The template with which clients ask for a raw prompt.
 const RAW_TEMPLATE: &str = "{{.Prompt}}";
 /// First characters of each image format in base64. Ollama's clients send no media type.
-const IMAGE_TYPES: [(&str, &str); 4] = [
-    ("iVBOR", "png"),
-    ("/9j/", "jpeg"),
-    ("R0lG", "gif"),
-    ("UklG", "webp"),
-];
+const IMAGE_TYPES: [(&str, &str); 4] =
+    [("iVBOR", "png"), ("/9j/", "jpeg"), ("R0lG", "gif"), ("UklG", "webp")];
 
 pub(crate) fn parse_chat(body: &[u8]) -> Result<(CompletionRequest, OllamaFormat), Failure> {
     let fields = object(body)?;
@@ -86,9 +82,7 @@ fn common(fields: &Fields, prompt: Prompt) -> Result<CompletionRequest, Failure>
     match fields.get("think").filter(|_| !is_plain) {
         None | Some(Value::Null) => {}
         Some(Value::Bool(true)) => {
-            request
-                .variables
-                .insert("enable_thinking".to_owned(), true.into());
+            request.variables.insert("enable_thinking".to_owned(), true.into());
         }
         Some(Value::Bool(false)) => request.effort = Some("none".to_owned()),
         level @ Some(Value::String(_)) => request.effort = effort(level)?,
@@ -152,10 +146,7 @@ fn prompt(fields: &Fields) -> Result<Option<Prompt>, Failure> {
     }
     // Beside a suffix, Ollama ignores it.
     if asks(fields, "system") && suffix.is_empty() {
-        return Err(unsupported(
-            "system",
-            "`system` cannot be combined with a raw prompt",
-        ));
+        return Err(unsupported("system", "`system` cannot be combined with a raw prompt"));
     }
     Ok(Some(match suffix.is_empty() {
         true => Prompt::Text(prompt),
@@ -201,10 +192,7 @@ fn messages(items: &[Value]) -> Result<Vec<Message>, Failure> {
             }
             "tool" => builder.result(&at, take_call(&mut open, item).as_deref(), content)?,
             _ => {
-                return Err(out_of_range(
-                    &format!("{at}.role"),
-                    "system, user, assistant or tool",
-                ));
+                return Err(out_of_range(&format!("{at}.role"), "system, user, assistant or tool"));
             }
         }
     }

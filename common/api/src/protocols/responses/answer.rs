@@ -53,10 +53,7 @@ impl ResponsesFormat {
     /// What it holds of its request.
     pub(super) fn size(&self) -> Size {
         let pending_bytes = self.recorder.as_ref().map_or(0, Recorder::pending_bytes);
-        Size {
-            bytes: self.repeated_size.bytes + pending_bytes,
-            ..self.repeated_size
-        }
+        Size { bytes: self.repeated_size.bytes + pending_bytes, ..self.repeated_size }
     }
 }
 

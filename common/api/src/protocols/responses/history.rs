@@ -37,11 +37,7 @@ pub(super) fn resolve(
     fields: &mut Map<String, Value>,
     store: &CallerStore,
 ) -> Result<(Vec<InputItem>, usize), Failure> {
-    let mut resolver = Resolver {
-        store,
-        bytes: 0,
-        values: 0,
-    };
+    let mut resolver = Resolver { store, bytes: 0, values: 0 };
     let mut items = match text(fields, PREVIOUS)?.filter(|id| !id.is_empty()) {
         Some(id) => resolver.response(&id)?,
         None => Vec::new(),
@@ -62,9 +58,7 @@ pub(super) fn resolve(
         let at = format!("input[{i}]");
         items.push(if is_reference(&item) {
             let id = item["id"].as_str().ok_or_else(|| missing(&format!("{at}.id")))?;
-            resolver
-                .item(&at, id)?
-                .ok_or_else(|| not_stored(&at, "item", id))?
+            resolver.item(&at, id)?.ok_or_else(|| not_stored(&at, "item", id))?
         } else {
             InputItem { at, item, name: None }
         });
@@ -108,11 +102,7 @@ impl Resolver<'_> {
                 return Err(Failure::invalid(at, InvalidCode::BodyTooLarge, text));
             }
         }
-        Ok(Some(InputItem {
-            at: at.to_owned(),
-            item,
-            name: Some(name.to_owned()),
-        }))
+        Ok(Some(InputItem { at: at.to_owned(), item, name: Some(name.to_owned()) }))
     }
 }
 
@@ -156,11 +146,7 @@ impl Recorder {
             })
         };
         let input = items.into_iter().map(name).collect();
-        Ok(Some(Self {
-            store: store.clone(),
-            input,
-            pending,
-        }))
+        Ok(Some(Self { store: store.clone(), input, pending }))
     }
 
     pub(super) fn pending_bytes(&self) -> usize {

@@ -75,10 +75,7 @@ pub(crate) fn stateless_conversation(fields: &mut Map<String, Value>) -> Result<
 }
 
 fn refuse_state(fields: &Map<String, Value>, names: &[&str], alternative: &str) -> Result<(), Failure> {
-    let Some(name) = names
-        .iter()
-        .find(|name| crate::request::fields::asks(fields, name))
-    else {
+    let Some(name) = names.iter().find(|name| crate::request::fields::asks(fields, name)) else {
         return Ok(());
     };
     let text = format!("`{name}` is not supported: send the whole conversation{alternative}");
@@ -108,19 +105,13 @@ fn item(builder: &mut Builder, at: &str, item: &Value) -> Result<(), Failure> {
             "assistant" if item["content"].is_null() => builder.answer(Content::default()),
             "assistant" => builder.answer(content(at, &item["content"])?),
             other => {
-                let text = format!(
-                    "`{}` is not a role: use system, developer, user or assistant",
-                    shown(other)
-                );
+                let text =
+                    format!("`{}` is not a role: use system, developer, user or assistant", shown(other));
                 return Err(Failure::invalid(at, InvalidCode::InvalidValue, text));
             }
         },
         Some("reasoning") => {
-            let parts = if item["content"].is_array() {
-                &item["content"]
-            } else {
-                &item["summary"]
-            };
+            let parts = if item["content"].is_array() { &item["content"] } else { &item["summary"] };
             let texts = parts.as_array().into_iter().flatten();
             let texts = texts.filter_map(|part| part["text"].as_str());
             builder.begin_answer(&texts.collect::<Vec<_>>().join("\n\n"));

@@ -58,9 +58,7 @@ impl InputDecoder {
         if !self.has_begun {
             let opening = ["{", &format!("\"{INPUT}\""), ":", "\""];
             let held = self.held.as_str();
-            let rest = opening
-                .iter()
-                .try_fold(held, |rest, token| rest.trim_start().strip_prefix(token));
+            let rest = opening.iter().try_fold(held, |rest, token| rest.trim_start().strip_prefix(token));
             let Some(rest) = rest else {
                 return String::new();
             };
@@ -129,9 +127,7 @@ fn define(
     at: &str,
     (namespace, tool): (Option<&str>, &Value),
 ) -> Result<(), Failure> {
-    let kind = tool["type"]
-        .as_str()
-        .ok_or_else(|| missing(&format!("{at}.type")))?;
+    let kind = tool["type"].as_str().ok_or_else(|| missing(&format!("{at}.type")))?;
     let custom = json!({
         "type": "object",
         "properties": { INPUT: { "type": "string" } },
@@ -149,11 +145,7 @@ fn define(
     definitions.push(function(&full, tool, parameters));
     known.insert(
         full,
-        ClientTool {
-            name: name.to_owned(),
-            namespace: namespace.map(str::to_owned),
-            is_custom,
-        },
+        ClientTool { name: name.to_owned(), namespace: namespace.map(str::to_owned), is_custom },
     );
     Ok(())
 }

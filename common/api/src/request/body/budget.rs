@@ -16,11 +16,8 @@ use crate::request::size::{ORDINARY, Size};
 const MIB: usize = 1024 * 1024;
 /// Largest body that takes nothing of the budget, as much as its connection's buffer.
 pub(super) const SHORT_BYTES: usize = 64 * 1024;
-const LARGEST: Size = Size {
-    bytes: limits::CHAT_BODY_BYTES,
-    values: limits::JSON_VALUES,
-    containers: limits::JSON_CONTAINERS,
-};
+const LARGEST: Size =
+    Size { bytes: limits::CHAT_BODY_BYTES, values: limits::JSON_VALUES, containers: limits::JSON_CONTAINERS };
 /// Bytes of each tier for bodies that arrive.
 const ARRIVING: [usize; 2] = [16 * ORDINARY.bytes, 3 * LARGEST.bytes];
 /// Bytes of each tier for leases.
@@ -171,10 +168,7 @@ impl Lease {
             return;
         };
         let size = Size::of_request(request);
-        let with_images = Size {
-            bytes: size.bytes + request.image_bytes,
-            ..size
-        };
+        let with_images = Size { bytes: size.bytes + request.image_bytes, ..size };
         let kept = match with_images.exceeds(ORDINARY) {
             true => size.memory() + IMAGE_COPIES * request.image_bytes,
             false => 0,

@@ -14,10 +14,7 @@ impl Size {
         let format = request.output.iter().flat_map(|output| &output.format);
         let values = request.tools.definitions.iter().chain(request.variables.values());
         values.chain(format).for_each(|value| size.add_value(value));
-        request
-            .output
-            .iter()
-            .for_each(|output| size.add_text(&output.grammar));
+        request.output.iter().for_each(|output| size.add_text(&output.grammar));
         // The format has the same texts for the most part, and `COPIES` allows for them.
         Self {
             bytes: size.bytes.max(request.format_size.bytes),

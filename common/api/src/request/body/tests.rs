@@ -47,11 +47,9 @@ async fn compressed_bodies_are_read_within_the_limit() -> std::io::Result<()> {
     };
     let mut zlib = ZlibEncoder::new(Vec::new(), Compression::fast());
     zlib.write_all(b"{}")?;
-    for (encoding, body) in [
-        ("identity", b"{}".to_vec()),
-        ("GZIP", gzip(b"{}")?),
-        ("deflate", zlib.finish()?),
-    ] {
+    for (encoding, body) in
+        [("identity", b"{}".to_vec()), ("GZIP", gzip(b"{}")?), ("deflate", zlib.finish()?)]
+    {
         assert_eq!(read(encoding, body).await, Ok(b"{}".to_vec()), "{encoding}");
     }
     let bomb = gzip(&vec![b' '; MIB])?.repeat(33);
@@ -99,11 +97,7 @@ async fn stalled_uploads_are_evicted_only_under_memory_pressure() {
     }
     let began = Instant::now();
     assert_eq!(read(budget, vec![b' '; MIB].into()).await, Ok(MIB));
-    assert_eq!(
-        began.elapsed(),
-        Duration::ZERO,
-        "an ordinary body has its own tier"
-    );
+    assert_eq!(began.elapsed(), Duration::ZERO, "an ordinary body has its own tier");
     assert!(stalled.try_join_next().is_none());
     assert_eq!(read(budget, vec![b' '; 8 * MIB].into()).await, Ok(8 * MIB));
     assert!(began.elapsed() < STRIDE_TIME);
@@ -131,15 +125,9 @@ async fn memory_lease_is_held_while_the_request_is_large() -> Result<(), Failure
     let mut lease = budget.lease(largest).await?;
     budget.lease(ORDINARY).await?;
     lease.shrink_to(&request(3 * MIB));
-    assert!(matches!(
-        budget.lease(largest).await,
-        Err(Failure::Overloaded { .. })
-    ));
+    assert!(matches!(budget.lease(largest).await, Err(Failure::Overloaded { .. })));
     budget.lease(Size { values: 1, ..largest }).await?;
-    lease.shrink_to(&CompletionRequest {
-        image_bytes: 3 * MIB,
-        ..request(100)
-    });
+    lease.shrink_to(&CompletionRequest { image_bytes: 3 * MIB, ..request(100) });
     assert!(budget.lease(largest).await.is_err(), "files of images count");
     lease.shrink_to(&request(MIB));
     budget.lease(largest).await.map(drop)

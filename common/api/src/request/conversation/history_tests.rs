@@ -29,15 +29,8 @@ fn anthropic(messages: &Value) -> Vec<Message> {
 }
 
 fn responses(input: &Value) -> Vec<Message> {
-    let store = CallerStore {
-        store: Arc::default(),
-        key: None,
-    };
-    messages_of(
-        crate::protocols::responses::parse(&body("input", input), &store)
-            .unwrap()
-            .0,
-    )
+    let store = CallerStore { store: Arc::default(), key: None };
+    messages_of(crate::protocols::responses::parse(&body("input", input), &store).unwrap().0)
 }
 
 fn texts(messages: &[Message]) -> Vec<&str> {
@@ -107,20 +100,11 @@ fn documents_become_text_placeholders() {
     let user = |part: Value| json!([{ "role": "user", "content": [part] }]);
     let source = json!({ "type": "base64", "media_type": "application/pdf", "data": "JVBE" });
     for history in [
-        chat(&user(
-            json!({ "type": "file", "file": { "filename": "a.pdf", "file_data": "JVBE" } }),
-        )),
-        anthropic(&user(
-            json!({ "type": "document", "title": "a.pdf", "source": source }),
-        )),
-        responses(&user(
-            json!({ "type": "input_file", "filename": "a.pdf", "file_data": "JVBE" }),
-        )),
+        chat(&user(json!({ "type": "file", "file": { "filename": "a.pdf", "file_data": "JVBE" } }))),
+        anthropic(&user(json!({ "type": "document", "title": "a.pdf", "source": source }))),
+        responses(&user(json!({ "type": "input_file", "filename": "a.pdf", "file_data": "JVBE" }))),
     ] {
-        assert_eq!(
-            texts(&history),
-            ["[A document (a.pdf), which this model cannot read]"]
-        );
+        assert_eq!(texts(&history), ["[A document (a.pdf), which this model cannot read]"]);
     }
     let found = json!({ "type": "search_result", "title": "T", "source": "S", "content": [{ "type": "text", "text": "pears" }] });
     assert_eq!(texts(&anthropic(&user(found))), ["T\nS\npears"]);
@@ -134,10 +118,7 @@ fn server_side_tool_calls_are_dropped() {
         { "type": "text", "text": "Found." },
     ]);
     let items = json!([{ "type": "mcp_call" }, { "role": "assistant", "content": "Found." }]);
-    for history in [
-        anthropic(&json!([{ "role": "assistant", "content": blocks }])),
-        responses(&items),
-    ] {
+    for history in [anthropic(&json!([{ "role": "assistant", "content": blocks }])), responses(&items)] {
         assert_eq!(texts(&history), ["Found."]);
     }
 }
@@ -156,27 +137,18 @@ fn response_items_merge_into_one_turn_before_tool_results() {
         output("a"),
     ]));
     assert_eq!(texts(&history), ["And", "a", "b", "Stop"]);
-    assert_eq!(
-        (history[0].tool_calls.len(), &*history[0].reasoning_content),
-        (2, "Hm.")
-    );
+    assert_eq!((history[0].tool_calls.len(), &*history[0].reasoning_content), (2, "Hm."));
 }
 
 #[test]
 fn tool_results_with_duplicate_or_missing_ids_pair_in_order() {
     for id in [json!("same"), Value::Null] {
         let result = json!({ "role": "tool", "tool_call_id": id, "content": null });
-        let calls = [
-            chat_call("same", "first", "{}"),
-            chat_call("same", "second", "{}"),
-        ];
+        let calls = [chat_call("same", "first", "{}"), chat_call("same", "second", "{}")];
         let history = chat(&json!([{ "role": "assistant", "tool_calls": calls }, result, result]));
         let names: Vec<_> = history[1..].iter().map(|result| result.name.as_deref()).collect();
         assert_eq!(names, [Some("first"), Some("second")]);
-        assert_eq!(
-            history[2].tool_call_id.as_ref(),
-            Some(&history[0].tool_calls[1].id)
-        );
+        assert_eq!(history[2].tool_call_id.as_ref(), Some(&history[0].tool_calls[1].id));
     }
 }
 

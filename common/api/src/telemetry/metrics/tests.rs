@@ -9,10 +9,7 @@ use super::*;
 #[test]
 fn the_manual_lists_exactly_the_metrics() {
     let manual = include_str!("../../../../../docs/reference/metrics.md");
-    let documented: Vec<&str> = manual
-        .lines()
-        .filter(|line| line.starts_with("| `pomona_"))
-        .collect();
+    let documented: Vec<&str> = manual.lines().filter(|line| line.starts_with("| `pomona_")).collect();
     let declared = families::ALL.iter().map(|family| {
         let kind = format!("{:?}", family.kind).to_lowercase();
         let labels = family.labels.join(", ");
@@ -28,10 +25,7 @@ fn samples_have_help_and_escaped_labels() {
         node,
         name: "Zoë's \"Mac\"\\\n".to_owned(),
         age: Duration::from_millis(1500),
-        report: Arc::new(NodeReport {
-            engine_kills: 2,
-            ..NodeReport::default()
-        }),
+        report: Arc::new(NodeReport { engine_kills: 2, ..NodeReport::default() }),
         capacity: None,
         shed_level: ShedLevel::Pause,
         stalled_for: None,
@@ -59,12 +53,7 @@ fn histograms_are_cumulative_and_scaled() {
         histogram.record(millis);
     }
     let mut samples = Samples::default();
-    samples.histogram(
-        &families::FIRST_BYTE_SECONDS,
-        &["batch".to_owned()],
-        &histogram,
-        1e-3,
-    );
+    samples.histogram(&families::FIRST_BYTE_SECONDS, &["batch".to_owned()], &histogram, 1e-3);
     let text = samples.finish();
     assert_eq!(
         text.lines().skip(2).collect::<Vec<_>>(),

@@ -13,16 +13,10 @@ impl Cost {
     pub(crate) fn new(accounting: Accounting, energy: Option<Energy>, reuse: Reuse) -> Self {
         let mut reuse = reuse.within(&accounting);
         reuse.disk_tokens = reuse.disk_tokens.min(accounting.prompt_tokens);
-        reuse.peer_tokens = reuse
-            .peer_tokens
-            .min(accounting.prompt_tokens - reuse.disk_tokens);
+        reuse.peer_tokens = reuse.peer_tokens.min(accounting.prompt_tokens - reuse.disk_tokens);
         // The engine also counts drafts that followed a stop string.
         reuse.accepted_tokens = reuse.accepted_tokens.min(accounting.completion_tokens);
-        Self {
-            accounting,
-            energy,
-            reuse,
-        }
+        Self { accounting, energy, reuse }
     }
 
     /// Cost of an answer in two generations. The second counts the resumed tokens as its own, so tokens are not added.
@@ -36,10 +30,10 @@ impl Cost {
             cached_tokens: first.cached_tokens,
             ..rest
         };
-        let energy = self.energy.zip(second.energy).map(|(first, rest)| Energy {
-            joules: first.joules + rest.joules,
-            ..rest
-        });
+        let energy = self
+            .energy
+            .zip(second.energy)
+            .map(|(first, rest)| Energy { joules: first.joules + rest.joules, ..rest });
         let (first, rest) = (self.reuse, second.reuse);
         let reuse = Reuse {
             disk_tokens: first.disk_tokens,

@@ -65,14 +65,7 @@ impl Tally {
         if let Some(line) = &info.line {
             line.note_progress();
         }
-        Self {
-            at_ms: wall_ms(),
-            info,
-            reservation,
-            stats,
-            log,
-            progress: Mutex::default(),
-        }
+        Self { at_ms: wall_ms(), info, reservation, stats, log, progress: Mutex::default() }
     }
 
     /// Notes that a node's usable context ended an answer, at so many tokens of prompt and answer.
@@ -138,18 +131,12 @@ impl Tally {
         let info = &self.info;
         // Siblings find the prompt of the first one in the cache.
         let cached = progress.finished.iter().map(|(one, _)| one.cached_tokens).min();
-        let budget_ms = info
-            .slo
-            .ttft_budget_ms(info.prompt_tokens.saturating_sub(cached.unwrap_or(0)));
+        let budget_ms = info.slo.ttft_budget_ms(info.prompt_tokens.saturating_sub(cached.unwrap_or(0)));
         let waited = progress.first.unwrap_or_else(|| info.began.elapsed());
         let is_late = budget_ms.map(|budget_ms| waited.as_secs_f64() * 1e3 > budget_ms);
         let is_late = is_late.filter(|is_late| progress.first.is_some() || *is_late);
         // A text may be several tokens, as their maker counts them in the end.
-        let counted = progress
-            .finished
-            .iter()
-            .map(|(one, _)| one.completion_tokens)
-            .sum();
+        let counted = progress.finished.iter().map(|(one, _)| one.completion_tokens).sum();
         let tokens = u32::try_from(progress.tokens).unwrap_or(u32::MAX).max(counted);
         let decoded = progress.last.saturating_sub(waited);
         let is_slow = info.slo.is_slow(tokens, decoded.as_secs_f64() * 1e3);
@@ -169,14 +156,8 @@ impl Tally {
             self.stats.judge(self.info.class, budget, is_missed);
             missed.extend(is_missed.then_some(budget));
         }
-        let outcome = progress
-            .failed
-            .unwrap_or(if is_whole { "finished" } else { "left" });
-        let known: u64 = progress
-            .finished
-            .iter()
-            .map(|(one, _)| u64::from(one.completion_tokens))
-            .sum();
+        let outcome = progress.failed.unwrap_or(if is_whole { "finished" } else { "left" });
+        let known: u64 = progress.finished.iter().map(|(one, _)| u64::from(one.completion_tokens)).sum();
         let rest = progress.tokens.saturating_sub(known);
         let cut_off = (rest > 0 && !is_whole).then_some(AnswerRecord::CutOff {
             prompt_tokens: self.info.prompt_tokens,
@@ -185,11 +166,7 @@ impl Tally {
         let answer = |(accounting, energy): &(Accounting, Option<Energy>)| {
             let energy = energy.clone();
             let (joules, power_source) = energy.map(|energy| (energy.joules, energy.source)).unzip();
-            AnswerRecord::Whole(Box::new(Whole {
-                accounting: accounting.clone(),
-                joules,
-                power_source,
-            }))
+            AnswerRecord::Whole(Box::new(Whole { accounting: accounting.clone(), joules, power_source }))
         };
         let info = &self.info;
         Record {
@@ -232,10 +209,10 @@ fn add_part(finished: &mut Vec<(Accounting, Option<Energy>)>, part: Accounting, 
     sum.prefill_ms = sum.prefill_ms.max(part.prefill_ms);
     sum.step_share_ms += part.step_share_ms;
     sum.prompt_tokens += part.prompt_tokens;
-    *sum_energy = sum_energy.take().zip(energy).map(|(before, more)| Energy {
-        joules: before.joules + more.joules,
-        ..more
-    });
+    *sum_energy = sum_energy
+        .take()
+        .zip(energy)
+        .map(|(before, more)| Energy { joules: before.joules + more.joules, ..more });
 }
 
 #[cfg(test)]
@@ -261,12 +238,7 @@ mod tests {
             began: Instant::now().checked_sub(Duration::from_secs(1))?,
             prompt_tokens: 1000,
             choices,
-            slo: Slo {
-                ttft_ms: 900,
-                ttft_us_per_token: 1000,
-                tok_s: 50,
-                ..Slo::of(Class::Batch)
-            },
+            slo: Slo { ttft_ms: 900, ttft_us_per_token: 1000, tok_s: 50, ..Slo::of(Class::Batch) },
             line: None,
         };
         Some(Tally::new(info, None, stats.clone(), log.clone()))
@@ -289,19 +261,11 @@ mod tests {
         let log = UsageLog::start(folder.path())?;
         let node = Some(NodeId::from_bits(9));
         let stats = Arc::new(IngressStats::default());
-        let reuse = Reuse {
-            drafted_tokens: 7,
-            ..Reuse::default()
-        };
+        let reuse = Reuse { drafted_tokens: 7, ..Reuse::default() };
         for (finished, failed) in [(2, None), (1, None), (0, Some("node_lost"))] {
             let tally = tally(&log, &stats, 2).ok_or(io::ErrorKind::Other)?;
             tally.took(27);
-            let energy = || {
-                Some(Energy {
-                    joules: 10.0,
-                    source: "scripted".into(),
-                })
-            };
+            let energy = || Some(Energy { joules: 10.0, source: "scripted".into() });
             (0..finished).for_each(|_| tally.finished(Cost::new(accounting(node), energy(), reuse)));
             failed.into_iter().for_each(|code| tally.failed(code));
         }
@@ -310,21 +274,12 @@ mod tests {
             std::thread::sleep(Duration::from_millis(5));
         }
         let lines = pomona_journal::lines(folder.path())?;
-        let records: Vec<Value> = lines
-            .iter()
-            .filter_map(|line| serde_json::from_str(line).ok())
-            .collect();
+        let records: Vec<Value> = lines.iter().filter_map(|line| serde_json::from_str(line).ok()).collect();
         let outcomes: Vec<&str> = records.iter().filter_map(|one| one["outcome"].as_str()).collect();
         assert_eq!(outcomes, ["finished", "left", "node_lost"]);
         let answer = &records[0]["answers"][0];
-        assert_eq!(
-            (&answer["joules"], &answer["power_source"]),
-            (&10.0.into(), &"scripted".into())
-        );
-        assert_eq!(
-            (&answer["knob_version"], &records[0]["class"]),
-            (&3.into(), &"batch".into())
-        );
+        assert_eq!((&answer["joules"], &answer["power_source"]), (&10.0.into(), &"scripted".into()));
+        assert_eq!((&answer["knob_version"], &records[0]["class"]), (&3.into(), &"batch".into()));
         // What the client did not wait for was made all the same.
         let rest = &records[1]["answers"][1];
         assert_eq!(rest["completion_tokens"], 6);

@@ -24,13 +24,7 @@ async fn model_setting_cuts_long_inputs_unless_the_request_decides() {
     assert!(status == 400 && !answer.to_string().contains("model truncate"));
     assert!(backend.ingress_stats().length_refusals().0.is_empty());
     let (status, _, answer) = backend.post("/v1/embeddings", &body).await;
-    assert!(
-        status == 400
-            && answer
-                .to_string()
-                .contains("`pomona model truncate embedding on`"),
-        "{answer}"
-    );
+    assert!(status == 400 && answer.to_string().contains("`pomona model truncate embedding on`"), "{answer}");
     assert_eq!(backend.ingress_stats().length_refusals().0.len(), 1);
 
     backend.truncates.store(true, Ordering::Relaxed);
@@ -39,13 +33,8 @@ async fn model_setting_cuts_long_inputs_unless_the_request_decides() {
     assert_eq!(answer["pomona"]["truncated_inputs"], 1);
     assert_eq!(headers["x-pomona-truncated-inputs"], "1");
     assert_eq!(backend.post("/v1/embeddings", &forbidding).await.0, 400);
-    let line = crate::run_line(
-        &backend,
-        None,
-        BatchEndpoint::Embeddings,
-        body.to_string().into_bytes(),
-    )
-    .await;
+    let line =
+        crate::run_line(&backend, None, BatchEndpoint::Embeddings, body.to_string().into_bytes()).await;
     assert!(matches!(line, LineOutcome::Done(result) if result.status == 200));
     let body = json!({ "model": "rerank", "query": "a", "documents": ["a".repeat(512), "a"] });
     let (_, _, answer) = backend.post("/v1/rerank", &body).await;
@@ -58,16 +47,10 @@ async fn ollama_cuts_to_num_ctx_and_takes_any_number_of_texts() {
     let mut body =
         json!({ "model": "embedding", "input": ["a".repeat(20), "a"], "options": { "num_ctx": 8 } });
     let (_, _, answer) = backend.post("/api/embed", &body).await;
-    assert!(
-        answer["prompt_eval_count"] == 9 && answer["pomona"]["truncated_inputs"] == 1,
-        "{answer}"
-    );
+    assert!(answer["prompt_eval_count"] == 9 && answer["pomona"]["truncated_inputs"] == 1, "{answer}");
     body["truncate"] = false.into();
     let (status, _, answer) = backend.post("/api/embed", &body).await;
-    assert!(
-        status == 400 && answer.to_string().contains("num_ctx"),
-        "{answer}"
-    );
+    assert!(status == 400 && answer.to_string().contains("num_ctx"), "{answer}");
 
     let body = json!({ "model": "embedding", "input": texts(2100, 5) });
     let (_, _, answer) = backend.post("/api/embed", &body).await;
@@ -87,10 +70,7 @@ async fn cohere_and_tei_cut_long_documents_by_default() {
     assert_eq!(headers["x-pomona-class"], "background");
     body["max_tokens_per_doc"] = 2.into();
     let (_, _, answer) = backend.post("/v2/rerank", &body).await;
-    assert!(
-        answer["usage"]["total_tokens"] == 10 && answer["pomona"]["truncated_inputs"] == 2,
-        "{answer}"
-    );
+    assert!(answer["usage"]["total_tokens"] == 10 && answer["pomona"]["truncated_inputs"] == 2, "{answer}");
 
     let mut body = json!({ "query": "aa", "texts": documents });
     for path in ["/rerank", "/v1/rerank"] {
@@ -134,10 +114,7 @@ async fn large_response_is_streamed_in_order_and_a_late_failure_breaks_it() {
         let expected = base64::engine::general_purpose::STANDARD.encode((text.len() as f32).to_le_bytes());
         assert!(item["index"] == index && item["embedding"] == expected, "{item}");
     }
-    assert_eq!(
-        answer["usage"]["total_tokens"],
-        input.iter().map(String::len).sum::<usize>()
-    );
+    assert_eq!(answer["usage"]["total_tokens"], input.iter().map(String::len).sum::<usize>());
 
     let state = tempfile::tempdir().unwrap();
     let mut router = crate::router(backend.clone(), state.path(), axum::Router::new());
@@ -145,9 +122,5 @@ async fn large_response_is_streamed_in_order_and_a_late_failure_breaks_it() {
     let response = router.call(request.unwrap()).await.unwrap();
     assert_eq!(response.status(), 200);
     backend.faults.lock().unwrap().push_back(Ok(Failure::EngineLost));
-    assert!(
-        axum::body::to_bytes(response.into_body(), usize::MAX)
-            .await
-            .is_err()
-    );
+    assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
 }

@@ -31,26 +31,14 @@ async fn prompt_is_selected_by_its_name_or_by_the_type_of_input() {
 async fn prompt_that_cannot_be_applied_is_refused() {
     let backend = Encoders::new();
     for (mut body, expected) in [
-        (
-            json!({ "input": "a", "prompt_name": "sts" }),
-            "`STS`, `passage`, `query`",
-        ),
-        (
-            json!({ "input": "a", "input_type": "image" }),
-            "`input_type` must be",
-        ),
-        (
-            json!({ "input": "a", "input_type": "query", "prompt_name": "STS" }),
-            "beside",
-        ),
+        (json!({ "input": "a", "prompt_name": "sts" }), "`STS`, `passage`, `query`"),
+        (json!({ "input": "a", "input_type": "image" }), "`input_type` must be"),
+        (json!({ "input": "a", "input_type": "query", "prompt_name": "STS" }), "beside"),
         (json!({ "input": [0, 0], "prompt_name": "query" }), "token ids"),
     ] {
         body["model"] = "prompted".into();
         let (status, _, answer) = backend.post("/v1/embeddings", &body).await;
         let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(
-            status == 400 && message.contains(expected),
-            "{expected}: {answer}"
-        );
+        assert!(status == 400 && message.contains(expected), "{expected}: {answer}");
     }
 }

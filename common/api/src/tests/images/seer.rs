@@ -125,10 +125,8 @@ impl Fake for Seer {
             (Cluster::Offline, _) | (Cluster::Reconnecting, false) => {
                 Err(Failure::vision_unknown(&model.name))
             }
-            _ => Ok((model.name.as_str() != "blind").then_some(VisionSpec {
-                family: VisionFamily::Qwen { cell: 32 },
-                image_token: IMAGE_TOKEN,
-            })),
+            _ => Ok((model.name.as_str() != "blind")
+                .then_some(VisionSpec { family: VisionFamily::Qwen { cell: 32 }, image_token: IMAGE_TOKEN })),
         }
     }
 

@@ -30,18 +30,11 @@ fn node(index: u128) -> NodeId {
 
 fn stream() -> (Sender, GrantedStream) {
     let ((events, receiver), (handle, stop)) = (mpsc::channel(8), stop_pair());
-    (
-        Sender { events, stop },
-        GrantedStream::here(node(0), receiver, handle),
-    )
+    (Sender { events, stop }, GrantedStream::here(node(0), receiver, handle))
 }
 
 fn token() -> GenerationEvent {
-    GenerationEvent::Chunk(Chunk {
-        position: 0,
-        tokens: vec![1],
-        logprobs: Vec::new(),
-    })
+    GenerationEvent::Chunk(Chunk { position: 0, tokens: vec![1], logprobs: Vec::new() })
 }
 
 fn energy(joules: f64, source: &str) -> GenerationEvent {
@@ -50,11 +43,7 @@ fn energy(joules: f64, source: &str) -> GenerationEvent {
 }
 
 fn finished(reason: FinishReason, step_share_ms: f64) -> GenerationEvent {
-    let accounting = Accounting {
-        step_share_ms,
-        prompt_tokens: 4000,
-        ..Accounting::default()
-    };
+    let accounting = Accounting { step_share_ms, prompt_tokens: 4000, ..Accounting::default() };
     GenerationEvent::Finished { reason, accounting }
 }
 
@@ -82,9 +71,7 @@ impl Scene {
             let ((sender, granted), asked) = (stream(), asked.clone());
             let grant = async move {
                 *asked.lock() += 1;
-                (refuses != Some(index))
-                    .then_some(granted)
-                    .ok_or(Failure::EngineLost)
+                (refuses != Some(index)).then_some(granted).ok_or(Failure::EngineLost)
             };
             stages.push(sender);
             grants.push((node(index), grant.boxed()));
@@ -125,12 +112,8 @@ async fn a_cached_prompt_starts_no_stage() {
     // Too late: the answer has begun.
     scene.answer.send(GenerationEvent::AwaitsStages);
     scene.answer.end(FinishReason::Stop);
-    let expected = [
-        GenerationEvent::Progress,
-        token(),
-        energy(10.0, "rails"),
-        finished(FinishReason::Stop, 100.0),
-    ];
+    let expected =
+        [GenerationEvent::Progress, token(), energy(10.0, "rails"), finished(FinishReason::Stop, 100.0)];
     assert_eq!(scene.events().await, expected);
     assert_eq!((*scene.asked.lock(), scene.seen.lock().len()), (0, 0));
 }
@@ -151,10 +134,7 @@ async fn joules_and_engine_time_add_up_and_tokens_count_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_sum_is_no_better_than_its_worst_reading() {
-    for (reading, expected) in [
-        (None, None),
-        (Some(energy(5.0, SCRIPTED)), Some(energy(35.0, SCRIPTED))),
-    ] {
+    for (reading, expected) in [(None, None), (Some(energy(5.0, SCRIPTED)), Some(energy(35.0, SCRIPTED)))] {
         let mut scene = Scene::started().await;
         scene.stages[0].end(FinishReason::Stop);
         if let Some(reading) = reading {

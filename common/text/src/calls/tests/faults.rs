@@ -7,10 +7,7 @@ fn qwen(body: &str) -> String {
 }
 
 fn gemma(arguments: &str) -> String {
-    format!(
-        "<|tool_call>call:write{}<tool_call|>",
-        arguments.replace('^', "<|\"|>")
-    )
+    format!("<|tool_call>call:write{}<tool_call|>", arguments.replace('^', "<|\"|>"))
 }
 
 /// A call with these arguments in each format that has JSON.
@@ -29,9 +26,7 @@ pub(super) fn with_json(arguments: &str) -> [String; 6] {
 pub(super) fn with_tags(arguments: &[(&str, &str)]) -> [String; 3] {
     let join = |form: fn(&(&str, &str)) -> String| arguments.iter().map(form).collect::<Vec<_>>().join("\n");
     [
-        qwen(&join(|(key, value)| {
-            format!("<parameter={key}>\n{value}\n</parameter>")
-        })),
+        qwen(&join(|(key, value)| format!("<parameter={key}>\n{value}\n</parameter>"))),
         format!(
             "<minimax:tool_call>\n<invoke name=\"write\">\n{}\n</invoke>\n</minimax:tool_call>",
             join(|(key, value)| format!("<parameter name=\"{key}\">{value}</parameter>"))
@@ -45,11 +40,7 @@ pub(super) fn with_tags(arguments: &[(&str, &str)]) -> [String; 3] {
 
 #[track_caller]
 fn assert_write(answer: &str, arguments: &Value) {
-    assert_eq!(
-        parse(answer, false),
-        [call("write", arguments.clone())],
-        "{answer}"
-    );
+    assert_eq!(parse(answer, false), [call("write", arguments.clone())], "{answer}");
 }
 
 #[track_caller]
@@ -61,27 +52,16 @@ fn assert_text(answer: &str) {
 fn lenient_json_parses_in_every_format() {
     for (arguments, expected) in [
         ("{\"text\": \"\ta\n\u{1}\"}", json!({ "text": "\ta\n\u{1}" })),
-        (
-            r#"{"kinds": ["a",], "lines": 1,}"#,
-            json!({ "kinds": ["a"], "lines": 1 }),
-        ),
-        (
-            r#"{'text': 'it\'s "so"\x21', 'note': None}"#,
-            json!({ "text": "it's \"so\"!", "note": null }),
-        ),
-        (
-            r#"{text: "a, b", options: {ok: True}}"#,
-            json!({ "text": "a, b", "options": { "ok": true } }),
-        ),
+        (r#"{"kinds": ["a",], "lines": 1,}"#, json!({ "kinds": ["a"], "lines": 1 })),
+        (r#"{'text': 'it\'s "so"\x21', 'note': None}"#, json!({ "text": "it's \"so\"!", "note": null })),
+        (r#"{text: "a, b", options: {ok: True}}"#, json!({ "text": "a, b", "options": { "ok": true } })),
         (r#"{"kinds": ('a', 'b')}"#, json!({ "kinds": ["a", "b"] })),
         (r#"{"text": "\d+\.rs"}"#, json!({ "text": "\\d+\\.rs" })),
         (r#"{"text": "\ud83c\udf50\u00e9"}"#, json!({ "text": "🍐é" })),
         (r#"{"lines": 1, "lines": 1}"#, json!({ "lines": 1 })),
         (r#"{"lines": "12"}"#, json!({ "lines": "12" })),
     ] {
-        with_json(arguments)
-            .iter()
-            .for_each(|answer| assert_write(answer, &expected));
+        with_json(arguments).iter().for_each(|answer| assert_write(answer, &expected));
     }
 }
 
@@ -117,12 +97,9 @@ fn ambiguous_json_is_never_a_tool_call() {
 fn call_after_a_malformed_one_is_parsed() {
     let [tagged, _, _, marked, channel, braced] = with_json(r#"{"text": "a "b" c"}"#);
     let [next_tagged, _, _, next_marked, next_channel, next_braced] = with_json("{}");
-    for answer in [
-        tagged + &next_tagged,
-        marked + &next_marked,
-        channel + &next_channel,
-        braced + &next_braced,
-    ] {
+    for answer in
+        [tagged + &next_tagged, marked + &next_marked, channel + &next_channel, braced + &next_braced]
+    {
         let parts = parse(&answer, false);
         assert!(
             matches!(&parts[..], [Part::Text(_), last] if *last == call("write", json!({}))),
@@ -152,15 +129,9 @@ fn malformed_call_envelopes_are_tolerated() {
 #[test]
 fn gemma_may_use_any_quotes_or_none() {
     for (arguments, expected) in [
-        (
-            r#"{text:"pears, plums",path:"a.txt"}"#,
-            json!({ "text": "pears, plums", "path": "a.txt" }),
-        ),
+        (r#"{text:"pears, plums",path:"a.txt"}"#, json!({ "text": "pears, plums", "path": "a.txt" })),
         ("{kinds:['pear',^a\\n^]}", json!({ "kinds": ["pear", "a\\n"] })),
-        (
-            r#"{path:^a "b", c}^ lines:2}"#,
-            json!({ "path": "a \"b\", c}", "lines": 2 }),
-        ),
+        (r#"{path:^a "b", c}^ lines:2}"#, json!({ "path": "a \"b\", c}", "lines": 2 })),
         (
             "{path:10115,kinds:[1.10,it's],lines:3}",
             json!({ "path": "10115", "kinds": ["1.10", "it's"], "lines": 3 }),
@@ -189,11 +160,7 @@ fn the_schema_gives_tagged_values_their_types() {
     for (key, value, expected) in [
         ("kinds", "['pear', 'plum']", json!(["pear", "plum"])),
         ("kinds", "[pear]", json!("[pear]")),
-        (
-            "options",
-            "{'fast': True, 'row': None}",
-            json!({ "fast": true, "row": null }),
-        ),
+        ("options", "{'fast': True, 'row': None}", json!({ "fast": true, "row": null })),
         ("paths", r#"["a", "b"]"#, json!(["a", "b"])),
         ("paths", "[id].tsx", json!("[id].tsx")),
         ("paths", "12", json!("12")),
@@ -221,18 +188,14 @@ fn the_schema_gives_tagged_values_their_types() {
 fn closing_tags_of_values_may_be_missing() {
     let expected = json!({ "lines": 3, "path": "a.txt", "text": "ripe" });
     for answer in with_tags(&[("lines", "3"), ("path", "a.txt"), ("text", "ripe")]) {
-        let close = ["\n</parameter>", "</parameter>", "</arg_value>"]
-            .into_iter()
-            .find(|tag| answer.contains(tag));
+        let close =
+            ["\n</parameter>", "</parameter>", "</arg_value>"].into_iter().find(|tag| answer.contains(tag));
         let close = close.unwrap();
         for (at, _) in answer.match_indices(close) {
             assert_write(&[&answer[..at], &answer[at + close.len()..]].concat(), &expected);
         }
         assert_write(&answer.replace(close, ""), &expected);
-        assert_write(
-            &answer.replace("</function>", "").replace("</invoke>", ""),
-            &expected,
-        );
+        assert_write(&answer.replace("</function>", "").replace("</invoke>", ""), &expected);
     }
 }
 
@@ -253,9 +216,7 @@ fn values_that_contain_tags_stay_whole() {
     }
     let [ambiguous, ..] = with_tags(&[("text", "a\n<parameter=path>\nb"), ("path", "c")]);
     assert_text(&ambiguous);
-    assert_text(&qwen(
-        "<parameter=path>\na\n</parameter>\nNow the text.\n<parameter=text>\nb\n</parameter>",
-    ));
+    assert_text(&qwen("<parameter=path>\na\n</parameter>\nNow the text.\n<parameter=text>\nb\n</parameter>"));
 }
 
 #[test]
@@ -287,16 +248,9 @@ fn quoted_calls_without_arguments_are_not_delivered() {
 
 #[test]
 fn calls_to_unknown_tools_are_delivered() {
-    for answer in with_json(r#"{"lines": 2}"#)
-        .into_iter()
-        .chain(with_tags(&[("lines", "2")]))
-    {
+    for answer in with_json(r#"{"lines": 2}"#).into_iter().chain(with_tags(&[("lines", "2")])) {
         let answer = answer.replace("write", "grep");
-        assert_eq!(
-            parse(&answer, false),
-            [call("grep", json!({ "lines": 2 }))],
-            "{answer}"
-        );
+        assert_eq!(parse(&answer, false), [call("grep", json!({ "lines": 2 }))], "{answer}");
     }
 }
 
@@ -304,10 +258,7 @@ fn calls_to_unknown_tools_are_delivered() {
 fn structured_output_is_not_parsed_as_a_tool_call() {
     let answer = r#"{"name": "pump", "parameters": {"bar": 2}}"#;
     let mut parser = AnswerParser::of_text(tools(), true);
-    assert_eq!(
-        delivered([parser.push(answer), parser.finish()].concat()),
-        [text(answer)]
-    );
+    assert_eq!(delivered([parser.push(answer), parser.finish()].concat()), [text(answer)]);
 }
 
 #[test]
@@ -315,20 +266,14 @@ fn call_at_the_end_of_unclosed_reasoning_is_parsed() {
     let reasoning = |text: &str| Part::Reasoning(text.into());
     let write = call("write", json!({ "path": "a" }));
     let [tagged, _, _, marked, _, braced] = with_json(r#"{"path": "a"}"#);
-    for markup in [tagged, marked, braced]
-        .into_iter()
-        .chain(with_tags(&[("path", "a")]))
-    {
+    for markup in [tagged, marked, braced].into_iter().chain(with_tags(&[("path", "a")])) {
         let thought = format!("A <tool_call> tag.\n\n{markup}");
         assert_eq!(
             parse(&format!("<think>{thought}\n{markup}\n"), false),
             [reasoning("A <tool_call> tag."), write.clone(), write.clone()]
         );
         assert_eq!(parse(&format!("<think>{thought}"), true), [reasoning(&thought)]);
-        assert_eq!(
-            parse(&format!("<think>{thought}</think>No."), false),
-            [reasoning(&thought), text("No.")]
-        );
+        assert_eq!(parse(&format!("<think>{thought}</think>No."), false), [reasoning(&thought), text("No.")]);
         let thought = thought + " Or not.";
         assert_eq!(parse(&format!("<think>{thought}"), false), [reasoning(&thought)]);
     }
@@ -341,18 +286,11 @@ fn truncated_call_leaks_no_markup_or_wrong_call() {
     let whole = [call("write", arguments.clone())];
     let [tagged, name_last, _, marked, channel, braced] = with_json(&arguments.to_string());
     let answers = [tagged, name_last, marked, channel, braced];
-    for answer in answers
-        .into_iter()
-        .chain(with_tags(&[("text", &rows), ("lines", "12")]))
-    {
+    for answer in answers.into_iter().chain(with_tags(&[("text", &rows), ("lines", "12")])) {
         for end in 2..answer.len() {
             let mut parser = parser_for(&answer);
             let parts = delivered([parser.push(&answer[..end]), parser.cut()].concat());
-            assert!(
-                parts.is_empty() || parts == whole,
-                "{}: {parts:?}",
-                &answer[..end]
-            );
+            assert!(parts.is_empty() || parts == whole, "{}: {parts:?}", &answer[..end]);
         }
         assert_eq!(parse(&answer, true), whole, "{answer}");
     }
@@ -367,9 +305,7 @@ fn long_arguments_stream_incrementally() {
     let list = json!([rows]).to_string();
     let [tagged, _, bare, marked, channel, braced] = with_json(&json!({ "text": rows }).to_string());
     let values = [("text", &rows), ("note", &rows), ("kinds", &list)];
-    let tags = values
-        .into_iter()
-        .flat_map(|(key, value)| with_tags(&[(key, value)]));
+    let tags = values.into_iter().flat_map(|(key, value)| with_tags(&[(key, value)]));
     for answer in [tagged, bare, marked, channel, braced].into_iter().chain(tags) {
         let parts = parser_for(&answer).push(&answer[..answer.find("END").unwrap()]);
         assert!(
@@ -383,9 +319,6 @@ fn long_arguments_stream_incrementally() {
 fn deltas_keep_every_digit() {
     let arguments = r#"{"lines":123456789012345678901234567890}"#;
     for answer in with_json(arguments) {
-        assert!(
-            events(&[&answer], false).contains(&Part::CallDelta(arguments.into())),
-            "{answer}"
-        );
+        assert!(events(&[&answer], false).contains(&Part::CallDelta(arguments.into())), "{answer}");
     }
 }

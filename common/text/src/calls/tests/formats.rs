@@ -12,10 +12,7 @@ fn json_calls() -> Vec<Case> {
             "<tool_call>[{\"name\":\"read\",\"arguments\":\"{\\\"path\\\":\\\"a.rs\\\"}\"},{\"name\":\"write\"}]</tool_call> Done.",
             vec![read(), call("write", json!({})), text("Done.")],
         ),
-        (
-            "<tool_call>{\"name\":\"read\",\"arguments\":{\"path\":\"a.rs\"}}",
-            vec![read()],
-        ),
+        ("<tool_call>{\"name\":\"read\",\"arguments\":{\"path\":\"a.rs\"}}", vec![read()]),
         (
             "{\"name\": \"read\", \"parameters\": {\"path\": \"a.rs\"}}; {\"name\": \"write\", \"parameters\": {}}",
             vec![read(), call("write", json!({}))],
@@ -60,16 +57,11 @@ fn calls_with_argument_tags() -> Vec<Case> {
         // Without its end more arguments may follow.
         (
             "<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value>",
-            vec![text(
-                "<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value>",
-            )],
+            vec![text("<tool_call>read<arg_key>path</arg_key><arg_value>a.rs</arg_value>")],
         ),
         (
             "<minimax:tool_call><invoke name=\"read\"><parameter name=\"path\"><parameter name=\"a\"></minimax:tool_call>\n</parameter></invoke></minimax:tool_call>",
-            vec![call(
-                "read",
-                json!({ "path": "<parameter name=\"a\"></minimax:tool_call>\n" }),
-            )],
+            vec![call("read", json!({ "path": "<parameter name=\"a\"></minimax:tool_call>\n" }))],
         ),
         (
             "Look:\n<tool_call>\n<function=read>\n<parameter=path>\n12\n</parameter>\n<parameter=lines>\n12\n</parameter>\n</function>\n</tool_call>",
@@ -85,25 +77,16 @@ fn calls_with_argument_tags() -> Vec<Case> {
         ),
         (
             "<tool_call><function=write><parameter=path>\n</parameter></tool_call>\n</parameter></function></tool_call> Done.",
-            vec![
-                call("write", json!({ "path": "</parameter></tool_call>" })),
-                text("Done."),
-            ],
+            vec![call("write", json!({ "path": "</parameter></tool_call>" })), text("Done.")],
         ),
     ]
 }
 
 fn calls_with_special_tokens() -> Vec<Case> {
     vec![
-        (
-            "Look: <|tool_call>call:read{path:<|\"|>a.rs<|\"|>}<tool_call|>",
-            vec![text("Look:"), read()],
-        ),
+        ("Look: <|tool_call>call:read{path:<|\"|>a.rs<|\"|>}<tool_call|>", vec![text("Look:"), read()]),
         ("<|tool_call>call:read{\"path\": \"a.rs\"}", vec![read()]),
-        (
-            "<|tool_call>call:other{}<tool_call|>",
-            vec![call("other", json!({}))],
-        ),
+        ("<|tool_call>call:other{}<tool_call|>", vec![call("other", json!({}))]),
         (
             "Let me look.[TOOL_CALLS]read[ARGS]{\"path\": \"a.rs\"}[TOOL_CALLS]write[CALL_ID]x1[ARGS]{}",
             vec![text("Let me look."), read(), call("write", json!({}))],
@@ -135,10 +118,7 @@ fn calls_in_lists() -> Vec<Case> {
         ),
         (
             "<|tool_call_start|>[write(text=\"it\\'s\", lines=3)] Done.",
-            vec![
-                call("write", json!({ "text": "it's", "lines": 3 })),
-                text("Done."),
-            ],
+            vec![call("write", json!({ "text": "it's", "lines": 3 })), text("Done.")],
         ),
         untouched("<|tool_call_start|>[read('a.rs')]<|tool_call_end|>"),
         untouched("<|tool_call_start|>[read(path=)]<|tool_call_end|>"),
@@ -168,10 +148,7 @@ fn messages_to_recipients() -> Vec<Case> {
         ),
         (
             " to=write<|message|><atem:function_calls>\n<atem:invoke name=\"write\">\n<atem:parameter name=\"text\"> 12\n</atem:parameter>\n<atem:parameter name=\"lines\">12</atem:parameter>\n</atem:invoke>\n</atem:function_calls><|eom|><|start|>assistant to=rm<|message|><atem:function_calls>\n<atem:invoke name=\"rm\">\n</atem:invoke>\n</atem:function_calls>",
-            vec![
-                call("write", json!({ "text": " 12\n", "lines": 12 })),
-                call("rm", json!({})),
-            ],
+            vec![call("write", json!({ "text": " 12\n", "lines": 12 })), call("rm", json!({}))],
         ),
         (
             "<|message|><atem:function_calls>\n<atem:invoke name=\"read.read\">\n<atem:parameter name=\"path\">a.rs</atem:parameter>\n</atem:invoke>\n</atem:function_calls>",
@@ -185,10 +162,7 @@ fn texts_without_calls() -> Vec<Case> {
         ("plain é text < here ", vec![text("plain é text < here ")]),
         ("  ", vec![text("  ")]),
         ("<tool_call>{\"name\":", vec![text("<tool_call>{\"name\":")]),
-        (
-            "{\"name\": \"Ann\", \"age\": 7}\n",
-            vec![text("{\"name\": \"Ann\", \"age\": 7}\n")],
-        ),
+        ("{\"name\": \"Ann\", \"age\": 7}\n", vec![text("{\"name\": \"Ann\", \"age\": 7}\n")]),
     ]
 }
 

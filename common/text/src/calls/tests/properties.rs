@@ -60,9 +60,7 @@ impl Random {
     }
 
     fn text(&mut self, fragments: &[&str], most: usize) -> String {
-        (0..self.below(most + 1))
-            .map(|_| fragments[self.below(fragments.len())])
-            .collect()
+        (0..self.below(most + 1)).map(|_| fragments[self.below(fragments.len())]).collect()
     }
 
     fn split<'a>(&mut self, text: &'a str) -> Vec<&'a str> {
@@ -76,10 +74,7 @@ impl Random {
         let kinds = json!([self.text(&FRAGMENTS[FIRST_PLAIN..], 40)]);
         let arguments = json!({ "text": text, "kinds": kinds });
         let tagged = with_tags(&[("text", &text), ("kinds", &kinds.to_string())]);
-        let mut answers: Vec<String> = with_json(&arguments.to_string())
-            .into_iter()
-            .chain(tagged)
-            .collect();
+        let mut answers: Vec<String> = with_json(&arguments.to_string()).into_iter().chain(tagged).collect();
         (arguments, answers.swap_remove(self.below(answers.len())))
     }
 }
@@ -108,11 +103,7 @@ fn malformed_output_parsing_is_independent_of_chunking() {
         }
         let is_cut = random.below(2) == 0;
         let whole = events(&[&answer], is_cut);
-        assert_eq!(
-            events(&random.split(&answer), is_cut),
-            whole,
-            "seed {seed}: {answer}"
-        );
+        assert_eq!(events(&random.split(&answer), is_cut), whole, "seed {seed}: {answer}");
         delivered(whole);
     }
 }

@@ -28,11 +28,7 @@ fn cluster() -> ClusterState {
     let (name, now_s) = ("laptop".into(), NOW_S);
     for command in [
         Command::Found(ClusterId::from_bits(1)),
-        Command::AdmitNode {
-            id: NODE,
-            name,
-            now_s,
-        },
+        Command::AdmitNode { id: NODE, name, now_s },
         Command::MakeKey { id: KEY, record },
     ] {
         assert_eq!(crate::apply::apply(&mut state, &command), Reply::Done);
@@ -53,20 +49,14 @@ fn commit(state: &mut ClusterState, command: &BatchCommand) {
 fn assert_refused(state: &mut ClusterState, command: &BatchCommand, reason: &str) {
     let before = state.clone();
     let reply = apply(state, command);
-    assert!(
-        matches!(&reply, Reply::Refused(why) if why.contains(reason)),
-        "{reply:?}"
-    );
+    assert!(matches!(&reply, Reply::Refused(why) if why.contains(reason)), "{reply:?}");
     assert!(*state == before, "a refused command changed the state");
 }
 
 fn blob(number: u128) -> BlobRef {
     let mut digest = [0; 32];
     digest[..16].copy_from_slice(&number.to_le_bytes());
-    BlobRef {
-        digest: BlobDigest(digest),
-        bytes: 1000,
-    }
+    BlobRef { digest: BlobDigest(digest), bytes: 1000 }
 }
 
 fn file(owner: BatchOwner, number: u128) -> NewFile {
@@ -94,11 +84,7 @@ fn job(owner: BatchOwner, number: u128) -> NewJob {
         expires_s: NOW_S + DAY_S,
         output_expires_after_s: None,
     };
-    NewJob {
-        id: BatchId::from_bits(number),
-        spec,
-        input: Ok(blob(number)),
-    }
+    NewJob { id: BatchId::from_bits(number), spec, input: Ok(blob(number)) }
 }
 
 fn running() -> ClusterState {
@@ -109,14 +95,8 @@ fn running() -> ClusterState {
 
 /// A segment of lines with ten tokens each.
 fn segment(sealed: u64, lines: u32) -> NewSegment {
-    let amount = Amount {
-        requests: lines.into(),
-        tokens: 10 * u64::from(lines),
-    };
-    let account = Account {
-        key: KEY,
-        model: None,
-    };
+    let amount = Amount { requests: lines.into(), tokens: 10 * u64::from(lines) };
+    let account = Account { key: KEY, model: None };
     let totals = JobTotals {
         succeeded: lines,
         prompt_tokens: amount.tokens,
@@ -130,11 +110,7 @@ fn segment(sealed: u64, lines: u32) -> NewSegment {
         absorbed: 0,
         segment: Segment { blob, lines },
         totals,
-        spent: vec![Spent {
-            account,
-            at_s,
-            amount,
-        }],
+        spent: vec![Spent { account, at_s, amount }],
         now_s: at_s,
     }
 }
@@ -144,30 +120,15 @@ fn end(job: BatchId, sealed: u64, outcome: JobOutcome, now_s: u64) -> BatchComma
         let number = (kind << 64) | job.bits();
         Some((FileId::from_bits(number), blob(number)))
     };
-    BatchCommand::Finish(JobEnd {
-        job,
-        sealed,
-        outcome,
-        output: result(1),
-        errors: result(2),
-        now_s,
-    })
+    BatchCommand::Finish(JobEnd { job, sealed, outcome, output: result(1), errors: result(2), now_s })
 }
 
 fn error(message: &str) -> JobError {
-    JobError {
-        code: "invalid_request".into(),
-        message: message.into(),
-        param: None,
-        line: Some(3),
-    }
+    JobError { code: "invalid_request".into(), message: message.into(), param: None, line: Some(3) }
 }
 
 fn spent(state: &ClusterState) -> (Amount, Amount) {
-    let windows = state.keys.spent[&Account {
-        key: KEY,
-        model: None,
-    }];
+    let windows = state.keys.spent[&Account { key: KEY, model: None }];
     (windows.minute(NOW_S + 60), windows.day(NOW_S + 60))
 }
 
@@ -175,11 +136,7 @@ fn spent(state: &ClusterState) -> (Amount, Amount) {
 fn a_job_runs_through_finalizing_to_completed() {
     let mut state = running();
     commit(&mut state, &BatchCommand::AddSegment(segment(0, 4)));
-    assert_refused(
-        &mut state,
-        &end(JOB, 1, JobOutcome::Completed, NOW_S),
-        "6 lines remaining",
-    );
+    assert_refused(&mut state, &end(JOB, 1, JobOutcome::Completed, NOW_S), "6 lines remaining");
     let mut last = segment(1, 6);
     (last.absorbed, last.segment.lines) = (1, 10);
     commit(&mut state, &BatchCommand::AddSegment(last.clone()));
@@ -187,10 +144,7 @@ fn a_job_runs_through_finalizing_to_completed() {
     assert_eq!((job.status, job.sealed), (JobStatus::Finalizing, 2));
     assert_eq!(job.segments, [last.segment]);
     assert_eq!(job.totals.lines_by_node[&NODE], 10);
-    let cancel = BatchCommand::Cancel {
-        job: JOB,
-        now_s: NOW_S,
-    };
+    let cancel = BatchCommand::Cancel { job: JOB, now_s: NOW_S };
     assert_eq!(apply(&mut state, &cancel), Reply::Unchanged);
     // The next leader's clock is behind.
     commit(&mut state, &end(JOB, 2, JobOutcome::Completed, NOW_S + 30));
@@ -199,15 +153,8 @@ fn a_job_runs_through_finalizing_to_completed() {
     assert_eq!(job.times.finalizing_s, Some(NOW_S + 60));
     assert_eq!(job.ended_as(JobStatus::Completed), Some(NOW_S + 60));
     let files = state.files_for(OWNER, NOW_S);
-    assert_eq!(
-        [Some(files[1].0), Some(files[0].0)],
-        [job.output_file, job.error_file]
-    );
-    assert_eq!(
-        state.batches.blobs().count(),
-        2,
-        "input and segments are released"
-    );
+    assert_eq!([Some(files[1].0), Some(files[0].0)], [job.output_file, job.error_file]);
+    assert_eq!(state.batches.blobs().count(), 2, "input and segments are released");
     assert_refused(&mut state, &cancel, "ended as completed");
     assert_eq!(state.audit, cluster().audit);
 }
@@ -222,11 +169,7 @@ fn a_segment_is_charged_once_and_a_stale_leader_not_at_all() {
     let mut stale = segment(0, 5);
     stale.segment.blob = blob(999);
     assert_refused(&mut state, &BatchCommand::AddSegment(stale), "1 segments, not 0");
-    assert_refused(
-        &mut state,
-        &end(JOB, 0, JobOutcome::Expired, NOW_S + DAY_S),
-        "not 0",
-    );
+    assert_refused(&mut state, &end(JOB, 0, JobOutcome::Expired, NOW_S + DAY_S), "not 0");
     // Usage counts for the time at which its lines ran.
     let mut late = segment(1, 4);
     late.spent[0].at_s = NOW_S - 1;
@@ -239,15 +182,8 @@ fn a_segment_is_charged_once_and_a_stale_leader_not_at_all() {
 fn a_segment_that_would_lose_or_repeat_lines_is_refused() {
     let mut state = running();
     commit(&mut state, &BatchCommand::AddSegment(segment(0, 4)));
-    for (absorbed, lines, reason) in [
-        (0, 7, "6 remaining"),
-        (1, 2, "4 absorbed"),
-        (2, 2, "absorb 2 of 1"),
-    ] {
-        let new = NewSegment {
-            absorbed,
-            ..segment(1, lines)
-        };
+    for (absorbed, lines, reason) in [(0, 7, "6 remaining"), (1, 2, "4 absorbed"), (2, 2, "absorb 2 of 1")] {
+        let new = NewSegment { absorbed, ..segment(1, lines) };
         assert_refused(&mut state, &BatchCommand::AddSegment(new), reason);
     }
 }
@@ -255,18 +191,8 @@ fn a_segment_that_would_lose_or_repeat_lines_is_refused() {
 #[test]
 fn a_cancelled_job_keeps_its_finished_lines() {
     let mut state = running();
-    assert_refused(
-        &mut state,
-        &end(JOB, 0, JobOutcome::Cancelled, NOW_S),
-        "in_progress",
-    );
-    commit(
-        &mut state,
-        &BatchCommand::Cancel {
-            job: JOB,
-            now_s: NOW_S + 5,
-        },
-    );
+    assert_refused(&mut state, &end(JOB, 0, JobOutcome::Cancelled, NOW_S), "in_progress");
+    commit(&mut state, &BatchCommand::Cancel { job: JOB, now_s: NOW_S + 5 });
     assert_refused(&mut state, &BatchCommand::DeleteJob(JOB), "has not ended");
     commit(&mut state, &BatchCommand::AddSegment(segment(0, 4)));
     assert_eq!(state.batches.jobs[&JOB].status, JobStatus::Cancelling);
@@ -275,11 +201,7 @@ fn a_cancelled_job_keeps_its_finished_lines() {
     assert_eq!(job.times.cancelling_s, Some(NOW_S + 5));
     assert_eq!(job.ended_as(JobStatus::Cancelled), Some(NOW_S + 70));
     assert_eq!((job.ended_as(JobStatus::Completed), job.remaining()), (None, 6));
-    assert_refused(
-        &mut state,
-        &BatchCommand::AddSegment(segment(1, 1)),
-        "ended as cancelled",
-    );
+    assert_refused(&mut state, &BatchCommand::AddSegment(segment(1, 1)), "ended as cancelled");
     commit(&mut state, &BatchCommand::DeleteJob(JOB));
     assert_eq!(state.batches.blobs().count(), 0);
     assert_eq!(state.since(), 17, "the stored version does not go back");
@@ -289,11 +211,7 @@ fn a_cancelled_job_keeps_its_finished_lines() {
 fn a_job_expires_only_after_its_window_and_with_lines_left() {
     for (lines, status) in [(9, JobStatus::Expired), (10, JobStatus::Completed)] {
         let mut state = running();
-        assert_refused(
-            &mut state,
-            &end(JOB, 0, JobOutcome::Expired, NOW_S + DAY_S - 1),
-            "Expired",
-        );
+        assert_refused(&mut state, &end(JOB, 0, JobOutcome::Expired, NOW_S + DAY_S - 1), "Expired");
         commit(&mut state, &BatchCommand::AddSegment(segment(0, lines)));
         commit(&mut state, &end(JOB, 1, JobOutcome::Expired, NOW_S + DAY_S));
         assert_eq!(state.batches.jobs[&JOB].ended_as(status), Some(NOW_S + DAY_S));
@@ -304,22 +222,10 @@ fn a_job_expires_only_after_its_window_and_with_lines_left() {
 fn invalid_input_fails_the_job_with_bounded_errors() {
     let mut state = cluster();
     let input = Err(vec![error(&"ä".repeat(5000)); 1000]);
-    commit(
-        &mut state,
-        &BatchCommand::CreateJob(NewJob {
-            input,
-            ..job(OWNER, 1)
-        }),
-    );
+    commit(&mut state, &BatchCommand::CreateJob(NewJob { input, ..job(OWNER, 1) }));
     let job = &state.batches.jobs[&JOB];
-    assert_eq!(
-        (job.ended_as(JobStatus::Failed), job.times.in_progress_s),
-        (Some(NOW_S), None)
-    );
-    assert_eq!(
-        job.errors,
-        vec![error(&"ä".repeat(limits::JOB_TEXT_CHARS)); limits::JOB_ERRORS]
-    );
+    assert_eq!((job.ended_as(JobStatus::Failed), job.times.in_progress_s), (Some(NOW_S), None));
+    assert_eq!(job.errors, vec![error(&"ä".repeat(limits::JOB_TEXT_CHARS)); limits::JOB_ERRORS]);
 }
 
 #[test]
@@ -327,15 +233,8 @@ fn a_retried_creation_keeps_the_first_job() {
     let mut state = running();
     let mut retry = job(OWNER, 1);
     retry.spec.created_s += 5;
-    assert_eq!(
-        apply(&mut state, &BatchCommand::CreateJob(retry)),
-        Reply::Unchanged
-    );
-    assert_refused(
-        &mut state,
-        &BatchCommand::CreateJob(job(KEYLESS, 1)),
-        "another batch",
-    );
+    assert_eq!(apply(&mut state, &BatchCommand::CreateJob(retry)), Reply::Unchanged);
+    assert_refused(&mut state, &BatchCommand::CreateJob(job(KEYLESS, 1)), "another batch");
 }
 
 #[test]
@@ -348,10 +247,7 @@ fn energy_that_was_not_measured_stays_unknown() {
         (None, Some(2.0)),
         (Some(0.5), Some(2.5)),
     ] {
-        totals.add(&JobTotals {
-            joules,
-            ..JobTotals::default()
-        });
+        totals.add(&JobTotals { joules, ..JobTotals::default() });
         assert_eq!((totals.joules, totals.own_joules), (sum, None));
     }
 }

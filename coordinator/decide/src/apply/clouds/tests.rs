@@ -20,10 +20,7 @@ fn model() -> Result<ModelName, String> {
 }
 
 fn cluster() -> ClusterState {
-    let mut state = ClusterState {
-        cluster: Some(ClusterId::from_bits(1)),
-        ..ClusterState::default()
-    };
+    let mut state = ClusterState { cluster: Some(ClusterId::from_bits(1)), ..ClusterState::default() };
     let record = KeyRecord::new("ci", KeyHash([1; 32]), 5);
     state.keys.keys.insert(KEY, record);
     state
@@ -42,27 +39,13 @@ fn approval(at_s: u64, until_s: u64, money: u64, tokens: u64) -> Approval {
 
 fn spill(number: u64, at_s: u64, money: u64, tokens: u64) -> Result<Spill, String> {
     Ok(Spill {
-        id: SpillId {
-            request: RequestId::from_bits(number.into()),
-            choice: 0,
-            attempt: number,
-        },
-        reserved: Reserved {
-            cloud: cloud("a")?,
-            key: Some(KEY),
-            money: Money(money),
-            tokens,
-            at_s,
-        },
+        id: SpillId { request: RequestId::from_bits(number.into()), choice: 0, attempt: number },
+        reserved: Reserved { cloud: cloud("a")?, key: Some(KEY), money: Money(money), tokens, at_s },
         address: "https://a.example/v1".into(),
         model: model()?,
         class: Class::Batch,
         pools: Pools::default(),
-        record: AuditRecord {
-            action: "spill".into(),
-            at_s,
-            ..AuditRecord::default()
-        },
+        record: AuditRecord { action: "spill".into(), at_s, ..AuditRecord::default() },
     })
 }
 
@@ -77,10 +60,7 @@ fn approved() -> Result<ClusterState, String> {
 fn refused(state: &mut ClusterState, spill: &Spill, why: &str) {
     let before = state.clone();
     let reply = reserve(state, spill);
-    assert!(
-        matches!(&reply, Reply::Refused(said) if said.contains(why)),
-        "{why}: {reply:?}"
-    );
+    assert!(matches!(&reply, Reply::Refused(said) if said.contains(why)), "{why}: {reply:?}");
     assert_eq!(*state, before);
 }
 
@@ -89,24 +69,15 @@ fn cloud_spill_requires_a_valid_approval() -> Result<(), String> {
     refused(&mut cluster(), &spill(1, NOW_S, 1, 1)?, "not approved");
     let mut state = approved()?;
     refused(&mut state, &spill(1, NOW_S + 86_400, 1, 1)?, "has expired");
-    let elsewhere = Spill {
-        address: "https://b.example/v1".into(),
-        ..spill(1, NOW_S, 1, 1)?
-    };
+    let elsewhere = Spill { address: "https://b.example/v1".into(), ..spill(1, NOW_S, 1, 1)? };
     refused(&mut state, &elsewhere, "differs from the approved one");
-    let of_own = Spill {
-        pools: Pools::only([MachineRole::Rack]),
-        ..spill(1, NOW_S, 1, 1)?
-    };
+    let of_own = Spill { pools: Pools::only([MachineRole::Rack]), ..spill(1, NOW_S, 1, 1)? };
     refused(&mut state, &of_own, "the team's own machines");
     state.clouds.private.insert(model()?);
     refused(&mut state, &spill(1, NOW_S, 1, 1)?, "`org/a` is private");
     state.clouds.private.clear();
     // Whatever the entry says of its key.
-    let private = KeyTerms {
-        private: true,
-        ..KeyTerms::default()
-    };
+    let private = KeyTerms { private: true, ..KeyTerms::default() };
     let record = state.keys.keys.get_mut(&KEY).ok_or("the key is gone")?;
     record.terms = private;
     refused(&mut state, &spill(1, NOW_S, 1, 1)?, "API key is private");
@@ -124,16 +95,9 @@ fn cloud_spill_requires_a_valid_approval() -> Result<(), String> {
 fn ceilings_include_in_flight_reservations() -> Result<(), String> {
     let mut state = approved()?;
     assert_eq!(reserve(&mut state, &spill(1, NOW_S, 60, 10)?), Reply::Done);
-    refused(
-        &mut state,
-        &spill(2, NOW_S, 41, 10)?,
-        "this month's spending limit",
-    );
+    refused(&mut state, &spill(2, NOW_S, 41, 10)?, "this month's spending limit");
     refused(&mut state, &spill(2, NOW_S, 1, 991)?, "this month's token limit");
-    let took = CloudUsage {
-        money: Money(10),
-        tokens: 5,
-    };
+    let took = CloudUsage { money: Money(10), tokens: 5 };
     let id = spill(1, NOW_S, 60, 10)?.id;
     assert_eq!(settle(&mut state, id, &took), Reply::Done);
     assert_eq!(settle(&mut state, id, &took), Reply::Unchanged);
@@ -145,29 +109,12 @@ fn ceilings_include_in_flight_reservations() -> Result<(), String> {
     let again = approval(next, next + 1000, 1000, 10_000);
     assert_eq!(approve(&mut state, &cloud("a")?, &again), Reply::Done);
     assert_eq!(reserve(&mut state, &spill(3, next, 100, 1)?), Reply::Done);
-    refused(
-        &mut state,
-        &spill(4, next, 1, 1)?,
-        "the API key's monthly cloud budget",
-    );
+    refused(&mut state, &spill(4, next, 1, 1)?, "the API key's monthly cloud budget");
     // What is settled in the next month was of the last one.
     let id = spill(2, NOW_S, 90, 995)?.id;
-    assert_eq!(
-        settle(
-            &mut state,
-            id,
-            &CloudUsage {
-                money: Money(0),
-                tokens: 0
-            }
-        ),
-        Reply::Unchanged
-    );
+    assert_eq!(settle(&mut state, id, &CloudUsage { money: Money(0), tokens: 0 }), Reply::Unchanged);
     assert_eq!(state.clouds.spent[&cloud("a")?].money, Money(100));
-    assert_eq!(
-        verify(Some(state.clouds.spills.before), &state.clouds.spills.latest),
-        Ok(())
-    );
+    assert_eq!(verify(Some(state.clouds.spills.before), &state.clouds.spills.latest), Ok(()));
     Ok(())
 }
 
@@ -179,21 +126,11 @@ fn unsettled_reservations_expire() -> Result<(), String> {
     for number in 0..MAX_OPEN_SPILLS as u64 {
         assert_eq!(reserve(&mut state, &spill(number, NOW_S, 1, 1)?), Reply::Done);
     }
-    refused(
-        &mut state,
-        &spill(9999, NOW_S, 1, 1)?,
-        "concurrent cloud requests",
-    );
-    assert_eq!(
-        reserve(&mut state, &spill(9999, NOW_S + MAX_SPILL_S, 1, 1)?),
-        Reply::Done
-    );
+    refused(&mut state, &spill(9999, NOW_S, 1, 1)?, "concurrent cloud requests");
+    assert_eq!(reserve(&mut state, &spill(9999, NOW_S + MAX_SPILL_S, 1, 1)?), Reply::Done);
     assert_eq!(state.clouds.open.len(), 1);
     // It counts as what was reserved.
-    assert_eq!(
-        state.clouds.spent[&cloud("a")?].money,
-        Money(MAX_OPEN_SPILLS as u64 + 1)
-    );
+    assert_eq!(state.clouds.spent[&cloud("a")?].money, Money(MAX_OPEN_SPILLS as u64 + 1));
     Ok(())
 }
 
@@ -205,21 +142,12 @@ fn lagging_clock_at_month_end_charges_once() -> Result<(), String> {
     assert_eq!(approve(&mut state, &cloud("a")?, &long), Reply::Done);
     assert_eq!(reserve(&mut state, &spill(1, july, 50, 5)?), Reply::Done);
     assert_eq!(reserve(&mut state, &spill(2, june, 70, 7)?), Reply::Done);
-    let took = CloudUsage {
-        money: Money(1),
-        tokens: 1,
-    };
+    let took = CloudUsage { money: Money(1), tokens: 1 };
     for number in [1, 2] {
-        assert_eq!(
-            settle(&mut state, spill(number, july, 0, 0)?.id, &took),
-            Reply::Done
-        );
+        assert_eq!(settle(&mut state, spill(number, july, 0, 0)?.id, &took), Reply::Done);
     }
     for month in [state.clouds.spent[&cloud("a")?], state.clouds.of_keys[&KEY]] {
-        assert_eq!(
-            (month.month, month.money, month.tokens),
-            (2026 * 12 + 6, Money(2), 2)
-        );
+        assert_eq!((month.month, month.money, month.tokens), (2026 * 12 + 6, Money(2), 2));
     }
     let mut unknown = spill(3, july, 1, 1)?;
     unknown.reserved.key = Some(KeyId::from_bits(99));
@@ -234,11 +162,7 @@ fn billing_uses_calendar_months() {
     assert_eq!(month_of(1_782_863_999), 2026 * 12 + 5);
     assert_eq!(month_of(1_782_864_000), 2026 * 12 + 6);
     assert_eq!(month_of(u64::MAX), u32::MAX);
-    let month = Month {
-        month: 2026 * 12 + 6,
-        requests: 3,
-        ..Month::default()
-    };
+    let month = Month { month: 2026 * 12 + 6, requests: 3, ..Month::default() };
     // A clock that lags behind.
     assert_eq!(month.at(1_782_863_999), month);
 }

@@ -32,11 +32,7 @@ fn a_refusal_names_the_restriction_that_excludes_all_planned_nodes() {
                     interactive: "local, rack".parse().unwrap(),
                     ..Fallbacks::default()
                 };
-                scene.state.fallbacks.add(&Revision {
-                    set,
-                    by: String::new(),
-                    at_s: 1,
-                });
+                scene.state.fallbacks.add(&Revision { set, by: String::new(), at_s: 1 });
             },
             "no target of interactive requests has it (local, rack; see `pomona fallback show`)",
         ),
@@ -68,21 +64,9 @@ fn images_are_refused_only_if_every_permitted_node_is_blind() {
     let cases: &[Case<Option<usize>>] = &[
         ("one sees", |_| {}, None),
         ("it is loading", |scene| scene.node(LAPTOP).report = None, None),
-        (
-            "it is updating",
-            |scene| scene.node(LAPTOP).is_outdated = true,
-            None,
-        ),
-        (
-            "it is gone",
-            |scene| scene.nodes.retain(|node| node.id != LAPTOP),
-            Some(3),
-        ),
-        (
-            "it is in another pool",
-            |scene| scene.request.pools = Pools::only([MachineRole::Rack]),
-            Some(2),
-        ),
+        ("it is updating", |scene| scene.node(LAPTOP).is_outdated = true, None),
+        ("it is gone", |scene| scene.nodes.retain(|node| node.id != LAPTOP), Some(3)),
+        ("it is in another pool", |scene| scene.request.pools = Pools::only([MachineRole::Rack]), Some(2)),
         ("no node is connected", |scene| scene.nodes.clear(), None),
     ];
     check(Scene::seeing_only_on_laptop, named, cases);

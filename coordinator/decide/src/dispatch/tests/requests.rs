@@ -13,12 +13,7 @@ fn warm_ups_failovers_and_new_answers_are_no_handovers() {
         (Seek::Any, Task::Generate, vec![7], false),
         (Seek::Better, Task::Generate, vec![], false),
     ] {
-        let request = Request {
-            seek,
-            task,
-            resume,
-            ..Request::new(model())
-        };
+        let request = Request { seek, task, resume, ..Request::new(model()) };
         assert_eq!(is_handover(&request), expected, "{request:?}");
     }
 }
@@ -39,27 +34,11 @@ fn only_versions_that_are_not_replaced_have_to_be_stored() {
 fn the_first_live_and_permitted_source_of_kv_is_named() {
     let cases: &[Case<Option<NodeId>>] = &[
         ("idle", |_| {}, Some(RENTED)),
-        (
-            "silent",
-            |scene| scene.node(RENTED).report_age.age_ms = 60_000,
-            Some(SPARE),
-        ),
-        (
-            "excluded",
-            |scene| scene.request.hints.excluded = vec![RENTED],
-            Some(SPARE),
-        ),
+        ("silent", |scene| scene.node(RENTED).report_age.age_ms = 60_000, Some(SPARE)),
+        ("excluded", |scene| scene.request.hints.excluded = vec![RENTED], Some(SPARE)),
         ("private", Scene::make_private, Some(SPARE)),
-        (
-            "forwarded by a laptop",
-            |scene| scene.ingress = Some(LAPTOP),
-            Some(RENTED),
-        ),
-        (
-            "forwarded by a rented node",
-            |scene| scene.ingress = Some(RENTED),
-            None,
-        ),
+        ("forwarded by a laptop", |scene| scene.ingress = Some(LAPTOP), Some(RENTED)),
+        ("forwarded by a rented node", |scene| scene.ingress = Some(RENTED), None),
         ("reads no cache", |scene| scene.request.task = Task::Score, None),
     ];
     check(Scene::new, |scene| scene.sent().hints.kv_source, cases);
@@ -70,10 +49,7 @@ fn a_node_gets_no_seek_and_pools_only_with_a_source_of_kv() {
     let mut scene = Scene::seeking_better();
     scene.request.pools = Pools::only([MachineRole::Rack]);
     scene.request.hints.kv_source = Some(SPARE);
-    let with_source = Request {
-        seek: Seek::Any,
-        ..scene.request.clone()
-    };
+    let with_source = Request { seek: Seek::Any, ..scene.request.clone() };
     assert_eq!(scene.sent(), with_source);
     scene.nodes.retain(|node| node.id != SPARE);
     assert_eq!(scene.sent(), plain_request());

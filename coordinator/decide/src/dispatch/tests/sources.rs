@@ -26,20 +26,12 @@ fn order(scene: &Scene) -> Vec<NodeId> {
 fn asked(scene: &Scene) -> [Option<NodeId>; 2] {
     let (request, target) = (&scene.request, scene.tries()[0]);
     let replicas = order(scene);
-    let holders = Holders {
-        replicas: &replicas,
-        is_live: &|_| true,
-    };
+    let holders = Holders { replicas: &replicas, is_live: &|_| true };
     let hashes = PrefixHashes::of(request);
     let nodes = Affinity::default().kv_sources_among((request, &hashes), target, holders, Duration::ZERO);
-    let sources = nodes.into_iter().map(|node| KvSource {
-        node,
-        protocol: PROTOCOL,
-        report_age: ReportAge::NOW,
-    });
-    let sent = scene
-        .search()
-        .request_for(&scene.state, target, PROTOCOL, sources);
+    let sources =
+        nodes.into_iter().map(|node| KvSource { node, protocol: PROTOCOL, report_age: ReportAge::NOW });
+    let sent = scene.search().request_for(&scene.state, target, PROTOCOL, sources);
     [Some(target), sent.hints.kv_source]
 }
 
@@ -50,11 +42,7 @@ fn only_permitted_rack_nodes_are_in_the_order_and_older_ones_last() {
         ("busy", |scene| scene.fill_slots(RACK), &[RACK, SPARE]),
         ("older", |scene| scene.node(RACK).protocol = 25, &[SPARE, RACK]),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, &[SPARE]),
-        (
-            "other pools",
-            |scene| scene.request.pools = Pools::only([MachineRole::Laptop]),
-            &[],
-        ),
+        ("other pools", |scene| scene.request.pools = Pools::only([MachineRole::Laptop]), &[]),
     ];
     check(Scene::new, order, cases);
 }

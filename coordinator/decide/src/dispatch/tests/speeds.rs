@@ -40,38 +40,18 @@ impl Scene {
 fn the_earliest_finish_wins_among_machines_of_one_kind() {
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[SPARE, RACK, RENTED]),
-        (
-            "a little busy",
-            |scene| scene.node(SPARE).in_flight = 1,
-            &[SPARE, RACK, RENTED],
-        ),
-        (
-            "busy",
-            |scene| scene.node(SPARE).in_flight = 5,
-            &[RACK, SPARE, RENTED],
-        ),
+        ("a little busy", |scene| scene.node(SPARE).in_flight = 1, &[SPARE, RACK, RENTED]),
+        ("busy", |scene| scene.node(SPARE).in_flight = 5, &[RACK, SPARE, RENTED]),
         (
             "busy with requests of others",
-            |scene| {
-                scene
-                    .engine(SPARE)
-                    .classes
-                    .entry(Class::Background)
-                    .or_default()
-                    .running = 5
-            },
+            |scene| scene.engine(SPARE).classes.entry(Class::Background).or_default().running = 5,
             &[RACK, SPARE, RENTED],
         ),
         (
             "busy with batch, which yields",
             |scene| {
                 scene.node(SPARE).in_flight = 5;
-                scene
-                    .engine(SPARE)
-                    .classes
-                    .entry(Class::Batch)
-                    .or_default()
-                    .running = 5;
+                scene.engine(SPARE).classes.entry(Class::Batch).or_default().running = 5;
             },
             &[SPARE, RACK, RENTED],
         ),
@@ -83,27 +63,15 @@ fn the_earliest_finish_wins_among_machines_of_one_kind() {
 fn a_better_target_finishes_within_the_bound() {
     let cases: &[Case<&[NodeId]>] = &[
         ("bounded", |_| {}, &[SPARE, RENTED]),
-        (
-            "unbounded",
-            |scene| scene.request.hints.finish_within_ms = None,
-            &[SPARE, RACK, RENTED],
-        ),
+        ("unbounded", |scene| scene.request.hints.finish_within_ms = None, &[SPARE, RACK, RENTED]),
         ("busy", |scene| scene.node(SPARE).in_flight = 2, &[RENTED]),
-        (
-            "reports no speed",
-            |scene| scene.node(SPARE).speed = None,
-            &[RENTED],
-        ),
+        ("reports no speed", |scene| scene.node(SPARE).speed = None, &[RENTED]),
         (
             "has yet to measure it",
             |scene| scene.node(RACK).speed = Some(ModelSpeed::default()),
             &[RACK, SPARE, RENTED],
         ),
-        (
-            "has to leave",
-            |scene| scene.request.seek = Seek::Any,
-            &[SPARE, RACK, RENTED],
-        ),
+        ("has to leave", |scene| scene.request.seek = Seek::Any, &[SPARE, RACK, RENTED]),
         ("warmed up", |scene| scene.request.seek = Seek::At(RACK), &[RACK]),
     ];
     check(Scene::bounded_to_ten_seconds, Scene::tries, cases);

@@ -52,40 +52,16 @@ fn a_turn_on_the_rack_is_copied_to_another_rack_machine_that_could_continue_it()
         ("busy", |scene| scene.fill_slots(SPARE), Ok(vec![SPARE])),
         ("holder drains", |scene| scene.drain(RACK), Ok(vec![SPARE])),
         ("key", |scene| use_key(scene, false), Ok(vec![SPARE])),
-        (
-            "private key",
-            |scene| use_key(scene, true),
-            Err(NoCopy::PrivateKey),
-        ),
-        (
-            "rented endpoint",
-            |scene| scene.ingress = Some(RENTED),
-            Err(NoCopy::NotVouched),
-        ),
-        (
-            "holder unplugged",
-            |scene| unplug(scene, RACK),
-            Err(NoCopy::OnBattery),
-        ),
-        (
-            "old holder",
-            |scene| scene.node(RACK).protocol -= 1,
-            Err(NoCopy::HolderAbsent),
-        ),
+        ("private key", |scene| use_key(scene, true), Err(NoCopy::PrivateKey)),
+        ("rented endpoint", |scene| scene.ingress = Some(RENTED), Err(NoCopy::NotVouched)),
+        ("holder unplugged", |scene| unplug(scene, RACK), Err(NoCopy::OnBattery)),
+        ("old holder", |scene| scene.node(RACK).protocol -= 1, Err(NoCopy::HolderAbsent)),
         ("old target", |scene| scene.node(SPARE).protocol -= 1, none()),
         ("target unplugged", |scene| unplug(scene, SPARE), none()),
         ("target drains", |scene| scene.drain(SPARE), none()),
         ("no KV cache", |scene| scene.node(SPARE).context = None, none()),
-        (
-            "no room",
-            |scene| scene.node(SPARE).context = Some(TOKENS),
-            none(),
-        ),
-        (
-            "other version",
-            |scene| scene.node(SPARE).is_outdated = true,
-            none(),
-        ),
+        ("no room", |scene| scene.node(SPARE).context = Some(TOKENS), none()),
+        ("other version", |scene| scene.node(SPARE).is_outdated = true, none()),
     ];
     check(long_turn, |scene| targets(scene, RACK), cases);
 }

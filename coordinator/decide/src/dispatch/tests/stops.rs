@@ -33,11 +33,7 @@ fn a_request_that_no_other_node_can_take_ends_the_stops_of_nodes_that_it_may_use
         ("absent", disconnect_rented, HOME),
         ("private", Scene::make_private, HOME),
         ("too small", |scene| scene.node(RENTED).context = Some(0), HOME),
-        (
-            "excluded",
-            |scene| scene.request.hints.excluded = vec![LAPTOP, RENTED],
-            &[RACK, SPARE],
-        ),
+        ("excluded", |scene| scene.request.hints.excluded = vec![LAPTOP, RENTED], &[RACK, SPARE]),
         (
             "has a target",
             |scene| {

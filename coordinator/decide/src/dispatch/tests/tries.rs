@@ -7,32 +7,12 @@ fn the_three_best_permitted_nodes_are_tried() {
     const OTHERS: &[NodeId] = &[SPARE, RENTED, LAPTOP];
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[RACK, SPARE, RENTED]),
-        (
-            "busier",
-            |scene| scene.node(RACK).in_flight = 1,
-            &[SPARE, RACK, RENTED],
-        ),
-        (
-            "cached",
-            |scene| scene.cache_prefix(SPARE),
-            &[SPARE, RACK, RENTED],
-        ),
+        ("busier", |scene| scene.node(RACK).in_flight = 1, &[SPARE, RACK, RENTED]),
+        ("cached", |scene| scene.cache_prefix(SPARE), &[SPARE, RACK, RENTED]),
         ("private", Scene::make_private, &[RACK, SPARE, LAPTOP]),
-        (
-            "forwarded",
-            |scene| scene.ingress = Some(RACK),
-            &[RACK, SPARE, RENTED],
-        ),
-        (
-            "all failed but one",
-            |scene| scene.avoid = vec![RACK, SPARE, RENTED],
-            &[LAPTOP, RACK, SPARE],
-        ),
-        (
-            "excluded",
-            |scene| scene.request.hints.excluded = vec![RACK, SPARE],
-            &[RENTED, LAPTOP],
-        ),
+        ("forwarded", |scene| scene.ingress = Some(RACK), &[RACK, SPARE, RENTED]),
+        ("all failed but one", |scene| scene.avoid = vec![RACK, SPARE, RENTED], &[LAPTOP, RACK, SPARE]),
+        ("excluded", |scene| scene.request.hints.excluded = vec![RACK, SPARE], &[RENTED, LAPTOP]),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, OTHERS),
         ("blind", |scene| scene.node(RACK).is_blind = true, OTHERS),
         ("not loaded", |scene| scene.engine(RACK).models.clear(), OTHERS),
@@ -52,26 +32,14 @@ fn planned_nodes_are_tried_only_if_no_loaded_one_is_expected_to_grant() {
         ("idle", |_| {}, &[RACK]),
         ("full", |scene| scene.fill_slots(RACK), &[RACK]),
         ("stopped", |scene| scene.stop(RACK), &[RACK]),
-        (
-            "sheds background",
-            |scene| scene.shed(RACK, Class::Background),
-            &[RACK],
-        ),
+        ("sheds background", |scene| scene.shed(RACK, Class::Background), &[RACK]),
         ("sheds batch", |scene| scene.shed(RACK, Class::Batch), PLANNED),
         ("failed", |scene| scene.avoid = vec![RACK], PLANNED),
         ("too small", |scene| scene.node(RACK).context = Some(1), PLANNED),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, PLANNED),
         ("blind", |scene| scene.node(RACK).is_blind = true, PLANNED),
-        (
-            "excluded",
-            |scene| scene.request.hints.excluded = vec![RACK],
-            PLANNED,
-        ),
-        (
-            "restarts",
-            |scene| scene.node(RACK).report = None,
-            &[RACK, SPARE, RENTED],
-        ),
+        ("excluded", |scene| scene.request.hints.excluded = vec![RACK], PLANNED),
+        ("restarts", |scene| scene.node(RACK).report = None, &[RACK, SPARE, RENTED]),
         (
             "failed, and the only one planned",
             |scene| {
@@ -91,17 +59,9 @@ fn a_better_target_starts_at_once_and_is_another_node() {
         ("idle", |_| {}, &[RACK, SPARE, RENTED]),
         ("the ingress", |scene| scene.ingress = Some(RACK), OTHERS),
         ("the current target", |scene| scene.avoid = vec![RACK], OTHERS),
-        (
-            "only planned",
-            |scene| scene.nodes.iter_mut().for_each(|node| node.report = None),
-            &[],
-        ),
+        ("only planned", |scene| scene.nodes.iter_mut().for_each(|node| node.report = None), &[]),
         ("full", |scene| scene.fill_slots(RACK), OTHERS),
-        (
-            "full since its report",
-            |scene| scene.node(RACK).in_flight = 100,
-            OTHERS,
-        ),
+        ("full since its report", |scene| scene.node(RACK).in_flight = 100, OTHERS),
         (
             "batch counts only reports",
             |scene| {
@@ -110,11 +70,7 @@ fn a_better_target_starts_at_once_and_is_another_node() {
             },
             &[SPARE, RACK, RENTED],
         ),
-        (
-            "batch may go to a laptop",
-            |scene| scene.shed(RACK, Class::Batch),
-            &[SPARE, RENTED, LAPTOP],
-        ),
+        ("batch may go to a laptop", |scene| scene.shed(RACK, Class::Batch), &[SPARE, RENTED, LAPTOP]),
         (
             "warmed, and its report counts the warm-up",
             |scene| {
@@ -172,11 +128,7 @@ fn a_node_that_sees_is_tried_behind_any_number_of_blind_ones() {
     let cases: &[Case<&[NodeId]>] = &[
         ("new", |_| {}, &[LAPTOP]),
         ("failing over", |scene| scene.avoid = vec![LAPTOP], &[LAPTOP]),
-        (
-            "still loading",
-            |scene| scene.node(LAPTOP).report = None,
-            &[LAPTOP],
-        ),
+        ("still loading", |scene| scene.node(LAPTOP).report = None, &[LAPTOP]),
         ("moving away", |scene| scene.request.seek = Seek::Better, &[]),
         ("warmed up", |scene| scene.request.seek = Seek::At(RACK), &[]),
     ];

@@ -9,21 +9,11 @@ use pomona_common::machine::conditions::PRESSURE_MAX;
 /// Batch goes where the list of its class has it, and stands still rather than anywhere else.
 #[test]
 fn batch_migrates_only_within_its_fallback_list() -> Result<(), String> {
-    for (list, up_to) in [
-        ("local", ShedLevel::Pause),
-        ("local, rack", ShedLevel::MoveRunning),
-    ] {
+    for (list, up_to) in [("local", ShedLevel::Pause), ("local, rack", ShedLevel::MoveRunning)] {
         let mut world = World::new(1, 1);
-        let mut set = Fallbacks {
-            version: 1,
-            ..Fallbacks::default()
-        };
+        let mut set = Fallbacks { version: 1, ..Fallbacks::default() };
         set.set(Class::Batch, list.parse()?);
-        let made = Revision {
-            set,
-            by: String::new(),
-            at_s: 1,
-        };
+        let made = Revision { set, by: String::new(), at_s: 1 };
         world.state.fallbacks.add(&made);
         world.works(0, 2, 1);
         world.node(0).thermal = Some(Thermal::Serious);
@@ -66,13 +56,7 @@ fn limits_have_hysteresis() {
         assert_eq!(world.shed_level(0), shed_level, "in the band, from above");
     };
     with(|node, above| node.power = Reading::Measured(Watts(if above { 50.0 } else { 44.0 })));
-    with(|node, above| {
-        node.pressure = Some(if above {
-            PRESSURE_MAX + 2.0
-        } else {
-            PRESSURE_MAX - 5.0
-        })
-    });
+    with(|node, above| node.pressure = Some(if above { PRESSURE_MAX + 2.0 } else { PRESSURE_MAX - 5.0 }));
     with(|node, above| node.speeds = Some(steps(Some(if above { 70 } else { 84 }))));
 }
 
@@ -82,10 +66,7 @@ fn a_relapse_shortens_the_pause_except_during_a_build() {
         let mut world = World::new(1, 1);
         world.works(0, 2, 0);
         let shed = ShedRecord {
-            shedding: Shedding {
-                shed_level: ShedLevel::Hold,
-                ..Shedding::default()
-            },
+            shedding: Shedding { shed_level: ShedLevel::Hold, ..Shedding::default() },
             since_s: world.now_ms / 1000,
             relapses,
             ..ShedRecord::default()

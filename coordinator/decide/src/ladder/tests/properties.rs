@@ -20,11 +20,7 @@ struct Reported {
 
 fn reported() -> impl Strategy<Value = Reported> {
     let machine = (1..200u64, 0.0..90.0f32, prop::bool::weighted(0.2), 0.0..110.0f32);
-    let rest = (
-        prop::bool::weighted(0.1),
-        any::<bool>(),
-        prop::bool::weighted(0.1),
-    );
+    let rest = (prop::bool::weighted(0.1), any::<bool>(), prop::bool::weighted(0.1));
     (machine, rest, 0..5u32, 0..5u32, any::<bool>()).prop_map(
         |((seconds, watts, battery, pressure), (serious, occupied, late), running, waiting, room)| Reported {
             seconds,
@@ -45,17 +41,9 @@ impl World {
     fn report(&mut self, reported: &Reported) {
         let node = self.node(0);
         node.power = Reading::Measured(Watts(reported.watts));
-        node.supply = Some(if reported.battery {
-            Supply::Battery
-        } else {
-            Supply::Mains
-        });
+        node.supply = Some(if reported.battery { Supply::Battery } else { Supply::Mains });
         node.pressure = Some(reported.pressure);
-        node.thermal = Some(if reported.serious {
-            Thermal::Serious
-        } else {
-            Thermal::Nominal
-        });
+        node.thermal = Some(if reported.serious { Thermal::Serious } else { Thermal::Nominal });
         node.occupied = reported.occupied;
         node.report_age.age_ms = if reported.late { 10_000 } else { 0 };
         self.node(1).free_slots = u32::from(reported.room);

@@ -30,10 +30,7 @@ type Case = (&'static str, fn(&mut Scene));
 
 impl Scene {
     fn new() -> Self {
-        let request = Request {
-            prompt: (0..TOKENS).collect(),
-            ..Request::new("org/a".parse().unwrap())
-        };
+        let request = Request { prompt: (0..TOKENS).collect(), ..Request::new("org/a".parse().unwrap()) };
         let mut state = ClusterState::default();
         let record = ModelRecord {
             name: request.model.clone(),
@@ -50,16 +47,10 @@ impl Scene {
             ..EngineReport::default()
         };
         engine.knobs.kv_budget_bytes = 2 * ROW_BYTES;
-        let report = Arc::new(NodeReport {
-            engine: Some(engine),
-            ..NodeReport::default()
-        });
+        let report = Arc::new(NodeReport { engine: Some(engine), ..NodeReport::default() });
         let mut nodes = Vec::new();
         for id in [0, 1, 2].map(NodeId::from_bits) {
-            let record = NodeRecord {
-                role: MachineRole::Rack,
-                ..NodeRecord::default()
-            };
+            let record = NodeRecord { role: MachineRole::Rack, ..NodeRecord::default() };
             state.nodes.insert(id, record);
             nodes.push(NodeSnapshot {
                 id,
@@ -74,13 +65,7 @@ impl Scene {
                 is_blind: false,
             });
         }
-        Self {
-            state,
-            nodes,
-            request,
-            avoid: Vec::new(),
-            ingress: None,
-        }
+        Self { state, nodes, request, avoid: Vec::new(), ingress: None }
     }
 
     fn engine(&mut self, index: usize) -> &mut EngineReport {
@@ -89,11 +74,7 @@ impl Scene {
     }
 
     fn report_running(&mut self, index: usize, running: u32) {
-        self.engine(index)
-            .classes
-            .entry(Class::Batch)
-            .or_default()
-            .running = running;
+        self.engine(index).classes.entry(Class::Batch).or_default().running = running;
     }
 
     fn set_role(&mut self, node: NodeId, role: MachineRole) {
@@ -101,16 +82,8 @@ impl Scene {
     }
 
     fn plan(&self) -> Result<StagePlan, Unshared> {
-        let cluster = Cluster {
-            state: &self.state,
-            nodes: self.nodes.clone(),
-            now_s: 0,
-        };
-        let search = Search {
-            request: &self.request,
-            avoid: &self.avoid,
-            ingress: self.ingress,
-        };
+        let cluster = Cluster { state: &self.state, nodes: self.nodes.clone(), now_s: 0 };
+        let search = Search { request: &self.request, avoid: &self.avoid, ingress: self.ingress };
         cluster.stage_plan(SharedPrefill::Auto, search, DECODER)
     }
 }
@@ -132,9 +105,7 @@ fn idle_rack_replicas_take_part() {
         ("background", |s| s.request.class = Class::Background),
         ("the decoder reports the last turn", |s| s.report_running(0, 1)),
         ("through a node of the team", |s| s.ingress = Some(HELPER)),
-        ("a key for the rack only", |s| {
-            s.request.pools = Pools::only([MachineRole::Rack])
-        }),
+        ("a key for the rack only", |s| s.request.pools = Pools::only([MachineRole::Rack])),
     ];
     check(cases, Ok(&[1, 2, 0]));
 }
@@ -160,13 +131,7 @@ fn other_replicas_are_left_out() {
             s.state.placement.availability.insert(HELPER, draining);
         }),
         ("sheds work", |s| {
-            s.state
-                .offload
-                .shed
-                .entry(HELPER)
-                .or_default()
-                .shedding
-                .shed_level = ShedLevel::Hold;
+            s.state.offload.shed.entry(HELPER).or_default().shedding.shed_level = ShedLevel::Hold;
         }),
     ];
     check(cases, Ok(&[2, 0]));
@@ -179,18 +144,12 @@ fn the_decoder_has_to_be_an_idle_rack_machine_with_memory() {
         ("just asked", |s| s.nodes[0].in_flight = 1),
         ("busy", |s| s.report_running(0, 2)),
         ("older", |s| s.nodes[0].protocol = STAGES_SINCE - 1),
-        ("outside the pools", |s| {
-            s.request.pools = Pools::only([MachineRole::Laptop])
-        }),
+        ("outside the pools", |s| s.request.pools = Pools::only([MachineRole::Laptop])),
     ];
     check(cases, Err(Unshared::DecoderUnfit));
-    let small: &[Case] = &[("1.4 rows", |s| {
-        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 14 / 10
-    })];
+    let small: &[Case] = &[("1.4 rows", |s| s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 14 / 10)];
     check(small, Err(Unshared::NoMemory));
-    let enough: &[Case] = &[("1.5 rows", |s| {
-        s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 15 / 10
-    })];
+    let enough: &[Case] = &[("1.5 rows", |s| s.engine(0).knobs.kv_budget_bytes = ROW_BYTES * 15 / 10)];
     check(enough, Ok(&[1, 2, 0]));
 }
 
@@ -201,9 +160,7 @@ fn other_kinds_of_request_are_not_shared() {
         ("scores", |s| s.request.task = Task::Score),
         ("warm-up", |s| s.request.task = Task::WarmUp { max_tokens: 1 }),
         ("has begun", |s| s.request.resume.push(1)),
-        ("replaced weights", |s| {
-            s.request.digests.weights = "older".to_owned()
-        }),
+        ("replaced weights", |s| s.request.digests.weights = "older".to_owned()),
         ("through a rented node", |s| {
             s.set_role(HELPER, MachineRole::Rented);
             s.ingress = Some(HELPER);
@@ -228,15 +185,9 @@ fn a_stage_has_the_scope_of_its_answer_and_yields_to_editors() {
     scene.request.pools = Pools::only([MachineRole::Rack]);
     scene.request.hints.kv_source = Some(HELPER);
     let plan = scene.plan().unwrap();
-    let mut sent = Request {
-        pools: Pools::default(),
-        ..scene.request.clone()
-    };
+    let mut sent = Request { pools: Pools::default(), ..scene.request.clone() };
     plan.announce(&scene.request, &mut sent);
-    assert_eq!(
-        (sent.hints.stages.len(), sent.hints.stages_below),
-        (3, plan.worth_below)
-    );
+    assert_eq!((sent.hints.stages.len(), sent.hints.stages_below), (3, plan.worth_below));
     let stage = stage_request(&sent, plan.stages[1].1);
     assert_eq!((stage.cache_salt, &stage.pools), (7, &scene.request.pools));
     assert_eq!((stage.class, stage.hints.kv_source), (Class::Background, None));

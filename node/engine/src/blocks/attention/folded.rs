@@ -32,10 +32,7 @@ impl InSpans {
             return Ok(None);
         }
         let [whole, rest] = ops::split(&self.0, 2, spans * SPAN_TOKENS)?;
-        Ok(Some([
-            whole.reshape(&[rows, heads, spans, SPAN_TOKENS, dim])?,
-            rest,
-        ]))
+        Ok(Some([whole.reshape(&[rows, heads, spans, SPAN_TOKENS, dim])?, rest]))
     }
 }
 
@@ -54,14 +51,11 @@ impl Operand for InSpans {
         };
         let ([rows, heads, _, dim], spans) = (self.dims(), values.dim(2));
         let [weights, other_weights] = ops::split(weights, 3, spans * SPAN_TOKENS)?;
-        let weights = weights
-            .reshape(&[rows, heads, -1, spans, SPAN_TOKENS])?
-            .swap_axes(2, 3)?;
+        let weights = weights.reshape(&[rows, heads, -1, spans, SPAN_TOKENS])?.swap_axes(2, 3)?;
         let of_spans = weights.matmul(values)?.reshape(&[rows, heads, spans, -1])?;
         // A product adds in f32, and a sum in the 16 bits of its terms.
         let sums = ones_dtype(&[1, spans], of_spans.dtype())?.matmul(&of_spans)?;
-        sums.reshape(&[rows, heads, -1, dim])?
-            .add(other_weights.matmul(other_values)?)
+        sums.reshape(&[rows, heads, -1, dim])?.add(other_weights.matmul(other_values)?)
     }
 }
 
@@ -104,19 +98,12 @@ mod tests {
     use crate::blocks::mask::causal_mask;
 
     /// Those of the 27B, but narrower.
-    const HEADS: Heads = Heads {
-        queries: 12,
-        keys: 2,
-        dim: 32,
-    };
+    const HEADS: Heads = Heads { queries: 12, keys: 2, dim: 32 };
 
     #[test]
     fn folded_steps_match_the_attention_of_mlx_at_the_edges_of_spans() -> Result<(), Exception> {
         crate::device::select_for_test();
-        let plain = Backend {
-            dtype: Dtype::Float32,
-            ..Backend::metal()
-        };
+        let plain = Backend { dtype: Dtype::Float32, ..Backend::metal() };
         let folding = plain.clone().forcing([FastPath::FoldedAttention]);
         let sample = Sample::new(HEADS, 32, 1600, 2048);
         for (len, seen) in [(2, 2), (5, 512), (5, 513), (9, 516), (16, 1025), (32, 1600)] {
@@ -130,11 +117,7 @@ mod tests {
                     let largest = got.subtract(other)?.abs()?.max(None)?;
                     Ok::<_, Exception>(largest.item_exact::<f32>())
                 };
-                assert_eq!(
-                    distance(attend(&input, step.scale(), &plain)?)?,
-                    0.0,
-                    "not folded"
-                );
+                assert_eq!(distance(attend(&input, step.scale(), &plain)?)?, 0.0, "not folded");
                 let error = distance(attend_step(&input, step.scale(), &plain)?)?;
                 assert!(error < 1e-5, "{len} of {seen}: {error}");
             }
@@ -147,16 +130,10 @@ mod tests {
         crate::device::select_for_test();
         let sample = Sample::new(HEADS, 33, 100, 128);
         // 26 numbers of 2 bytes for each of 5 tokens and 100 keys.
-        for (len, max_dequantized_bytes, is_covered) in [
-            (5, 13_000, true),
-            (5, 12_999, false),
-            (1, u64::MAX, false),
-            (33, u64::MAX, false),
-        ] {
-            let backend = Backend {
-                max_dequantized_bytes,
-                ..Backend::metal()
-            };
+        for (len, max_dequantized_bytes, is_covered) in
+            [(5, 13_000, true), (5, 12_999, false), (1, u64::MAX, false), (33, u64::MAX, false)]
+        {
+            let backend = Backend { max_dequantized_bytes, ..Backend::metal() };
             let step = sample.step(len, 100, backend.dtype)?;
             assert_eq!(covers(&step.input(), &backend), is_covered, "{len} tokens");
         }

@@ -139,10 +139,7 @@ impl Kernels {
         if let Some(kernels) = KERNELS.with(|cell| cell.get().cloned()) {
             return Ok(kernels);
         }
-        let kernels = Self {
-            spans: kernel::open(SPANS, backend)?,
-            merge: kernel::open(MERGE, backend)?,
-        };
+        let kernels = Self { spans: kernel::open(SPANS, backend)?, merge: kernel::open(MERGE, backend)? };
         Ok(KERNELS.with(|cell| cell.get_or_init(|| kernels).clone()))
     }
 
@@ -173,8 +170,6 @@ impl Kernels {
             grid: [heads.dim, len, heads.queries],
             group: [MERGE_THREADS, 1, 1],
         })?;
-        merged
-            .pop()
-            .ok_or_else(|| Exception::custom("the attention kernel has one output"))
+        merged.pop().ok_or_else(|| Exception::custom("the attention kernel has one output"))
     }
 }

@@ -46,10 +46,9 @@ impl Router {
         let (shares, scale) = match self.routing {
             Routing::Softmax => (softmax_axis(scores, -1, true)?, 1.0),
             Routing::Sigmoid { scale, .. } => (sigmoid(scores.as_dtype(Dtype::Float32)?)?, scale),
-            Routing::SqrtSoftplus { scale } => (
-                softplus(&scores.as_dtype(Dtype::Float32)?, backend)?.sqrt()?,
-                scale,
-            ),
+            Routing::SqrtSoftplus { scale } => {
+                (softplus(&scores.as_dtype(Dtype::Float32)?, backend)?.sqrt()?, scale)
+            }
         };
         let chosen = self.choose(&shares)?;
         let mut shares = shares.take_along_axis(&chosen, -1)?;
@@ -82,22 +81,14 @@ impl Router {
             Some(bias) if self.routing != Routing::Softmax => shares.add(bias)?,
             _ => shares.clone(),
         };
-        if let Routing::Sigmoid {
-            groups,
-            active_groups,
-            ..
-        } = self.routing
+        if let Routing::Sigmoid { groups, active_groups, .. } = self.routing
             && active_groups < groups
         {
             ranks = self.of_best_groups(&ranks, groups as i32, active_groups as i32)?;
         }
         let (tokens, count) = (shares.dim(0), shares.dim(1));
         let first = count - self.active;
-        ops::slice(
-            &argpartition_axis(&ranks, first, -1)?,
-            &[0, first],
-            &[tokens, count],
-        )
+        ops::slice(&argpartition_axis(&ranks, first, -1)?, &[0, first], &[tokens, count])
     }
 
     /// Keeps the ranks of experts in the best groups: a group is as good as its two best experts.
@@ -105,17 +96,11 @@ impl Router {
         let (tokens, count) = (ranks.dim(0), ranks.dim(1));
         let size = count / groups;
         let by_group = ranks.reshape(&[tokens, groups, size])?;
-        let best = ops::slice(
-            &sort_axis(&by_group, -1)?,
-            &[0, 0, (size - 2).max(0)],
-            &[tokens, groups, size],
-        )?;
+        let best =
+            ops::slice(&sort_axis(&by_group, -1)?, &[0, 0, (size - 2).max(0)], &[tokens, groups, size])?;
         let best = best.sum_axis(-1, false)?;
-        let least = ops::slice(
-            &sort_axis(&best, -1)?,
-            &[0, groups - active],
-            &[tokens, groups - active + 1],
-        )?;
+        let least =
+            ops::slice(&sort_axis(&best, -1)?, &[0, groups - active], &[tokens, groups - active + 1])?;
         let of_others = if self.excludes_other_groups { f32::MIN } else { 0.0 };
         let is_active = best.ge(least)?.expand_dims(-1)?;
         select(is_active, by_group, Array::from_f32(of_others))?.reshape(&[tokens, count])
@@ -138,11 +123,7 @@ mod tests {
                 },
                 scales: None,
                 softcap: None,
-                routing: Routing::Sigmoid {
-                    groups: 2,
-                    active_groups: 1,
-                    scale: 1.0,
-                },
+                routing: Routing::Sigmoid { groups: 2, active_groups: 1, scale: 1.0 },
                 choice_bias: Some(Array::from_slice(&[-0.4_f32, -0.4, 1.0, -0.7], &[4])),
                 excludes_other_groups,
                 active: 2,

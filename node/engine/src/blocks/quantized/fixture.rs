@@ -15,18 +15,11 @@ use crate::pass::Feed;
 const CAPACITY: u32 = 256;
 
 pub(super) const fn affine(bits: u32, group_size: u32) -> Packing {
-    Packing {
-        mode: Mode::Affine,
-        group_size,
-        bits,
-    }
+    Packing { mode: Mode::Affine, group_size, bits }
 }
 
 pub(super) fn like_metal(dtype: Dtype) -> Backend {
-    Backend {
-        dtype,
-        ..Backend::emulated(Emulation::default())
-    }
+    Backend { dtype, ..Backend::emulated(Emulation::default()) }
 }
 
 pub(super) fn folder(tiny: &str) -> ModelFolder {
@@ -40,11 +33,7 @@ pub(super) fn load(tiny: &str, backend: &Backend) -> Decoder {
 /// The logits `[sequences, vocab]` after one step that feeds `len` tokens to each sequence.
 pub(super) fn logits(model: &Decoder, sequences: u32, len: u32) -> Array {
     let mut kv = model.new_slabs();
-    let resize = KvOp::Resize {
-        slab: KvSlot::shared(CAPACITY, 0).slab,
-        rows: sequences,
-        capacity: CAPACITY,
-    };
+    let resize = KvOp::Resize { slab: KvSlot::shared(CAPACITY, 0).slab, rows: sequences, capacity: CAPACITY };
     kv.apply(resize).unwrap();
     let feed = |row: u32| Feed {
         slot: KvSlot::shared(CAPACITY, row),

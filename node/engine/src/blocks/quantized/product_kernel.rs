@@ -73,18 +73,13 @@ pub(crate) fn apply(x: &Array, weight: &Quantized, backend: &Backend) -> Result<
         judge(&open(backend), instance)
             .inspect_err(|reason| tracing::warn!(%reason, "product kernel failed its check, using MLX's"))
     });
-    verdict
-        .ok()
-        .map(|kernel| run(kernel.as_ref(), x, weight))
-        .transpose()
+    verdict.ok().map(|kernel| run(kernel.as_ref(), x, weight)).transpose()
 }
 
 /// Launches `kernel`, checked or not, on a product that it covers.
 pub(crate) fn run(kernel: &dyn Launcher, x: &Array, weight: &Quantized) -> Result<Array, Exception> {
     let Some(biases) = weight.biases.as_ref().filter(|_| covers(x, weight)) else {
-        return Err(Exception::custom(
-            "the product kernel does not cover this product",
-        ));
+        return Err(Exception::custom("the product kernel does not cover this product"));
     };
     let (rows, outputs) = (x.dim(0), weight.scales.dim(0));
     let threads = LANES * SIMD_GROUPS;

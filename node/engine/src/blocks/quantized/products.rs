@@ -61,10 +61,7 @@ pub(crate) fn gather_qmm(
 /// The numbers in floating point, of the type that MLX chooses.
 pub(crate) fn dequantize(weight: &Quantized) -> Result<Array, Exception> {
     let arguments = Arguments::of(weight);
-    let dtype = mlx_sys::mlx_optional_dtype {
-        value: mlx_sys::mlx_dtype__MLX_FLOAT32,
-        has_value: false,
-    };
+    let dtype = mlx_sys::mlx_optional_dtype { value: mlx_sys::mlx_dtype__MLX_FLOAT32, has_value: false };
     // SAFETY: as in `gather_qmm`.
     call(|result, stream| unsafe {
         mlx_sys::mlx_dequantize(
@@ -93,10 +90,7 @@ struct Arguments {
 
 impl Arguments {
     fn of(weight: &Quantized) -> Self {
-        let given = |number: u32| mlx_sys::mlx_optional_int {
-            value: number as i32,
-            has_value: true,
-        };
+        let given = |number: u32| mlx_sys::mlx_optional_int { value: number as i32, has_value: true };
         Self {
             biases: match &weight.biases {
                 Some(biases) => biases.as_ptr(),

@@ -15,9 +15,7 @@ pub(super) fn numbers(shape @ [rows, columns]: [i32; 2], dtype: Dtype) -> Result
         state = state.wrapping_add(GAMMA);
         (mix(state) >> 48) as f32 / 32_768.0 - 1.0
     };
-    let numbers: Vec<f32> = std::iter::repeat_with(next)
-        .take((rows * columns) as usize)
-        .collect();
+    let numbers: Vec<f32> = std::iter::repeat_with(next).take((rows * columns) as usize).collect();
     Array::from_slice(&numbers, &shape).as_dtype(dtype)
 }
 
@@ -28,11 +26,6 @@ pub(super) fn matrix(shape: [i32; 2], packing: Packing, dtype: Dtype) -> Result<
     let sizes = numbers([groups, 1], Dtype::Float32)?;
     let dense = numbers([groups, group_size], Dtype::Float32)?.multiply(sizes)?;
     let (weight, scales, biases) = quantize(dense.reshape(&shape)?, group_size, packing.bits as i32)?;
-    let quantized = Quantized {
-        weight,
-        scales,
-        biases: Some(biases),
-        packing,
-    };
+    let quantized = Quantized { weight, scales, biases: Some(biases), packing };
     quantized.with_scales_in(dtype)
 }

@@ -31,10 +31,7 @@ struct Case {
 
 impl Case {
     fn new(tiny: &str, edit: impl FnOnce(&mut Decoder)) -> Self {
-        let backend = Backend {
-            dtype: Dtype::Float32,
-            ..Backend::detect()
-        };
+        let backend = Backend { dtype: Dtype::Float32, ..Backend::detect() };
         let mut decoder =
             crate::loader::load(&ModelFolder::open(&tiny_path(tiny)).unwrap(), &backend).unwrap();
         edit(&mut decoder);
@@ -52,10 +49,7 @@ impl Case {
         };
         let spec = VisionSpec {
             family: match decoder.config.is_gemma {
-                true => VisionFamily::Gemma3 {
-                    side: 160,
-                    tokens: 25,
-                },
+                true => VisionFamily::Gemma3 { side: 160, tokens: 25 },
                 false => VisionFamily::Qwen { cell: 32 },
             },
             image_token: 0,
@@ -73,11 +67,7 @@ impl Case {
 
     fn two_rows(&self) -> KvSlabs {
         let mut kv = self.decoder.new_slabs();
-        let resize = KvOp::Resize {
-            slab: KvSlot::shared(CAPACITY, 0).slab,
-            rows: 2,
-            capacity: CAPACITY,
-        };
+        let resize = KvOp::Resize { slab: KvSlot::shared(CAPACITY, 0).slab, rows: 2, capacity: CAPACITY };
         kv.apply(resize).unwrap();
         kv
     }
@@ -89,10 +79,7 @@ impl Case {
             tokens: self.prompt[tokens.start as usize..tokens.end as usize].to_vec(),
             wants_logits: true,
         };
-        let features = ImageFeatures {
-            rows: &self.rows,
-            deepstack: &self.deepstack,
-        };
+        let features = ImageFeatures { rows: &self.rows, deepstack: &self.deepstack };
         let images = FeedImages {
             layout: &self.layout,
             features: vec![features; self.layout.images_in(tokens).len()],
@@ -101,9 +88,7 @@ impl Case {
     }
 
     fn finish(&self, mut pass: Pass, kv: &mut KvSlabs) -> Vec<f32> {
-        self.decoder
-            .advance(&mut pass, kv, self.decoder.layer_count())
-            .unwrap();
+        self.decoder.advance(&mut pass, kv, self.decoder.layer_count()).unwrap();
         pass.commit(kv).unwrap();
         let logits = self.decoder.logits(&pass).unwrap().unwrap();
         logits.to_vec_cast::<f32>().unwrap()
@@ -114,10 +99,7 @@ impl Case {
         let (mut kv, mut start, mut logits) = (self.two_rows(), 0, Vec::new());
         for end in cuts.iter().copied().chain([PROMPT_TOKENS]) {
             let (feed, images) = self.feed(1, start..end);
-            logits = self.finish(
-                self.decoder.begin_with_images(vec![feed], &[images]).unwrap(),
-                &mut kv,
-            );
+            logits = self.finish(self.decoder.begin_with_images(vec![feed], &[images]).unwrap(), &mut kv);
             start = end;
         }
         logits
@@ -126,10 +108,7 @@ impl Case {
 
 fn distance(got: &[f32], want: &[f32]) -> f32 {
     assert!(got.len() == want.len() && got.iter().all(|logit| logit.is_finite()));
-    got.iter()
-        .zip(want)
-        .map(|(a, b)| (a - b).abs())
-        .fold(0.0, f32::max)
+    got.iter().zip(want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max)
 }
 
 fn set_room(decoder: &mut Decoder, room: u32) {
@@ -150,14 +129,11 @@ fn text_after_an_image_continues_at_its_mrope_position() {
 /// A ring of 48 tokens wraps. One of 32 has no room for the image beside its window.
 #[test]
 fn a_bidirectional_image_gives_the_same_logits_in_any_ring_and_in_parts() {
-    for (tiny, layers) in [
-        ("gemma3", BidirectionalLayers::All),
-        ("gemma4_q4", BidirectionalLayers::Windowed),
-    ] {
+    for (tiny, layers) in [("gemma3", BidirectionalLayers::All), ("gemma4_q4", BidirectionalLayers::Windowed)]
+    {
         let want = Case::new(tiny, |decoder| decoder.config.bidirectional_images = layers).logits(&[]);
-        let causal = Case::new(tiny, |decoder| {
-            decoder.config.bidirectional_images = BidirectionalLayers::None
-        });
+        let causal =
+            Case::new(tiny, |decoder| decoder.config.bidirectional_images = BidirectionalLayers::None);
         assert!(distance(&causal.logits(&[]), &want) > TOLERANCE, "{tiny}");
         for (room, padding, score_bytes) in [(256, 1, 0), (48, 8, u64::MAX), (32, 1, u64::MAX), (32, 8, 0)] {
             let case = Case::new(tiny, |decoder| {
@@ -167,10 +143,7 @@ fn a_bidirectional_image_gives_the_same_logits_in_any_ring_and_in_parts() {
                 decoder.backend.max_dequantized_bytes = score_bytes;
             });
             let error = distance(&case.logits(&[16, 32, IMAGE.start, IMAGE.end]), &want);
-            assert!(
-                error < TOLERANCE,
-                "{tiny}, {room}, {padding}, {score_bytes}: {error}"
-            );
+            assert!(error < TOLERANCE, "{tiny}, {room}, {padding}, {score_bytes}: {error}");
         }
     }
 }
@@ -194,9 +167,8 @@ fn an_interrupted_pass_keeps_its_images_when_another_row_ends() {
     for tiny in ["gemma3", "qwen3_5"] {
         let case = Case::new(tiny, |_| {});
         let mut kv = case.two_rows();
-        let (feeds, images): (Vec<_>, Vec<_>) = [case.feed(0, 0..3), case.feed(1, 0..PROMPT_TOKENS)]
-            .into_iter()
-            .unzip();
+        let (feeds, images): (Vec<_>, Vec<_>) =
+            [case.feed(0, 0..3), case.feed(1, 0..PROMPT_TOKENS)].into_iter().unzip();
         let mut pass = case.decoder.begin_with_images(feeds, &images).unwrap();
         case.decoder.advance(&mut pass, &mut kv, 1).unwrap();
         let places = [None, Some(KvSlot::shared(CAPACITY, 1))];
@@ -216,10 +188,7 @@ fn feeds_that_would_give_wrong_keys_are_refused() {
     assert!(refusal(case.feed(0, 0..50)).contains("splits"));
     assert!(refusal(case.feed(0, 50..70)).contains("splits"));
     let (feed, images) = case.feed(0, 0..70);
-    let without = |layout| FeedImages {
-        layout,
-        features: Vec::new(),
-    };
+    let without = |layout| FeedImages { layout, features: Vec::new() };
     let no_images = ImageLayout::default();
     assert!(refusal((feed.clone(), without(images.layout))).contains("without its features"));
     assert!(refusal((feed.clone(), without(&no_images))).contains("does not match"));

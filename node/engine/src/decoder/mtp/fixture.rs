@@ -37,11 +37,9 @@ pub(crate) fn with_head(tiny: &str, edit: impl FnOnce(&mut Tensors)) -> TempDir 
     let input = matrix(HIDDEN, 2 * HIDDEN, |row, column| 0.5 * scattered(row, column));
     tensors.insert("mtp.fc.weight".into(), input);
     // The means of published heads.
-    for (seed, name, mean) in [
-        (1, "pre_fc_norm_embedding", 0.3),
-        (2, "pre_fc_norm_hidden", 0.5),
-        (3, "norm", 2.3),
-    ] {
+    for (seed, name, mean) in
+        [(1, "pre_fc_norm_embedding", 0.3), (2, "pre_fc_norm_hidden", 0.5), (3, "norm", 2.3)]
+    {
         let numbers = (0..HIDDEN).map(|nth| mean + 0.4 * scattered(seed, nth));
         tensors.insert(format!("mtp.{name}.weight"), Array::from_iter(numbers, &[HIDDEN]));
     }
@@ -70,10 +68,7 @@ pub(crate) fn counting_with_errors(errors: i32) -> TempDir {
         let follows = |next: i32, token: i32| f32::from(token >= 0 && next == (token + 1) % HIDDEN);
         let embedding = matrix(VOCAB, HIDDEN, |token, nth| f32::from(token % HIDDEN == nth));
         tensors.insert("language_model.model.embed_tokens.weight".into(), embedding);
-        tensors.insert(
-            "language_model.lm_head.weight".into(),
-            matrix(VOCAB, HIDDEN, follows),
-        );
+        tensors.insert("language_model.lm_head.weight".into(), matrix(VOCAB, HIDDEN, follows));
         let input = matrix(HIDDEN, 2 * HIDDEN, |next, column| match column - HIDDEN {
             ..0 => 0.0,
             token => follows(next, token + shift(token)),

@@ -22,18 +22,12 @@ const FED: usize = 10;
 const RARE_TOKENS: [u32; 3] = [100_003, 170_001, 230_007];
 
 fn load(path: &Path) -> Decoder {
-    let backend = Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    };
+    let backend = Backend { dtype: Dtype::Float32, ..Backend::detect() };
     load_with(path, &backend)
 }
 
 fn like_metal(dtype: Dtype) -> Backend {
-    Backend {
-        dtype,
-        ..Backend::emulated(Emulation::default())
-    }
+    Backend { dtype, ..Backend::emulated(Emulation::default()) }
 }
 
 fn load_with(path: &Path, backend: &Backend) -> Decoder {
@@ -48,22 +42,13 @@ fn slot(row: u32) -> KvSlot {
 
 fn two_rows(decoder: &Decoder) -> KvSlabs {
     let mut kv = decoder.new_slabs();
-    let resize = KvOp::Resize {
-        slab: slot(0).slab,
-        rows: 2,
-        capacity: CAPACITY,
-    };
+    let resize = KvOp::Resize { slab: slot(0).slab, rows: 2, capacity: CAPACITY };
     kv.apply(resize).unwrap();
     kv
 }
 
 fn feed(row: u32, start: usize, tokens: &[u32]) -> Feed {
-    Feed {
-        slot: slot(row),
-        start: start as u32,
-        tokens: tokens.to_vec(),
-        wants_logits: true,
-    }
+    Feed { slot: slot(row), start: start as u32, tokens: tokens.to_vec(), wants_logits: true }
 }
 
 fn token(id: u32) -> Array {
@@ -83,9 +68,7 @@ fn drafted_logits(decoder: &Decoder, kv: &mut KvSlabs, row: u32) -> Vec<f32> {
     };
     let last = feed(row, FED, &TOKENS[FED..=FED]);
     let vocabulary = decoder.draft_vocabulary(&RARE_TOKENS, &TOKENS);
-    decoder
-        .draft(&last, 0, 3, vocabulary.as_ref(), kv, sample)
-        .unwrap();
+    decoder.draft(&last, 0, 3, vocabulary.as_ref(), kv, sample).unwrap();
     all
 }
 
@@ -98,10 +81,7 @@ fn after_one_pass(decoder: &Decoder) -> Vec<f32> {
 fn assert_close(got: &[f32], want: &[f32], case: &str) {
     assert_eq!(got.len(), want.len(), "{case}");
     for (nth, (got, want)) in got.iter().zip(want).enumerate() {
-        assert!(
-            (got - want).abs() < 2e-3,
-            "{case}: logit {nth} is {got}, expected {want}"
-        );
+        assert!((got - want).abs() < 2e-3, "{case}: logit {nth} is {got}, expected {want}");
     }
 }
 
@@ -136,11 +116,7 @@ fn drafts_of_a_separate_head_match_mlx_vlm() {
         let mut loading = loading.with_mtp_head(&opened);
         drop(folder);
         let decoder = (0..100).find_map(|_| loading.advance().unwrap()).unwrap();
-        assert_close(
-            &after_one_pass(&decoder),
-            &want,
-            &format!("{tiny} without its folder"),
-        );
+        assert_close(&after_one_pass(&decoder), &want, &format!("{tiny} without its folder"));
     }
 }
 
@@ -151,9 +127,7 @@ fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
         let decoder = load(folder.path());
         let (mut kv, layers) = (two_rows(&decoder), decoder.layer_count());
         // A chunk in slices, which loses its neighbour.
-        let mut pass = decoder
-            .begin(vec![feed(0, 0, &[1, 2]), feed(1, 0, &TOKENS[..3])])
-            .unwrap();
+        let mut pass = decoder.begin(vec![feed(0, 0, &[1, 2]), feed(1, 0, &TOKENS[..3])]).unwrap();
         decoder.advance(&mut pass, &mut kv, 2).unwrap();
         pass.relocate(&[None, Some(slot(1))], &decoder.backend).unwrap();
         for _ in 0..2 {
@@ -161,36 +135,21 @@ fn mtp_drafts_depend_on_the_tokens_of_a_row_only() {
         }
         pass.commit(&mut kv).unwrap();
         // A step beside another row, after drafts of the head.
-        decoder
-            .draft(&feed(1, 3, &[7]), 0, 4, None, &mut kv, |_, _| Ok(token(7)))
-            .unwrap();
-        decoder
-            .step(vec![feed(0, 0, &[1]), feed(1, 3, &TOKENS[3..4])], &mut kv)
-            .unwrap();
+        decoder.draft(&feed(1, 3, &[7]), 0, 4, None, &mut kv, |_, _| Ok(token(7))).unwrap();
+        decoder.step(vec![feed(0, 0, &[1]), feed(1, 3, &TOKENS[3..4])], &mut kv).unwrap();
         // A step with two accepted drafts of four.
-        let mut pass = decoder
-            .begin(vec![feed(1, 4, &[&TOKENS[4..7], &[1, 2][..]].concat())])
-            .unwrap();
+        let mut pass = decoder.begin(vec![feed(1, 4, &[&TOKENS[4..7], &[1, 2][..]].concat())]).unwrap();
         pass.has_drafts = true;
         decoder.advance(&mut pass, &mut kv, layers).unwrap();
         decoder.commit_first(&mut pass, &mut kv, &[3]).unwrap();
         // A cache hit: another row continues from a checkpoint.
         let (id, from, to) = (0, slot(1), slot(0));
-        kv.apply(KvOp::SaveCheckpoint {
-            id,
-            from,
-            position: 7,
-        })
-        .unwrap();
+        kv.apply(KvOp::SaveCheckpoint { id, from, position: 7 }).unwrap();
         decoder.step(vec![feed(1, 7, &[1, 2])], &mut kv).unwrap();
         kv.apply(KvOp::Copy { from, to, tokens: 7 }).unwrap();
         kv.apply(KvOp::RestoreCheckpoint { id, to }).unwrap();
         decoder.step(vec![feed(0, 7, &TOKENS[7..FED])], &mut kv).unwrap();
-        assert_close(
-            &drafted_logits(&decoder, &mut kv, 0),
-            &after_one_pass(&decoder),
-            tiny,
-        );
+        assert_close(&drafted_logits(&decoder, &mut kv, 0), &after_one_pass(&decoder), tiny);
     }
 }
 
@@ -200,10 +159,7 @@ fn enlarge(decoder: &mut Decoder, is_tied: bool) {
     let rows = Array::from_iter((0..LARGE_VOCAB).map(|token| token % 89), &shape);
     let weight = decoder.embedding.weight.take_rows(&rows).unwrap();
     let bias = Array::from_iter((0..LARGE_VOCAB).map(|token| (token % 7) as f32), &shape);
-    decoder.head = (!is_tied).then(|| Linear {
-        weight: weight.clone(),
-        bias: Some(bias),
-    });
+    decoder.head = (!is_tied).then(|| Linear { weight: weight.clone(), bias: Some(bias) });
     decoder.embedding.weight = weight;
     decoder.config.vocab_size = LARGE_VOCAB;
 }
@@ -224,10 +180,7 @@ fn lean_drafts_have_the_logits_of_the_whole_layer_at_the_kept_ids() {
                 true => (lean - whole).abs() < 2e-3,
                 false => lean == f32::NEG_INFINITY && whole.is_finite(),
             };
-            assert!(
-                is_right,
-                "{tiny}: logit {token} is {lean}, and {whole} in the whole layer"
-            );
+            assert!(is_right, "{tiny}: logit {token} is {lean}, and {whole} in the whole layer");
         }
     }
 }

@@ -135,16 +135,8 @@ fn layout(array: &Array) -> Vec<(&'static str, Array, Parameter)> {
     }
     let strides: Vec<i64> = array.strides().iter().map(|stride| *stride as i64).collect();
     vec![
-        (
-            "shape",
-            Array::from_slice(array.shape(), &[axes]),
-            Parameter::Pointer,
-        ),
-        (
-            "strides",
-            Array::from_slice(&strides, &[axes]),
-            Parameter::Pointer,
-        ),
+        ("shape", Array::from_slice(array.shape(), &[axes]), Parameter::Pointer),
+        ("strides", Array::from_slice(&strides, &[axes]), Parameter::Pointer),
         ("ndim", Array::from_int(axes), Parameter::Reference),
     ]
 }

@@ -20,10 +20,7 @@ const COMPILER: (&str, &str) = if cfg!(target_os = "macos") {
          -mllvm -tsan-instrument-read-before-write",
     )
 } else {
-    (
-        "g++",
-        "-fsanitize=thread,bounds-strict,object-size,alignment,integer-divide-by-zero",
-    )
+    ("g++", "-fsanitize=thread,bounds-strict,object-size,alignment,integer-divide-by-zero")
 };
 const COMMON_FLAGS: &str = "-std=c++20 -fno-exceptions";
 /// A fortified `longjmp` refuses to change stacks.
@@ -44,11 +41,7 @@ impl Compiler {
         let version = Command::new(COMPILER.0).arg("--version").output();
         let version = version.unwrap_or_else(|error| panic!("cannot run {}: {error}", COMPILER.0));
         let mut key = version.stdout;
-        key.extend(
-            [COMPILER.1, COMMON_FLAGS, RUNTIME_FLAGS, KERNEL_FLAGS]
-                .concat()
-                .bytes(),
-        );
+        key.extend([COMPILER.1, COMMON_FLAGS, RUNTIME_FLAGS, KERNEL_FLAGS].concat().bytes());
         let entries = fs::read_dir(SHIM_FOLDER).unwrap();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
         files.sort();

@@ -27,62 +27,22 @@ const COMPARED: &str = "threadgroup_barrier(mem_flags::mem_threadgroup);  // com
 const OF_ORDER: [Fault; 8] = [
     ("race", UNPACKED, ""),
     ("race", MULTIPLIED, "threadgroup_barrier(mem_flags::mem_device);"),
-    (
-        "race",
-        "if (lane == 0) maxima",
-        "products[index ^ 32] = 0.0f; if (lane == 0) maxima",
-    ),
+    ("race", "if (lane == 0) maxima", "products[index ^ 32] = 0.0f; if (lane == 0) maxima"),
     ("race", "largest[group]", "largest[0]"),
-    (
-        "read before any write",
-        COMPARED,
-        "simdgroup_barrier(mem_flags::mem_threadgroup);",
-    ),
-    (
-        "divergent threadgroup",
-        COMPARED,
-        "if (simd == 0) threadgroup_barrier(mem_flags::mem_threadgroup);",
-    ),
-    (
-        "divergent SIMD group",
-        "highest = simd_max",
-        "if (lane > 0) highest = simd_max",
-    ),
-    (
-        "divergent matrix",
-        "products + 8 * simd",
-        "products + 8 * simd + lane",
-    ),
+    ("read before any write", COMPARED, "simdgroup_barrier(mem_flags::mem_threadgroup);"),
+    ("divergent threadgroup", COMPARED, "if (simd == 0) threadgroup_barrier(mem_flags::mem_threadgroup);"),
+    ("divergent SIMD group", "highest = simd_max", "if (lane > 0) highest = simd_max"),
+    ("divergent matrix", "products + 8 * simd", "products + 8 * simd + lane"),
 ];
 
 const OF_MEMORY: [Fault; 9] = [
     ("out of bounds: byte 256 of `w`", "w[index]", "w[index + 1]"),
-    (
-        "out of bounds: byte 8 of `largest`",
-        "largest[group]",
-        "largest[group + 1]",
-    ),
-    (
-        "out of bounds: byte 508 of `products`",
-        "products[8 * 16]",
-        "products[8 * 16 - 1]",
-    ),
-    (
-        "out of bounds: byte 32 of `x` lies in a gap",
-        "x_strides[1]",
-        "16",
-    ),
-    (
-        "out of bounds: an array's index",
-        "narrow[2]",
-        "narrow[2]; narrow[simd + 1] = narrow[0]",
-    ),
+    ("out of bounds: byte 8 of `largest`", "largest[group]", "largest[group + 1]"),
+    ("out of bounds: byte 508 of `products`", "products[8 * 16]", "products[8 * 16 - 1]"),
+    ("out of bounds: byte 32 of `x` lies in a gap", "x_strides[1]", "16"),
+    ("out of bounds: an array's index", "narrow[2]", "narrow[2]; narrow[simd + 1] = narrow[0]"),
     ("misaligned", "w[index]", "((const device uint2*)(w + 1))->x"),
-    (
-        "read before any write",
-        "maxima[simd] = highest",
-        "maxima[simd] += highest",
-    ),
+    ("read before any write", "maxima[simd] = highest", "maxima[simd] += highest"),
     ("never written", "index == 0", "index == 0 && group == 0"),
     ("too much threadgroup memory", "weights[64]", "weights[2048]"),
 ];
@@ -90,17 +50,9 @@ const OF_MEMORY: [Fault; 9] = [
 /// Sources that Metal refuses, or whose memory the emulator could not follow.
 const OF_LANGUAGE: [Fault; 4] = [
     ("does not compile", "T(result)", "result"),
-    (
-        "does not compile",
-        "float highest",
-        "const device float* small = bias; float highest",
-    ),
+    ("does not compile", "float highest", "const device float* small = bias; float highest"),
     ("does not compile", "float highest", "int fragment; float highest"),
-    (
-        "does not compile",
-        "float highest",
-        "threadgroup float lone;\nfloat highest",
-    ),
+    ("does not compile", "float highest", "threadgroup float lone;\nfloat highest"),
 ];
 
 fn slab_item(index: usize) -> f32 {
@@ -122,18 +74,11 @@ struct Probe {
 
 impl Probe {
     fn new(source: Source) -> Self {
-        Self {
-            source,
-            dtype: Dtype::Float16,
-            first_column: 0,
-            threads: 64,
-        }
+        Self { source, dtype: Dtype::Float16, first_column: 0, threads: 64 }
     }
 
     fn run(self, emulator: &Emulator) -> Result<Vec<f32>, Exception> {
-        let items: Vec<f32> = (0..SLAB.iter().product::<i32>() as usize)
-            .map(slab_item)
-            .collect();
+        let items: Vec<f32> = (0..SLAB.iter().product::<i32>() as usize).map(slab_item).collect();
         let slab = Array::from_slice(&items, &SLAB).as_dtype(self.dtype)?;
         let x = ops::slice(&slab, &[0, 0, self.first_column], &[2, 8, self.first_column + 16])?;
         let weights: Vec<u8> = (0..256).map(weight).collect();
@@ -162,16 +107,13 @@ impl Probe {
             SCALE * terms.sum::<f32>() + BIAS[group]
         };
         let y: Vec<f32> = (0..256).map(item).collect();
-        let largest = y
-            .chunks(128)
-            .map(|group| group.iter().copied().fold(f32::MIN, f32::max));
+        let largest = y.chunks(128).map(|group| group.iter().copied().fold(f32::MIN, f32::max));
         y.iter().copied().chain(largest).collect()
     }
 
     fn assert_fault(self, emulator: &Emulator, expected: &str) {
-        let report = self
-            .run(emulator)
-            .map_or_else(|fault| fault.what().to_owned(), |_| "no fault".to_owned());
+        let report =
+            self.run(emulator).map_or_else(|fault| fault.what().to_owned(), |_| "no fault".to_owned());
         assert!(report.starts_with(expected), "{report}, not {expected}: {self:?}");
     }
 }
@@ -189,11 +131,7 @@ fn a_right_metal_source_gives_exact_results_on_views() {
     let emulator = Emulator::new();
     for dtype in [Dtype::Bfloat16, Dtype::Float16, Dtype::Float32] {
         for first_column in [0, 8] {
-            let probe = Probe {
-                dtype,
-                first_column,
-                ..Probe::new(PROBE)
-            };
+            let probe = Probe { dtype, first_column, ..Probe::new(PROBE) };
             assert_eq!(probe.run(&emulator).unwrap(), probe.expected(), "{dtype:?}");
         }
     }
@@ -205,12 +143,7 @@ fn loads_are_counted_for_each_byte() {
     let emulator = Emulator::new();
     Probe::new(PROBE).run(&emulator).unwrap();
     // Both SIMD groups read all of their `x`.
-    let of_x = Loads {
-        total: 1024,
-        distinct: 512,
-        most: 2,
-        strides: vec![216, 24, 1],
-    };
+    let of_x = Loads { total: 1024, distinct: 512, most: 2, strides: vec![216, 24, 1] };
     assert_eq!(emulator.loads("x"), of_x);
 
     let uneven = PROBE.replacing("w[index]", "w[min(index, 9)]");
@@ -248,16 +181,10 @@ fn an_unset_variable_spoils_the_result() {
 fn bad_launches_are_named() {
     let emulator = Emulator::new();
     for threads in [48, 480] {
-        let probe = Probe {
-            threads,
-            ..Probe::new(PROBE)
-        };
+        let probe = Probe { threads, ..Probe::new(PROBE) };
         probe.assert_fault(&emulator, "bad launch");
     }
-    let copying = Source {
-        is_strided: false,
-        ..PROBE
-    };
+    let copying = Source { is_strided: false, ..PROBE };
     Probe::new(copying).assert_fault(&emulator, "strided input");
 }
 
@@ -266,10 +193,7 @@ fn a_view_keeps_its_misalignment() {
     let emulator = Emulator::new();
     let wide = PROBE.replacing("-INFINITY", "float(((const device vec<T, 4>*)x)->x)");
     Probe::new(wide).run(&emulator).unwrap();
-    let shifted = Probe {
-        first_column: 2,
-        ..Probe::new(wide)
-    };
+    let shifted = Probe { first_column: 2, ..Probe::new(wide) };
     shifted.assert_fault(&emulator, "misaligned");
 }
 

@@ -18,10 +18,8 @@ const ATTRIBUTES: [(&str, &str); 11] = [
     ("threads_per_simdgroup", "uint"),
 ];
 /// The declaration in the header's macro, and the same in C++.
-const SHARED_FLOATS: (&str, &str) = (
-    "threadgroup float name[count]",
-    "auto& name = shim::shared_as<float[count]>(#name, __COUNTER__)",
-);
+const SHARED_FLOATS: (&str, &str) =
+    ("threadgroup float name[count]", "auto& name = shim::shared_as<float[count]>(#name, __COUNTER__)");
 
 /// The C++ of one instance. Lengths and strides are not part of it, so many launches share it.
 pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) -> String {
@@ -54,9 +52,7 @@ pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) ->
 /// The attributes that MLX gives a source, with their types.
 pub(super) fn attributes(source: Source) -> impl Iterator<Item = (&'static str, &'static str)> {
     let body = source.body;
-    ATTRIBUTES
-        .into_iter()
-        .filter(move |(name, _)| body.contains(*name) || METAL_ATTRIBUTES.contains(*name))
+    ATTRIBUTES.into_iter().filter(move |(name, _)| body.contains(*name) || METAL_ATTRIBUTES.contains(*name))
 }
 
 /// A buffer's parameter, and its argument.
@@ -65,10 +61,9 @@ fn bind((index, buffer): (usize, &Buffer)) -> (String, String) {
     let pointer = format!("({item}*)arguments.buffers[{index}]");
     match buffer.parameter {
         Parameter::Pointer => (format!("const {item}* {name}"), pointer),
-        Parameter::ConstantPointer => (
-            format!("shim::ConstantPointer<{item}> {name}"),
-            format!("{{{pointer}}}"),
-        ),
+        Parameter::ConstantPointer => {
+            (format!("shim::ConstantPointer<{item}> {name}"), format!("{{{pointer}}}"))
+        }
         Parameter::Reference => (format!("const {item}& {name}"), format!("*{pointer}")),
         Parameter::Output => (format!("{item}* {name}"), pointer),
     }
@@ -84,9 +79,7 @@ fn rewrite_line((number, line): (usize, &str)) -> String {
         return line.to_owned();
     }
     // Anything else would silently become private to each thread.
-    let arrays = declaration
-        .split_once("];")
-        .filter(|(arrays, _)| !arrays.contains(';'));
+    let arrays = declaration.split_once("];").filter(|(arrays, _)| !arrays.contains(';'));
     let Some((arrays, rest)) = arrays else {
         return "#error declare threadgroup memory as arrays, in one line".to_owned();
     };

@@ -11,10 +11,7 @@ use crate::fixtures::tiny_path;
 use crate::loader::{LoadError, check, load};
 
 fn like_metal(dtype: Dtype) -> Decoder {
-    let backend = Backend {
-        dtype,
-        ..Backend::emulated(Emulation::default())
-    };
+    let backend = Backend { dtype, ..Backend::emulated(Emulation::default()) };
     load(&ModelFolder::open(&tiny_path("bonsai2_q2")).unwrap(), &backend).unwrap()
 }
 
@@ -27,16 +24,8 @@ fn layers_with_equal_signs_share_one_rotation_and_product_in_f16() {
     let (Mixer::Attention(attention), Mlp::Dense { gate_up, .. }) = (&layer.mixer, &layer.mlp) else {
         panic!("{layer:?}");
     };
-    assert!(
-        gate_up
-            .single()
-            .is_some_and(|both| matches!(both.weight, Weight::Rotated(..)))
-    );
-    assert_eq!(
-        attention.qkv.arrays().len(),
-        2 * 4,
-        "two quantised products with signs"
-    );
+    assert!(gate_up.single().is_some_and(|both| matches!(both.weight, Weight::Rotated(..))));
+    assert_eq!(attention.qkv.arrays().len(), 2 * 4, "two quantised products with signs");
 }
 
 #[test]
@@ -51,12 +40,7 @@ fn lean_drafts_rotate_as_the_whole_head_does() {
     let [lean, whole] =
         [lean, head.apply(&x, &model.backend)].map(|logits| logits.unwrap().to_vec_cast::<f32>().unwrap());
     for token in page..2 * page {
-        assert!(
-            (lean[token] - whole[token]).abs() < 1e-4,
-            "{token}: {} and {}",
-            lean[token],
-            whole[token]
-        );
+        assert!((lean[token] - whole[token]).abs() < 1e-4, "{token}: {} and {}", lean[token], whole[token]);
     }
 }
 

@@ -19,13 +19,7 @@ fn config(name: &str) -> DecoderConfig {
 }
 
 fn image(tokens: Range<u32>, (width, height): (u32, u32)) -> PromptImage {
-    PromptImage {
-        start: tokens.start,
-        end: tokens.end,
-        width,
-        height,
-        file: Arc::from(Vec::new()),
-    }
+    PromptImage { start: tokens.start, end: tokens.end, width, height, file: Arc::from(Vec::new()) }
 }
 
 fn layout(
@@ -34,10 +28,7 @@ fn layout(
     prompt: &[u32],
     images: &[PromptImage],
 ) -> Result<ImageLayout, LayoutError> {
-    let spec = VisionSpec {
-        family,
-        image_token: 0,
-    };
+    let spec = VisionSpec { family, image_token: 0 };
     ImageLayout::new(prompt, images, &spec, &config(name))
 }
 
@@ -70,10 +61,7 @@ fn mrope_positions_match_transformers() {
 
 #[test]
 fn separators_take_no_features() {
-    let family = VisionFamily::Pixtral {
-        cell: 28,
-        longest_side: 280,
-    };
+    let family = VisionFamily::Pixtral { cell: 28, longest_side: 280 };
     let prompt = [1, ID, ID, ID, 7, ID, ID, ID, 8, ID, ID, 8];
     let images = [image(1..8, (84, 56)), image(9..11, (56, 28))];
     let layout = layout("mistral3", family, &prompt, &images).unwrap();
@@ -84,20 +72,13 @@ fn separators_take_no_features() {
     assert_eq!(taken(0..3), [(0..2, 6)]);
     assert_eq!(taken(4..5), [(3..3, 6)]);
     assert_eq!(taken(3..10), [(2..6, 6), (0..1, 2)]);
-    assert_eq!(
-        [0..1, 8..9, 11..40].map(|tokens| layout.images_in(tokens)),
-        [0..0, 1..1, 2..2]
-    );
+    assert_eq!([0..1, 8..9, 11..40].map(|tokens| layout.images_in(tokens)), [0..0, 1..1, 2..2]);
     assert_eq!((layout.position(6), layout.rope_lag(11)), ([6; 3], 0));
 }
 
 #[test]
 fn only_bidirectional_images_must_stay_whole_and_fit_the_ring() {
-    let family = VisionFamily::Gemma4 {
-        cell: 48,
-        tokens: 280,
-        max_tokens: 1120,
-    };
+    let family = VisionFamily::Gemma4 { cell: 48, tokens: 280, max_tokens: 1120 };
     let whole = |name: &str, rows: u32| {
         let prompt = [vec![2], vec![ID; 32 * rows as usize], vec![6]].concat();
         let images = [image(1..1 + 32 * rows, (32 * 48, rows * 48))];
@@ -106,11 +87,7 @@ fn only_bidirectional_images_must_stay_whole_and_fit_the_ring() {
     };
     assert_eq!(whole("gemma4", 35), Ok(Some(1..1121)));
     assert_eq!(whole("gemma4_e2b", 41), Ok(None));
-    let too_large = LayoutError::TooLarge {
-        number: 1,
-        tokens: 1312,
-        max: 1280,
-    };
+    let too_large = LayoutError::TooLarge { number: 1, tokens: 1312, max: 1280 };
     assert_eq!(whole("gemma4", 41), Err(too_large));
 }
 

@@ -5,26 +5,14 @@ use crate::kernel::Source;
 use crate::kernel::emulator::Emulator;
 
 /// Qwen3.5's 4B, 9B and 35B-A3B have the same heads.
-const QWEN_9B: Shape = Shape {
-    key_heads: 16,
-    heads: 32,
-    key_dim: 128,
-    value_dim: 128,
-};
+const QWEN_9B: Shape = Shape { key_heads: 16, heads: 32, key_dim: 128, value_dim: 128 };
 const QWEN_27B: Shape = Shape { heads: 48, ..QWEN_9B };
 /// Has threadgroups of one SIMD group.
-const NARROW: Shape = Shape {
-    key_dim: 96,
-    value_dim: 24,
-    ..SHAPE
-};
+const NARROW: Shape = Shape { key_dim: 96, value_dim: 24, ..SHAPE };
 
 /// Types, with the error of rounding the output once. In f32, the sums' errors count too.
-const TYPES: [(Dtype, f64); 3] = [
-    (Dtype::Bfloat16, 1.0 / 256.0),
-    (Dtype::Float16, 1.0 / 2048.0),
-    (Dtype::Float32, 2e-5),
-];
+const TYPES: [(Dtype, f64); 3] =
+    [(Dtype::Bfloat16, 1.0 / 256.0), (Dtype::Float16, 1.0 / 2048.0), (Dtype::Float32, 2e-5)];
 
 /// The text to replace, its replacement, and how the report begins.
 const FAULTS: [(&str, &str, &str); 4] = [
@@ -40,17 +28,8 @@ fn emulate(
     (shape, rows, len): (Shape, usize, usize),
     dtype: Dtype,
 ) -> Result<f64, Exception> {
-    let backend = Backend {
-        dtype,
-        has_kernels: true,
-        ..Backend::detect()
-    };
-    let run = Run {
-        shape,
-        rows,
-        len,
-        has_equal_keys: false,
-    };
+    let backend = Backend { dtype, has_kernels: true, ..Backend::detect() };
+    let run = Run { shape, rows, len, has_equal_keys: false };
     measure(run, Some(emulator.kernel(source)), &backend)
 }
 
@@ -77,13 +56,7 @@ fn metal_source_takes_long_drafts_of_recommended_models_and_loads_each_state_onc
 fn metal_source_matches_the_reference() {
     let emulator = Emulator::new();
     // Tokens come in tiles of eight.
-    let runs = [
-        (SHAPE, 2, 1),
-        (SHAPE, 2, 70),
-        (NARROW, 3, 16),
-        (QWEN_9B, 2, 1),
-        (QWEN_27B, 1, 9),
-    ];
+    let runs = [(SHAPE, 2, 1), (SHAPE, 2, 70), (NARROW, 3, 16), (QWEN_9B, 2, 1), (QWEN_27B, 1, 9)];
     for (dtype, tolerance) in TYPES {
         for run in runs {
             let error = emulate(&emulator, fused::SOURCE, run, dtype).unwrap();

@@ -14,10 +14,7 @@ use crate::worker::Worker;
 use crate::worker::harness::{Answer, Engine, VOCAB, model_name, request, with_tokenizer};
 
 fn options(draft: &Path) -> ModelOptions {
-    ModelOptions {
-        draft_folder: Some(draft.display().to_string()),
-        ..ModelOptions::default()
-    }
+    ModelOptions { draft_folder: Some(draft.display().to_string()), ..ModelOptions::default() }
 }
 
 fn with_draft(tiny: &str, draft: &str, pipelines: bool, fixed_depth: Option<u32>) -> Engine {
@@ -43,19 +40,12 @@ fn prompt(len: u32) -> Vec<u32> {
 }
 
 fn seeded(seed: u64) -> Sampling {
-    Sampling {
-        temperature: 2.0,
-        seed,
-        ..Sampling::default()
-    }
+    Sampling { temperature: 2.0, seed, ..Sampling::default() }
 }
 
 /// Greedy, but without the repetitions that the n-gram lookup would draft.
 fn varied() -> Sampling {
-    Sampling {
-        frequency_penalty: 2.0,
-        ..Sampling::greedy()
-    }
+    Sampling { frequency_penalty: 2.0, ..Sampling::greedy() }
 }
 
 /// Two answers alone, then three of which one ends early.
@@ -66,21 +56,16 @@ fn answers(mut engine: Engine) -> Vec<Answer> {
     answers.extend(engine.run(vec![
         request(&prompt[..50], Sampling::greedy()),
         request(&prompt[..60], seeded(2)),
-        Request {
-            max_tokens: 4,
-            ..request(&prompt[..70], seeded(3))
-        },
+        Request { max_tokens: 4, ..request(&prompt[..70], seeded(3)) },
     ]));
     answers
 }
 
 #[test]
 fn a_draft_model_changes_no_answer() {
-    for (tiny, draft, pipelines) in [
-        ("untied_biased", "qwen3_5", false),
-        ("qwen3_5", "gemma3", true),
-        ("gemma3", "untied_biased", true),
-    ] {
+    for (tiny, draft, pipelines) in
+        [("untied_biased", "qwen3_5", false), ("qwen3_5", "gemma3", true), ("gemma3", "untied_biased", true)]
+    {
         let got = answers(with_draft(tiny, draft, pipelines, Some(5)));
         for (nth, (got, want)) in got.iter().zip(&answers(plain(tiny))).enumerate() {
             got.assert_equals(want, &format!("{tiny}, answer {nth}"));
@@ -100,10 +85,7 @@ fn further_families_roll_back_wrong_drafts() {
         for (nth, (got, want)) in got.iter().zip(&answers(plain(tiny))).enumerate() {
             got.assert_equals(want, &format!("{tiny}, answer {nth}"));
         }
-        assert!(
-            got.iter().any(Answer::has_right_and_wrong_drafts),
-            "{tiny}: {got:?}"
-        );
+        assert!(got.iter().any(Answer::has_right_and_wrong_drafts), "{tiny}: {got:?}");
     }
 }
 
@@ -112,10 +94,7 @@ fn a_copy_of_the_model_drafts_nearly_every_token() {
     for (tiny, pipelines) in [("untied_biased", false), ("qwen3_5", true), ("gemma3", false)] {
         let mut engine = with_draft(tiny, tiny, pipelines, Some(7));
         for sampling in [seeded(1), varied()] {
-            let request = Request {
-                max_tokens: 64,
-                ..request(&prompt(40), sampling)
-            };
+            let request = Request { max_tokens: 64, ..request(&prompt(40), sampling) };
             let reuse = engine.run(vec![request])[0].reuse;
             assert!(reuse.accepted_tokens >= 50, "{tiny}: {reuse:?}");
         }
@@ -125,45 +104,31 @@ fn a_copy_of_the_model_drafts_nearly_every_token() {
 #[test]
 fn a_step_with_drafts_waits_for_the_device_twice() {
     let (with_head, recurrent) = (with_head("qwen3_5", |_| {}), with_tokenizer("qwen3_5", 0));
-    for (folder, options) in [
-        (&with_head, ModelOptions::default()),
-        (&recurrent, options(recurrent.path())),
-    ] {
+    for (folder, options) in [(&with_head, ModelOptions::default()), (&recurrent, options(recurrent.path()))]
+    {
         simulated::start();
-        let backend = Backend {
-            fixed_draft_depth: Some(4),
-            ..Backend::emulated(Emulation::default())
-        };
+        let backend = Backend { fixed_draft_depth: Some(4), ..Backend::emulated(Emulation::default()) };
         let mut engine = Engine::on(backend, true);
         engine.load(folder.path(), options).unwrap();
         let id = engine.start(request(&prompt(5), seeded(1)));
         engine.start(request(&prompt(6), varied()));
         let (mut before, mut waits) = ((0, 0), Vec::new());
         engine.work_until(|worker| {
-            let drafted = worker
-                .sequences
-                .get(id)
-                .map_or(0, |sequence| sequence.reuse.drafted_tokens);
+            let drafted = worker.sequences.get(id).map_or(0, |sequence| sequence.reuse.drafted_tokens);
             if drafted >= before.0 + 3 {
                 waits.push(simulated::waits() - before.1);
             }
             before = (drafted, simulated::waits());
             worker.sequences.is_empty()
         });
-        assert!(
-            waits.len() > 3 && waits.iter().all(|waits| *waits == 2),
-            "{waits:?}"
-        );
+        assert!(waits.len() > 3 && waits.iter().all(|waits| *waits == 2), "{waits:?}");
     }
 }
 
 #[test]
 fn a_draft_model_that_is_mostly_wrong_stops_drafting() {
     let mut engine = with_draft("untied_biased", "plain", false, None);
-    engine.start(Request {
-        max_tokens: 400,
-        ..request(&prompt(40), varied())
-    });
+    engine.start(Request { max_tokens: 400, ..request(&prompt(40), varied()) });
     let (mut rows, mut drafting_steps) = (Vec::new(), 0);
     engine.work_until(|worker| {
         let now = draft_model(worker).unwrap().rows.clone();

@@ -54,36 +54,23 @@ struct Engine {
 
 /// Slices of one layer, and no wait for other requests.
 fn knobs() -> EngineKnobs {
-    let mut knobs = EngineKnobs {
-        slice_ms: 0,
-        ..EngineKnobs::default()
-    };
+    let mut knobs = EngineKnobs { slice_ms: 0, ..EngineKnobs::default() };
     (knobs.interactive.window_ms, knobs.batch.window_ms) = (0, 0);
     knobs
 }
 
 fn in_f32() -> Backend {
-    Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    }
+    Backend { dtype: Dtype::Float32, ..Backend::detect() }
 }
 
 /// Metal's code, as far as a CPU can run it.
 fn metal_in_f32() -> Backend {
-    let metal = Backend {
-        dtype: Dtype::Float32,
-        has_kernels: false,
-        ..Backend::metal()
-    };
+    let metal = Backend { dtype: Dtype::Float32, has_kernels: false, ..Backend::metal() };
     metal.without([FastPath::CompiledActivations])
 }
 
 fn plain() -> Request {
-    Request {
-        class_reason: ClassReason::Default,
-        ..Request::new(model_name())
-    }
+    Request { class_reason: ClassReason::Default, ..Request::new(model_name()) }
 }
 
 impl Engine {
@@ -122,11 +109,7 @@ impl Engine {
             self.worker.load_part().unwrap();
         }
         let last = self.events.try_iter().last();
-        assert!(
-            matches!(last, Some(EngineEvent::Loaded { .. })),
-            "{}: {last:?}",
-            self.name
-        );
+        assert!(matches!(last, Some(EngineEvent::Loaded { .. })), "{}: {last:?}", self.name);
     }
 
     fn command(&mut self, command: EngineCommand) {
@@ -140,15 +123,8 @@ impl Engine {
             first_segment: golden.first_segment,
         };
         let prompt = goldens.iter().flat_map(|golden| golden.tokens.clone()).collect();
-        let encoding = Encoding {
-            inputs: goldens.iter().map(input).collect(),
-        };
-        let request = Box::new(Request {
-            class,
-            prompt,
-            task: Task::Encode(Arc::new(encoding)),
-            ..plain()
-        });
+        let encoding = Encoding { inputs: goldens.iter().map(input).collect() };
+        let request = Box::new(Request { class, prompt, task: Task::Encode(Arc::new(encoding)), ..plain() });
         self.command(EngineCommand::Start { sequence, request });
     }
 
@@ -181,33 +157,18 @@ impl Engine {
     #[track_caller]
     fn assert_golden(&self, events: &[GenerationEvent], inputs: std::ops::Range<usize>) {
         let (name, goldens) = (self.name, &self.goldens[inputs]);
-        let [
-            GenerationEvent::Vectors(vectors),
-            GenerationEvent::Finished { reason, accounting },
-        ] = events
+        let [GenerationEvent::Vectors(vectors), GenerationEvent::Finished { reason, accounting }] = events
         else {
             panic!("{name}: {events:?}");
         };
         let tokens: usize = goldens.iter().map(|golden| golden.tokens.len()).sum();
-        let counts = (
-            accounting.prompt_tokens,
-            accounting.cached_tokens,
-            accounting.completion_tokens,
-        );
+        let counts = (accounting.prompt_tokens, accounting.cached_tokens, accounting.completion_tokens);
         assert_eq!((reason, counts), (&FinishReason::Stop, (tokens as u32, 0, 0)));
         let shape = (vectors.rows().count(), vectors.width as usize);
         assert_eq!(shape, (goldens.len(), goldens[0].vector.len()), "{name}");
         for (row, golden) in vectors.rows().zip(goldens) {
-            let is_near = row
-                .iter()
-                .zip(&golden.vector)
-                .all(|(a, b)| (a - b).abs() < self.tolerance);
-            assert!(
-                is_near,
-                "{name}, {} tokens: {row:?} is not {:?}",
-                golden.tokens.len(),
-                golden.vector
-            );
+            let is_near = row.iter().zip(&golden.vector).all(|(a, b)| (a - b).abs() < self.tolerance);
+            assert!(is_near, "{name}, {} tokens: {row:?} is not {:?}", golden.tokens.len(), golden.vector);
         }
     }
 }
@@ -244,10 +205,7 @@ fn a_query_passes_interrupted_batch_work() {
         assert!(engine.worker.scheduler.is_interrupted(Tier::Batch), "{name}");
         engine.start(2, Class::Interactive, 0..1);
         engine.work(1);
-        assert!(
-            engine.worker.sequences.iter().map(|(id, _)| id).eq([1]),
-            "{name}: the query takes one step"
-        );
+        assert!(engine.worker.sequences.iter().map(|(id, _)| id).eq([1]), "{name}: the query takes one step");
         let results = engine.results();
         engine.assert_golden(&results[&1], 0..engine.goldens.len());
         engine.assert_golden(&results[&2], 0..1);
@@ -266,14 +224,7 @@ fn lists_longer_than_a_pass_take_turns_in_their_tiers() {
     engine.work(1);
     engine.start_all(2, Class::Interactive);
     engine.work(1);
-    assert!(
-        engine
-            .worker
-            .steps
-            .passes()
-            .keys()
-            .eq(&[Tier::LongPrompts, Tier::Batch])
-    );
+    assert!(engine.worker.steps.passes().keys().eq(&[Tier::LongPrompts, Tier::Batch]));
     let results = engine.results();
     for id in [1, 2] {
         engine.assert_golden(&results[&id], 0..engine.goldens.len());
@@ -282,10 +233,7 @@ fn lists_longer_than_a_pass_take_turns_in_their_tiers() {
 
 #[test]
 fn batch_work_obeys_the_pace_and_survives_preemption() {
-    for (name, slices) in KINDS
-        .into_iter()
-        .flat_map(|name| [1, 3, 4].map(|slices| (name, slices)))
-    {
+    for (name, slices) in KINDS.into_iter().flat_map(|name| [1, 3, 4].map(|slices| (name, slices))) {
         let mut engine = Engine::new(name, in_f32());
         engine.start_all(1, Class::Batch);
         engine.work(slices);
@@ -314,13 +262,8 @@ fn cancelling_one_request_of_a_pass_leaves_the_other_intact() {
         engine.work(1);
         engine.command(EngineCommand::Cancel { sequence: 1 });
         let results = engine.results();
-        let is_cancelled = matches!(
-            results[&1][..],
-            [GenerationEvent::Finished {
-                reason: FinishReason::Cancelled,
-                ..
-            }]
-        );
+        let is_cancelled =
+            matches!(results[&1][..], [GenerationEvent::Finished { reason: FinishReason::Cancelled, .. }]);
         assert!(is_cancelled, "{name}: {results:?}");
         engine.assert_golden(&results[&2], 3..7);
     }
@@ -330,10 +273,7 @@ fn cancelling_one_request_of_a_pass_leaves_the_other_intact() {
 fn unfit_requests_fail_and_the_canary_succeeds() {
     for name in KINDS {
         let mut engine = Engine::new(name, in_f32());
-        engine.load(
-            "chat",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tiny/plain").to_owned(),
-        );
+        engine.load("chat", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tiny/plain").to_owned());
         let encoding = |model: &str, prompt: Vec<u32>| Request {
             model: model.parse().unwrap(),
             task: Task::Encode(Arc::new(Encoding {
@@ -353,26 +293,16 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
             engine.worker.start(id, request).unwrap();
         }
         let results = engine.results();
-        for (id, cause) in [
-            (0, "generates no text"),
-            (1, "is a chat model"),
-            (2, "beyond the vocabulary"),
-        ] {
+        for (id, cause) in [(0, "generates no text"), (1, "is a chat model"), (2, "beyond the vocabulary")] {
             let is_refused = matches!(
                 &results[&id][..],
                 [GenerationEvent::Failed(Failure::Invalid { message, .. })] if message.contains(cause)
             );
             assert!(is_refused, "{name}: {results:?}");
         }
-        let too_long = Failure::ContextExceeded {
-            tokens: CONTEXT + 1,
-            context: CONTEXT,
-        };
+        let too_long = Failure::ContextExceeded { tokens: CONTEXT + 1, context: CONTEXT };
         assert_eq!(results[&3], [GenerationEvent::Failed(too_long)]);
-        assert!(
-            matches!(results[&4][..], [GenerationEvent::Finished { .. }]),
-            "{name}: {results:?}"
-        );
+        assert!(matches!(results[&4][..], [GenerationEvent::Finished { .. }]), "{name}: {results:?}");
     }
 }
 
@@ -389,10 +319,7 @@ fn yes_no_reranker_refuses_the_pairs_of_an_older_endpoint_and_answers_the_canary
         [GenerationEvent::Failed(Failure::Invalid { message, .. })] if message.contains("update that machine")
     );
     assert!(is_refused, "{results:?}");
-    assert!(
-        matches!(results[&2][..], [GenerationEvent::Finished { .. }]),
-        "{results:?}"
-    );
+    assert!(matches!(results[&2][..], [GenerationEvent::Finished { .. }]), "{results:?}");
 }
 
 #[test]
@@ -413,9 +340,6 @@ fn an_encoder_is_reported_and_unloaded() {
     assert_eq!((running, context), (Some(1), Some(CONTEXT)));
     engine.command(EngineCommand::Unload(model));
     let results = engine.results();
-    assert!(matches!(
-        results[&1][..],
-        [GenerationEvent::Failed(Failure::ModelNotLoaded { .. })]
-    ));
+    assert!(matches!(results[&1][..], [GenerationEvent::Failed(Failure::ModelNotLoaded { .. })]));
     assert!(engine.worker.steps.passes().is_empty() && engine.worker.models.weights().next().is_none());
 }

@@ -39,10 +39,7 @@ fn exact(folder: &Path, speculates: bool) -> Engine {
 fn assert_fails_and_caches_nothing(engine: &mut Engine, request: Request, case: &str) {
     let Answer { tokens, failure, .. } = engine.run(vec![request]).remove(0);
     assert!(tokens.is_empty(), "{case}: {tokens:?}");
-    assert!(
-        failure.is_some_and(|why| why.contains("NaN or infinity")),
-        "{case}"
-    );
+    assert!(failure.is_some_and(|why| why.contains("NaN or infinity")), "{case}");
     assert_eq!(engine.worker.scheduler.kv_allocated(), 0, "{case}");
     assert!(engine.worker.scheduler.take_saves().is_empty(), "{case}");
 }
@@ -75,50 +72,29 @@ fn nan_or_infinity_in_any_kind_of_layer_fails_the_answer_and_caches_nothing() {
 
 #[test]
 fn a_chunk_without_logits_is_checked_in_its_last_layer() {
-    let folder = with_number(
-        "qwen3_5",
-        |name| name.ends_with("layers.3.self_attn.v_proj.weight"),
-        f32::NAN,
-    );
+    let folder = with_number("qwen3_5", |name| name.ends_with("layers.3.self_attn.v_proj.weight"), f32::NAN);
     let mut engine = Engine::like_metal(folder.path(), Emulation::default());
     let id = engine.start(request(&letters(5000), Sampling::greedy()));
     engine.work_until(|worker| !lane(worker).recovery.unused().is_empty());
-    assert_eq!(
-        engine.worker.sequences[id].step_share_ms, 0.0,
-        "no step has counted"
-    );
+    assert_eq!(engine.worker.sequences[id].step_share_ms, 0.0, "no step has counted");
 }
 
 #[test]
 fn a_scored_prompt_sends_no_nan() {
     let folder = with_number("qwen3_5", |name| name.ends_with("lm_head.weight"), f32::NAN);
-    let scored = Request {
-        task: Task::Score,
-        ..request(&letters(40), biased(0.0, 0))
-    };
+    let scored = Request { task: Task::Score, ..request(&letters(40), biased(0.0, 0)) };
     assert_fails_and_caches_nothing(&mut exact(folder.path(), false), scored, "scored");
 }
 
 #[test]
 fn a_faulty_fast_path_changes_no_answer_and_is_switched_off() {
     let folder = with_tokenizer("qwen3_5_moe_q4", 5);
-    let constrained = Request {
-        grammar: Some("start: /[a-c]{40}/".into()),
-        ..request(&letters(9), biased(2.0, 2))
-    };
-    let sampled = Sampling {
-        temperature: 2.0,
-        ..Sampling::default()
-    };
+    let constrained =
+        Request { grammar: Some("start: /[a-c]{40}/".into()), ..request(&letters(9), biased(2.0, 2)) };
+    let sampled = Sampling { temperature: 2.0, ..Sampling::default() };
     // Queued steps, steps with drafts, and a grammar.
     for (speculates, requests) in [
-        (
-            false,
-            vec![
-                request(&letters(70), sampled.clone()),
-                request(&letters(20), sampled),
-            ],
-        ),
+        (false, vec![request(&letters(70), sampled.clone()), request(&letters(20), sampled)]),
         (true, vec![request(&letters(70), biased(2.0, 1))]),
         (true, vec![constrained]),
     ] {
@@ -140,11 +116,7 @@ fn a_faulty_fast_path_changes_no_answer_and_is_switched_off() {
 
 #[test]
 fn a_prompt_that_gives_nan_does_not_fail_its_neighbour() {
-    let folder = with_number(
-        "untied_biased",
-        |name| name.ends_with("embed_tokens.weight"),
-        f32::NAN,
-    );
+    let folder = with_number("untied_biased", |name| name.ends_with("embed_tokens.weight"), f32::NAN);
     let sound = request(&letters(30), biased(2.0, 1));
     let want = exact(folder.path(), false).run(vec![sound.clone()]);
     let mut engine = exact(folder.path(), false);
@@ -152,12 +124,7 @@ fn a_prompt_that_gives_nan_does_not_fail_its_neighbour() {
     got[0].assert_equals(&want[0], "beside NaN");
     assert!(got[1].failure.is_some() && got[1].tokens.is_empty(), "{got:?}");
     engine.worker.update_retries();
-    assert!(
-        lane(&mut engine.worker)
-            .decoder
-            .backend
-            .uses(FastPath::FusedAttention)
-    );
+    assert!(lane(&mut engine.worker).decoder.backend.uses(FastPath::FusedAttention));
 }
 
 #[test]
@@ -166,11 +133,7 @@ fn nan_in_an_mtp_head_costs_only_the_head() {
         let weight = tensors.get_mut("mtp.fc.weight").unwrap();
         *weight = replace_first(weight, f32::NAN);
     });
-    let run = |engine: &mut Engine| {
-        engine
-            .run(vec![request(&letters(30), Sampling::greedy())])
-            .remove(0)
-    };
+    let run = |engine: &mut Engine| engine.run(vec![request(&letters(30), Sampling::greedy())]).remove(0);
     let mut engine = exact(folder.path(), true);
     run(&mut engine).assert_equals(&run(&mut exact(folder.path(), false)), "without the head");
     let lane = lane(&mut engine.worker);
@@ -193,10 +156,7 @@ fn the_check_adds_no_wait() {
 
 #[test]
 fn an_error_of_mlx_is_retried_and_blames_nothing() {
-    let (folder, request) = (
-        with_long_context("plain"),
-        request(&letters(50), Sampling::greedy()),
-    );
+    let (folder, request) = (with_long_context("plain"), request(&letters(50), Sampling::greedy()));
     let want = exact(folder.path(), false).run(vec![request.clone()]);
     let mut engine = exact(folder.path(), false);
     let id = engine.start(request);
@@ -209,12 +169,8 @@ fn an_error_of_mlx_is_retried_and_blames_nothing() {
 
 #[test]
 fn gpu_errors_terminate_the_engine() {
-    assert!(is_device_error(
-        "[METAL] Command buffer execution failed: Impacting Interactivity"
-    ));
-    assert!(!is_device_error(
-        "[reshape] Cannot reshape array of size 6 into shape (4)"
-    ));
+    assert!(is_device_error("[METAL] Command buffer execution failed: Impacting Interactivity"));
+    assert!(!is_device_error("[reshape] Cannot reshape array of size 6 into shape (4)"));
 }
 
 #[test]

@@ -23,10 +23,7 @@ pub(crate) fn vision_path(name: &str) -> PathBuf {
 
 /// Greedy, with log-probabilities: tiny models often give the same tokens for different prompts.
 pub(crate) fn scored() -> Sampling {
-    Sampling {
-        top_logprobs: Some(0),
-        ..Sampling::greedy()
-    }
+    Sampling { top_logprobs: Some(0), ..Sampling::greedy() }
 }
 
 impl Engine {
@@ -48,13 +45,8 @@ pub(crate) fn image_at(
 ) -> (Vec<u32>, PromptImage) {
     let count = spec.tokens(size);
     let ids = pomona_image::image_ids(&pomona_image::digest(&file), size, count);
-    let image = PromptImage {
-        start,
-        end: start + count,
-        width: size.width,
-        height: size.height,
-        file: file.into(),
-    };
+    let image =
+        PromptImage { start, end: start + count, width: size.width, height: size.height, file: file.into() };
     (ids, image)
 }
 
@@ -87,8 +79,7 @@ impl Conversation {
 
     pub(crate) fn text(mut self, len: u32) -> Self {
         let start = self.end();
-        self.tokens
-            .extend((start..start + len).map(|nth| 20 + nth * nth % 1009 % 200));
+        self.tokens.extend((start..start + len).map(|nth| 20 + nth * nth % 1009 % 200));
         self
     }
 

@@ -18,10 +18,7 @@ const SECOND_END: u32 = FIRST_END + 40;
 const LOGPROB_TOLERANCE: f32 = 0.02;
 
 fn options(kv_bits: Option<u8>) -> ModelOptions {
-    ModelOptions {
-        kv_bits,
-        ..ModelOptions::default()
-    }
+    ModelOptions { kv_bits, ..ModelOptions::default() }
 }
 
 /// Answers the turns that end at `ends` in a new engine, and returns the last answer.
@@ -31,10 +28,7 @@ fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, e
     engine.worker.handle_command(disk_cache(cache, &[1])).unwrap();
     for end in ends {
         engine.start(Request {
-            hints: Hints {
-                boundaries: vec![*end],
-                ..Hints::default()
-            },
+            hints: Hints { boundaries: vec![*end], ..Hints::default() },
             cache_salt: 1,
             ..request(&[letters(*end), vec![91, 92, 93]].concat(), biased(2.0, 1))
         });
@@ -77,10 +71,7 @@ fn caches_and_speculation_change_no_answer_in_8_bits() {
                 "{tiny}: {answer:?} is not {uncached:?}"
             );
         }
-        assert!(
-            largest_difference(&plain, &uncached) > 1e-4,
-            "{tiny}: the option changed nothing"
-        );
+        assert!(largest_difference(&plain, &uncached) > 1e-4, "{tiny}: the option changed nothing");
         drafted += from_memory.reuse.drafted_tokens;
         accepted += from_memory.reuse.accepted_tokens;
     }
@@ -94,12 +85,7 @@ fn an_mtp_head_drafts_from_kv_in_8_bits() {
         let mut engine = Engine::without_model(speculates, false, Some(3));
         engine.load(model.path(), options(Some(8))).unwrap();
         let lane = engine.worker.models.lane(&model_name()).unwrap();
-        assert!(
-            !speculates
-                || lane
-                    .kv
-                    .is_quantized(lane.decoder.config.mtp_attention_layer() as usize)
-        );
+        assert!(!speculates || lane.kv.is_quantized(lane.decoder.config.mtp_attention_layer() as usize));
         // Without repetitions, so that the first drafts are the head's.
         let prompt = Vec::from_iter(10..90);
         let answer = engine.run(vec![request(&prompt, biased(2.0, 1))]).remove(0);
@@ -117,10 +103,7 @@ fn kv_bits_last_until_a_model_is_unloaded() {
     let model = with_long_context("wide128_llama");
     let name: ModelName = "tiny".parse().unwrap();
     let mut engine = Engine::without_model(false, false, None);
-    engine.worker.set_knobs(EngineKnobs {
-        kv_budget_bytes: 8 << 20,
-        ..EngineKnobs::default()
-    });
+    engine.worker.set_knobs(EngineKnobs { kv_budget_bytes: 8 << 20, ..EngineKnobs::default() });
     // Of 15/16 of the budget, a token takes 4,096 bytes in f32 and 1,152 in 8 bits.
     for (kv_bits, context) in [(None, 1792), (Some(8), 6656)] {
         engine.load(model.path(), options(kv_bits)).unwrap();
@@ -133,21 +116,12 @@ fn kv_bits_last_until_a_model_is_unloaded() {
 #[test]
 fn unusable_kv_bits_fail_the_load_with_a_remedy() {
     for (tiny, bits, message) in [
-        (
-            "plain",
-            8,
-            "a width of 16, and KV in 8 bits needs a multiple of 32: remove kv_bits",
-        ),
+        ("plain", 8, "a width of 16, and KV in 8 bits needs a multiple of 32: remove kv_bits"),
         ("wide64_qwen3", 4, "kv_bits is 4: set it to 8"),
     ] {
         let mut engine = Engine::without_model(false, false, None);
-        let reason = engine
-            .load(with_long_context(tiny).path(), options(Some(bits)))
-            .unwrap_err();
+        let reason = engine.load(with_long_context(tiny).path(), options(Some(bits))).unwrap_err();
         assert!(reason.contains(message), "{reason}");
-        assert_eq!(
-            engine.worker.loads.options(&"tiny".parse().unwrap()),
-            ModelOptions::default()
-        );
+        assert_eq!(engine.worker.loads.options(&"tiny".parse().unwrap()), ModelOptions::default());
     }
 }

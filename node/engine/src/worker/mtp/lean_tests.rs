@@ -18,10 +18,7 @@ fn load(folder: &Path, speculates: bool, pipelines: bool) -> Engine {
 /// The answer to tokens of the counting model.
 fn answer(engine: &mut Engine, prompt: &[u32], sampling: Sampling, max_tokens: u32) -> Answer {
     let prompt: Vec<u32> = prompt.iter().copied().map(large_id).collect();
-    let request = Request {
-        max_tokens,
-        ..request(&prompt, sampling)
-    };
+    let request = Request { max_tokens, ..request(&prompt, sampling) };
     engine.run(vec![request]).remove(0)
 }
 
@@ -47,18 +44,9 @@ fn lean_drafts_name_the_rare_tokens_of_their_own_conversation() {
 #[test]
 fn lean_drafts_change_no_answer() {
     let folder = counting_in_a_large_vocabulary();
-    let noisy = Sampling {
-        temperature: 4.0,
-        seed: 3,
-        ..Sampling::default()
-    };
-    let filtered = Sampling {
-        temperature: 1.0,
-        top_k: 20,
-        top_p: 0.95,
-        presence_penalty: 1.5,
-        ..noisy.clone()
-    };
+    let noisy = Sampling { temperature: 4.0, seed: 3, ..Sampling::default() };
+    let filtered =
+        Sampling { temperature: 1.0, top_k: 20, top_p: 0.95, presence_penalty: 1.5, ..noisy.clone() };
     for pipelines in [false, true] {
         let run = |speculates: bool| {
             let mut engine = load(folder.path(), speculates, pipelines);

@@ -21,25 +21,11 @@ fn drafts_of_a_predicting_mtp_head_are_accepted() {
         let mut prompt = prompt();
         for (first, least_cached) in [(0, 0), (40, 300)] {
             prompt.push(first);
-            let greedy = Sampling {
-                temperature: 0.0,
-                ..Sampling::default()
-            };
-            let turn = engine.run(vec![Request {
-                max_tokens: 16,
-                ..request(&prompt, greedy)
-            }]);
-            let Answer {
-                tokens,
-                reuse,
-                cached,
-                ..
-            } = &turn[0];
+            let greedy = Sampling { temperature: 0.0, ..Sampling::default() };
+            let turn = engine.run(vec![Request { max_tokens: 16, ..request(&prompt, greedy) }]);
+            let Answer { tokens, reuse, cached, .. } = &turn[0];
             assert_eq!(*tokens, Vec::from_iter(first + 1..=first + 16));
-            assert_eq!(
-                reuse.accepted_tokens, reuse.drafted_tokens,
-                "{pipelines}, {first}"
-            );
+            assert_eq!(reuse.accepted_tokens, reuse.drafted_tokens, "{pipelines}, {first}");
             assert!(reuse.accepted_tokens >= 8 && *cached >= least_cached, "{turn:?}");
             prompt.extend(tokens);
         }
@@ -56,17 +42,9 @@ fn a_head_that_is_right_78_percent_of_the_time_drafts_half_of_the_tokens_on_a_gp
         let (mut tokens, mut accepted, mut decoding) = (0, 0, std::time::Duration::ZERO);
         // Answers are too short to repeat themselves, so the n-gram lookup finds nothing.
         for seed in 0..12 {
-            let sampling = Sampling {
-                temperature,
-                presence_penalty,
-                top_k: 20,
-                seed,
-                ..Sampling::default()
-            };
-            let id = engine.start(Request {
-                max_tokens: 56,
-                ..request(&[70, 80, 5 * seed as u32], sampling)
-            });
+            let sampling = Sampling { temperature, presence_penalty, top_k: 20, seed, ..Sampling::default() };
+            let id =
+                engine.start(Request { max_tokens: 56, ..request(&[70, 80, 5 * seed as u32], sampling) });
             engine.work_until(|worker| !worker.sequences[id].answer.is_empty());
             let began = timeline::now();
             let answer = engine.run(Vec::new()).remove(0);
@@ -89,26 +67,18 @@ fn an_mtp_head_changes_no_answer() {
             let lane = engine.worker.models.lane(&model_name()).unwrap();
             assert_eq!(lane.decoder.has_mtp_head(), speculates, "{tiny}");
             let prompt = prompt();
-            let sampled = |temperature: f32| Sampling {
-                temperature,
-                seed: 3,
-                ..Sampling::default()
-            };
+            let sampled = |temperature: f32| Sampling { temperature, seed: 3, ..Sampling::default() };
             let mut answers = engine.run(vec![request(&prompt, sampled(0.0))]);
-            answers.extend(engine.run(vec![
-                request(&prompt, sampled(2.0)),
-                request(&prompt[..40], biased(2.0, 1)),
-            ]));
+            answers.extend(
+                engine.run(vec![request(&prompt, sampled(2.0)), request(&prompt[..40], biased(2.0, 1))]),
+            );
             answers
         };
         let plain = run(false, false);
         for pipelines in [false, true] {
             for (nth, (got, want)) in run(true, pipelines).iter().zip(&plain).enumerate() {
                 assert_eq!(got.tokens, want.tokens, "{tiny}, {pipelines}, answer {nth}");
-                assert!(
-                    got.reuse.accepted_tokens < got.reuse.drafted_tokens,
-                    "{tiny}: {got:?}"
-                );
+                assert!(got.reuse.accepted_tokens < got.reuse.drafted_tokens, "{tiny}: {got:?}");
             }
         }
     }

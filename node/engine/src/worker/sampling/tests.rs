@@ -8,46 +8,30 @@ use crate::worker::harness::{
 };
 
 /// Models with attention, recurrent states and windows, and prompt lengths. The ring of gemma3 has 1,280 places.
-const MODELS: [(&str, u32); 4] = [
-    ("untied_biased", 300),
-    ("qwen3_5", 300),
-    ("lfm2_q4", 300),
-    ("gemma3", 1265),
-];
+const MODELS: [(&str, u32); 4] =
+    [("untied_biased", 300), ("qwen3_5", 300), ("lfm2_q4", 300), ("gemma3", 1265)];
 
 /// Answers alone, together, in slices, and as the turns of a conversation. The first is greedy, the second seeded.
 fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {
     let mut prompt = letters(prompt_len);
-    let penalized = |sampling: Sampling| Sampling {
-        frequency_penalty: 0.5,
-        ..sampling
-    };
+    let penalized = |sampling: Sampling| Sampling { frequency_penalty: 0.5, ..sampling };
     let mut answers = engine.run(vec![request(&prompt, penalized(biased(0.0, 0)))]);
     answers.extend(engine.run(vec![request(&prompt, penalized(biased(2.0, 1)))]));
     let short = &prompt[..60];
-    let in_slices = |seed: u64| Request {
-        class: Class::Batch,
-        ..request(short, biased(2.0, seed))
-    };
+    let in_slices = |seed: u64| Request { class: Class::Batch, ..request(short, biased(2.0, seed)) };
     answers.extend(engine.run(vec![in_slices(2), in_slices(3)]));
     // Without biases the device draws. Whatever its first token is, the prompt has a match for it.
     for (top_k, last) in [1, 2, 2].into_iter().zip(ALPHABET) {
         let trigrams = (0..VOCAB).flat_map(|token| [0, last, token]);
-        let sampling = Sampling {
-            top_k,
-            temperature: f32::from(top_k > 1),
-            seed: last.into(),
-            ..Sampling::default()
-        };
+        let sampling =
+            Sampling { top_k, temperature: f32::from(top_k > 1), seed: last.into(), ..Sampling::default() };
         let prompt: Vec<u32> = trigrams.chain([0, last]).collect();
         answers.extend(engine.run(vec![request(&prompt, sampling)]));
     }
     // Drafts contain the stop token, and the next turn continues the row.
     for seed in 10..18 {
-        let turn = engine.run(vec![Request {
-            stop_tokens: vec![ALPHABET[2]],
-            ..request(&prompt, biased(2.0, seed))
-        }]);
+        let turn = engine
+            .run(vec![Request { stop_tokens: vec![ALPHABET[2]], ..request(&prompt, biased(2.0, seed)) }]);
         prompt.extend(&turn[0].tokens);
         prompt.extend([ALPHABET[2], ALPHABET[0]]);
         answers.extend(turn);
@@ -93,37 +77,25 @@ fn drafts_keep_to_a_grammar() {
     let drafted = run(true);
     for (got, want) in drafted.iter().zip(&run(false)) {
         got.assert_equals(want, "with a grammar");
-        let places_of_d = got
-            .tokens
-            .iter()
-            .zip(0..)
-            .filter(|(token, _)| **token == ALPHABET[2] + 1);
+        let places_of_d = got.tokens.iter().zip(0..).filter(|(token, _)| **token == ALPHABET[2] + 1);
         let places_of_d: Vec<u32> = places_of_d.map(|(_, place)| place).collect();
         assert_eq!((places_of_d, got.tokens.len()), (vec![7, 15, 23, 31], 35));
     }
-    assert!(
-        drafted.iter().any(Answer::has_right_and_wrong_drafts),
-        "{drafted:?}"
-    );
+    assert!(drafted.iter().any(Answer::has_right_and_wrong_drafts), "{drafted:?}");
 }
 
 #[test]
 fn an_answer_with_drafts_resumes_on_another_engine() {
     for tiny in ["untied_biased", "qwen3_5"] {
         let folder = with_long_context(tiny);
-        let sampling = Sampling {
-            frequency_penalty: 0.5,
-            ..biased(2.0, 4)
-        };
+        let sampling = Sampling { frequency_penalty: 0.5, ..biased(2.0, 4) };
         let run = |speculates, resume: &[u32]| {
             let request = Request {
                 resume: resume.to_vec(),
                 max_tokens: 48,
                 ..request(&letters(300), sampling.clone())
             };
-            Engine::new(folder.path(), speculates, false)
-                .run(vec![request])
-                .remove(0)
+            Engine::new(folder.path(), speculates, false).run(vec![request]).remove(0)
         };
         let whole = run(false, &[]);
         for sent in [1, 13] {
@@ -137,16 +109,9 @@ fn an_answer_with_drafts_resumes_on_another_engine() {
 /// Whether two answers, both begun, rest in the middle of a step with drafts. Until then, slices have one layer.
 fn rests_in_verification(worker: &mut Worker) -> bool {
     worker.steps.forget(&model_name());
-    let mut passes = worker
-        .steps
-        .passes()
-        .values()
-        .filter_map(|running| running.pass.as_ref());
+    let mut passes = worker.steps.passes().values().filter_map(|running| running.pass.as_ref());
     passes.any(|pass| pass.has_drafts && pass.spans.len() == 2)
-        && worker
-            .sequences
-            .iter()
-            .all(|(_, sequence)| sequence.answer.len() >= 16)
+        && worker.sequences.iter().all(|(_, sequence)| sequence.answer.len() >= 16)
 }
 
 #[test]
@@ -161,10 +126,7 @@ fn a_cancel_within_a_verification_leaves_valid_rows() {
         let (cancelled, other) = (in_slices(&prompt[1..], 1), in_slices(&prompt, 2));
         let mut engine = Engine::new(folder.path(), true, false);
         // It goes on while the other prompt is read, however small the chunks are.
-        let id = engine.start(Request {
-            max_tokens: 1000,
-            ..cancelled
-        });
+        let id = engine.start(Request { max_tokens: 1000, ..cancelled });
         engine.start(other.clone());
         engine.work_until(rests_in_verification);
         engine.worker.cancel(id).unwrap();

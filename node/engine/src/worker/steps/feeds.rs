@@ -30,12 +30,7 @@ pub(super) fn begin_decoder(
         tokens.extend_from_slice(&row.drafts);
         running.ids.push(row.id);
         images.push(images_of(row, sequence, features)?);
-        feeds.push(Feed {
-            slot: row.kv_slot,
-            start: row.start,
-            tokens,
-            wants_logits: row.emits,
-        });
+        feeds.push(Feed { slot: row.kv_slot, start: row.start, tokens, wants_logits: row.emits });
     }
     if !feeds.is_empty() {
         let mut pass = lane.decoder.begin_with_images(feeds, &images)?;
@@ -55,10 +50,7 @@ fn images_of<'a>(
     for key in &sequence.images.keys[layout.images_in(row.start..row.start + row.fed())] {
         let cached = cache.get(key);
         let cached = cached.ok_or_else(|| Exception::custom("an image in a step has no features"))?;
-        features.push(ImageFeatures {
-            rows: &cached.rows,
-            deepstack: &cached.deepstack,
-        });
+        features.push(ImageFeatures { rows: &cached.rows, deepstack: &cached.deepstack });
     }
     Ok(FeedImages { layout, features })
 }

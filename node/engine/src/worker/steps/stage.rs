@@ -40,10 +40,9 @@ impl Steps {
         let stage = sequence.stage.as_mut().ok_or_else(no_stage)?;
         let mut pass = match running.pass.take() {
             Some(pass) => pass,
-            None => Pass {
-                attention_part: scheduler.attention_part(step),
-                ..stage.begin_pass(decoder, feed)?
-            },
+            None => {
+                Pass { attention_part: scheduler.attention_part(step), ..stage.begin_pass(decoder, feed)? }
+            }
         };
         running.ids = vec![row.id];
         let (tokens, left) = (pass.tokens(), stage.layers().end - pass.layer);
@@ -58,9 +57,7 @@ impl Steps {
         if layers == left {
             pass.commit(&mut stage.kv)?;
             check = Some(FiniteCheck::new(&pass, None, !stage.is_last())?);
-            output = (!stage.is_last())
-                .then(|| decoder.activations(&pass))
-                .transpose()?;
+            output = (!stage.is_last()).then(|| decoder.activations(&pass)).transpose()?;
         }
         // The model's last layer only has to write its KV.
         let x = output.as_ref().or((layers < left).then_some(pass.x()));

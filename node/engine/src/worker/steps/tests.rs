@@ -70,10 +70,7 @@ fn an_answer_that_copies_gets_ten_tokens_a_step() {
     let (mut engine, _folder) = copying();
     let began = timeline::now();
     let answer = engine.run(Vec::new()).remove(0);
-    assert_eq!(
-        answer.tokens,
-        counted(PROMPT_TOKENS..PROMPT_TOKENS + ANSWER_TOKENS)
-    );
+    assert_eq!(answer.tokens, counted(PROMPT_TOKENS..PROMPT_TOKENS + ANSWER_TOKENS));
     let steps = ANSWER_TOKENS - answer.reuse.accepted_tokens;
     // Four drafts would give at most 3.3 on this clock.
     let gain = (ANSWER_TOKENS * simulated::STEP).div_duration_f64(timeline::now() - began);
@@ -92,10 +89,7 @@ fn an_editors_first_request_passes_a_step_with_long_drafts() {
     engine.work_until(|worker| !worker.sequences[editor].answer.is_empty());
     assert_eq!(interrupted(&engine.worker), Some((32, 1)));
     let answers = engine.run(Vec::new());
-    assert_eq!(
-        answers[0].tokens,
-        counted(PROMPT_TOKENS..PROMPT_TOKENS + ANSWER_TOKENS)
-    );
+    assert_eq!(answers[0].tokens, counted(PROMPT_TOKENS..PROMPT_TOKENS + ANSWER_TOKENS));
     assert_eq!(answers[1].tokens, [6, 7, 8, 9]);
 }
 
@@ -114,10 +108,7 @@ fn long_drafts_in_slices_change_no_answer() {
             engine.load(folder.path(), ModelOptions::default()).unwrap();
             let mut is_sliced = false;
             let answers = [Sampling::greedy(), biased(0.0, 1), biased(2.0, 1)].map(|sampling| {
-                engine.start(Request {
-                    max_tokens: 72,
-                    ..request(&letters(100), sampling)
-                });
+                engine.start(Request { max_tokens: 72, ..request(&letters(100), sampling) });
                 engine.work_until(|worker| {
                     is_sliced |= interrupted(worker).is_some_and(|(tokens, _)| tokens == 32);
                     worker.sequences.is_empty()

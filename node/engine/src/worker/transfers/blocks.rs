@@ -19,19 +19,11 @@ pub(super) fn layout(kv: &KvSlabs) -> String {
 }
 
 pub(super) fn full_extent(index: u32) -> Extent {
-    Extent {
-        start: index * BLOCK_TOKENS,
-        end: (index + 1) * BLOCK_TOKENS,
-        is_tail: false,
-    }
+    Extent { start: index * BLOCK_TOKENS, end: (index + 1) * BLOCK_TOKENS, is_tail: false }
 }
 
 pub(super) fn tail_extent(end: u32) -> Extent {
-    Extent {
-        start: end / BLOCK_TOKENS * BLOCK_TOKENS,
-        end,
-        is_tail: true,
-    }
+    Extent { start: end / BLOCK_TOKENS * BLOCK_TOKENS, end, is_tail: true }
 }
 
 /// The blocks that take a row from `cached` tokens to each of these ascending ends, in the order of their import.
@@ -39,9 +31,8 @@ pub(super) fn extents(cached: u32, ends: &[u32], needs_tail: bool) -> VecDeque<E
     let last = ends.last().copied().unwrap_or(0);
     let full = (cached / BLOCK_TOKENS..last / BLOCK_TOKENS).map(full_extent);
     let tails = ends.iter().copied().map(tail_extent);
-    let mut extents: Vec<Extent> = full
-        .chain(tails.filter(|tail| needs_tail || tail.start < tail.end))
-        .collect();
+    let mut extents: Vec<Extent> =
+        full.chain(tails.filter(|tail| needs_tail || tail.start < tail.end)).collect();
     extents.sort_by_key(|extent| (extent.end, extent.is_tail));
     extents.into()
 }
@@ -68,11 +59,7 @@ impl<'a> BlockPath<'a> {
             blocks.push(Block { id, extent });
             chains.push(chain.clone());
         }
-        Self {
-            tokens,
-            blocks,
-            chains,
-        }
+        Self { tokens, blocks, chains }
     }
 
     pub(super) fn tail(&self, end: u32) -> Block {

@@ -39,12 +39,7 @@ pub(crate) struct Copies {
 
 impl Copies {
     pub(super) fn new(build: String) -> Self {
-        Self {
-            jobs: VecDeque::new(),
-            socket: None,
-            progress_sent: Duration::ZERO,
-            build,
-        }
+        Self { jobs: VecDeque::new(), socket: None, progress_sent: Duration::ZERO, build }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -79,17 +74,10 @@ impl Copies {
             return Err(overloaded("too many standby copies are waiting on this node"));
         }
         let weights = &request.digests.weights;
-        let chain = disk.chain(
-            &request.model,
-            weights,
-            &layout(&lane.kv),
-            request.cache_salt,
-            tuner,
-        );
+        let chain = disk.chain(&request.model, weights, &layout(&lane.kv), request.cache_salt, tuner);
         let chain = chain.ok_or_else(|| failure(Problem::NoDiskCache))?;
         let socket = socket.map(|(_, socket)| socket);
-        self.jobs
-            .push_back((id, Job::new(request, socket, chain, lane, now)));
+        self.jobs.push_back((id, Job::new(request, socket, chain, lane, now)));
         Ok(())
     }
 
@@ -184,8 +172,5 @@ fn failure(problem: Problem) -> Failure {
 }
 
 fn overloaded(detail: &str) -> Failure {
-    Failure::Overloaded {
-        detail: detail.to_owned(),
-        retry_after_s: RETRY_AFTER_S,
-    }
+    Failure::Overloaded { detail: detail.to_owned(), retry_after_s: RETRY_AFTER_S }
 }

@@ -72,8 +72,7 @@ impl DiskCache {
     }
 
     pub(super) fn note_weights(&mut self, request: &Request) {
-        self.weights
-            .insert(request.model.clone(), request.digests.weights.clone());
+        self.weights.insert(request.model.clone(), request.digests.weights.clone());
     }
 
     pub(super) fn forget_weights(&mut self, model: &ModelName) {
@@ -91,10 +90,7 @@ impl DiskCache {
     ) -> Option<Chain> {
         let store = self.store().filter(|_| self.allows(salt))?;
         // KV from a fast path that was found wrong since must not be read.
-        let wrong = tuner
-            .tuning(model)
-            .map(Tuning::wrong_defaults)
-            .unwrap_or_default();
+        let wrong = tuner.tuning(model).map(Tuning::wrong_defaults).unwrap_or_default();
         let origin = format!("{layout}|{}|{:?}", self.build, &self.disabled | &wrong);
         Some(store.chain(weights, &origin, salt))
     }
@@ -107,12 +103,6 @@ impl DiskCache {
         models: &Models,
         tuner: &Tuner,
     ) -> Option<Chain> {
-        self.chain(
-            model,
-            self.weights(model)?,
-            &layout(&models.lane(model)?.kv),
-            salt,
-            tuner,
-        )
+        self.chain(model, self.weights(model)?, &layout(&models.lane(model)?.kv), salt, tuner)
     }
 }

@@ -51,12 +51,7 @@ impl Fetch {
         };
         let download = Download::connect(socket, wanted);
         let download = download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched"));
-        Some(Self {
-            download: download.ok()?,
-            end,
-            offered: None,
-            other,
-        })
+        Some(Self { download: download.ok()?, end, offered: None, other })
     }
 
     pub(super) fn awaits_offer(&self) -> bool {
@@ -73,9 +68,7 @@ impl Fetch {
         let offer = self.awaits_offer().then(|| self.download.take_offer())??;
         let extents = extents(cached, &offer.ends, kv.cost().has_checkpoints());
         self.other.take_if(|_| !offer.has_other_layout);
-        let bytes = extents
-            .iter()
-            .map(|extent| self.payload_bytes(kv, *extent) as u64);
+        let bytes = extents.iter().map(|extent| self.payload_bytes(kv, *extent) as u64);
         self.offered = Some((bytes.sum(), now));
         self.end = offer.ends.last().copied().unwrap_or(cached);
         Some(extents)
@@ -88,8 +81,7 @@ impl Fetch {
 
     pub(super) fn read(&self, kv: &KvSlabs, extent: Extent) -> Pending {
         let kv = self.other.as_ref().unwrap_or(kv);
-        self.download
-            .read_valid(kv.payload_bytes(extent), kv.validator(extent))
+        self.download.read_valid(kv.payload_bytes(extent), kv.validator(extent))
     }
 
     /// Whether to wait for more of this one of so many `fetches`, instead of prefilling from `reached`.
@@ -113,10 +105,7 @@ impl Fetch {
         };
         let continues = progress.should_continue();
         if !continues {
-            tracing::info!(
-                ?progress,
-                "the source of KV is too slow, so the rest is prefilled"
-            );
+            tracing::info!(?progress, "the source of KV is too slow, so the rest is prefilled");
         }
         continues
     }

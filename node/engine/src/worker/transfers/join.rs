@@ -46,11 +46,7 @@ impl Join {
         let needs_tail = lane.kv.cost().has_checkpoints();
         let ends = stage_ends(lacking.clone(), needs_tail, &scheduler.boundary_cuts(id));
         let extents = extents(cached, &ends, needs_tail);
-        let output = StageOutput::Kv {
-            cached,
-            ends,
-            needs_tail,
-        };
+        let output = StageOutput::Kv { cached, ends, needs_tail };
         let download = ask_stages(sockets, output, tokens, request, lane)?;
         let join = Self {
             layers: Some(download.read(MAX_STAGES * LAYERS_BYTES, Box::new(are_consecutive))),
@@ -75,8 +71,7 @@ impl Join {
         scheduler: &Scheduler,
         now: Duration,
     ) -> bool {
-        self.deadline
-            .note_block(extent.end, reached, now, prefill_time(model, lane, scheduler));
+        self.deadline.note_block(extent.end, reached, now, prefill_time(model, lane, scheduler));
         // Reads end in their order, so this one has.
         let layers = self.layers.take();
         layers.is_none_or(|read| matches!(read.wait(Duration::ZERO), Some(Ok(_))))
@@ -90,9 +85,7 @@ impl Join {
         scheduler: &Scheduler,
         now: Duration,
     ) -> bool {
-        let is_late = self
-            .deadline
-            .has_passed(now, prefill_time(model, lane, scheduler));
+        let is_late = self.deadline.has_passed(now, prefill_time(model, lane, scheduler));
         if is_late {
             tracing::info!("the stages are slower than this engine alone, so the rest is prefilled here");
         }
@@ -123,9 +116,7 @@ pub(super) fn ask_stages(
         tokens: tokens.to_vec(),
     };
     let download = StageDownload::connect(sockets, wanted);
-    download
-        .inspect_err(|error| tracing::warn!(%error, "a stage cannot be asked"))
-        .ok()
+    download.inspect_err(|error| tracing::warn!(%error, "a stage cannot be asked")).ok()
 }
 
 /// A stage's first payload.

@@ -83,13 +83,7 @@ enum Source {
 
 impl Restore {
     fn new(source: Source, extents: VecDeque<Extent>, cached: u32) -> Self {
-        Self {
-            source,
-            extents,
-            reads: VecDeque::new(),
-            import: None,
-            reached: cached,
-        }
+        Self { source, extents, reads: VecDeque::new(), import: None, reached: cached }
     }
 
     fn from_disk(
@@ -155,8 +149,7 @@ impl Restore {
     /// Keeps reads in flight. Returns whether a block is still expected.
     fn read_ahead(&mut self, store: Option<&BlockStore>, kv: &KvSlabs, now: Duration) -> bool {
         if let Source::Peer(fetch) = &mut self.source {
-            self.extents
-                .extend(fetch.take_offer(kv, self.reached, now).into_iter().flatten());
+            self.extents.extend(fetch.take_offer(kv, self.reached, now).into_iter().flatten());
             if fetch.awaits_offer() {
                 return true;
             }
@@ -236,9 +229,7 @@ impl Restores {
         now: Duration,
     ) -> Option<Restore> {
         // The socket of a stage is for its activations.
-        let lane = models
-            .lane(&request.model)
-            .filter(|_| request.task.stage().is_none())?;
+        let lane = models.lane(&request.model).filter(|_| request.task.stage().is_none())?;
         if let Some(socket) = self.sockets.remove(&id)
             && let Some(fetch) = Fetch::begin(&socket, id, cached, request, lane, scheduler)
         {
@@ -346,11 +337,7 @@ impl Restores {
         if !restore.read_ahead(disk.store(), &lane.kv, now) {
             return Poll::Ready(None);
         }
-        let Some(read) = restore
-            .reads
-            .front()
-            .and_then(|(read, _)| read.wait(Duration::ZERO))
-        else {
+        let Some(read) = restore.reads.front().and_then(|(read, _)| read.wait(Duration::ZERO)) else {
             let keeps_waiting = match &restore.source {
                 Source::Disk(_) => self.waits_for_disk(restore, now),
                 Source::Stages(join) => join.should_continue(model, lane, scheduler, now),
@@ -366,11 +353,7 @@ impl Restores {
                     )
                 }
             };
-            return if keeps_waiting {
-                Poll::Pending
-            } else {
-                Poll::Ready(None)
-            };
+            return if keeps_waiting { Poll::Pending } else { Poll::Ready(None) };
         };
         let mut block = restore.take_block(read, disk.store());
         if let Source::Stages(join) = &mut restore.source {
@@ -380,10 +363,7 @@ impl Restores {
         }
         if block.is_none() {
             let from_disk = restore.is_from_disk();
-            tracing::warn!(
-                from_disk,
-                "a KV block is missing or damaged, so it is a cache miss"
-            );
+            tracing::warn!(from_disk, "a KV block is missing or damaged, so it is a cache miss");
         }
         Poll::Ready(block.map(|(extent, mut payload)| {
             // Drops the KV of a peer's MTP head, or gives ours zeros, which make only its drafts worse.
@@ -393,10 +373,7 @@ impl Restores {
     }
 
     fn waits_for_disk(&mut self, restore: &Restore, now: Duration) -> bool {
-        let is_in_time = restore
-            .reads
-            .front()
-            .is_some_and(|(_, began)| now < *began + KV_READ_WAIT);
+        let is_in_time = restore.reads.front().is_some_and(|(_, began)| now < *began + KV_READ_WAIT);
         if !is_in_time {
             tracing::warn!("the disk cache does not answer, so it is not read for a minute");
             self.stalled_until = now + STALL_BACKOFF;
@@ -415,11 +392,9 @@ impl Restores {
         clock: Clock,
     ) -> Result<(), Box<FailedImport>> {
         let began = clock.now();
-        let (Some(mut restore), Some(sequence), Some(slot)) = (
-            self.running.remove(&id),
-            sequences.get_mut(id),
-            scheduler.kv_slot(id),
-        ) else {
+        let (Some(mut restore), Some(sequence), Some(slot)) =
+            (self.running.remove(&id), sequences.get_mut(id), scheduler.kv_slot(id))
+        else {
             scheduler.end_restore(id);
             return Ok(());
         };

@@ -86,8 +86,7 @@ impl Saves {
     ) {
         // A block that was begun before a failure must not be completed from new rows.
         let dropped = scheduler.take_dropped_models();
-        self.queue
-            .retain(|save| save.retired.is_some() || !dropped.contains(&save.plan.model));
+        self.queue.retain(|save| save.retired.is_some() || !dropped.contains(&save.plan.model));
         for plan in scheduler.take_saves() {
             let Some(chain) = disk.model_chain(&plan.model, plan.salt, models, tuner) else {
                 scheduler.cancel_deferred_save(&plan);
@@ -128,10 +127,7 @@ impl Saves {
         models: &Models,
         scheduler: &mut Scheduler,
     ) -> Copied {
-        let mut copied = Copied {
-            bytes: 0,
-            is_blocked: false,
-        };
+        let mut copied = Copied { bytes: 0, is_blocked: false };
         let Some(mut save) = self.queue.pop_front() else {
             return copied;
         };
@@ -178,10 +174,7 @@ impl Saves {
     ) -> Option<(&'a KvSlabs, KvSource)> {
         let model = &save.plan.model;
         let Some(sources) = &save.retired else {
-            return Some((
-                &models.lane(model)?.kv,
-                find_in_rows(&save.plan, extent, scheduler)?,
-            ));
+            return Some((&models.lane(model)?.kv, find_in_rows(&save.plan, extent, scheduler)?));
         };
         let (_, source) = sources.iter().find(|(other, _)| *other == extent)?;
         Some((&self.retired.get(model)?.0, *source))
@@ -260,8 +253,7 @@ impl Saves {
             save.retired = Some(sources);
         }
         if let Some(lane) = models.lane_mut(model) {
-            self.retired
-                .insert(model.clone(), (lane.take_kv(), now + RETIRED_LIFETIME));
+            self.retired.insert(model.clone(), (lane.take_kv(), now + RETIRED_LIFETIME));
         }
     }
 
@@ -274,8 +266,7 @@ impl Saves {
         if self.retired.len() == count {
             return false;
         }
-        self.queue
-            .retain(|save| save.retired.is_none() || self.retired.contains_key(&save.plan.model));
+        self.queue.retain(|save| save.retired.is_none() || self.retired.contains_key(&save.plan.model));
         true
     }
 

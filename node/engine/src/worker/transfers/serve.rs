@@ -69,8 +69,7 @@ impl Serves {
 
     /// Advances all transfers as far as that needs no device, and drops those that have ended.
     pub(crate) fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) {
-        self.0
-            .retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
+        self.0.retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
     }
 
     /// A model whose canary a request waits for.
@@ -87,12 +86,7 @@ impl Serves {
         for serve in std::mem::take(&mut self.0) {
             match serve.upload.take_stage_request() {
                 Some(request) if request.weights == serve.weights && request.salt == serve.salt => {
-                    callers.push(Caller {
-                        upload: serve.upload,
-                        model: serve.model,
-                        request,
-                        arrived: now,
-                    });
+                    callers.push(Caller { upload: serve.upload, model: serve.model, request, arrived: now });
                 }
                 Some(_) => tracing::info!("another node asked for a stage that its permit does not cover"),
                 None => self.0.push_back(serve),
@@ -103,10 +97,8 @@ impl Serves {
 
     /// Takes out the first transfer that waits for a batch from rows.
     pub(crate) fn take_ready(&mut self, scheduler: &Scheduler) -> Option<Serve> {
-        let index = self
-            .0
-            .iter()
-            .position(|serve| serve.has_room() && serve.next_source(scheduler).is_some())?;
+        let index =
+            self.0.iter().position(|serve| serve.has_room() && serve.next_source(scheduler).is_some())?;
         self.0.remove(index)
     }
 
@@ -158,9 +150,8 @@ impl Serve {
         if let Some(request) = self.upload.take_request() {
             self.request = Some((request, models.steps(&self.model)));
         }
-        if let Some((request, _)) = self
-            .request
-            .take_if(|(_, steps)| models.has_verified(&self.model, *steps))
+        if let Some((request, _)) =
+            self.request.take_if(|(_, steps)| models.has_verified(&self.model, *steps))
         {
             self.answer_request(request, disk, models, tuner, scheduler);
         }
@@ -187,9 +178,7 @@ impl Serve {
         tuner: &Tuner,
         scheduler: &Scheduler,
     ) {
-        let Request {
-            cached, needs_tail, ..
-        } = request;
+        let Request { cached, needs_tail, .. } = request;
         let is_authorised = request.weights == self.weights && request.salt == self.salt;
         // The layout is part of the names, so the disk needs no loaded model.
         let path_of = |layout: &str| {
@@ -215,9 +204,7 @@ impl Serve {
         let path = path_of(chosen);
         let longest = |limit: u32| {
             let tokens = request.tokens.get(..limit as usize)?;
-            let in_rows = self
-                .uses_rows
-                .then(|| scheduler.exportable(&self.model, self.salt, tokens));
+            let in_rows = self.uses_rows.then(|| scheduler.exportable(&self.model, self.salt, tokens));
             restore_target(true, cached, 0, in_rows).max(stored_end(path.as_ref(), limit))
         };
         let mut ends = request.checkpoints.clone();
@@ -227,21 +214,11 @@ impl Serve {
         ends.dedup();
         if ends.is_empty() {
             let uses_rows = self.uses_rows;
-            tracing::info!(
-                is_authorised,
-                uses_rows,
-                "another node asked for KV that is not here"
-            );
+            tracing::info!(is_authorised, uses_rows, "another node asked for KV that is not here");
         }
         let named = |extent| (extent, path.as_ref().map(|path| path.id(extent)));
-        self.blocks = extents(cached, &ends, needs_tail)
-            .into_iter()
-            .map(named)
-            .collect();
-        self.upload.send_offer(Offer {
-            ends,
-            has_other_layout: other.is_some(),
-        });
+        self.blocks = extents(cached, &ends, needs_tail).into_iter().map(named).collect();
+        self.upload.send_offer(Offer { ends, has_other_layout: other.is_some() });
         self.tokens = Some(request.tokens);
     }
 

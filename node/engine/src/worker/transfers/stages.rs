@@ -61,28 +61,16 @@ impl Stages {
     ) {
         self.running.retain(|id, _| sequences.contains(*id));
         for (id, sequence) in sequences.iter() {
-            let Some(work) = sequence
-                .stage
-                .as_ref()
-                .filter(|_| !self.running.contains_key(&id))
-            else {
+            let Some(work) = sequence.stage.as_ref().filter(|_| !self.running.contains_key(&id)) else {
                 continue;
             };
             let request = &sequence.request;
             let sockets = restores.take_stage_sockets(id).filter(|_| !work.is_first());
-            let upstream = sockets
-                .zip(models.lane(&request.model))
-                .and_then(|(sockets, lane)| {
-                    let layer = work.layers().start as u32;
-                    let tokens = &request.prompt[..work.tokens() as usize];
-                    ask_stages(
-                        &sockets,
-                        StageOutput::Activations { layer },
-                        tokens,
-                        request,
-                        lane,
-                    )
-                });
+            let upstream = sockets.zip(models.lane(&request.model)).and_then(|(sockets, lane)| {
+                let layer = work.layers().start as u32;
+                let tokens = &request.prompt[..work.tokens() as usize];
+                ask_stages(&sockets, StageOutput::Activations { layer }, tokens, request, lane)
+            });
             self.running.insert(id, Streams::new(upstream, now));
         }
     }
@@ -121,12 +109,7 @@ impl Stages {
     ) -> Vec<(SequenceId, FinishReason)> {
         let mut ended = Vec::new();
         for (id, streams) in &mut self.running {
-            let Some(Sequence {
-                stage: Some(work),
-                phases,
-                ..
-            }) = sequences.get_mut(*id)
-            else {
+            let Some(Sequence { stage: Some(work), phases, .. }) = sequences.get_mut(*id) else {
                 continue;
             };
             let computed = scheduler.stage_progress(*id).unwrap_or(0);
@@ -140,8 +123,7 @@ impl Stages {
                 }
             }
         }
-        self.running
-            .retain(|id, _| ended.iter().all(|(other, _)| other != id));
+        self.running.retain(|id, _| ended.iter().all(|(other, _)| other != id));
         ended
     }
 

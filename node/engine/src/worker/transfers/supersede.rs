@@ -31,10 +31,8 @@ impl SavedTurns {
         let remembered = self.0.iter().flat_map(|turn| &turn.tails);
         let queued = remembered.filter(|tail| !store.wants(&tail.id) && !store.contains(&tail.id));
         // The queue is read first, so that a write which ends meanwhile is not missed.
-        let mut ends: Vec<u32> = queued
-            .filter(|tail| path.has_tail(**tail))
-            .map(|tail| tail.extent.end)
-            .collect();
+        let mut ends: Vec<u32> =
+            queued.filter(|tail| path.has_tail(**tail)).map(|tail| tail.extent.end).collect();
         ends.extend(path.stored_tails(store, path.blocks.len()));
         ends.sort_unstable();
         ends.dedup();
@@ -58,10 +56,7 @@ impl SavedTurns {
             } else {
                 return true;
             };
-            let later = turn
-                .blocks
-                .iter()
-                .filter(|block| block.extent.end > shared.extent.end);
+            let later = turn.blocks.iter().filter(|block| block.extent.end > shared.extent.end);
             let unused = later.filter(|block| blocks.iter().all(|other| other.id != block.id));
             unused.rev().for_each(|block| store.remove(block.id));
             false

@@ -34,49 +34,26 @@ const MAX_POLLS: usize = 30_000;
 
 /// A turn whose last message ends three tokens before its prompt does.
 fn turn(end: u32, sampling: Sampling) -> Request {
-    let prompt: Vec<u32> = (0..end)
-        .map(|nth| nth * nth % 1009 % 90)
-        .chain([91, 92, 93])
-        .collect();
-    Request {
-        hints: with_boundaries(&[end]),
-        ..request(&prompt, sampling)
-    }
+    let prompt: Vec<u32> = (0..end).map(|nth| nth * nth % 1009 % 90).chain([91, 92, 93]).collect();
+    Request { hints: with_boundaries(&[end]), ..request(&prompt, sampling) }
 }
 
 fn with_boundaries(boundaries: &[u32]) -> Hints {
-    Hints {
-        boundaries: boundaries.to_vec(),
-        ..Hints::default()
-    }
+    Hints { boundaries: boundaries.to_vec(), ..Hints::default() }
 }
 
 /// Start of the names of the model's blocks on disk.
 fn chain(engine: &Engine) -> Chain {
     let worker = &engine.worker;
-    worker
-        .transfers
-        .disk
-        .model_chain(&model_name(), 0, &worker.models, &worker.tuner)
-        .unwrap()
+    worker.transfers.disk.model_chain(&model_name(), 0, &worker.models, &worker.tuner).unwrap()
 }
 
 fn has_mtp_head(engine: &Engine) -> bool {
-    engine
-        .worker
-        .models
-        .lane(&model_name())
-        .unwrap()
-        .decoder
-        .has_mtp_head()
+    engine.worker.models.lane(&model_name()).unwrap().decoder.has_mtp_head()
 }
 
 fn seeded() -> Sampling {
-    Sampling {
-        seed: 5,
-        top_logprobs: Some(0),
-        ..Sampling::default()
-    }
+    Sampling { seed: 5, top_logprobs: Some(0), ..Sampling::default() }
 }
 
 fn new_engine(model: &TempDir) -> Engine {
@@ -159,10 +136,7 @@ fn answer(target: &mut Engine, link: Option<&Link>, request: &Request, mut sourc
     let sequence = target.start(request.clone());
     if let Some(link) = link {
         let socket = link.folder.path().join("target").display().to_string();
-        target
-            .worker
-            .handle_command(EngineCommand::FetchKv { sequence, socket })
-            .unwrap();
+        target.worker.handle_command(EngineCommand::FetchKv { sequence, socket }).unwrap();
     }
     target.worker.work().unwrap();
     poll(|| {
@@ -193,39 +167,23 @@ fn moved_answers_are_equal(tiny: &str, from_running: u32) {
     let model = with_long_context(tiny);
     for sampling in [Sampling::greedy(), seeded()] {
         let case = format!("{tiny}, temperature {}", sampling.temperature);
-        let first = Request {
-            max_tokens: 64,
-            hints: with_boundaries(&[QUESTION_END, END]),
-            ..turn(END, sampling)
-        };
-        let resumed = |resume: &[u32], max_tokens| Request {
-            resume: resume.to_vec(),
-            max_tokens,
-            ..first.clone()
-        };
+        let first =
+            Request { max_tokens: 64, hints: with_boundaries(&[QUESTION_END, END]), ..turn(END, sampling) };
+        let resumed =
+            |resume: &[u32], max_tokens| Request { resume: resume.to_vec(), max_tokens, ..first.clone() };
         let expected = uncached(&model, &resumed(&[], 80));
         let (mut source, mut steps) = (new_engine(&model), 0..30);
         let id = source.start(first.clone());
         source.work_until(|worker| worker.sequences[id].answer.len() >= 20);
         let link = Link::intact(&mut source);
-        let moved = answer(
-            &mut new_engine(&model),
-            Some(&link),
-            &resumed(&expected.tokens[..10], 80),
-            || {
-                let wait = steps
-                    .next()
-                    .map_or(POLL_INTERVAL, |_| source.worker.work().unwrap());
+        let moved =
+            answer(&mut new_engine(&model), Some(&link), &resumed(&expected.tokens[..10], 80), || {
+                let wait = steps.next().map_or(POLL_INTERVAL, |_| source.worker.work().unwrap());
                 source.worker.transfer_kv(wait).unwrap();
-            },
-        );
+            });
         assert!(source.worker.sequences.contains(id), "{case}");
         assert_continues(&moved, &expected, &case);
-        assert_eq!(
-            (moved.cached, moved.reuse.peer_tokens),
-            (from_running, from_running),
-            "{case}"
-        );
+        assert_eq!((moved.cached, moved.reuse.peer_tokens), (from_running, from_running), "{case}");
         assert_eq!(source.run(Vec::new())[0].tokens, expected.tokens[..64], "{case}");
 
         // The cached row gives all of itself, and the checkpoints for turns that rewrite the answer or the tool loop.
@@ -271,9 +229,7 @@ fn sliding_windows_come_from_a_peer() {
 fn further_families_come_from_a_peer() {
     for tiny in FURTHER_FAMILIES {
         let kinds = ModelFolder::open(&tiny_path(tiny)).unwrap().config.layer_kinds;
-        let needs_checkpoint = kinds
-            .iter()
-            .any(|kind| kind.is_recurrent() || kind.window().is_some());
+        let needs_checkpoint = kinds.iter().any(|kind| kind.is_recurrent() || kind.window().is_some());
         moved_answers_are_equal(tiny, if needs_checkpoint { END } else { END + 3 });
     }
 }
@@ -312,10 +268,7 @@ fn kv_in_8_bits_and_an_mtp_head_come_from_a_peer() {
     let model = with_head_and_long_context();
     let [mut source, mut target] = [(); 2].map(|()| {
         let mut engine = Engine::without_model(true, true, Some(3));
-        let options = ModelOptions {
-            kv_bits: Some(8),
-            ..ModelOptions::default()
-        };
+        let options = ModelOptions { kv_bits: Some(8), ..ModelOptions::default() };
         engine.load(model.path(), options).unwrap();
         assert!(has_mtp_head(&engine));
         engine
@@ -341,18 +294,12 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
         let mut source = with_disk(&model, source_folder.path());
         let expected = source.run(vec![long.clone()]).remove(0);
         let name: ModelName = "tiny".parse().unwrap();
-        let load = EngineCommand::Load {
-            model: name.clone(),
-            folder: model.path().display().to_string(),
-        };
+        let load = EngineCommand::Load { model: name.clone(), folder: model.path().display().to_string() };
         for command in [EngineCommand::Unload(name), load] {
             source.worker.handle_command(command).unwrap();
         }
         (0..100).for_each(|_| source.worker.load_part().unwrap());
-        assert!(
-            source.worker.models.lanes().next().is_none(),
-            "{tiny}: a load did not wait for the save"
-        );
+        assert!(source.worker.models.lanes().next().is_none(), "{tiny}: a load did not wait for the save");
         poll(|| {
             source.worker.transfer_kv(POLL_INTERVAL).unwrap();
             !source.worker.transfers.saves.has_retired_kv()
@@ -392,9 +339,7 @@ fn a_new_question_deletes_the_tool_loop_that_it_rewrites() {
     };
     let rewritten = |from: usize| {
         let mut turn = turn(1700, seeded());
-        turn.prompt = [&turn.prompt[..from], &[94], &turn.prompt[from + 1..]]
-            .concat()
-            .into();
+        turn.prompt = [&turn.prompt[..from], &[94], &turn.prompt[from + 1..]].concat().into();
         turn
     };
     // Four blocks and a tail; then three and a tail of another conversation; then as many of the first.
@@ -417,16 +362,8 @@ fn a_broken_transfer_keeps_only_what_can_be_continued() {
             (Fault::Cut(block * 3 / 2), 1),
             (Fault::Cut(block * 9 / 4), 2),
         ] {
-            let (case, link) = (
-                format!("{tiny}, {fault:?}"),
-                Link::open(&mut source, ("", 0), fault),
-            );
-            let answer = answer(
-                &mut new_engine(&model),
-                Some(&link),
-                &request,
-                serving(&mut source),
-            );
+            let (case, link) = (format!("{tiny}, {fault:?}"), Link::open(&mut source, ("", 0), fault));
+            let answer = answer(&mut new_engine(&model), Some(&link), &request, serving(&mut source));
             answer.assert_equals(&expected, &case);
             assert_eq!(answer.reuse.peer_tokens, blocks * of_a_block, "{case}");
         }
@@ -453,10 +390,7 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
     let expected = source.run(vec![first.clone()]).remove(0);
     let is_sent = |source: &mut Engine, authorised: (&str, u64), (weights, cache_salt): (&str, u64)| {
         let case = format!("{authorised:?}, asked for {weights:?}, {cache_salt}");
-        let mut request = Request {
-            cache_salt,
-            ..first.clone()
-        };
+        let mut request = Request { cache_salt, ..first.clone() };
         request.digests.weights = weights.to_owned();
         let link = Link::open(source, authorised, Fault::None);
         let answer = answer(&mut new_engine(&model), Some(&link), &request, serving(source));
@@ -469,17 +403,10 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
     assert!(is_sent(&mut source, own, own));
     for other in [("", 1), ("other", 0)] {
         for (authorised, asked) in [(own, other), (other, own), (other, other)] {
-            assert!(
-                !is_sent(&mut source, authorised, asked),
-                "{authorised:?}, {asked:?}"
-            );
+            assert!(!is_sent(&mut source, authorised, asked), "{authorised:?}, {asked:?}");
         }
     }
-    let in_bf16 = Backend {
-        dtype: Dtype::Bfloat16,
-        pipelines: true,
-        ..Backend::detect()
-    };
+    let in_bf16 = Backend { dtype: Dtype::Bfloat16, pipelines: true, ..Backend::detect() };
     let mut source = Engine::on(in_bf16, false);
     source.load(model.path(), ModelOptions::default()).unwrap();
     source.run(vec![first.clone()]);
@@ -490,31 +417,16 @@ fn no_kv_is_sent_for_another_salt_weights_or_layout() {
 fn a_tail_is_imported_in_batches() {
     for tiny in ["qwen3_5", "gemma3"] {
         let engine = new_engine(&with_long_context(tiny));
-        let mut kv = engine
-            .worker
-            .models
-            .lane(&model_name())
-            .unwrap()
-            .decoder
-            .new_slabs();
+        let mut kv = engine.worker.models.lane(&model_name()).unwrap().decoder.new_slabs();
         let (slot, extent) = (KvSlot::shared(2048, 0), tail_extent(END));
-        let resize = KvOp::Resize {
-            slab: slot.slab,
-            rows: 1,
-            capacity: slot.capacity,
-        };
+        let resize = KvOp::Resize { slab: slot.slab, rows: 1, capacity: slot.capacity };
         kv.apply(resize).unwrap();
         // No byte makes a number infinite.
-        let payload: Vec<u8> = (0..kv.payload_bytes(extent))
-            .map(|nth| (nth % 61) as u8)
-            .collect();
+        let payload: Vec<u8> = (0..kv.payload_bytes(extent)).map(|nth| (nth % 61) as u8).collect();
         let mut import = Import::new(extent, payload.clone());
         let pauses = (0..1000).position(|_| kv.import(&mut import, slot, 1).unwrap());
         assert!(pauses.is_some_and(|pauses| pauses > 2), "{tiny}: {pauses:?}");
-        let source = KvSource {
-            slot,
-            checkpoint: None,
-        };
+        let source = KvSource { slot, checkpoint: None };
         let mut export = Export::new(0);
         assert!(kv.export(extent, source, &mut export).unwrap());
         assert!(export.payload == payload, "{tiny}");

@@ -29,10 +29,7 @@ fn start(tiny: &str, folder: &Path, generation: u32, fault: Option<(FastPath, Fa
 fn start_on(backend: Backend, tiny: &str, folder: &Path) -> Engine {
     simulated::start();
     let mut engine = Engine::on(backend, true);
-    let knobs = pomona_common::EngineKnobs {
-        kv_budget_bytes: 8 << 20,
-        ..Default::default()
-    };
+    let knobs = pomona_common::EngineKnobs { kv_budget_bytes: 8 << 20, ..Default::default() };
     for command in [
         EngineCommand::Knobs(knobs),
         EngineCommand::TuningFolder(folder.display().to_string()),
@@ -40,9 +37,7 @@ fn start_on(backend: Backend, tiny: &str, folder: &Path) -> Engine {
     ] {
         engine.worker.handle_command(command).unwrap();
     }
-    engine
-        .load(with_long_context(tiny).path(), ModelOptions::default())
-        .unwrap();
+    engine.load(with_long_context(tiny).path(), ModelOptions::default()).unwrap();
     engine
 }
 
@@ -75,19 +70,12 @@ fn finish(engine: &mut Engine, folder: &Path) -> TuningRecord {
 }
 
 fn uses(engine: &Engine, variant: FastPath) -> bool {
-    engine
-        .worker
-        .models
-        .lanes()
-        .all(|(_, lane)| lane.decoder.backend.uses(variant))
+    engine.worker.models.lanes().all(|(_, lane)| lane.decoder.backend.uses(variant))
 }
 
 #[test]
 fn right_variants_pass_their_check_and_the_record_survives_a_restart() {
-    for (tiny, variants) in [
-        ("qwen3_5_moe_q4", vec![JOINED, F16]),
-        ("gemma4_moe_q4", vec![JOINED, F16]),
-    ] {
+    for (tiny, variants) in [("qwen3_5_moe_q4", vec![JOINED, F16]), ("gemma4_moe_q4", vec![JOINED, F16])] {
         let folder = tempfile::tempdir().unwrap();
         let tuned = finish(&mut start(tiny, folder.path(), 1, None), folder.path());
         assert_eq!(Vec::from_iter(tuned.verdicts.keys().copied()), variants);
@@ -106,11 +94,7 @@ fn forced_attention_is_timed_against_attention_in_parts_and_its_win_is_kept() {
     let folder = tempfile::tempdir().unwrap();
     let mut engine = start("wide256_qwen3_5", folder.path(), 4, Some((FORCED, Fault::Fast)));
     assert!(!uses(&engine, FORCED));
-    let memory = crate::tuner::Memory {
-        kv_budget: 16 << 20,
-        free_kv: 16 << 20,
-        scratch: 16 << 20,
-    };
+    let memory = crate::tuner::Memory { kv_budget: 16 << 20, free_kv: 16 << 20, scratch: 16 << 20 };
     let (worker, model) = (&mut engine.worker, "tiny".parse().unwrap());
     let decoder = &mut worker.models.lane_mut(&model).unwrap().decoder;
     assert!((0..500).any(|_| worker.tuner.advance(&model, FORCED, decoder, memory).unwrap()));
@@ -126,10 +110,7 @@ fn a_wrong_or_refused_variant_is_not_chosen() {
         let mut engine = start("qwen3_moe_q4", folder.path(), 4, Some((JOINED, fault)));
         assert!(uses(&engine, JOINED));
         let tuned = finish(&mut engine, folder.path());
-        assert!(
-            matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }),
-            "{tuned:?}"
-        );
+        assert!(matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }), "{tuned:?}");
         assert!(tuned.in_use.is_empty() && !uses(&engine, JOINED), "{fault:?}");
     }
 }
@@ -170,15 +151,9 @@ fn a_request_or_the_power_stops_the_tuner_and_it_resumes() {
     assert!(!(0..50).any(|_| idle(&mut engine)));
 
     idle_until(&mut engine, folder.path(), |record| record.running.is_some());
-    engine
-        .worker
-        .handle_command(EngineCommand::MayTune(false))
-        .unwrap();
+    engine.worker.handle_command(EngineCommand::MayTune(false)).unwrap();
     assert!(!(0..1000).any(|_| idle(&mut engine)) && record(folder.path()).running.is_none());
-    engine
-        .worker
-        .handle_command(EngineCommand::MayTune(true))
-        .unwrap();
+    engine.worker.handle_command(EngineCommand::MayTune(true)).unwrap();
     assert!(finish(&mut engine, folder.path()).crashes.is_empty());
 }
 
@@ -187,13 +162,9 @@ fn a_damaged_or_foreign_record_is_measured_again() {
     let folder = tempfile::tempdir().unwrap();
     let tuned = finish(&mut start("qwen3_moe_q4", folder.path(), 4, None), folder.path());
     let text = serde_json::to_string(&tuned).unwrap();
-    for other in [
-        &text[..text.len() / 2],
-        "",
-        "[1]",
-        &text.replace(":m4", ":m3"),
-        &text.replace("MLX ", "MLX 1"),
-    ] {
+    for other in
+        [&text[..text.len() / 2], "", "[1]", &text.replace(":m4", ":m3"), &text.replace("MLX ", "MLX 1")]
+    {
         fs::write(file(folder.path()), other).unwrap();
         start("qwen3_moe_q4", folder.path(), 4, None);
         assert_eq!(record(folder.path()).pending, [JOINED].into(), "{other}");

@@ -82,10 +82,7 @@ impl Worker {
         tracing::error!(%model, reason, "the model is unloaded");
         self.loads.note_rejected(model.clone());
         // This precedes the failures, so that the node holds their sequences for the next load.
-        self.events.send(EngineEvent::LoadFailed {
-            model: model.clone(),
-            reason: reason.to_owned(),
-        })?;
+        self.events.send(EngineEvent::LoadFailed { model: model.clone(), reason: reason.to_owned() })?;
         self.close_lane(model, &Failure::EngineLost)?;
         self.unload(model.clone())
     }

@@ -12,9 +12,7 @@ use crate::worker::events::Disconnected;
 impl Worker {
     /// Prepares the scheduler's next decision. Returns the time until there is more to do.
     pub(in crate::worker) fn plan_images(&mut self, now: Duration) -> Result<Duration, Disconnected> {
-        let planned = self
-            .vision
-            .plan(now, &self.models, &self.sequences, &mut self.scheduler);
+        let planned = self.vision.plan(now, &self.models, &self.sequences, &mut self.scheduler);
         let wait = match planned {
             Ok(wait) => wait,
             Err(failed) => {

@@ -13,12 +13,7 @@ impl Worker {
     /// more to do.
     pub(super) fn stage_part(&mut self) -> Result<Duration, Disconnected> {
         let now = self.clock.now();
-        let KvTransfers {
-            restores,
-            serves,
-            stages,
-            ..
-        } = &mut self.transfers;
+        let KvTransfers { restores, serves, stages, .. } = &mut self.transfers;
         for id in restores.take_awaiting_stages() {
             self.events.send_for(id, GenerationEvent::AwaitsStages)?;
         }
@@ -38,19 +33,8 @@ impl Worker {
         }
         let stages = &mut self.transfers.stages;
         for (id, reason) in stages.poll(&mut self.sequences, &mut self.scheduler, now) {
-            self.answers.finish(
-                id,
-                reason,
-                now,
-                &mut self.sequences,
-                &mut self.scheduler,
-                &self.events,
-            )?;
+            self.answers.finish(id, reason, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
         }
-        Ok(if has_due_block {
-            Duration::ZERO
-        } else {
-            POLL_INTERVAL
-        })
+        Ok(if has_due_block { Duration::ZERO } else { POLL_INTERVAL })
     }
 }

@@ -52,11 +52,7 @@ impl FeatureCache {
     }
 
     pub(super) fn insert(&mut self, key: ImageKey, features: Features, now: Duration) {
-        let entry = Entry {
-            bytes: features.bytes(),
-            features,
-            used: now,
-        };
+        let entry = Entry { bytes: features.bytes(), features, used: now };
         self.0.insert(key, entry);
     }
 
@@ -88,8 +84,7 @@ impl FeatureCache {
     }
 
     pub(super) fn expire(&mut self, held: &Held<'_>, now: Duration) {
-        self.0
-            .retain(|key, entry| now < entry.used + LIFETIME || held.contains(key));
+        self.0.retain(|key, entry| now < entry.used + LIFETIME || held.contains(key));
     }
 
     pub(super) fn forget(&mut self, model: &ModelName) {

@@ -57,13 +57,7 @@ pub(super) struct ResidentTower {
 
 impl ResidentTower {
     pub(super) fn new(model: ModelName, bytes: u64, now: Duration) -> Self {
-        Self {
-            model,
-            bytes,
-            used: now,
-            loading: None,
-            loaded: None,
-        }
+        Self { model, bytes, used: now, loading: None, loaded: None }
     }
 
     pub(super) fn loaded(&self) -> Option<&Tower> {
@@ -86,12 +80,7 @@ impl ResidentTower {
 
 impl Job {
     pub(super) fn new(key: ImageKey, owner: Owner, memory: Memory) -> Self {
-        Self {
-            key,
-            owner,
-            memory,
-            stage: Stage::Unread,
-        }
+        Self { key, owner, memory, stage: Stage::Unread }
     }
 
     pub(super) fn has_pixels(&self) -> bool {

@@ -32,11 +32,7 @@ impl<'a> Needs<'a> {
             let image = sequence.request.images.get(index);
             let distance = image.map(|image| image.start.saturating_sub(pending.prefilled));
             needs.push(Need {
-                owner: Owner {
-                    id: pending.id,
-                    class: pending.class,
-                    index,
-                },
+                owner: Owner { id: pending.id, class: pending.class, index },
                 ready: &keys[pending.images.start..index],
                 missing: keys.get(index).zip(distance),
             });
@@ -52,8 +48,7 @@ impl<'a> Needs<'a> {
 
     /// The most urgent sequence of those classes that waits for this image.
     pub(super) fn owner_of(&self, key: &ImageKey, limit: Class) -> Option<Owner> {
-        self.most_urgent(limit, |other| other == key)
-            .map(|(owner, _)| owner)
+        self.most_urgent(limit, |other| other == key).map(|(owner, _)| owner)
     }
 
     fn most_urgent(&self, limit: Class, counts: impl Fn(&ImageKey) -> bool) -> Option<(Owner, &'a ImageKey)> {

@@ -33,8 +33,7 @@ impl Readers {
             // The request may have ended.
             let _ = sender.send(pomona_image::prepare(&file, &spec, size));
         };
-        self.0
-            .push(std::thread::Builder::new().name("image".to_owned()).spawn(read)?);
+        self.0.push(std::thread::Builder::new().name("image".to_owned()).spawn(read)?);
         Ok(Some(reading))
     }
 }

@@ -28,27 +28,18 @@ fn screenshot(file: &str) -> Request {
 /// An engine whose slices are as short as they can be.
 fn sliced() -> Engine {
     let mut engine = Engine::seeing(MODEL);
-    engine.worker.set_knobs(EngineKnobs {
-        slice_ms: 0,
-        ..EngineKnobs::default()
-    });
+    engine.worker.set_knobs(EngineKnobs { slice_ms: 0, ..EngineKnobs::default() });
     engine
 }
 
 fn set_budget(worker: &mut Worker, kv_budget_bytes: u64) {
-    worker.set_knobs(EngineKnobs {
-        kv_budget_bytes,
-        ..EngineKnobs::default()
-    });
+    worker.set_knobs(EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() });
 }
 
 /// Bytes of the tower with the state of one image, and of that image's features.
 fn costs(worker: &Worker) -> (u64, u64) {
     let (cost, Conversation { spec, size, .. }) = (tower_cost(worker), Conversation::new(MODEL));
-    (
-        cost.weight_bytes + cost.state_bytes(size),
-        cost.feature_bytes(spec.tokens(size)),
-    )
+    (cost.weight_bytes + cost.state_bytes(size), cost.feature_bytes(spec.tokens(size)))
 }
 
 /// Bytes of a streamed tower with the state of one image.
@@ -69,11 +60,7 @@ fn row_bytes(worker: &Worker) -> u64 {
 
 #[test]
 fn an_editor_is_answered_between_any_two_slices_of_the_tower() {
-    let editor = Request {
-        class_reason: ClassReason::Header,
-        max_tokens: 1,
-        ..text()
-    };
+    let editor = Request { class_reason: ClassReason::Header, max_tokens: 1, ..text() };
     let mut engine = sliced();
     engine.start(screenshot("a.png"));
     engine.work_until(|worker| worker.vision.job.as_ref().is_some_and(|job| job.has_pixels()));
@@ -94,10 +81,7 @@ fn an_editor_is_answered_between_any_two_slices_of_the_tower() {
 
 #[test]
 fn stopped_batch_work_encodes_nothing_and_gives_the_tower_up() {
-    let batch = Request {
-        class: Class::Batch,
-        ..screenshot("a.png")
-    };
+    let batch = Request { class: Class::Batch, ..screenshot("a.png") };
     let mut engine = sliced();
     engine.start(batch.clone());
     engine.work_until(|worker| worker.vision.job.as_ref().is_some_and(|job| job.has_pixels()));

@@ -62,11 +62,7 @@ impl StoredPrefix<'_> {
     /// Length of the longest prefix that a row can be filled with.
     pub fn restorable(self, needs_tail: bool) -> u32 {
         let tail = self.tails.iter().copied().max().unwrap_or(0);
-        if needs_tail {
-            tail
-        } else {
-            tail.max(self.in_blocks)
-        }
+        if needs_tail { tail } else { tail.max(self.in_blocks) }
     }
 
     fn has_tail_for(self, position: u32) -> bool {
@@ -92,10 +88,7 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
     if needs_tail && !turn.is_final && is_within_bound {
         return CopyVerdict::Deferred;
     }
-    let question_end = turn
-        .boundaries
-        .get(1)
-        .map_or(prompt_end, |at| prompt_end.min(*at));
+    let question_end = turn.boundaries.get(1).map_or(prompt_end, |at| prompt_end.min(*at));
     let mut save = SavePlan {
         model: turn.model.clone(),
         salt: turn.salt,
@@ -133,9 +126,7 @@ fn checkpoints(save: &SavePlan, stored: StoredPrefix<'_>) -> Vec<u32> {
     // An earlier one would have the source send stored blocks again.
     let is_new = |at: &u32| (stored.in_blocks.max(BLOCK_TOKENS)..save.prompt_end).contains(at);
     let further = further_tails(save.cost, save.tokens.len() as u32);
-    let wanted = others
-        .into_iter()
-        .filter(|at| is_new(at) && !stored.has_tail_for(*at));
+    let wanted = others.into_iter().filter(|at| is_new(at) && !stored.has_tail_for(*at));
     ends.extend(wanted.take(further));
     ends.push(save.prompt_end);
     ends

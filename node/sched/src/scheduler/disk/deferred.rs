@@ -102,9 +102,7 @@ impl Scheduler {
         let Some(shrunk) = self.cache.shrunk(budget, begins_pressure, now) else {
             return false;
         };
-        self.release_where(now, |scheduler, one| {
-            one.tails_in(&shrunk) < one.tails_in(&scheduler.cache)
-        })
+        self.release_where(now, |scheduler, one| one.tails_in(&shrunk) < one.tails_in(&scheduler.cache))
     }
 
     /// Records that a save leaves nothing for later: it has written all its tails, or cannot write.

@@ -9,22 +9,12 @@ use crate::sequence::NewSequence;
 
 pub(super) const NOW: Duration = Duration::from_secs(1);
 pub(super) const SYSTEM_END: u32 = 1500;
-pub(super) const ATTENTION: RowCost = RowCost {
-    token: 100,
-    state: 0,
-    window: None,
-};
+pub(super) const ATTENTION: RowCost = RowCost { token: 100, state: 0, window: None };
 /// The state takes as much as 1,500 tokens, as in Qwen3.5-9B.
-pub(super) const RECURRENT: RowCost = RowCost {
-    state: 150_000,
-    ..ATTENTION
-};
+pub(super) const RECURRENT: RowCost = RowCost { state: 150_000, ..ATTENTION };
 
 pub(super) fn scheduler(cost: RowCost, kv_budget_bytes: u64) -> Scheduler {
-    let mut scheduler = Scheduler::new(EngineKnobs {
-        kv_budget_bytes,
-        ..EngineKnobs::default()
-    });
+    let mut scheduler = Scheduler::new(EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() });
     scheduler.set_scratch(1 << 40);
     scheduler.add_model("m".parse().unwrap(), cost, 1 << 20);
     scheduler.enable_saves();
@@ -41,10 +31,7 @@ pub(super) fn turn(id: SequenceId, len: u32, max_new: u32) -> NewSequence {
         tokens: (1..=len).collect(),
         max_new,
         begun: false,
-        caching: Caching {
-            boundaries: vec![SYSTEM_END, len - 4],
-            ..Caching::default()
-        },
+        caching: Caching { boundaries: vec![SYSTEM_END, len - 4], ..Caching::default() },
     }
 }
 
@@ -64,11 +51,7 @@ pub(super) fn run(scheduler: &mut Scheduler, new: NewSequence) -> Option<SavePla
 
 #[test]
 fn saves_the_prompt_the_system_prompt_and_a_long_answer() {
-    let tails = |cost, len, answer| {
-        run(&mut scheduler(cost, 1 << 30), turn(1, len, answer))
-            .unwrap()
-            .tails
-    };
+    let tails = |cost, len, answer| run(&mut scheduler(cost, 1 << 30), turn(1, len, answer)).unwrap().tails;
     assert_eq!(tails(ATTENTION, 8000, 20), [SYSTEM_END, 7996]);
     assert_eq!(tails(ATTENTION, 8000, 500), [SYSTEM_END, 7996, 8499]);
     assert_eq!(tails(RECURRENT, 8000, 500), [SYSTEM_END, 7996, 8499]);
@@ -89,18 +72,13 @@ fn a_tool_loop_keeps_the_states_at_its_question() {
     assert_eq!(plan.tails, [SYSTEM_END, 5000, 19_996]);
     // As for a row that was restored past the question.
     plan.tails.remove(1);
-    assert_eq!(
-        [5000, 6000].map(|position| plan.supersedes(position)),
-        [false, true]
-    );
+    assert_eq!([5000, 6000].map(|position| plan.supersedes(position)), [false, true]);
 }
 
 #[test]
 fn does_not_save_one_offs_or_short_completions() {
-    let changes: [fn(&mut NewSequence); 2] = [
-        |new| new.caching.follow_up = FollowUp::Never,
-        |new| new.caching.boundaries.clear(),
-    ];
+    let changes: [fn(&mut NewSequence); 2] =
+        [|new| new.caching.follow_up = FollowUp::Never, |new| new.caching.boundaries.clear()];
     for change in changes {
         let mut new = turn(1, 3000, 2);
         change(&mut new);
@@ -112,11 +90,7 @@ fn does_not_save_one_offs_or_short_completions() {
 fn does_not_save_batch_even_if_its_row_is_kept() {
     let mut scheduler = scheduler(ATTENTION, 1 << 30);
     assert!(run(&mut scheduler, turn(1, 3000, 2)).is_some());
-    let batch = NewSequence {
-        class: Class::Batch,
-        begun: true,
-        ..turn(2, 3100, 1)
-    };
+    let batch = NewSequence { class: Class::Batch, begun: true, ..turn(2, 3100, 1) };
     scheduler.submit(batch, NOW).unwrap();
     assert_eq!(scheduler.admit(NOW)[0].cached, 3000);
     scheduler.end(2);
@@ -185,10 +159,7 @@ fn an_inline_completion_neither_waits_for_saves_nor_is_saved() {
     run(&mut scheduler, turn(1, 8000, 2)).unwrap();
     let completion = NewSequence {
         is_unmarked: false,
-        caching: Caching {
-            salt: 1,
-            ..Caching::default()
-        },
+        caching: Caching { salt: 1, ..Caching::default() },
         ..turn(2, 8000, 2)
     };
     assert_eq!(run(&mut scheduler, completion), None);
@@ -214,20 +185,8 @@ fn a_restoring_sequence_sits_out_and_prefills_the_rest() {
 
 #[test]
 fn a_row_that_is_left_in_a_tail_keeps_only_its_checkpoints() {
-    let windowed = RowCost {
-        window: Some(WindowCost {
-            token: 10,
-            room: 1280,
-            tokens: 256,
-        }),
-        ..ATTENTION
-    };
-    for (cost, is_in_tail) in [
-        (RECURRENT, false),
-        (RECURRENT, true),
-        (windowed, false),
-        (windowed, true),
-    ] {
+    let windowed = RowCost { window: Some(WindowCost { token: 10, room: 1280, tokens: 256 }), ..ATTENTION };
+    for (cost, is_in_tail) in [(RECURRENT, false), (RECURRENT, true), (windowed, false), (windowed, true)] {
         let (mut scheduler, new) = (scheduler(cost, 1 << 30), turn(1, 8000, 2));
         scheduler.submit(new.clone(), NOW).unwrap();
         scheduler.admit(NOW);
@@ -247,17 +206,11 @@ fn a_row_that_is_left_in_a_tail_keeps_only_its_checkpoints() {
 
 #[test]
 fn the_row_of_a_batch_warm_up_stays_cached() {
-    for (follow_up, begun, cached) in [
-        (FollowUp::Certain, true, 2999),
-        (FollowUp::Possible, true, 0),
-        (FollowUp::Possible, false, 0),
-    ] {
+    for (follow_up, begun, cached) in
+        [(FollowUp::Certain, true, 2999), (FollowUp::Possible, true, 0), (FollowUp::Possible, false, 0)]
+    {
         let mut scheduler = scheduler(ATTENTION, 1 << 30);
-        let mut new = NewSequence {
-            class: Class::Batch,
-            begun,
-            ..turn(1, 3000, 1)
-        };
+        let mut new = NewSequence { class: Class::Batch, begun, ..turn(1, 3000, 1) };
         new.caching.follow_up = follow_up;
         scheduler.submit(new.clone(), NOW).unwrap();
         let later = NOW + Duration::from_secs(5);
@@ -268,21 +221,14 @@ fn the_row_of_a_batch_warm_up_stays_cached() {
                 scheduler.end(1);
             }
         }
-        assert_eq!(
-            scheduler.cached_prefix(&new.model, &new.tokens, &new.caching),
-            cached
-        );
+        assert_eq!(scheduler.cached_prefix(&new.model, &new.tokens, &new.caching), cached);
     }
 }
 
 #[test]
 fn preemption_ends_a_restore() {
     let mut scheduler = scheduler(ATTENTION, ATTENTION.of(12_000));
-    let batch = NewSequence {
-        class: Class::Batch,
-        begun: true,
-        ..turn(1, 8000, 2)
-    };
+    let batch = NewSequence { class: Class::Batch, begun: true, ..turn(1, 8000, 2) };
     scheduler.submit(batch, NOW).unwrap();
     scheduler.admit(NOW);
     scheduler.begin_restore(1);

@@ -9,50 +9,27 @@ use super::*;
 use crate::{Caching, Decision, ImageSpan, NewSequence, RowCost, Step, WindowCost};
 
 const NOW: Duration = Duration::from_secs(1);
-const ATTENTION: RowCost = RowCost {
-    token: 100,
-    state: 0,
-    window: None,
-};
-const RECURRENT: RowCost = RowCost {
-    state: 1000,
-    ..ATTENTION
-};
-const WINDOWED: RowCost = RowCost {
-    window: Some(WindowCost {
-        token: 10,
-        room: 1280,
-        tokens: 256,
-    }),
-    ..ATTENTION
-};
+const ATTENTION: RowCost = RowCost { token: 100, state: 0, window: None };
+const RECURRENT: RowCost = RowCost { state: 1000, ..ATTENTION };
+const WINDOWED: RowCost =
+    RowCost { window: Some(WindowCost { token: 10, room: 1280, tokens: 256 }), ..ATTENTION };
 
 fn model() -> ModelName {
     "m".parse().unwrap()
 }
 
 fn scheduler(cost: RowCost, kv_budget_bytes: u64) -> Scheduler {
-    let mut scheduler = Scheduler::new(EngineKnobs {
-        kv_budget_bytes,
-        ..EngineKnobs::default()
-    });
+    let mut scheduler = Scheduler::new(EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() });
     scheduler.add_model(model(), cost, 1 << 20);
     scheduler
 }
 
 fn causal(start: u32, len: u32) -> ImageSpan {
-    ImageSpan {
-        start,
-        end: start + len,
-        unsplit_end: start + 8,
-    }
+    ImageSpan { start, end: start + len, unsplit_end: start + 8 }
 }
 
 fn whole(start: u32, len: u32) -> ImageSpan {
-    ImageSpan {
-        unsplit_end: start + len,
-        ..causal(start, len)
-    }
+    ImageSpan { unsplit_end: start + len, ..causal(start, len) }
 }
 
 /// A prompt whose tokens count up from 1.
@@ -65,10 +42,7 @@ fn prompt(id: SequenceId, class: Class, len: u32, images: &[ImageSpan]) -> NewSe
         tokens: (1..=len).collect(),
         max_new: 1,
         begun: false,
-        caching: Caching {
-            images: images.to_vec(),
-            ..Caching::default()
-        },
+        caching: Caching { images: images.to_vec(), ..Caching::default() },
     }
 }
 
@@ -102,23 +76,14 @@ fn finish(scheduler: &mut Scheduler, id: SequenceId) -> Vec<u32> {
 fn the_first_ids_of_an_image_are_counted_without_the_text_between_its_rows() {
     let row = [IMAGE_ID_BIT, IMAGE_ID_BIT, IMAGE_ID_BIT, 7];
     let tokens = [&[1, 2][..], &row.repeat(4)[..]].concat();
-    let image = PromptImage {
-        start: 2,
-        end: 17,
-        width: 0,
-        height: 0,
-        file: Vec::new().into(),
-    };
+    let image = PromptImage { start: 2, end: 17, width: 0, height: 0, file: Vec::new().into() };
     assert_eq!(ImageSpan::of(&image, &tokens).unsplit_end, 12);
 }
 
 #[test]
 fn a_prompt_is_read_up_to_the_image_that_it_waits_for() {
     let mut scheduler = scheduler(ATTENTION, 1 << 30);
-    admit(
-        &mut scheduler,
-        prompt(1, Class::Interactive, 200, &[causal(30, 50), causal(90, 50)]),
-    );
+    admit(&mut scheduler, prompt(1, Class::Interactive, 200, &[causal(30, 50), causal(90, 50)]));
     for (ready, end, pending) in [(0, 30, 0..2), (1, 90, 1..2)] {
         scheduler.set_ready_images(1, ready);
         let row = next_step(&mut scheduler).unwrap().rows.remove(0);
@@ -135,17 +100,11 @@ fn images_that_are_cached_or_being_restored_are_not_pending() {
     let images = [causal(30, 50), causal(300, 50)];
     admit(&mut scheduler, prompt(1, Class::Interactive, 200, &images[..1]));
     finish(&mut scheduler, 1);
-    assert_eq!(
-        admit(&mut scheduler, prompt(2, Class::Interactive, 400, &images)),
-        200
-    );
+    assert_eq!(admit(&mut scheduler, prompt(2, Class::Interactive, 400, &images)), 200);
     assert_eq!(scheduler.pending_images()[0].images, 1..2);
     scheduler.begin_restore(2);
     assert!(scheduler.pending_images().is_empty());
-    assert_eq!(
-        [300, 307, 308].map(|at| scheduler.resumable(2, at)),
-        [300, 300, 308]
-    );
+    assert_eq!([300, 307, 308].map(|at| scheduler.resumable(2, at)), [300, 300, 308]);
 }
 
 #[test]
@@ -171,10 +130,7 @@ fn checkpoints_and_saved_tails_move_before_a_whole_image() {
         let mut scheduler = scheduler(cost, 1 << 30);
         scheduler.enable_saves();
         // Without messages, the end of the last one is guessed: here into the image.
-        admit(
-            &mut scheduler,
-            prompt(1, Class::Background, 5000, &[whole(4700, 295)]),
-        );
+        admit(&mut scheduler, prompt(1, Class::Background, 5000, &[whole(4700, 295)]));
         finish(&mut scheduler, 1);
         assert_eq!(scheduler.take_saves()[0].prompt_end, 4700, "{cost:?}");
     }
@@ -207,10 +163,7 @@ proptest! {
 #[test]
 fn an_editor_goes_before_the_next_slice_and_other_prompts_alternate_with_slices() {
     let mut scheduler = scheduler(ATTENTION, 1 << 30);
-    admit(
-        &mut scheduler,
-        prompt(1, Class::Interactive, 60, &[causal(0, 50)]),
-    );
+    admit(&mut scheduler, prompt(1, Class::Interactive, 60, &[causal(0, 50)]));
     scheduler.set_encoding(Some(1));
     for _ in 0..3 {
         assert_eq!(scheduler.compose(NOW), Decision::Encode(1));
@@ -233,16 +186,10 @@ fn a_background_answer_goes_on_beside_an_interactive_image() {
     let mut knobs = scheduler.knobs().clone();
     (knobs.background.step_share, knobs.background.window_ms) = (25, 0);
     scheduler.set_knobs(knobs);
-    let answer = NewSequence {
-        max_new: 100,
-        ..prompt(1, Class::Background, 10, &[])
-    };
+    let answer = NewSequence { max_new: 100, ..prompt(1, Class::Background, 10, &[]) };
     admit(&mut scheduler, answer);
     next_step(&mut scheduler).unwrap();
-    admit(
-        &mut scheduler,
-        prompt(2, Class::Interactive, 60, &[causal(0, 50)]),
-    );
+    admit(&mut scheduler, prompt(2, Class::Interactive, 60, &[causal(0, 50)]));
     scheduler.set_encoding(Some(2));
     for _ in 0..3 {
         for _ in 0..64 {
@@ -281,9 +228,7 @@ fn the_reserve_evicts_cached_rows_and_keeps_the_context() {
     assert!(scheduler.kv_allocated() <= ROW / 2);
     assert_eq!(scheduler.usable_context(&model()), context);
 
-    scheduler
-        .submit(prompt(2, Class::Interactive, 5000, &[]), NOW)
-        .unwrap();
+    scheduler.submit(prompt(2, Class::Interactive, 5000, &[]), NOW).unwrap();
     assert!(scheduler.admit(NOW).is_empty());
     assert_eq!(scheduler.class_waiting_for_reserve(), Some(Class::Interactive));
     scheduler.set_reserve(0);
@@ -295,10 +240,7 @@ fn a_sequence_waits_in_the_queue_for_the_memory_of_the_tower_and_preempts_batch_
     for (class, is_preempted) in [(Class::Interactive, false), (Class::Batch, true)] {
         let mut scheduler = scheduler(ATTENTION, 3 * ROW);
         admit(&mut scheduler, prompt(1, class, 5000, &[]));
-        admit(
-            &mut scheduler,
-            prompt(2, Class::Interactive, 5000, &[causal(0, 50)]),
-        );
+        admit(&mut scheduler, prompt(2, Class::Interactive, 5000, &[causal(0, 50)]));
         assert!(!scheduler.can_reserve(ROW));
         assert_eq!(scheduler.wait_for_reserve(2, ROW), Ok(()));
         if !is_preempted {
@@ -314,15 +256,10 @@ fn a_sequence_waits_in_the_queue_for_the_memory_of_the_tower_and_preempts_batch_
 #[test]
 fn the_tower_is_not_given_up_for_a_sequence_that_may_not_pass_the_head_of_the_queue() {
     let mut scheduler = scheduler(ATTENTION, 20_480 * ATTENTION.token);
-    admit(
-        &mut scheduler,
-        prompt(1, Class::Background, 8000, &[causal(0, 50)]),
-    );
+    admit(&mut scheduler, prompt(1, Class::Background, 8000, &[causal(0, 50)]));
     scheduler.set_reserve(5120 * ATTENTION.token);
     for (id, len) in [(2, 14_000), (3, 8000)] {
-        scheduler
-            .submit(prompt(id, Class::Interactive, len, &[]), NOW)
-            .unwrap();
+        scheduler.submit(prompt(id, Class::Interactive, len, &[]), NOW).unwrap();
     }
     assert!(scheduler.admit(NOW).is_empty());
     assert_eq!(scheduler.class_waiting_for_reserve(), None);
@@ -334,10 +271,7 @@ fn the_tower_is_not_given_up_for_a_sequence_that_may_not_pass_the_head_of_the_qu
 fn batch_that_was_preempted_for_the_tower_stays_out_until_the_images_are_read() {
     let mut scheduler = scheduler(ATTENTION, 3 * ROW);
     admit(&mut scheduler, prompt(1, Class::Batch, 5000, &[]));
-    admit(
-        &mut scheduler,
-        prompt(2, Class::Interactive, 5000, &[causal(0, 50)]),
-    );
+    admit(&mut scheduler, prompt(2, Class::Interactive, 5000, &[causal(0, 50)]));
     scheduler.wait_for_reserve(2, ROW).unwrap();
     assert_eq!(scheduler.admit(NOW)[0].id, 2);
     assert!(scheduler.admit(NOW).is_empty());
@@ -363,22 +297,13 @@ fn a_row_is_sized_for_the_reserve_that_it_waits_for_and_its_wait_is_reported() {
 #[test]
 fn a_prompt_that_never_fits_beside_the_tower_is_told_a_context_that_does() {
     let mut scheduler = scheduler(ATTENTION, 3 * ROW);
-    admit(
-        &mut scheduler,
-        prompt(1, Class::Interactive, 12_000, &[causal(0, 50)]),
-    );
-    let Err(Refusal::ContextExceeded {
-        tokens: 12_000,
-        context,
-    }) = scheduler.wait_for_reserve(1, ROW)
-    else {
+    admit(&mut scheduler, prompt(1, Class::Interactive, 12_000, &[causal(0, 50)]));
+    let Err(Refusal::ContextExceeded { tokens: 12_000, context }) = scheduler.wait_for_reserve(1, ROW) else {
         panic!("it fits");
     };
     assert!(context > 8000, "{context}");
-    let shorter = NewSequence {
-        max_new: 4000,
-        ..prompt(2, Class::Interactive, context - 1, &[causal(0, 50)])
-    };
+    let shorter =
+        NewSequence { max_new: 4000, ..prompt(2, Class::Interactive, context - 1, &[causal(0, 50)]) };
     admit(&mut scheduler, shorter);
     assert!(scheduler.can_reserve(ROW));
 }

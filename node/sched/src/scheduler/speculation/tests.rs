@@ -38,10 +38,7 @@ fn sequence(id: SequenceId, tokens: Vec<u32>, max_new: u32) -> NewSequence {
 fn decoding(sequences: u64, left: u32, is_unmarked: bool) -> Scheduler {
     let mut scheduler = scheduler(DraftDepth::Fixed(15));
     for id in 0..sequences {
-        let new = NewSequence {
-            is_unmarked,
-            ..sequence(id, vec![7; 8], left + 1)
-        };
+        let new = NewSequence { is_unmarked, ..sequence(id, vec![7; 8], left + 1) };
         scheduler.submit(new, Duration::ZERO).unwrap();
     }
     let prompts = next_step(&mut scheduler);
@@ -73,10 +70,7 @@ fn accepted_drafts_advance_a_sequence_up_to_its_limit() {
     scheduler.accept_drafts(&mut step, |_| 9);
     scheduler.complete(&step, |_| 7);
     let step = next_step(&mut scheduler);
-    assert_eq!(
-        (step.rows[0].start, scheduler.left(0), step.drafted()),
-        (18, 10, 9)
-    );
+    assert_eq!((step.rows[0].start, scheduler.left(0), step.drafted()), (18, 10, 9));
 }
 
 #[test]
@@ -116,10 +110,7 @@ fn long_drafts_run_in_slices_that_an_editors_first_request_passes() {
     let now = Duration::from_secs(1);
     assert_eq!(scheduler.compose(now), Decision::Resume(step.clone()));
     scheduler.interrupt(step.clone());
-    let editor = NewSequence {
-        is_unmarked: false,
-        ..sequence(1, vec![1, 2, 3], 1)
-    };
+    let editor = NewSequence { is_unmarked: false, ..sequence(1, vec![1, 2, 3], 1) };
     scheduler.submit(editor, now).unwrap();
     let first = next_step(&mut scheduler);
     assert_eq!((first.rows.len(), first.rows[0].id), (1, 1));
@@ -133,16 +124,10 @@ fn long_drafts_run_in_slices_that_an_editors_first_request_passes() {
 
 #[test]
 fn long_drafts_shorten_as_their_scores_outgrow_the_scratch_memory() {
-    let cost = DraftCost {
-        short_depth: 4,
-        pair_bytes: 100,
-        ..DraftCost::default()
-    };
+    let cost = DraftCost { short_depth: 4, pair_bytes: 100, ..DraftCost::default() };
     let (mut scheduler, scratch) = (scheduler(DraftDepth::Measured(cost)), 5_000_000);
     scheduler.set_scratch(scratch);
-    scheduler
-        .submit(sequence(0, vec![7; 8], 8000), Duration::ZERO)
-        .unwrap();
+    scheduler.submit(sequence(0, vec![7; 8], 8000), Duration::ZERO).unwrap();
     let mut depths = Vec::new();
     while scheduler.left(0) > 100 {
         let mut step = next_step(&mut scheduler);
@@ -186,22 +171,10 @@ struct Device {
     host_cost: Option<f64>,
 }
 
-const CPU: Device = Device {
-    wide_cost: 0.2,
-    draft_cost: 0.1,
-    host_cost: None,
-};
+const CPU: Device = Device { wide_cost: 0.2, draft_cost: 0.1, host_cost: None };
 /// A CPU whose BLAS repacks the weights for any product with two rows.
-const GEMM_CPU: Device = Device {
-    wide_cost: 1.2,
-    draft_cost: 0.06,
-    ..CPU
-};
-const METAL: Device = Device {
-    wide_cost: 0.0,
-    draft_cost: 0.12,
-    host_cost: Some(0.2),
-};
+const GEMM_CPU: Device = Device { wide_cost: 1.2, draft_cost: 0.06, ..CPU };
+const METAL: Device = Device { wide_cost: 0.0, draft_cost: 0.12, host_cost: Some(0.2) };
 const DEVICES: [Device; 3] = [CPU, GEMM_CPU, METAL];
 
 #[derive(Debug, Clone, Copy)]
@@ -236,11 +209,7 @@ impl Drafter {
         let token = |position: u64| {
             let hash = position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             let hash = (hash ^ (hash >> 31)).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 32;
-            if hash % 100 < self.right_percent {
-                position as u32
-            } else {
-                u32::MAX
-            }
+            if hash % 100 < self.right_percent { position as u32 } else { u32::MAX }
         };
         (position as u64..).take(depth as usize).map(token).collect()
     }
@@ -255,19 +224,14 @@ fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool
     let mut scheduler = scheduler(DraftDepth::Measured(DraftCost::default()));
     scheduler.set_drafter(&model(), drafter.is_some());
     let mut known: Vec<u32> = (0..8).collect();
-    scheduler
-        .submit(sequence(0, known.clone(), ANSWER_TOKENS), Duration::ZERO)
-        .unwrap();
+    scheduler.submit(sequence(0, known.clone(), ANSWER_TOKENS), Duration::ZERO).unwrap();
     let (mut total, mut drafting_steps, mut is_ahead, mut caught_up) = (Duration::ZERO, 0, false, None);
     while scheduler.left(0) > 0 {
         let mut step = compose(&mut scheduler);
         if let (Some(depth), Some(drafter)) = (scheduler.add_drafts(&mut step).first(), drafter) {
             step.rows[0].drafts = drafter.draft(known.len(), *depth);
             step.drafting.took = time(drafter.token_cost * f64::from(*depth));
-            if caught_up
-                .replace(known.len())
-                .is_none_or(|at| known.len() > at + CATCH_UP.1)
-            {
+            if caught_up.replace(known.len()).is_none_or(|at| known.len() > at + CATCH_UP.1) {
                 step.drafting.catch_up = time(CATCH_UP.0);
             }
         }
@@ -305,10 +269,7 @@ fn drafts_that_lose_cost_a_bounded_share_of_the_time() {
         }
         // It is the credit that stops drafts here, and it lets them begin again.
         let (speed, drafting_steps) = simulate(device, None, CONTRARY);
-        assert!(
-            speed < 0.998 && drafting_steps > 10,
-            "{device:?}: {speed}, {drafting_steps}"
-        );
+        assert!(speed < 0.998 && drafting_steps > 10, "{device:?}: {speed}, {drafting_steps}");
     }
 }
 
@@ -335,23 +296,14 @@ fn a_few_failed_long_drafts_do_not_stop_a_copy() {
         lost_steps.set(lost_steps.get() + u32::from(known.len() > 1000 && !has_drafts));
         COPY(known, has_drafts)
     };
-    let slow = Device {
-        wide_cost: 5.0,
-        draft_cost: 0.0,
-        ..METAL
-    };
+    let slow = Device { wide_cost: 5.0, draft_cost: 0.0, ..METAL };
     simulate(slow, None, text);
     assert!(failures.get() == 4 && lost_steps.get() < 400, "{lost_steps:?}");
 }
 
 #[test]
 fn a_drafter_runs_only_while_it_pays() {
-    let drafter = |right_percent, token_cost| {
-        Some(Drafter {
-            right_percent,
-            token_cost,
-        })
-    };
+    let drafter = |right_percent, token_cost| Some(Drafter { right_percent, token_cost });
     for device in [CPU, METAL] {
         let (speed, _) = simulate(device, drafter(80, 0.08), NEW);
         assert!(speed > 1.4, "{device:?}: {speed}");
@@ -360,10 +312,7 @@ fn a_drafter_runs_only_while_it_pays() {
         for bad in [drafter(0, 0.08), drafter(15, 0.08), drafter(80, 1.0)] {
             let (speed, drafting_steps) = simulate(device, bad, NEW);
             let is_probed = (10..ANSWER_TOKENS / 20).contains(&drafting_steps);
-            assert!(
-                speed >= 0.98 && is_probed,
-                "{device:?}, {bad:?}: {speed}, {drafting_steps}"
-            );
+            assert!(speed >= 0.98 && is_probed, "{device:?}, {bad:?}: {speed}, {drafting_steps}");
         }
         let (speed, _) = simulate(device, drafter(0, 0.08), CONTRARY);
         assert!(speed >= 0.97, "{device:?}: {speed}");

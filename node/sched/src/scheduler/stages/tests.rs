@@ -9,16 +9,8 @@ use crate::tier::Tier;
 
 const NOW: Duration = Duration::from_secs(1);
 const TOKENS: u32 = 5120;
-const MODEL_COST: RowCost = RowCost {
-    token: 100,
-    state: 40_000,
-    window: None,
-};
-const STAGE_COST: RowCost = RowCost {
-    token: 25,
-    state: 10_000,
-    window: None,
-};
+const MODEL_COST: RowCost = RowCost { token: 100, state: 40_000, window: None };
+const STAGE_COST: RowCost = RowCost { token: 25, state: 10_000, window: None };
 
 fn model() -> ModelName {
     "m".parse().unwrap()
@@ -26,10 +18,7 @@ fn model() -> ModelName {
 
 /// With the chunks of a GPU.
 fn scheduler(kv_budget_bytes: u64) -> Scheduler {
-    let mut knobs = EngineKnobs {
-        kv_budget_bytes,
-        ..EngineKnobs::default()
-    };
+    let mut knobs = EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() };
     knobs.interactive.prefill_chunk = 2048;
     knobs.batch.window_ms = 0;
     let mut scheduler = Scheduler::new(knobs);

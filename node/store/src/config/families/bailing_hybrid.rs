@@ -119,9 +119,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         return Err("num_kv_heads_for_linear_attn other than 0 is not supported".to_owned());
     }
     if let Some(has_silu) = keys.linear_silu.filter(|has_silu| *has_silu != is_version_3) {
-        return Err(format!(
-            "linear_silu: {has_silu} is not supported in this version of the family"
-        ));
+        return Err(format!("linear_silu: {has_silu} is not supported in this version of the family"));
     }
     let linear = match is_version_3 {
         true => LayerKind::ChannelDelta(channel_delta(&keys, heads, dim)?),
@@ -186,10 +184,7 @@ fn lightning(fields: &Fields<'_>, keys: &Keys, heads: u32, dim: u32) -> Result<L
 fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<ExpertsConfig, String> {
     for (name, limits) in [
         ("expert_swiglu_limit_list", &keys.expert_swiglu_limit_list),
-        (
-            "share_expert_swiglu_limit_list",
-            &keys.share_expert_swiglu_limit_list,
-        ),
+        ("share_expert_swiglu_limit_list", &keys.share_expert_swiglu_limit_list),
     ] {
         if limits.iter().flatten().flatten().any(|limit| *limit != 0.0) {
             return Err(format!("{name} with limits other than 0 is not supported"));
@@ -210,11 +205,7 @@ fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<Exper
         is_normalised: routed.is_normalised && (is_version_3 || routed.active > 1),
         shared_width: match shared {
             0 => None,
-            _ => Some(number(
-                "moe_shared_expert_intermediate_size",
-                Some(shared_width),
-                1 << 20,
-            )?),
+            _ => Some(number("moe_shared_expert_intermediate_size", Some(shared_width), 1 << 20)?),
         },
         routing: fields.sigmoid_routing()?,
         excludes_other_groups: true,
@@ -239,10 +230,7 @@ mod tests {
             "topk_group":4,"moe_intermediate_size":512,"num_shared_experts":1,"moe_shared_expert_intermediate_size":512,
             "routed_scaling_factor":2.5,"moe_router_enable_expert_bias":true,"score_function":"sigmoid",
             "topk_method":"noaux_tc","router_dtype":"fp32","expert_swiglu_limit_list":null}"#;
-        set_defaults(
-            &mut changes,
-            serde_json::from_str(tiny).map_err(|error| error.to_string())?,
-        );
+        set_defaults(&mut changes, serde_json::from_str(tiny).map_err(|error| error.to_string())?);
         let judged = preflight::of_config(changes.to_string().as_bytes())?;
         judged.config.ok_or_else(|| "no configuration".to_owned())
     }
@@ -251,9 +239,7 @@ mod tests {
     fn latent_attention_closes_each_group_and_follows_the_last() -> Result<(), String> {
         assert_eq!(parse(json!({}))?.kv_numbers_per_token(), 6 * (512 + 64));
         let config = parse(json!({ "num_hidden_layers": 10 }))?;
-        let attending: Vec<u32> = (0..10)
-            .filter(|layer| config.layer_kind(*layer).attends())
-            .collect();
+        let attending: Vec<u32> = (0..10).filter(|layer| config.layer_kind(*layer).attends()).collect();
         assert_eq!(attending, [3, 7, 8, 9]);
         Ok(())
     }
@@ -285,10 +271,7 @@ mod tests {
             ("value_norm", json!(true)),
         ] {
             let refused = parse(json!({ key: value }));
-            assert!(
-                refused.as_ref().is_err_and(|why| why.contains(key)),
-                "{key}: {refused:?}"
-            );
+            assert!(refused.as_ref().is_err_and(|why| why.contains(key)), "{key}: {refused:?}");
         }
     }
 }

@@ -67,19 +67,14 @@ fn exported_packings(json: &Value) -> Value {
         |bits: &Value| json!({ "bits": bits, "group_size": usual["group_size"], "mode": usual["mode"] });
     let mut packings = serde_json::Map::new();
     if export["embedding_bits"].is_number() && usual["language_model.model.embed_tokens"].is_null() {
-        packings.insert(
-            "model.embed_tokens".to_owned(),
-            packing(&export["embedding_bits"]),
-        );
+        packings.insert("model.embed_tokens".to_owned(), packing(&export["embedding_bits"]));
     }
     let expert_bits = &export["routed_expert_bits"];
     if expert_bits.is_number() && *expert_bits != export["bits"] {
         for layer in 0..json["num_hidden_layers"].as_u64().unwrap_or(0).min(1024) {
             for matrix in ["gate_proj", "up_proj", "down_proj"] {
-                packings.insert(
-                    format!("model.layers.{layer}.mlp.switch_mlp.{matrix}"),
-                    packing(expert_bits),
-                );
+                packings
+                    .insert(format!("model.layers.{layer}.mlp.switch_mlp.{matrix}"), packing(expert_bits));
             }
         }
     }
@@ -104,11 +99,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         shared_width: shared_width
             .map(|width| number("shared_expert_intermediate_size", Some(width), 1 << 20))
             .transpose()?,
-        routing: Routing::Sigmoid {
-            groups: 1,
-            active_groups: 1,
-            scale: 1.0,
-        },
+        routing: Routing::Sigmoid { groups: 1, active_groups: 1, scale: 1.0 },
         ..fields.experts()?
     };
     Ok(DecoderConfig {
@@ -137,10 +128,7 @@ mod tests {
     #[test]
     fn layers_without_rope_follow_the_writer_of_the_file() -> Result<(), String> {
         for (json, expected) in [
-            (
-                json!({ "no_rope_layer_indices": [1], "transformers_version": "5.27.1" }),
-                [true, false],
-            ),
+            (json!({ "no_rope_layer_indices": [1], "transformers_version": "5.27.1" }), [true, false]),
             (json!({ "transformers_version": "5.27.1" }), [false, true]),
             (json!({}), [true, true]),
         ] {
@@ -165,11 +153,7 @@ mod tests {
             "mlx_export": { "bits": 4, "embedding_bits": 8, "routed_expert_bits": 3 },
         }))?;
         let quantization = config.quantization.ok_or("not quantised")?;
-        let layers = [
-            "model.embed_tokens",
-            "model.layers.1.mlp.switch_mlp.up_proj",
-            "lm_head",
-        ];
+        let layers = ["model.embed_tokens", "model.layers.1.mlp.switch_mlp.up_proj", "lm_head"];
         let bits = layers.map(|layer| quantization.of(layer).map(|packing| packing.bits));
         assert_eq!(bits, [Some(8), Some(3), Some(4)]);
         Ok(())

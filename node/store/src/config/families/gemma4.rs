@@ -65,10 +65,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
 }
 
 fn bidirectional_layers(json: &Value) -> BidirectionalLayers {
-    let is_unified = matches!(
-        json["model_type"].as_str(),
-        Some("gemma4_unified" | "gemma4_unified_text")
-    );
+    let is_unified = matches!(json["model_type"].as_str(), Some("gemma4_unified" | "gemma4_unified_text"));
     let setting = json.get("use_bidirectional_attention");
     match setting.map_or(is_unified, |setting| setting == "vision") {
         true if is_unified => BidirectionalLayers::All,
@@ -82,10 +79,7 @@ fn gemma4(raw: &Raw, head_dim: u32, part: f32) -> Result<Gemma4, String> {
     let global_head_dim = number("global_head_dim", raw.global_head_dim.or(Some(head_dim)), 1024)?;
     let keys_are_values = raw.attention_k_eq_v.unwrap_or(false);
     let kv_heads = raw.num_key_value_heads;
-    let global_kv_heads = raw
-        .num_global_key_value_heads
-        .filter(|_| keys_are_values)
-        .or(kv_heads);
+    let global_kv_heads = raw.num_global_key_value_heads.filter(|_| keys_are_values).or(kv_heads);
     let sharing_layers = raw.num_kv_shared_layers.unwrap_or(0);
     if sharing_layers > 0 && sharing_layers >= raw.num_hidden_layers {
         return Err("num_kv_shared_layers leaves no layer with keys of its own".into());

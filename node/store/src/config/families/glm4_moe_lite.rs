@@ -72,9 +72,7 @@ fn dense_layers(fields: &Fields<'_>) -> Result<Vec<u32>, String> {
     let Some(types) = keys.mlp_layer_types else {
         let every = number("moe_layer_freq", keys.moe_layer_freq.or(Some(1)), 1024)?;
         let first = raw.first_k_dense_replace.unwrap_or(0);
-        return Ok(layers
-            .filter(|layer| *layer < first || !layer.is_multiple_of(every))
-            .collect());
+        return Ok(layers.filter(|layer| *layer < first || !layer.is_multiple_of(every)).collect());
     };
     let is_known = |kind: &String| matches!(kind.as_str(), "dense" | "sparse");
     if types.len() != layers.len() || !types.iter().all(is_known) {
@@ -106,17 +104,12 @@ mod tests {
         for (mut keys, dense) in [
             (json!({}), vec![0]),
             (json!({ "moe_layer_freq": 2 }), vec![0, 1, 3]),
-            (
-                json!({ "mlp_layer_types": ["sparse", "sparse", "dense", "sparse"] }),
-                vec![2],
-            ),
+            (json!({ "mlp_layer_types": ["sparse", "sparse", "dense", "sparse"] }), vec![2]),
             (json!({ "n_routed_experts": null }), vec![0, 1, 2, 3]),
         ] {
             keys["num_hidden_layers"] = 4.into();
             let config = parse(keys.clone())?;
-            let got: Vec<u32> = (0..4)
-                .filter(|layer| config.experts_of(*layer).is_none())
-                .collect();
+            let got: Vec<u32> = (0..4).filter(|layer| config.experts_of(*layer).is_none()).collect();
             assert_eq!(got, dense, "{keys}");
         }
         Ok(())
@@ -126,11 +119,7 @@ mod tests {
     fn yarn_scales_whole_scores_only_by_its_factor_for_all_dimensions() -> Result<(), String> {
         let config = parse(json!({ "rope_scaling": { "type": "yarn", "factor": 4.0 } }))?;
         assert!(matches!(config.rope_scaling, RopeScaling::Yarn { magnitude, .. } if magnitude > 1.1));
-        assert!(
-            (config.attention_scale - 0.0625).abs() < 1e-7,
-            "{}",
-            config.attention_scale
-        );
+        assert!((config.attention_scale - 0.0625).abs() < 1e-7, "{}", config.attention_scale);
         Ok(())
     }
 

@@ -19,10 +19,5 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         have_biases: true,
         ..fields.experts_of_width("intermediate_size", fields.raw.intermediate_size)?
     };
-    Ok(DecoderConfig {
-        has_sinks: true,
-        activation: Activation::Clamped,
-        experts: Some(experts),
-        ..usual
-    })
+    Ok(DecoderConfig { has_sinks: true, activation: Activation::Clamped, experts: Some(experts), ..usual })
 }

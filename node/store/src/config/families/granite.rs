@@ -11,12 +11,7 @@ pub(super) const FAMILY: Family = Family {
     example: "mlx-community/granite-4.1-3b-4bit",
     prepare,
     resolve,
-    keys: &[
-        "attention_multiplier",
-        "embedding_multiplier",
-        "logits_scaling",
-        "residual_multiplier",
-    ],
+    keys: &["attention_multiplier", "embedding_multiplier", "logits_scaling", "residual_multiplier"],
     ..Family::USUAL
 };
 

@@ -33,10 +33,7 @@ pub(super) const FAMILY: Family = Family {
         "mamba_proj_bias",
         "time_step_limit",
     ],
-    fixed: &[
-        ("position_embedding_type", "\"nope\""),
-        ("position_embedding_type", "\"rope\""),
-    ],
+    fixed: &[("position_embedding_type", "\"nope\""), ("position_embedding_type", "\"rope\"")],
     ..Family::USUAL
 };
 
@@ -106,20 +103,13 @@ mod tests {
     fn mamba_layers_and_experts_are_refused_with_a_model_that_works() {
         for (key, value, reason) in [
             ("layer_types", json!(["mamba", "attention"]), "Mamba layers"),
-            (
-                "layer_types",
-                json!(["full_attention", "linear_attention"]),
-                "Mamba layers",
-            ),
+            ("layer_types", json!(["full_attention", "linear_attention"]), "Mamba layers"),
             ("layer_types", Value::Null, "Mamba layers"),
             ("num_local_experts", json!(64), "with experts"),
             ("position_embedding_type", json!("alibi"), "alibi"),
         ] {
             let why = with(&json!({ key: value })).err().unwrap_or_default();
-            assert!(
-                why.contains(reason) && why.ends_with(FAMILY.example),
-                "{key}: {why}"
-            );
+            assert!(why.contains(reason) && why.ends_with(FAMILY.example), "{key}: {why}");
         }
     }
 

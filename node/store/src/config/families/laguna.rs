@@ -19,10 +19,7 @@ pub(super) const FAMILY: Family = Family {
     aliases: &[
         (".self_attn.g_proj.", ".self_attn.gate_proj."),
         (".mlp.gate.proj.", ".mlp.gate."),
-        (
-            ".mlp.experts.e_score_correction_bias.",
-            ".mlp.gate.e_score_correction_bias.",
-        ),
+        (".mlp.experts.e_score_correction_bias.", ".mlp.gate.e_score_correction_bias."),
     ],
     keys: &[
         "attention_factor",
@@ -91,16 +88,10 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
 fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<LayerAttention>, String> {
     let raw = fields.raw;
     let rope = |parameters: Option<&Value>| {
-        let (theta, factor) = (
-            raw.rope_theta.unwrap_or(1e4),
-            raw.partial_rotary_factor.unwrap_or(1.0),
-        );
+        let (theta, factor) = (raw.rope_theta.unwrap_or(1e4), raw.partial_rotary_factor.unwrap_or(1.0));
         RopeConfig::parse(parameters, theta, factor, usual.head_dim)
     };
-    let of_windows = fields
-        .json
-        .get("swa_rope_parameters")
-        .filter(|own| own.is_object());
+    let of_windows = fields.json.get("swa_rope_parameters").filter(|own| own.is_object());
     let section = fields.rope_section();
     let of_windows = of_windows.or(section.map(|all| all.get("sliding_attention").unwrap_or(all)));
     let (full, windowed) = (rope(fields.rope())?, rope(of_windows)?);
@@ -112,19 +103,10 @@ fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<L
     let layer = |layer: usize| -> Result<LayerAttention, String> {
         let heads = listed.map_or(usual.num_attention_heads, |listed| listed[layer]);
         if !number(name, Some(heads), 1024)?.is_multiple_of(usual.num_key_value_heads) {
-            return Err(format!(
-                "{name} has {heads}, which is not a multiple of num_key_value_heads"
-            ));
+            return Err(format!("{name} has {heads}, which is not a multiple of num_key_value_heads"));
         }
-        let rope = if usual.has_window(layer as u32) {
-            windowed
-        } else {
-            full
-        };
-        Ok(LayerAttention {
-            heads,
-            rope: Some(rope),
-        })
+        let rope = if usual.has_window(layer as u32) { windowed } else { full };
+        Ok(LayerAttention { heads, rope: Some(rope) })
     };
     (0..usual.layer_kinds.len()).map(layer).collect()
 }
@@ -152,36 +134,22 @@ fn experts(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Expe
     let mut experts = fields.experts()?;
     if let Some(types) = &own.mlp_layer_types {
         check_length("mlp_layer_types", types, usual)?;
-        if let Some(other) = types
-            .iter()
-            .find(|name| !matches!(name.as_str(), "dense" | "sparse"))
-        {
-            return Err(format!(
-                "mlp_layer_types has `{other}`: this family has `dense` and `sparse`"
-            ));
+        if let Some(other) = types.iter().find(|name| !matches!(name.as_str(), "dense" | "sparse")) {
+            return Err(format!("mlp_layer_types has `{other}`: this family has `dense` and `sparse`"));
         }
         let dense = (0..).zip(types).filter(|(_, name)| *name == "dense");
         (experts.dense_layers, experts.every) = (dense.map(|(layer, _)| layer).collect(), 1);
     }
-    let scale = positive(
-        "moe_routed_scaling_factor",
-        own.moe_routed_scaling_factor.unwrap_or(1.0),
-    )?;
+    let scale = positive("moe_routed_scaling_factor", own.moe_routed_scaling_factor.unwrap_or(1.0))?;
     let shared_width = fields.raw.shared_expert_intermediate_size;
     Ok(ExpertsConfig {
         shared_width: Some(number("shared_expert_intermediate_size", shared_width, 1 << 20)?),
         routing: match own.moe_router_score_func.as_deref() {
-            None | Some("sigmoid") => Routing::Sigmoid {
-                groups: 1,
-                active_groups: 1,
-                scale,
-            },
+            None | Some("sigmoid") => Routing::Sigmoid { groups: 1, active_groups: 1, scale },
             Some("sqrtsoftplus") => Routing::SqrtSoftplus { scale },
             Some(other) => return Err(format!("moe_router_score_func `{other}` is not supported")),
         },
-        router_softcap: own
-            .moe_router_logit_softcapping
-            .filter(|bound| *bound > 0.0 && bound.is_finite()),
+        router_softcap: own.moe_router_logit_softcapping.filter(|bound| *bound > 0.0 && bound.is_finite()),
         ..experts
     })
 }
@@ -240,10 +208,7 @@ mod tests {
             ("moe_router_score_func", json!("softmax")),
         ] {
             let parsed = with(json!({ key: value }));
-            assert!(
-                parsed.as_ref().is_err_and(|why| why.contains(key)),
-                "{key}: {parsed:?}"
-            );
+            assert!(parsed.as_ref().is_err_and(|why| why.contains(key)), "{key}: {parsed:?}");
         }
     }
 }

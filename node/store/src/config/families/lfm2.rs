@@ -9,13 +9,7 @@ pub(super) const FAMILY: Family = Family {
     model_types: &["lfm2"],
     example: "mlx-community/LFM2.5-1.2B-Instruct-4bit",
     resolve,
-    keys: &[
-        "block_ffn_dim_multiplier",
-        "block_norm_eps",
-        "conv_dim",
-        "conv_dim_out",
-        "full_attn_idxs",
-    ],
+    keys: &["block_ffn_dim_multiplier", "block_norm_eps", "conv_dim", "conv_dim_out", "full_attn_idxs"],
     fixed: &[("block_use_swiglu", "true")],
     ..Family::USUAL
 };

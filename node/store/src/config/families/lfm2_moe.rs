@@ -12,37 +12,22 @@ pub(super) const FAMILY: Family = Family {
     example: "mlx-community/LFM2-8B-A1B-4bit",
     prepare,
     resolve,
-    keys: &[
-        "full_attn_idxs",
-        "num_dense_layers",
-        "tie_embedding",
-        "use_expert_bias",
-    ],
+    keys: &["full_attn_idxs", "num_dense_layers", "tie_embedding", "use_expert_bias"],
     fixed: &[("conv_bias", "false")],
     ..Family::USUAL
 };
 
 fn prepare(json: &mut Value) {
-    set_defaults(
-        json,
-        json!({ "num_dense_layers": 2, "norm_eps": 1e-5, "conv_L_cache": 3 }),
-    );
+    set_defaults(json, json!({ "num_dense_layers": 2, "norm_eps": 1e-5, "conv_L_cache": 3 }));
     copy_key(json, "num_dense_layers", "first_k_dense_replace");
     copy_key(json, "norm_eps", "rms_norm_eps");
     copy_key(json, "tie_embedding", "tie_word_embeddings");
 }
 
 fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
-    let scale = positive(
-        "routed_scaling_factor",
-        fields.raw.routed_scaling_factor.unwrap_or(1.0),
-    )?;
+    let scale = positive("routed_scaling_factor", fields.raw.routed_scaling_factor.unwrap_or(1.0))?;
     let experts = ExpertsConfig {
-        routing: Routing::Sigmoid {
-            groups: 1,
-            active_groups: 1,
-            scale,
-        },
+        routing: Routing::Sigmoid { groups: 1, active_groups: 1, scale },
         ..fields.experts()?
     };
     let usual = lfm2::resolve(fields)?;
@@ -63,10 +48,7 @@ mod tests {
     fn a_folder_without_a_head_is_tied_whatever_its_key_says() -> Result<(), Box<dyn std::error::Error>> {
         let tiny = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/lfm2_moe_q4");
         let folder = tempfile::tempdir()?;
-        std::fs::copy(
-            tiny.join("model.safetensors"),
-            folder.path().join("model.safetensors"),
-        )?;
+        std::fs::copy(tiny.join("model.safetensors"), folder.path().join("model.safetensors"))?;
         let mut config: Value = serde_json::from_slice(&std::fs::read(tiny.join("config.json"))?)?;
         config["tie_word_embeddings"] = json!(false);
         config["tie_embedding"] = json!(false);

@@ -28,10 +28,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     let raw = fields.raw;
     let usual = fields.decoder_of_attention()?;
     let routed = fields.experts_of_width("intermediate_size", raw.intermediate_size)?;
-    let experts = ExpertsConfig {
-        routing: fields.sigmoid_routing()?,
-        ..routed
-    };
+    let experts = ExpertsConfig { routing: fields.sigmoid_routing()?, ..routed };
     Ok(DecoderConfig {
         qk_norm: raw.use_qk_norm.unwrap_or(true),
         qk_norm_of_all: true,

@@ -19,10 +19,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         true => fields.decoder_with_windows()?,
         false => fields.decoder_of_attention()?,
     };
-    Ok(DecoderConfig {
-        long_scores: long_scores(fields.rope()),
-        ..usual
-    })
+    Ok(DecoderConfig { long_scores: long_scores(fields.rope()), ..usual })
 }
 
 fn long_scores(rope: Option<&Value>) -> Option<(f32, u32)> {

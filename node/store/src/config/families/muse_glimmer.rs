@@ -113,10 +113,7 @@ mod tests {
             ("partial_rotary_factor", json!(0.5)),
         ] {
             let parsed = with(json!({ key: value }));
-            assert!(
-                parsed.as_ref().is_err_and(|why| why.contains(key)),
-                "{key}: {parsed:?}"
-            );
+            assert!(parsed.as_ref().is_err_and(|why| why.contains(key)), "{key}: {parsed:?}");
         }
     }
 }

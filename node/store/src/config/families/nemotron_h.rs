@@ -146,10 +146,9 @@ fn blocks(json: &Value) -> Result<Vec<Block>, String> {
     };
     match &json[key] {
         Value::String(letters) => letters.chars().map(|letter| block(&letter.to_string())).collect(),
-        Value::Array(names) => names
-            .iter()
-            .map(|name| name.as_str().map_or_else(|| block(&name.to_string()), block))
-            .collect(),
+        Value::Array(names) => {
+            names.iter().map(|name| name.as_str().map_or_else(|| block(&name.to_string()), block)).collect()
+        }
         _ => Err(format!("{key} is neither a string nor a list")),
     }
 }
@@ -193,12 +192,9 @@ fn experts(fields: &Fields<'_>, keys: &Keys, blocks: &[Block]) -> Result<Experts
     }
     let (raw, routed) = (fields.raw, fields.experts()?);
     let shared_width = keys.moe_shared_expert_intermediate_size.or(raw.intermediate_size);
-    let shared_width = raw
-        .n_shared_experts
-        .map(|_| number("moe_shared_expert_intermediate_size", shared_width, 1 << 20));
-    let latent_width = keys
-        .moe_latent_size
-        .map(|width| number("moe_latent_size", Some(width), 1 << 16));
+    let shared_width =
+        raw.n_shared_experts.map(|_| number("moe_shared_expert_intermediate_size", shared_width, 1 << 20));
+    let latent_width = keys.moe_latent_size.map(|width| number("moe_latent_size", Some(width), 1 << 16));
     let others = (0..).zip(blocks).filter(|(_, block)| **block != Block::Experts);
     Ok(ExpertsConfig {
         is_normalised: raw.norm_topk_prob == Some(true) && routed.active > 1,
@@ -259,10 +255,7 @@ mod tests {
     fn a_folder_with_pythons_infinity_opens() -> Result<(), Box<dyn std::error::Error>> {
         let tiny = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/nemotron_q4");
         let folder = tempfile::tempdir()?;
-        std::fs::copy(
-            tiny.join("model.safetensors"),
-            folder.path().join("model.safetensors"),
-        )?;
+        std::fs::copy(tiny.join("model.safetensors"), folder.path().join("model.safetensors"))?;
         let config = std::fs::read_to_string(tiny.join("config.json"))?;
         let config = config.replacen('{', r#"{"time_step_limit":[0.0,Infinity],"#, 1);
         std::fs::write(folder.path().join("config.json"), config)?;
@@ -286,13 +279,8 @@ mod tests {
             (r#""mamba_hidden_act":"gelu""#, "mamba_hidden_act"),
             (r#""block_configs":[{"block_type":"moe"}]"#, "block_configs"),
         ] {
-            let refused = parse(&format!(
-                r#""layers_block_type":["mamba","attention","moe"],{written}"#
-            ));
-            assert!(
-                refused.as_ref().is_err_and(|why| why.contains(name)),
-                "{written}: {refused:?}"
-            );
+            let refused = parse(&format!(r#""layers_block_type":["mamba","attention","moe"],{written}"#));
+            assert!(refused.as_ref().is_err_and(|why| why.contains(name)), "{written}: {refused:?}");
         }
     }
 }

@@ -30,11 +30,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-const PACKING: Packing = Packing {
-    mode: Mode::Affine,
-    group_size: 128,
-    bits: 2,
-};
+const PACKING: Packing = Packing { mode: Mode::Affine, group_size: 128, bits: 2 };
 /// 0 stands for a layer that is packed without a rotation.
 const BLOCKS: [u32; 6] = [0, 512, 1024, 2048, 4096, 8192];
 const EMBEDDING: &str = "model.embed_tokens";
@@ -75,10 +71,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     if usual.quantization.as_ref().map(|all| all.default) != Some(PACKING) {
         return Err("quantization must be affine, with 2 bits in groups of 128".to_owned());
     }
-    Ok(DecoderConfig {
-        hadamard_blocks: blocks(manifest.modules, &usual)?,
-        ..usual
-    })
+    Ok(DecoderConfig { hadamard_blocks: blocks(manifest.modules, &usual)?, ..usual })
 }
 
 fn blocks(modules: Vec<Module>, config: &DecoderConfig) -> Result<BTreeMap<String, u32>, String> {
@@ -116,10 +109,7 @@ fn input_width(path: &str, config: &DecoderConfig) -> Option<u64> {
         return Some(hidden);
     }
     let (number, module) = path.strip_prefix("model.layers.")?.split_once('.')?;
-    let layer = number
-        .parse::<usize>()
-        .ok()
-        .filter(|layer| layer.to_string() == number)?;
+    let layer = number.parse::<usize>().ok().filter(|layer| layer.to_string() == number)?;
     match (*config.layer_kinds.get(layer)?, module.split_once('.')?) {
         (_, ("mlp", "down_proj")) => Some(config.intermediate_size.into()),
         (LayerKind::FullAttention, ("self_attn", "o_proj")) => {
@@ -191,26 +181,15 @@ mod tests {
             ("/modules/0/block", json!(4096), "block of 4096"),
             ("/modules/0/block", json!(96), "block of 96"),
             ("/modules/0/dtype", json!("bfloat16"), "bfloat16"),
-            (
-                "/modules/0/path",
-                json!("model.layers.0.self_attn.o_proj"),
-                "no such layer",
-            ),
-            (
-                "/modules/0/path",
-                json!("model.layers.64.mlp.up_proj"),
-                "no such layer",
-            ),
+            ("/modules/0/path", json!("model.layers.0.self_attn.o_proj"), "no such layer"),
+            ("/modules/0/path", json!("model.layers.64.mlp.up_proj"), "no such layer"),
             ("/modules/0/path", json!("lm_head"), "twice"),
             ("/modules/1/embedding", json!(false), "no such layer"),
         ] {
             let mut config = published();
             *config.pointer_mut(pointer).expect("a key") = value;
             let error = DecoderConfig::parse(config.to_string().as_bytes()).err();
-            assert!(
-                error.as_ref().is_some_and(|error| error.contains(word)),
-                "{pointer}: {error:?}"
-            );
+            assert!(error.as_ref().is_some_and(|error| error.contains(word)), "{pointer}: {error:?}");
         }
     }
 }

@@ -21,8 +21,5 @@ fn prepare(json: &mut Value) {
 }
 
 pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
-    Ok(DecoderConfig {
-        qk_norm: true,
-        ..qwen2::resolve(fields)?
-    })
+    Ok(DecoderConfig { qk_norm: true, ..qwen2::resolve(fields)? })
 }

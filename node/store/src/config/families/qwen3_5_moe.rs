@@ -21,8 +21,5 @@ pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
         shared_width: Some(number("shared_expert_intermediate_size", shared_width, 1 << 20)?),
         ..routed
     };
-    Ok(DecoderConfig {
-        experts: Some(experts),
-        ..dense
-    })
+    Ok(DecoderConfig { experts: Some(experts), ..dense })
 }

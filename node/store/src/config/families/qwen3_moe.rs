@@ -22,12 +22,7 @@ fn prepare(json: &mut Value) {
 
 fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     let dense = qwen3::resolve(fields)?;
-    let experts = ExpertsConfig {
-        is_normalised: fields.raw.norm_topk_prob.unwrap_or(false),
-        ..fields.experts()?
-    };
-    Ok(DecoderConfig {
-        experts: Some(experts),
-        ..dense
-    })
+    let experts =
+        ExpertsConfig { is_normalised: fields.raw.norm_topk_prob.unwrap_or(false), ..fields.experts()? };
+    Ok(DecoderConfig { experts: Some(experts), ..dense })
 }

@@ -34,10 +34,7 @@ fn assert_refused(model_type: &str, extra: &Value, named: &str) {
     let json = config(model_type, extra);
     assert_eq!(DecoderConfig::parse(&json).err(), None, "{extra}");
     let why = preflight::of_config(&json).err().unwrap_or_default();
-    assert!(
-        why.contains(named) && why.contains("the nearest model that works is"),
-        "{extra}: {why}"
-    );
+    assert!(why.contains(named) && why.contains("the nearest model that works is"), "{extra}: {why}");
 }
 
 #[test]
@@ -66,11 +63,7 @@ fn a_value_that_is_not_built_is_refused_with_its_key() {
         ("gpt_oss", "swiglu_limit", json!(10)),
         ("glm4_moe", "scoring_func", json!("softmax")),
     ] {
-        assert_refused(
-            model_type,
-            &json!({ key: value }),
-            &format!("`{key}: {value}` is"),
-        );
+        assert_refused(model_type, &json!({ key: value }), &format!("`{key}: {value}` is"));
     }
 }
 
@@ -127,10 +120,7 @@ fn metadata_and_features_that_are_off_pass() {
         ("qwen3_5", of_qwen),
         ("lfm2", of_lfm2),
         ("minimax_m2", of_minimax),
-        (
-            "gpt_oss",
-            json!({ "swiglu_limit": 7, "experts_per_token": 2, "initial_context_length": 4096 }),
-        ),
+        ("gpt_oss", json!({ "swiglu_limit": 7, "experts_per_token": 2, "initial_context_length": 4096 })),
     ] {
         let judged = preflight::of_config(&config(model_type, &extra));
         assert_eq!(judged.err(), None, "{extra}");
@@ -158,24 +148,11 @@ fn the_configuration_of_every_tiny_model_passes() {
 fn a_folder_with_such_a_key_opens_and_does_not_come_in() {
     let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny/granite_q4");
     let folder = tempfile::tempdir().unwrap();
-    std::fs::copy(
-        tiny.join("model.safetensors"),
-        folder.path().join("model.safetensors"),
-    )
-    .unwrap();
+    std::fs::copy(tiny.join("model.safetensors"), folder.path().join("model.safetensors")).unwrap();
     let granite = std::fs::read_to_string(tiny.join("config.json")).unwrap();
     let as_llama = granite.replace("\"granite\"", "\"llama\"");
     std::fs::write(folder.path().join("config.json"), as_llama).unwrap();
-    let why = ModelFolder::open(folder.path())
-        .unwrap()
-        .vet()
-        .unwrap_err()
-        .to_string();
-    let factors = [
-        "attention_multiplier",
-        "embedding_multiplier",
-        "logits_scaling",
-        "residual_multiplier",
-    ];
+    let why = ModelFolder::open(folder.path()).unwrap().vet().unwrap_err().to_string();
+    let factors = ["attention_multiplier", "embedding_multiplier", "logits_scaling", "residual_multiplier"];
     assert!(factors.iter().all(|key| why.contains(key)), "{why}");
 }

@@ -14,11 +14,7 @@ pub(super) const NAMES: EncoderNames = EncoderNames {
     relative_bias: None,
     final_norm: None,
     layers: "encoder.layer",
-    qkv: &[
-        "attention.self.query",
-        "attention.self.key",
-        "attention.self.value",
-    ],
+    qkv: &["attention.self.query", "attention.self.key", "attention.self.value"],
     qk_norms: None,
     out: "attention.output.dense",
     attention_norms: NormNames::of_sum("attention.output.LayerNorm"),
@@ -30,9 +26,7 @@ pub(super) const NAMES: EncoderNames = EncoderNames {
 pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
     let first_position = match json["model_type"] == "bert" {
         true => 0,
-        false => fields::count(json, "pad_token_id")?
-            .unwrap_or(1)
-            .saturating_add(1),
+        false => fields::count(json, "pad_token_id")?.unwrap_or(1).saturating_add(1),
     };
     if first_position > 1024 {
         return Err("pad_token_id is out of range".into());
@@ -45,10 +39,7 @@ pub(super) fn counting_from(
     json: &Value,
     first: u32,
 ) -> Result<(DecoderConfig, BidirectionalConfig), String> {
-    let fixed = [
-        ("position_embedding_type", json!("absolute")),
-        ("is_decoder", json!(false)),
-    ];
+    let fixed = [("position_embedding_type", json!("absolute")), ("is_decoder", json!(false))];
     fields::check_fixed(json, &fixed)?;
     let rows = fields::count(json, "max_position_embeddings")?.unwrap_or(512);
     let blocks = BidirectionalConfig {

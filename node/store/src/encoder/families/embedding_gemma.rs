@@ -49,10 +49,7 @@ const DECODER_KEYS: [&str; 13] = [
 ];
 
 pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
-    let fixed = [
-        ("attn_logit_softcapping", Value::Null),
-        ("partial_rotary_factor", json!(1)),
-    ];
+    let fixed = [("attn_logit_softcapping", Value::Null), ("partial_rotary_factor", json!(1))];
     fields::check_fixed(json, &fixed)?;
     let ropes = &json["rope_parameters"];
     for of_full_attention in [&json["rope_scaling"], ropes, &ropes["full_attention"]] {

@@ -28,11 +28,8 @@ const NAMES: EncoderNames = EncoderNames {
 };
 
 pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
-    let fixed = [
-        ("is_causal", json!(false)),
-        ("causal_mask", json!(false)),
-        ("partial_rotary_factor", json!(1)),
-    ];
+    let fixed =
+        [("is_causal", json!(false)), ("causal_mask", json!(false)), ("partial_rotary_factor", json!(1))];
     fields::check_fixed(json, &fixed)?;
     fields::check_rope(&json["rope_scaling"], &["default"])?;
     let pooling = &json["classifier_pooling"];
@@ -42,9 +39,7 @@ pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfi
     let activation = |key: &str| fields::activation(json, key, EncoderActivation::Gelu);
     let blocks = BidirectionalConfig {
         names: &NAMES,
-        norm: NormKind::Layer {
-            has_bias: json["norm_bias"] == true,
-        },
+        norm: NormKind::Layer { has_bias: json["norm_bias"] == true },
         activation: activation("hidden_activation")?,
         position_table: None,
         type_vocab_size: 0,
@@ -81,11 +76,7 @@ pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfi
 fn theta(json: &Value, layer_type: &str, older_key: &str, default: f64) -> Result<f64, String> {
     let rope = &json["rope_parameters"][layer_type];
     fields::check_rope(rope, &["default"])?;
-    fields::positive(
-        rope,
-        &["rope_theta"],
-        fields::positive(json, &[older_key], default)?,
-    )
+    fields::positive(rope, &["rope_theta"], fields::positive(json, &[older_key], default)?)
 }
 
 fn layer_types(json: &Value) -> Result<Value, String> {

@@ -22,10 +22,6 @@ const FIRST_POSITION: u32 = 2;
 pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
     fields::check_fixed(json, &[("relative_attention_num_buckets", json!(32))])?;
     let (config, of_bert) = bert::counting_from(json, FIRST_POSITION)?;
-    let blocks = BidirectionalConfig {
-        names: &NAMES,
-        type_vocab_size: 0,
-        ..of_bert
-    };
+    let blocks = BidirectionalConfig { names: &NAMES, type_vocab_size: 0, ..of_bert };
     Ok((config, blocks))
 }

@@ -89,10 +89,8 @@ fn activation(json: &Value) -> Result<EncoderActivation, String> {
 }
 
 fn context(json: &Value) -> Result<u32, String> {
-    let named = [
-        fields::count(json, "max_position_embeddings")?,
-        fields::count(json, "max_trained_positions")?,
-    ];
+    let named =
+        [fields::count(json, "max_position_embeddings")?, fields::count(json, "max_trained_positions")?];
     let positions = fields::count(json, "n_positions")?.unwrap_or(TRAINED_POSITIONS);
     let trained = named.into_iter().flatten().min();
     Ok(trained.unwrap_or(positions.min(TRAINED_POSITIONS)))

@@ -31,10 +31,7 @@ fn model(source: &str, name: &str) -> Model {
             "model": { "vocab": { "no": 2, "yes": 7 } },
         }),
         template: "{% set last_query_index = 0 %}".to_owned(),
-        provenance: Provenance {
-            sources: vec![source.to_owned()],
-            name: name.to_owned(),
-        },
+        provenance: Provenance { sources: vec![source.to_owned()], name: name.to_owned() },
     }
 }
 
@@ -100,10 +97,7 @@ fn task_follows_the_files_and_the_source_before_the_given_name() {
         (model("Qwen3-8B", "Qwen3-Reranker").with_vocab(CHAT_VOCAB), Chat),
         (model("Qwen3-4B-listwise-rerank", "reranker"), Chat),
         (plain().appending(), Embedding),
-        (
-            plain().appending().with_eos(END_OF_TEXT).with_vocab(151_665),
-            Embedding,
-        ),
+        (plain().appending().with_eos(END_OF_TEXT).with_vocab(151_665), Embedding),
         (embedder().appending().with_eos(END_OF_TEXT), Embedding),
         (embedder().with_vocab(151_665), Embedding),
         (model("mlx_model", "Qwen3-Reranker").appending(), Embedding),
@@ -122,18 +116,12 @@ fn task_follows_the_files_and_the_source_before_the_given_name() {
 fn converted_embedder_has_the_settings_and_the_last_token_of_the_original() {
     let recent = model("m", "m").appending();
     let EncoderConfig { pooling, spec, .. } = recent.encoder().unwrap();
-    assert_eq!(
-        (pooling, spec.is_normalized, spec.max_tokens),
-        (Pooling::Last, true, 512)
-    );
+    assert_eq!((pooling, spec.is_normalized, spec.max_tokens), (Pooling::Last, true, 512));
     assert_eq!(recent.recognize().unwrap().unwrap().tokenizer, None);
 
     let first = model("Qwen3-Embedding-0.6B", "m").with_vocab(151_669);
     let tokenizer = first.recognize().unwrap().unwrap().tokenizer.unwrap();
-    assert_eq!(
-        tokenizer["post_processor"]["special_tokens"][END_OF_TEXT]["ids"],
-        json!([9])
-    );
+    assert_eq!(tokenizer["post_processor"]["special_tokens"][END_OF_TEXT]["ids"], json!([9]));
     assert_eq!(tokenizer["model"], first.tokenizer["model"]);
 }
 
@@ -155,9 +143,7 @@ fn reranker_keeps_its_head_and_gives_a_probability() {
 
 #[test]
 fn reranker_that_would_be_scored_wrongly_is_refused() {
-    let other = model("m", "m")
-        .with_logit_score()
-        .with_template("{% if role == 'query' %}");
+    let other = model("m", "m").with_logit_score().with_template("{% if role == 'query' %}");
     assert!(other.recognize().unwrap_err().contains("another prompt"));
 
     let mut wordless = model("Qwen3-Reranker", "m");
@@ -166,9 +152,5 @@ fn reranker_that_would_be_scored_wrongly_is_refused() {
 
     let small = model("Qwen3-Reranker", "m").with_vocab(7);
     let config = small.recognize().unwrap().unwrap().config;
-    assert!(
-        parse(config.to_string().as_bytes())
-            .unwrap_err()
-            .contains("`yes` and `no`")
-    );
+    assert!(parse(config.to_string().as_bytes()).unwrap_err().contains("`yes` and `no`"));
 }

@@ -33,31 +33,17 @@ fn imported_tokenizers_give_the_ids_of_the_originals() {
 fn embedding_gemma_of_ollamas_library_becomes_the_same_model() {
     let usual = Gguf::open(&fixture("embedding_gemma.gguf")).unwrap();
     let mut ollama = usual.clone();
-    let keys = usual
-        .meta
-        .clone()
-        .into_iter()
-        .filter(|(key, _)| !key.contains("dense_"));
-    ollama.meta = keys
-        .map(|(key, value)| (key.replace("gemma-embedding.", "gemma3."), value))
-        .collect();
-    ollama
-        .meta
-        .insert("general.architecture".into(), MetaValue::Text("gemma3".into()));
-    for (name, other) in [
-        ("dense_2", "dense.0"),
-        ("dense_3", "dense.1"),
-        ("output_norm", "norm"),
-    ] {
+    let keys = usual.meta.clone().into_iter().filter(|(key, _)| !key.contains("dense_"));
+    ollama.meta = keys.map(|(key, value)| (key.replace("gemma-embedding.", "gemma3."), value)).collect();
+    ollama.meta.insert("general.architecture".into(), MetaValue::Text("gemma3".into()));
+    for (name, other) in [("dense_2", "dense.0"), ("dense_3", "dense.1"), ("output_norm", "norm")] {
         let tensor = ollama.tensors.remove(&format!("{name}.weight")).unwrap();
         ollama.tensors.insert(format!("{other}.weight"), tensor);
     }
     let model = |gguf: &Gguf| {
         let Converted { config, tensors, .. } = convert(gguf).unwrap();
-        let mut places: Vec<_> = tensors
-            .into_iter()
-            .map(|tensor| (tensor.name, tensor.source.offset))
-            .collect();
+        let mut places: Vec<_> =
+            tensors.into_iter().map(|tensor| (tensor.name, tensor.source.offset)).collect();
         places.sort();
         (config, places)
     };
@@ -75,8 +61,7 @@ fn metadata_that_would_change_the_vectors_is_refused_by_name() {
         ("rope.dimension_count", 4),
     ] {
         let mut gguf = Gguf::open(&fixture("nomic_bert.gguf")).unwrap();
-        gguf.meta
-            .insert(format!("nomic-bert.{key}"), MetaValue::Int(value));
+        gguf.meta.insert(format!("nomic-bert.{key}"), MetaValue::Int(value));
         let refusal = convert(&gguf).err().unwrap_or_default();
         assert!(refusal.contains(key), "{key}: {refusal}");
     }

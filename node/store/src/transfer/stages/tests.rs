@@ -13,11 +13,7 @@ fn request(cached: u32, ends: &[u32]) -> StageRequest {
         weights: "w".to_owned(),
         layouts: vec!["l".to_owned()],
         salt: u64::MAX,
-        output: StageOutput::Kv {
-            cached,
-            ends: ends.to_vec(),
-            needs_tail: true,
-        },
+        output: StageOutput::Kv { cached, ends: ends.to_vec(), needs_tail: true },
         tokens: vec![1, 2, 3, 4],
     }
 }

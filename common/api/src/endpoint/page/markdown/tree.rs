@@ -119,25 +119,17 @@ impl Builder {
             Tag::Paragraph | Tag::HtmlBlock => Kind::P,
             Tag::Heading { level, .. } => Kind::Heading { level: *level as u8 },
             Tag::BlockQuote(_) => Kind::Blockquote,
-            Tag::CodeBlock(block) => Kind::Pre {
-                language: language(block),
-            },
+            Tag::CodeBlock(block) => Kind::Pre { language: language(block) },
             Tag::List(None) => Kind::Ul,
             Tag::List(Some(start)) => Kind::Ol { start: *start },
             Tag::Item => Kind::Li,
-            Tag::Table(columns) => Kind::Table {
-                align: columns.iter().copied().map(side).collect(),
-            },
+            Tag::Table(columns) => Kind::Table { align: columns.iter().copied().map(side).collect() },
             Tag::TableHead | Tag::TableRow => Kind::Tr,
             Tag::TableCell => Kind::Td,
             Tag::Emphasis => Kind::Em,
             Tag::Strong => Kind::Strong,
             Tag::Strikethrough => Kind::Del,
-            Tag::Link {
-                link_type: LinkType::Email,
-                dest_url,
-                ..
-            } => self.link(format!("mailto:{dest_url}")),
+            Tag::Link { link_type: LinkType::Email, dest_url, .. } => self.link(format!("mailto:{dest_url}")),
             Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. } => self.link(dest_url.to_string()),
             _ => Kind::Span,
         }
@@ -150,11 +142,7 @@ impl Builder {
             start.is_some_and(|start| start.eq_ignore_ascii_case(scheme))
         };
         let is_nested = self.open.iter().any(|open| matches!(open.kind, Kind::A { .. }));
-        if SCHEMES.into_iter().any(has_scheme) && !is_nested {
-            Kind::A { href }
-        } else {
-            Kind::Span
-        }
+        if SCHEMES.into_iter().any(has_scheme) && !is_nested { Kind::A { href } } else { Kind::Span }
     }
 
     fn start(&mut self, kind: Kind) {
@@ -250,10 +238,7 @@ mod tests {
             ("- [x] a", "ul(li(checkbox checked=true()|a))"),
             ("```rust,ignore\n*a*\n```", "pre language=rust(*a*\n)"),
             ("```sh\nunfinished\n", "pre language=sh(unfinished\n)"),
-            (
-                "|a|b|\n|-|-:|\n|1|",
-                "table align=left|right(tr(td(a)|td(b))|tr(td(1)|td()))",
-            ),
+            ("|a|b|\n|-|-:|\n|1|", "table align=left|right(tr(td(a)|td(b))|tr(td(1)|td()))"),
         ] {
             assert_eq!(outline(text), expected, "{text}");
         }
@@ -272,14 +257,8 @@ mod tests {
 
     #[test]
     fn links_lead_only_to_the_web_or_to_mail() {
-        assert_eq!(
-            outline("[a](HTTPS://example.com)"),
-            "p(a href=HTTPS://example.com(a))"
-        );
-        assert_eq!(
-            outline("<a@example.com>"),
-            "p(a href=mailto:a@example.com(a@example.com))"
-        );
+        assert_eq!(outline("[a](HTTPS://example.com)"), "p(a href=HTTPS://example.com(a))");
+        assert_eq!(outline("<a@example.com>"), "p(a href=mailto:a@example.com(a@example.com))");
         for address in [
             "javascript:alert(1)",
             "java&#115;cript:alert(1)//https://",

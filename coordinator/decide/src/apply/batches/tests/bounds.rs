@@ -12,11 +12,7 @@ fn add_ended(state: &mut ClusterState, owner: BatchOwner, number: u128) {
     lines.job = BatchId::from_bits(number);
     lines.totals.lines_by_node = (0..4).map(|node| (NodeId::from_bits(node), 2)).collect();
     let finish = end(lines.job, 1, JobOutcome::Completed, NOW_S);
-    for command in [
-        BatchCommand::CreateJob(job(owner, number)),
-        BatchCommand::AddSegment(lines),
-        finish,
-    ] {
+    for command in [BatchCommand::CreateJob(job(owner, number)), BatchCommand::AddSegment(lines), finish] {
         assert_eq!(apply(state, &command), Reply::Done, "{command:?}");
     }
 }
@@ -31,27 +27,15 @@ fn one_owner_cannot_take_all_stored_bytes() {
     };
     commit(&mut state, &BatchCommand::AddFile(half(OWNER, 1)));
     let upload = |owner| BatchCommand::AddFile(file(owner, 9));
-    assert_refused(
-        &mut state,
-        &upload(OWNER),
-        "this key has reached its limit of 16 GiB",
-    );
-    assert_refused(
-        &mut state,
-        &BatchCommand::CreateJob(job(OWNER, 9)),
-        "DELETE /v1/files",
-    );
+    assert_refused(&mut state, &upload(OWNER), "this key has reached its limit of 16 GiB");
+    assert_refused(&mut state, &BatchCommand::CreateJob(job(OWNER, 9)), "DELETE /v1/files");
     // An input that a file holds takes no more room.
     let mut new = job(OWNER, 1);
     new.spec.input_file = Some(INPUT);
     new.input = Ok(half(OWNER, 1).blob);
     commit(&mut state, &BatchCommand::CreateJob(new));
     commit(&mut state, &BatchCommand::AddFile(half(KEYLESS, 2)));
-    assert_refused(
-        &mut state,
-        &upload(AT_COORDINATOR),
-        "the cluster has reached its limit of 32 GiB",
-    );
+    assert_refused(&mut state, &upload(AT_COORDINATOR), "the cluster has reached its limit of 32 GiB");
     assert!(state.batches.refuses_file(AT_COORDINATOR, 1).is_some());
     // Finished work is never refused.
     commit(&mut state, &end(JOB, 0, JobOutcome::Expired, NOW_S + DAY_S));
@@ -65,30 +49,18 @@ fn unfinished_jobs_and_their_segments_are_bounded() {
         new.spec.lines = 1000;
         assert_eq!(apply(&mut state, &BatchCommand::CreateJob(new)), Reply::Done);
     }
-    assert_refused(
-        &mut state,
-        &BatchCommand::CreateJob(job(OWNER, 999)),
-        "64 unfinished batches",
-    );
+    assert_refused(&mut state, &BatchCommand::CreateJob(job(OWNER, 999)), "64 unfinished batches");
     assert!(state.batches.refuses_job(OWNER, 0).is_some());
     assert_eq!(state.batches.refuses_job(KEYLESS, 0), None);
     let most = limits::JOB_SEGMENTS as u64;
     for sealed in 0..most {
         let mut new = segment(sealed, 2);
-        new.totals.lines_by_node = [2 * sealed, 2 * sealed + 1]
-            .map(|node| (NodeId::from_bits(node.into()), 1))
-            .into();
+        new.totals.lines_by_node =
+            [2 * sealed, 2 * sealed + 1].map(|node| (NodeId::from_bits(node.into()), 1)).into();
         assert_eq!(apply(&mut state, &BatchCommand::AddSegment(new)), Reply::Done);
     }
-    assert_refused(
-        &mut state,
-        &BatchCommand::AddSegment(segment(most, 1)),
-        "absorb 0 of 32",
-    );
-    assert_eq!(
-        state.batches.jobs[&JOB].totals.lines_by_node.len(),
-        limits::JOB_MACHINES
-    );
+    assert_refused(&mut state, &BatchCommand::AddSegment(segment(most, 1)), "absorb 0 of 32");
+    assert_eq!(state.batches.jobs[&JOB].totals.lines_by_node.len(), limits::JOB_MACHINES);
 }
 
 #[test]
@@ -123,17 +95,11 @@ fn metadata_is_bounded_for_a_job_and_for_its_owner() {
     let mut state = cluster();
     let with = |number, pairs: usize, chars: usize| {
         let mut new = job(OWNER, number);
-        new.spec.metadata = (0..pairs)
-            .map(|key| (format!("{key:02}"), "ä".repeat(chars)))
-            .collect();
+        new.spec.metadata = (0..pairs).map(|key| (format!("{key:02}"), "ä".repeat(chars))).collect();
         BatchCommand::CreateJob(new)
     };
     for (pairs, chars) in [(17, 1), (1, 513)] {
-        assert_refused(
-            &mut state,
-            &with(1, pairs, chars),
-            "`metadata` takes at most 16 pairs",
-        );
+        assert_refused(&mut state, &with(1, pairs, chars), "`metadata` takes at most 16 pairs");
     }
     // Each has a little more than 16 KiB.
     for number in 1..=7 {
@@ -147,10 +113,7 @@ fn failed_jobs_never_lock_their_owner_out() {
     let mut state = cluster();
     for number in 1..=100 {
         let input = Err(vec![error(&"x".repeat(240)); 10]);
-        let new = NewJob {
-            input,
-            ..job(OWNER, number)
-        };
+        let new = NewJob { input, ..job(OWNER, number) };
         assert_eq!(apply(&mut state, &BatchCommand::CreateJob(new)), Reply::Done);
     }
     let jobs = state.batches.jobs_of(OWNER);

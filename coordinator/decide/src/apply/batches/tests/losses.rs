@@ -23,11 +23,7 @@ fn lines_of_a_lost_segment_run_again_and_count_once() {
     let job = &state.batches.jobs[&JOB];
     assert_eq!((job.status, job.remaining()), (JobStatus::InProgress, 6));
     assert_eq!((job.totals.prompt_tokens, job.times.finalizing_s), (40, None));
-    assert_refused(
-        &mut state,
-        &end(JOB, 2, JobOutcome::Completed, NOW_S),
-        "has 3 segments",
-    );
+    assert_refused(&mut state, &end(JOB, 2, JobOutcome::Completed, NOW_S), "has 3 segments");
     commit(&mut state, &BatchCommand::AddSegment(segment(3, 6)));
     commit(&mut state, &end(JOB, 4, JobOutcome::Completed, NOW_S));
     assert_eq!(state.batches.jobs[&JOB].totals.succeeded, 10);

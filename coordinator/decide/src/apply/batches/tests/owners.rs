@@ -22,10 +22,8 @@ fn done(state: &mut ClusterState, command: &Command) {
 }
 
 fn add_coordinator(state: &mut ClusterState, node: NodeId) {
-    let record = CoordinatorRecord {
-        joined_as: Some((node, KeyPrint([1; 32]))),
-        ..CoordinatorRecord::default()
-    };
+    let record =
+        CoordinatorRecord { joined_as: Some((node, KeyPrint([1; 32]))), ..CoordinatorRecord::default() };
     state.last_coordinator += 1;
     state.coordinators.insert(state.last_coordinator, record);
 }
@@ -76,10 +74,7 @@ fn each_machine_keeps_only_its_own_jobs_when_either_coordinator_goes() {
 #[test]
 fn jobs_follow_a_node_that_becomes_a_coordinator_and_back_twice() {
     let mut state = cluster();
-    let record = NodeRecord {
-        key: Some(KeyPrint([1; 32])),
-        ..NodeRecord::default()
-    };
+    let record = NodeRecord { key: Some(KeyPrint([1; 32])), ..NodeRecord::default() };
     state.nodes.insert(SECOND, record);
     submit(&mut state, at_node(SECOND), 1);
     let mut expected = vec![1];

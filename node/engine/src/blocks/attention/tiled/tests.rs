@@ -20,10 +20,7 @@ const RECOMMENDED: [Heads; 3] = [heads(24, 4, 256), heads(16, 2, 256), heads(16,
 const NARROW: Heads = heads(8, 1, 64);
 
 fn emulated(emulator: &Emulator) -> Kernels {
-    Kernels {
-        spans: emulator.kernel(SPANS),
-        merge: emulator.kernel(MERGE),
-    }
+    Kernels { spans: emulator.kernel(SPANS), merge: emulator.kernel(MERGE) }
 }
 
 /// Lets this thread's steps run under an emulator.
@@ -36,19 +33,12 @@ fn install() -> Emulator {
 /// Metal's rules in f32, without the kernels that a load would check.
 fn metal() -> Backend {
     crate::device::select_for_test();
-    let backend = Backend {
-        dtype: Dtype::Float32,
-        has_kernels: false,
-        ..Backend::metal()
-    };
+    let backend = Backend { dtype: Dtype::Float32, has_kernels: false, ..Backend::metal() };
     backend.without([FastPath::CompiledActivations])
 }
 
 fn with_kernel() -> Backend {
-    let backend = Backend {
-        has_kernels: true,
-        ..metal()
-    };
+    let backend = Backend { has_kernels: true, ..metal() };
     backend.forcing([FastPath::AttentionKernel])
 }
 
@@ -99,11 +89,7 @@ fn a_step_of_five_tokens_loads_each_kv_byte_once_in_place() {
         let of_slab = [capacity * heads.dim, heads.dim, 1].map(|stride| stride as usize);
         for name in ["keys", "values"] {
             let loads = emulator.loads(name);
-            assert_eq!(
-                (loads.total, loads.distinct, loads.most),
-                (bytes, bytes, 1),
-                "{name}"
-            );
+            assert_eq!((loads.total, loads.distinct, loads.most), (bytes, bytes, 1), "{name}");
             assert_eq!(loads.strides[1..], of_slab, "{name} were copied");
         }
     }
@@ -134,19 +120,12 @@ fn the_edges_of_tiles_rounds_and_spans_match_f32() {
     let kernels = emulated(&Emulator::new());
     // A SIMD group takes 8 keys, a round 64, and a span 128. Only the last token sees the last span of 129 keys.
     let sample = Sample::new(heads(3, 1, 64), 5, 257, 320);
-    for seen in [
-        5, 7, 8, 9, 63, 64, 65, 127, 128, 129, 132, 133, 192, 193, 256, 257,
-    ] {
+    for seen in [5, 7, 8, 9, 63, 64, 65, 127, 128, 129, 132, 133, 192, 193, 256, 257] {
         assert_right(&kernels, &sample, (5, seen), Dtype::Float32);
     }
     // From 2 to 144 rows: one short of a tile, whole tiles and one more, in one to three threadgroups.
-    let lens_by_group: [(i32, &[i32]); 5] = [
-        (1, &[2, 7, 8, 9, 16]),
-        (3, &[8, 11, 13, 16]),
-        (5, &[5, 8, 13]),
-        (7, &[7, 8, 9]),
-        (9, &[16]),
-    ];
+    let lens_by_group: [(i32, &[i32]); 5] =
+        [(1, &[2, 7, 8, 9, 16]), (3, &[8, 11, 13, 16]), (5, &[5, 8, 13]), (7, &[7, 8, 9]), (9, &[16])];
     for (group, lens) in lens_by_group {
         let sample = Sample::new(heads(2 * group, 2, 64), 16, 70, 128);
         for &len in lens {
@@ -156,12 +135,7 @@ fn the_edges_of_tiles_rounds_and_spans_match_f32() {
     // Spans grow once their number is at its limit.
     let (long, seen) = (heads(2, 1, 64), 16_385);
     assert_eq!(Plan::new(long, 2, seen).spans, 86);
-    assert_right(
-        &kernels,
-        &Sample::new(long, 2, seen, 16_640),
-        (2, seen),
-        Dtype::Float32,
-    );
+    assert_right(&kernels, &Sample::new(long, 2, seen, 16_640), (2, seen), Dtype::Float32);
 }
 
 #[test]
@@ -176,10 +150,7 @@ fn scores_beyond_the_range_of_exp_stay_finite() {
 
 #[test]
 fn long_contexts_fill_the_gpu_with_few_instances_and_bounded_memory() {
-    for heads in RECOMMENDED
-        .into_iter()
-        .chain([heads(128, 8, 256), heads(32, 32, 128)])
-    {
+    for heads in RECOMMENDED.into_iter().chain([heads(128, 8, 256), heads(32, 32, 128)]) {
         for len in TOKENS {
             for seen in [13_000, 32_768, 100_001, 262_144] {
                 let plan = Plan::new(heads, len, seen);
@@ -211,10 +182,7 @@ fn a_faulty_kernel_fails_its_check_with_the_reason() {
         ("if (its_row < rows)", "if (its_row < rows - 1)", "never written"),
         ("float total = 0.0f;", "float total = ;", "does not compile"),
     ] {
-        let kernels = Kernels {
-            spans: emulator.kernel(SPANS.replacing(old, new)),
-            ..emulated(&emulator)
-        };
+        let kernels = Kernels { spans: emulator.kernel(SPANS.replacing(old, new)), ..emulated(&emulator) };
         let fault = check::run(&kernels, heads(2, 1, 64), &backend).unwrap_err();
         assert!(fault.what().contains(reason), "{fault}, not {reason}");
     }
@@ -230,18 +198,10 @@ fn steps_that_the_kernel_does_not_cover_take_the_path_of_mlx() {
     let assert_plain = |input: &Attend<'_>, backend: &Backend| {
         let got = attend_step(input, 0.5, backend).unwrap();
         let expected = crate::blocks::attend(input, 0.5, backend).unwrap();
-        assert_eq!(
-            got.to_vec_cast::<f32>().unwrap(),
-            expected.to_vec_cast::<f32>().unwrap()
-        );
+        assert_eq!(got.to_vec_cast::<f32>().unwrap(), expected.to_vec_cast::<f32>().unwrap());
         assert!(emulator.launched().is_empty(), "{:?}", input.queries.shape());
     };
-    for (heads, len) in [
-        (NARROW, 1),
-        (NARROW, 17),
-        (heads(4, 2, 96), 5),
-        (heads(2, 1, 512), 5),
-    ] {
+    for (heads, len) in [(NARROW, 1), (NARROW, 17), (heads(4, 2, 96), 5), (heads(2, 1, 512), 5)] {
         assert_plain(&step(heads, len).input(), &backend);
     }
     let covered = step(NARROW, 5);
@@ -253,10 +213,7 @@ fn steps_that_the_kernel_does_not_cover_take_the_path_of_mlx() {
     assert_plain(&Attend { sinks, ..input }, &backend);
     assert_plain(&input, &backend.clone().without([FastPath::AttentionKernel]));
 
-    let in_8_bits = Backend {
-        quantizes_kv: true,
-        ..backend.clone()
-    };
+    let in_8_bits = Backend { quantizes_kv: true, ..backend.clone() };
     assert!(applies(&config(NARROW), &backend) && !applies(&config(NARROW), &in_8_bits));
     assert!(!applies(&config(heads(4, 2, 96)), &backend));
 }
@@ -270,11 +227,7 @@ fn a_model_has_the_same_logits_with_the_kernel() {
     let [plain, tiled] = [metal(), with_kernel()].map(|backend| {
         decoder.backend = backend;
         let mut kv = decoder.new_slabs();
-        let resize = KvOp::Resize {
-            slab: slot.slab,
-            rows: 2,
-            capacity: slot.capacity,
-        };
+        let resize = KvOp::Resize { slab: slot.slab, rows: 2, capacity: slot.capacity };
         kv.apply(resize).unwrap();
         let logits = [0..126_u32, 126..131, 131..132].map(|positions| {
             let feed = Feed {
@@ -288,11 +241,7 @@ fn a_model_has_the_same_logits_with_the_kernel() {
         });
         logits.concat()
     });
-    assert_eq!(
-        emulator.launched().len(),
-        2,
-        "one attention layer, and one step of 5"
-    );
+    assert_eq!(emulator.launched().len(), 2, "one attention layer, and one step of 5");
     let is_close = |(a, b): (&f32, &f32)| (a - b).abs() < 1e-3;
     assert!(plain.iter().zip(&tiled).all(is_close), "{plain:?} {tiled:?}");
 }

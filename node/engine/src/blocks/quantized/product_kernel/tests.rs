@@ -48,10 +48,7 @@ pub(crate) fn emulated_case(emulator: &Emulator) {
 }
 
 fn with_kernel() -> Backend {
-    let backend = Backend {
-        has_kernels: true,
-        ..like_metal(BF16)
-    };
+    let backend = Backend { has_kernels: true, ..like_metal(BF16) };
     backend.forcing([FastPath::ProductKernel])
 }
 
@@ -125,11 +122,7 @@ fn drafts_and_batches_of_a_model_take_the_checked_kernel() {
         let before = emulator.launched().len();
         let error = relative_error(&logits(&model, sequences, len), &logits(&plain, sequences, len));
         assert!(error < 0.03, "{sequences} of {len} tokens: {error}");
-        assert_eq!(
-            emulator.launched().len() - before,
-            launches,
-            "{sequences} of {len} tokens"
-        );
+        assert_eq!(emulator.launched().len() - before, launches, "{sequences} of {len} tokens");
     }
 }
 
@@ -159,10 +152,8 @@ impl Launcher for NotANumber {
 
 /// Asserts that a back end with the variant gives MLX's very result.
 fn assert_falls_back() {
-    let layer = Linear {
-        weight: Weight::Quantized(samples::matrix([40, 128], USUAL, BF16).unwrap()),
-        bias: None,
-    };
+    let layer =
+        Linear { weight: Weight::Quantized(samples::matrix([40, 128], USUAL, BF16).unwrap()), bias: None };
     let x = samples::numbers([6, 128], BF16).unwrap();
     let [got, plain] = [with_kernel(), like_metal(BF16)].map(|backend| layer.apply(&x, &backend).unwrap());
     assert_eq!(to_vec(&got), to_vec(&plain));
@@ -180,10 +171,7 @@ fn kernel_that_fails_its_check_is_never_launched_again() {
     ];
     for (kernel, expected) in kernels {
         let reason = check_packings(&Ok(kernel), &config, BF16).unwrap_err();
-        assert!(
-            reason.starts_with("4 bits in groups of 64: ") && reason.contains(expected),
-            "{reason}"
-        );
+        assert!(reason.starts_with("4 bits in groups of 64: ") && reason.contains(expected), "{reason}");
         let before = emulator.launched().len();
         assert_falls_back();
         assert_eq!(emulator.launched().len(), before, "{reason}");

@@ -81,11 +81,9 @@ fn published_layouts_match_sentence_transformers_alone_and_in_ragged_batches() {
 
 #[test]
 fn gguf_files_of_embedders_give_the_vectors_of_their_originals() {
-    for (name, originals) in [
-        ("bert", "encoders"),
-        ("nomic_bert", "embedders"),
-        ("embedding_gemma", "embedders"),
-    ] {
+    for (name, originals) in
+        [("bert", "encoders"), ("nomic_bert", "embedders"), ("embedding_gemma", "embedders")]
+    {
         let stored = tempfile::tempdir().unwrap();
         import_gguf(&fixture(&format!("embedders/gguf/{name}.gguf")), stored.path()).unwrap();
         let mut engine = loaded(name, &stored, &fixture(originals).join(name), in_f32());

@@ -14,39 +14,25 @@ use crate::worker::Worker;
 use crate::worker::harness::{Engine, letters, request, with_long_context};
 
 fn metal_in_f32() -> Backend {
-    Backend {
-        dtype: Dtype::Float32,
-        ..Backend::emulated(Emulation::default())
-    }
+    Backend { dtype: Dtype::Float32, ..Backend::emulated(Emulation::default()) }
 }
 
 /// The logits after a prompt whose last chunk crosses the end of the rings.
 fn logits(decoder: &Decoder, attention_part: Option<u32>) -> Vec<f32> {
     let (slab, capacity) = (SlabId::Own(0), 1536);
     let mut kv = decoder.new_slabs();
-    kv.apply(KvOp::Resize {
-        slab,
-        rows: 1,
-        capacity,
-    })
-    .unwrap();
+    kv.apply(KvOp::Resize { slab, rows: 1, capacity }).unwrap();
     let (prompt, mut last) = (Vec::from_iter((0..1409).map(|nth| nth * nth % 1009 % 90)), None);
     for tokens in [0..600, 600..1200, 1200..1409] {
         let feed = Feed {
-            slot: KvSlot {
-                slab,
-                capacity,
-                row: 0,
-            },
+            slot: KvSlot { slab, capacity, row: 0 },
             start: tokens.start as u32,
             tokens: prompt[tokens].to_vec(),
             wants_logits: true,
         };
         let mut pass = decoder.begin(vec![feed]).unwrap();
         pass.attention_part = attention_part;
-        decoder
-            .advance(&mut pass, &mut kv, decoder.layer_count())
-            .unwrap();
+        decoder.advance(&mut pass, &mut kv, decoder.layer_count()).unwrap();
         pass.commit(&mut kv).unwrap();
         last = decoder.logits(&pass).unwrap();
         timeline::wait(pass.written(&kv).chain(&last)).unwrap();
@@ -56,15 +42,8 @@ fn logits(decoder: &Decoder, attention_part: Option<u32>) -> Vec<f32> {
 
 #[test]
 fn attention_in_parts_gives_the_logits_of_the_whole() {
-    let in_8_bits = Backend {
-        quantizes_kv: true,
-        ..metal_in_f32()
-    };
-    let unfused_with_padding = Backend {
-        fused_attention: false,
-        prompt_padding: 64,
-        ..metal_in_f32()
-    };
+    let in_8_bits = Backend { quantizes_kv: true, ..metal_in_f32() };
+    let unfused_with_padding = Backend { fused_attention: false, prompt_padding: 64, ..metal_in_f32() };
     for (tiny, backend) in [
         ("qwen3_5", metal_in_f32()),
         ("gemma3", metal_in_f32()),
@@ -77,11 +56,7 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
         let decoder = loader::load(&ModelFolder::open(folder.path()).unwrap(), &backend).unwrap();
         // The last part of the prompt has one query.
         let (whole, in_parts) = (logits(&decoder, None), logits(&decoder, Some(52)));
-        let error = whole
-            .iter()
-            .zip(in_parts)
-            .map(|(a, b)| (a - b).abs())
-            .fold(0.0, f32::max);
+        let error = whole.iter().zip(in_parts).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
         assert!(error < 2e-3, "{tiny}: {error}");
     }
 }
@@ -101,15 +76,10 @@ fn an_editor_passes_a_large_chunk_of_experts_within_a_layer() {
         engine.load(folder.path(), ModelOptions::default()).unwrap();
         engine
     };
-    let short = |request: Request| Request {
-        max_tokens: 4,
-        ..request
-    };
+    let short = |request: Request| Request { max_tokens: 4, ..request };
     let agent = short(request(&letters(4200), Sampling::greedy()));
-    let editor = Request {
-        class_reason: ClassReason::Header,
-        ..short(request(&[70, 80, 5], Sampling::greedy()))
-    };
+    let editor =
+        Request { class_reason: ClassReason::Header, ..short(request(&[70, 80, 5], Sampling::greedy())) };
     let mut alone = engine();
     let wanted = [&agent, &editor].map(|request| alone.run(vec![request.clone()]).remove(0));
 

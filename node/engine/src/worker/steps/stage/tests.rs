@@ -52,15 +52,8 @@ fn compute(engine: &mut Engine, id: SequenceId, end: u32) {
 
 /// All KV, states and windows of a row with so many tokens.
 fn payload(kv: &KvSlabs, slot: KvSlot, end: u32) -> Vec<u8> {
-    let extent = Extent {
-        start: 0,
-        end,
-        is_tail: true,
-    };
-    let source = KvSource {
-        slot,
-        checkpoint: None,
-    };
+    let extent = Extent { start: 0, end, is_tail: true };
+    let source = KvSource { slot, checkpoint: None };
     let mut export = Export::new(0);
     while !kv.export(extent, source, &mut export).unwrap() {}
     export.payload
@@ -70,20 +63,11 @@ fn payload(kv: &KvSlabs, slot: KvSlot, end: u32) -> Vec<u8> {
 fn whole_payloads(engine: &Engine) -> Vec<Vec<u8>> {
     let decoder = &engine.worker.models.lane(&model_name()).unwrap().decoder;
     let (mut kv, slot) = (decoder.new_slabs(), KvSlot::shared(256, 0));
-    let resize = KvOp::Resize {
-        slab: slot.slab,
-        rows: 1,
-        capacity: slot.capacity,
-    };
+    let resize = KvOp::Resize { slab: slot.slab, rows: 1, capacity: slot.capacity };
     kv.apply(resize).unwrap();
     let mut start = 0;
     Vec::from(STEP_ENDS.map(|end| {
-        let feed = Feed {
-            slot,
-            start,
-            tokens: prompt(end).split_off(start as usize),
-            wants_logits: false,
-        };
+        let feed = Feed { slot, start, tokens: prompt(end).split_off(start as usize), wants_logits: false };
         decoder.step(vec![feed], &mut kv).unwrap();
         start = end;
         payload(&kv, slot, end)
@@ -131,17 +115,11 @@ fn assert_stages_add_up(engine: &mut Engine, case: &str) {
 
 /// On a CPU, and with Metal's paths.
 fn engines(folder: &Path, kv_bits: Option<u8>) -> impl Iterator<Item = (Engine, &'static str)> {
-    let cpu = Backend {
-        dtype: Dtype::Float32,
-        ..Backend::detect()
-    };
+    let cpu = Backend { dtype: Dtype::Float32, ..Backend::detect() };
     let backends = [(cpu, "f32"), (Backend::emulated(Emulation::default()), "Metal")];
     backends.into_iter().map(move |(backend, name)| {
         let mut engine = Engine::on(backend, true);
-        let options = ModelOptions {
-            kv_bits,
-            ..ModelOptions::default()
-        };
+        let options = ModelOptions { kv_bits, ..ModelOptions::default() };
         engine.load(folder, options).unwrap();
         (engine, name)
     })
@@ -206,10 +184,8 @@ fn an_editor_passes_a_stage_between_two_layers() {
     engine.worker.scheduler.limit_stage(id, TOKENS);
     let layer = |worker: &Worker| interrupted(worker, Tier::Stage).map(|pass| pass.layer);
     engine.work_until(|worker| layer(worker) == Some(1));
-    let editor = engine.start(Request {
-        class_reason: ClassReason::Header,
-        ..request(&[70, 80, 5], biased(0.0, 1))
-    });
+    let editor =
+        engine.start(Request { class_reason: ClassReason::Header, ..request(&[70, 80, 5], biased(0.0, 1)) });
     engine.work_until(|worker| !worker.sequences[editor].answer.is_empty());
     assert_eq!(layer(&engine.worker), Some(1));
     compute(&mut engine, id, TOKENS);
@@ -279,30 +255,17 @@ fn a_stage_that_loses_its_row_fails() {
 fn stages_outside_the_model_or_its_vocabulary_are_refused() {
     // Its last two of six layers share KV.
     let mut engine = Engine::new(&tiny_path("gemma4_small"), false, false);
-    let without_upstream = Task::Stage(Stage {
-        first_layer: 1,
-        end_layer: 2,
-        upstream: None,
-    });
+    let without_upstream = Task::Stage(Stage { first_layer: 1, end_layer: 2, upstream: None });
     for request in [
         stage_request(2..5),
         stage_request(2..2),
-        Request {
-            task: without_upstream,
-            ..stage_request(1..2)
-        },
-        Request {
-            prompt: vec![1, VOCAB].into(),
-            ..stage_request(0..2)
-        },
+        Request { task: without_upstream, ..stage_request(1..2) },
+        Request { prompt: vec![1, VOCAB].into(), ..stage_request(0..2) },
     ] {
         let task = request.task.clone();
         engine.start(request);
         let failure = engine.take_failure();
-        assert!(
-            matches!(failure, Some(Failure::Invalid { .. })),
-            "{task:?}: {failure:?}"
-        );
+        assert!(matches!(failure, Some(Failure::Invalid { .. })), "{task:?}: {failure:?}");
     }
     assert!(engine.worker.sequences.is_empty());
 }

@@ -87,10 +87,7 @@ impl Job {
             request,
             socket,
             chain,
-            layouts: Layouts {
-                own: lane.decoder.new_slabs(),
-                other: lane.decoder.other_slabs(),
-            },
+            layouts: Layouts { own: lane.decoder.new_slabs(), other: lane.decoder.other_slabs() },
             arrived: now,
             transfer: None,
         }
@@ -114,10 +111,7 @@ impl Job {
             if now < self.arrived + KV_STORE_WAIT && !store.flush(Duration::ZERO) {
                 return Poll::Pending;
             }
-            return self
-                .begin(store, now)
-                .transpose()
-                .map_or(Poll::Pending, Poll::Ready);
+            return self.begin(store, now).transpose().map_or(Poll::Pending, Poll::Ready);
         };
         if !transfer.advance(store, &self.chain, &mut self.layouts, now)? {
             return Poll::Pending;
@@ -125,10 +119,7 @@ impl Job {
         let save = &transfer.plan.save;
         turns.delete_superseded(store, save, &BlockPath::new(self.chain.clone(), &save.tokens));
         let (in_blocks, tails) = stored_part(&BlockPath::new(self.chain.clone(), &self.tokens), store);
-        let stored = StoredPrefix {
-            in_blocks,
-            tails: &tails,
-        };
+        let stored = StoredPrefix { in_blocks, tails: &tails };
         let tokens = stored.restorable(self.layouts.needs_tail());
         Poll::Ready(Ok(Ending::Stored { tokens }))
     }
@@ -138,10 +129,7 @@ impl Job {
         let (request, needs_tail) = (&self.request, self.layouts.needs_tail());
         let path = BlockPath::new(self.chain.clone(), &self.tokens);
         let (in_blocks, tails) = stored_part(&path, store);
-        let stored = StoredPrefix {
-            in_blocks,
-            tails: &tails,
-        };
+        let stored = StoredPrefix { in_blocks, tails: &tails };
         let turn = CopiedTurn {
             model: &request.model,
             salt: request.cache_salt,
@@ -189,16 +177,11 @@ impl Job {
             tokens: self.tokens[..*end as usize].to_vec(),
         };
         let download = Download::connect(self.socket.as_ref()?, wanted);
-        download
-            .inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched"))
-            .ok()
+        download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched")).ok()
     }
 
     pub(super) fn log_end(&self, result: Result<Ending, Problem>) {
-        let bytes = self
-            .transfer
-            .as_ref()
-            .map_or(0, |transfer| transfer.download.received());
+        let bytes = self.transfer.as_ref().map_or(0, |transfer| transfer.download.received());
         let (request, tokens) = (self.request.id, self.tokens.len());
         tracing::info!(%request, tokens, bytes, ?result, "a standby copy ended");
     }
@@ -206,11 +189,7 @@ impl Job {
 
 /// The tokens of a path in stored full blocks, and the positions of the stored tails that follow them.
 fn stored_part(path: &BlockPath<'_>, store: &BlockStore) -> (u32, Vec<u32>) {
-    let blocks = path
-        .blocks
-        .iter()
-        .take_while(|block| store.contains(&block.id))
-        .count();
+    let blocks = path.blocks.iter().take_while(|block| store.contains(&block.id)).count();
     (blocks as u32 * BLOCK_TOKENS, path.stored_tails(store, blocks))
 }
 
@@ -238,9 +217,7 @@ impl Transfer {
         let kv = layouts.of_source();
         let in_flight = self.blocks.iter().flatten().take(READS_IN_FLIGHT);
         for Block { extent, .. } in in_flight.skip(self.reads.len()) {
-            let read = self
-                .download
-                .read_valid(kv.payload_bytes(*extent), kv.validator(*extent));
+            let read = self.download.read_valid(kv.payload_bytes(*extent), kv.validator(*extent));
             self.reads.push_back(read);
         }
         while self.queued.front().is_some_and(|id| store.contains(id)) {
@@ -267,12 +244,7 @@ impl Transfer {
         chain: &Chain,
         layouts: &mut Layouts,
     ) -> Result<(), Problem> {
-        let Some(offer) = self
-            .blocks
-            .is_none()
-            .then(|| self.download.take_offer())
-            .flatten()
-        else {
+        let Some(offer) = self.blocks.is_none().then(|| self.download.take_offer()).flatten() else {
             return Ok(());
         };
         if offer.ends.is_empty() {
@@ -280,10 +252,7 @@ impl Transfer {
         }
         layouts.other.take_if(|_| !offer.has_other_layout);
         let path = BlockPath::new(chain.clone(), &self.plan.save.tokens);
-        let named = |extent| Block {
-            id: path.id(extent),
-            extent,
-        };
+        let named = |extent| Block { id: path.id(extent), extent };
         let offered = extents(self.plan.from, &offer.ends, layouts.needs_tail());
         let mut blocks: VecDeque<Block> = offered.into_iter().map(named).collect();
         // A source that lacks the wanted end may offer only what is here already.

@@ -62,15 +62,7 @@ struct Target {
 
 impl Streams {
     pub(super) fn new(upstream: Option<StageDownload>, now: Duration) -> Self {
-        Self {
-            upstream,
-            input: None,
-            downstream: None,
-            sent: 0,
-            target: None,
-            began: now,
-            failure: None,
-        }
+        Self { upstream, input: None, downstream: None, sent: 0, target: None, began: now, failure: None }
     }
 
     /// Makes the next poll fail.
@@ -85,11 +77,9 @@ impl Streams {
             {
                 self.downstream = Some(upload);
             }
-            StageOutput::Kv {
-                cached,
-                ends,
-                needs_tail,
-            } if self.target.is_none() && ends.iter().all(|end| *end <= work.tokens()) => {
+            StageOutput::Kv { cached, ends, needs_tail }
+                if self.target.is_none() && ends.iter().all(|end| *end <= work.tokens()) =>
+            {
                 upload.send(layers_payload(work.layers()), true);
                 self.target = Some(Target {
                     upload,
@@ -117,11 +107,7 @@ impl Streams {
         let Some(target) = &self.target else {
             return Ok(Some(0));
         };
-        let has_sent_kv = is_flushed(
-            &target.upload,
-            target.extents.is_empty(),
-            StageFailure::TargetLost,
-        )?;
+        let has_sent_kv = is_flushed(&target.upload, target.extents.is_empty(), StageFailure::TargetLost)?;
         let next_tail = target.extents.iter().find(|extent| extent.is_tail);
         let (end, stop) = (target.end, next_tail.map_or(target.end, |tail| tail.end));
         self.receive(work, computed, end)?;
@@ -169,10 +155,7 @@ impl Streams {
 
     /// Copies a batch of the due blocks from the stage's row.
     pub(super) fn export(&mut self, kv: &KvSlabs, slot: KvSlot, computed: u32) -> Result<(), Exception> {
-        let source = KvSource {
-            slot,
-            checkpoint: None,
-        };
+        let source = KvSource { slot, checkpoint: None };
         let mut copied = 0;
         while copied < BATCH_BYTES
             && let Some(target) = &mut self.target
@@ -212,9 +195,5 @@ fn is_flushed(upload: &Upload, is_all_queued: bool, lost: StageFailure) -> Resul
     // Read first: a caller leaves right after its last payload.
     let has_left = upload.has_failed() || upload.silence() >= MAX_SILENCE;
     let is_flushed = is_all_queued && upload.queued_bytes() == 0;
-    if has_left && !is_flushed {
-        Err(lost)
-    } else {
-        Ok(is_flushed)
-    }
+    if has_left && !is_flushed { Err(lost) } else { Ok(is_flushed) }
 }

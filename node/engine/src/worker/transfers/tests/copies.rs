@@ -23,24 +23,14 @@ struct Pair {
 impl Pair {
     fn new(tiny: &str) -> Self {
         let (model, folder) = (with_long_context(tiny), tempfile::tempdir().unwrap());
-        Self {
-            source: new_engine(&model),
-            target: with_disk(&model, folder.path()),
-            model,
-            folder,
-        }
+        Self { source: new_engine(&model), target: with_disk(&model, folder.path()), model, folder }
     }
 
     /// Answers a turn at the source, and returns the request for its final copy.
     fn converse(&mut self, end: u32, max_tokens: u32) -> Request {
-        let mut request = Request {
-            max_tokens,
-            ..turn(end, seeded())
-        };
+        let mut request = Request { max_tokens, ..turn(end, seeded()) };
         request.resume = self.source.run(vec![request.clone()]).remove(0).tokens;
-        request.task = Task::Copy {
-            source: NodeId::from_bits(1),
-        };
+        request.task = Task::Copy { source: NodeId::from_bits(1) };
         request.hints.is_final_copy = true;
         request
     }
@@ -51,9 +41,7 @@ impl Pair {
         let worker = &mut self.target.worker;
         if let Some(link) = link {
             let socket = link.folder.path().join("target").display().to_string();
-            worker
-                .handle_command(EngineCommand::FetchKv { sequence, socket })
-                .unwrap();
+            worker.handle_command(EngineCommand::FetchKv { sequence, socket }).unwrap();
         }
         worker.start(sequence, request.clone()).unwrap();
     }
@@ -63,17 +51,12 @@ impl Pair {
         let worker = &mut self.target.worker;
         worker.transfer_kv(POLL_INTERVAL).unwrap();
         assert!(worker.sequences.is_empty() && worker.scheduler.kv_allocated() == 0);
-        self.target
-            .take_events()
-            .into_iter()
-            .find_map(|event| match event {
-                GenerationEvent::Granted | GenerationEvent::Progress => None,
-                GenerationEvent::Finished { reason, accounting } => {
-                    Some(Ok((reason, accounting.cached_tokens)))
-                }
-                GenerationEvent::Failed(failure) => Some(Err(failure)),
-                other => panic!("{other:?}"),
-            })
+        self.target.take_events().into_iter().find_map(|event| match event {
+            GenerationEvent::Granted | GenerationEvent::Progress => None,
+            GenerationEvent::Finished { reason, accounting } => Some(Ok((reason, accounting.cached_tokens))),
+            GenerationEvent::Failed(failure) => Some(Err(failure)),
+            other => panic!("{other:?}"),
+        })
     }
 
     fn copy_over(&mut self, request: &Request, link: Option<&Link>) -> Ending {
@@ -107,10 +90,7 @@ impl Pair {
 }
 
 fn next_turn(end: u32) -> Request {
-    Request {
-        max_tokens: 4,
-        ..turn(end + 40, seeded())
-    }
+    Request { max_tokens: 4, ..turn(end + 40, seeded()) }
 }
 
 #[test]
@@ -123,10 +103,7 @@ fn five_turns_write_each_block_once_and_the_next_one_is_restored() {
             let request = pair.converse(end, 2);
             let (reason, tokens) = pair.copy(&request).unwrap();
             assert_eq!(reason, FinishReason::Stop, "{tiny}");
-            assert!(
-                (end - end / 32..=end).contains(&tokens),
-                "{tiny}: {tokens} of {end}"
-            );
+            assert!((end - end / 32..=end).contains(&tokens), "{tiny}: {tokens} of {end}");
         }
         let next = next_turn(LAST);
         // Only a turn of its own would tell the target which weights the model has.
@@ -154,11 +131,7 @@ fn states_and_windows_wait_until_the_conversation_is_idle() {
         request.hints.is_final_copy = false;
         let ending = pair.copy(&request);
         if is_deferred {
-            assert_eq!(
-                (ending, pair.files()),
-                (Ok((FinishReason::Length, 0)), 0),
-                "{tiny}"
-            );
+            assert_eq!((ending, pair.files()), (Ok((FinishReason::Length, 0)), 0), "{tiny}");
             request.hints.is_final_copy = true;
             assert_eq!(pair.copy(&request), STORED, "{tiny}");
         } else {
@@ -179,9 +152,7 @@ fn a_long_answer_is_restored_whether_the_next_turn_keeps_it_or_not() {
         let (_, tokens) = pair.copy(&request).unwrap();
         assert!(tokens >= END + 100, "{tiny}: {tokens}");
         let mut kept = next_turn(END);
-        kept.prompt = [&request.prompt[..], &request.resume[..], &[94; 20][..]]
-            .concat()
-            .into();
+        kept.prompt = [&request.prompt[..], &request.resume[..], &[94; 20][..]].concat().into();
         kept.hints = with_boundaries(&[END + 120]);
         assert_eq!(pair.restored(&kept, tiny), tokens, "{tiny}");
         assert_eq!(pair.restored(&next_turn(END), tiny), END, "{tiny}");
@@ -195,11 +166,9 @@ fn a_damaged_or_cut_copy_is_a_miss_and_the_next_one_goes_on() {
         let request = pair.converse(END, 2);
         let lane = pair.source.worker.models.lane(&model_name()).unwrap();
         let block = lane.kv.payload_bytes(full_extent(0));
-        for (fault, blocks) in [
-            (Fault::Flip(6), 0),
-            (Fault::Flip(block * 3 / 2), 1),
-            (Fault::Cut(block * 3 / 2), 1),
-        ] {
+        for (fault, blocks) in
+            [(Fault::Flip(6), 0), (Fault::Flip(block * 3 / 2), 1), (Fault::Cut(block * 3 / 2), 1)]
+        {
             let case = format!("{tiny}, {fault:?}");
             clear(pair.folder.path()).unwrap();
             let link = Link::open(&mut pair.source, ("", 0), fault);
@@ -213,10 +182,7 @@ fn a_damaged_or_cut_copy_is_a_miss_and_the_next_one_goes_on() {
         let lane = pair.source.worker.models.lane(&model_name()).unwrap();
         let rest = block + lane.kv.payload_bytes(tail_extent(END));
         let sent = link.copy.join().unwrap();
-        assert!(
-            (rest..rest + block / 2).contains(&sent),
-            "{tiny}: {sent} for {rest}"
-        );
+        assert!((rest..rest + block / 2).contains(&sent), "{tiny}: {sent} for {rest}");
     }
 }
 
@@ -227,14 +193,8 @@ fn other_weights_and_keys_without_a_disk_cache_leave_no_file() {
     let mut of_other_weights = request.clone();
     of_other_weights.digests.weights = "other".to_owned();
     let link = Link::open(&mut pair.source, ("other", 0), Fault::None);
-    assert_eq!(
-        pair.copy_over(&of_other_weights, Some(&link)),
-        Err(Failure::NodeLost)
-    );
-    let private = Request {
-        cache_salt: 1,
-        ..request.clone()
-    };
+    assert_eq!(pair.copy_over(&of_other_weights, Some(&link)), Err(Failure::NodeLost));
+    let private = Request { cache_salt: 1, ..request.clone() };
     let ending = pair.copy_over(&private, None);
     assert!(matches!(ending, Err(Failure::Overloaded { .. })), "{ending:?}");
     assert_eq!(pair.files(), 0);
@@ -299,8 +259,5 @@ fn a_copy_from_a_silent_source_ends_with_a_cancel_a_timeout_or_an_unload() {
     let stalled = ending_after(&|target| target.worker.clock.skip(KV_TRANSFER_STALL));
     assert_eq!(stalled, Some(Err(Failure::NodeLost)));
     let unloaded = ending_after(&|target| target.worker.unload(model_name()).unwrap());
-    assert!(
-        matches!(unloaded, Some(Err(Failure::ModelNotLoaded { .. }))),
-        "{unloaded:?}"
-    );
+    assert!(matches!(unloaded, Some(Err(Failure::ModelNotLoaded { .. }))), "{unloaded:?}");
 }

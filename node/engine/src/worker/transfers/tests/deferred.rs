@@ -13,10 +13,7 @@ const SECOND: u32 = 1200;
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn call(end: u32) -> Request {
-    Request {
-        max_tokens: 2,
-        ..turn(end, Sampling::greedy())
-    }
+    Request { max_tokens: 2, ..turn(end, Sampling::greedy()) }
 }
 
 /// Copies and writes all that is due. Returns the bytes that were written so far.
@@ -46,14 +43,7 @@ fn pass_a_minute(engine: &mut Engine) {
 
 fn set_budget(engine: &mut Engine, tokens: u64) {
     let knobs = EngineKnobs {
-        kv_budget_bytes: engine
-            .worker
-            .models
-            .lane(&model_name())
-            .unwrap()
-            .kv
-            .cost()
-            .of(tokens),
+        kv_budget_bytes: engine.worker.models.lane(&model_name()).unwrap().kv.cost().of(tokens),
         ..EngineKnobs::default()
     };
     engine.worker.handle_command(EngineCommand::Knobs(knobs)).unwrap();
@@ -172,10 +162,7 @@ fn a_failed_model_writes_nothing_more() {
         engine.worker.transfers.pace.paused_until = Duration::MAX;
         engine.worker.transfer_kv(Duration::ZERO).unwrap();
         let error = Exception::custom("a step failed");
-        engine
-            .worker
-            .fail_model(&"tiny".parse().unwrap(), &error)
-            .unwrap();
+        engine.worker.fail_model(&"tiny".parse().unwrap(), &error).unwrap();
         assert_eq!(settle(&mut engine.worker), before);
         assert!(!has_disk_work(engine));
         engine.worker.save_before_stop();

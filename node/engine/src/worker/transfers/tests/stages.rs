@@ -56,14 +56,10 @@ impl Replicas {
                 end_layer: ((index + 1) * layers / count) as u32,
                 upstream: (index > 0).then(|| NodeId::from_bits(index as u128)),
             };
-            let request = Request {
-                task: Task::Stage(stage),
-                hints: Hints::default(),
-                ..self.request.clone()
-            };
+            let request =
+                Request { task: Task::Stage(stage), hints: Hints::default(), ..self.request.clone() };
             let sockets = Vec::from_iter((index > 0).then(|| self.link(index - 1, 0)));
-            self.stages
-                .push(start_with(&mut self.engines[index], request, sockets));
+            self.stages.push(start_with(&mut self.engines[index], request, sockets));
         }
     }
 
@@ -73,12 +69,7 @@ impl Replicas {
         let paths = ["source", "target"].map(|side| self.folder.path().join(format!("{side}{}", self.links)));
         let listeners = paths.each_ref().map(|path| UnixListener::bind(path).unwrap());
         let [socket, target] = paths.map(|path| path.display().to_string());
-        let serve = EngineCommand::ServeKv {
-            socket,
-            model: model_name(),
-            weights: String::new(),
-            salt,
-        };
+        let serve = EngineCommand::ServeKv { socket, model: model_name(), weights: String::new(), salt };
         self.engines[source].worker.handle_command(serve).unwrap();
         thread::spawn(move || {
             let [source, target] = listeners.map(|listener| listener.accept().unwrap().0);
@@ -131,11 +122,7 @@ impl Replicas {
                     && transfers.restores.is_empty()
             })
         });
-        let mut answers: Vec<Answer> = self
-            .engines
-            .iter_mut()
-            .flat_map(|one| one.run(Vec::new()))
-            .collect();
+        let mut answers: Vec<Answer> = self.engines.iter_mut().flat_map(|one| one.run(Vec::new())).collect();
         // The request has started before the stage beside it.
         let answer = answers.remove(answers.len() - 2);
         let reasons = answers.into_iter().map(|stage| stage.finish_reason.unwrap());
@@ -173,10 +160,7 @@ fn stages_leave_the_answer_checkpoints_and_blocks_of_one_engine() {
         let (shared, reasons) = replicas.finish();
         shared.assert_equals(&expected, tiny);
         assert!(replicas.restored >= Some(END), "{tiny}: {:?}", replicas.restored);
-        assert!(
-            reasons.iter().all(|reason| *reason == FinishReason::Stop),
-            "{tiny}: {reasons:?}"
-        );
+        assert!(reasons.iter().all(|reason| *reason == FinishReason::Stop), "{tiny}: {reasons:?}");
         assert_eq!((shared.cached, shared.reuse.peer_tokens), (0, 0), "{tiny}");
 
         let decoder = replicas.decoder();

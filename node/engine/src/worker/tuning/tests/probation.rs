@@ -13,13 +13,8 @@ const TINY: &str = "wide64_qwen3";
 
 /// An M4 in f32 with 4 drafts wherever there are any, and no variant on probation but this one.
 fn only(variant: FastPath, fault: Option<Fault>) -> Backend {
-    let emulation = Emulation {
-        generation: 4,
-        fault: fault.map(|fault| (variant, fault)),
-    };
-    let others = FastPath::ON_PROBATION
-        .into_iter()
-        .filter(|other| *other != variant);
+    let emulation = Emulation { generation: 4, fault: fault.map(|fault| (variant, fault)) };
+    let others = FastPath::ON_PROBATION.into_iter().filter(|other| *other != variant);
     Backend {
         dtype: mlx_rs::Dtype::Float32,
         fixed_draft_depth: Some(4),
@@ -40,10 +35,7 @@ fn plant(engine: &mut Engine, fault: Option<Fault>) {
 }
 
 fn drafted_request() -> Request {
-    Request {
-        max_tokens: 96,
-        ..request(&letters(200), biased(1.0, 1))
-    }
+    Request { max_tokens: 96, ..request(&letters(200), biased(1.0, 1)) }
 }
 
 fn plain_answers(tiny: &str, requests: Vec<Request>) -> Vec<Answer> {
@@ -85,10 +77,7 @@ fn trials_take_the_longest_context_that_their_memory_holds() {
         let mut workloads = Vec::new();
         measure(decoder, 64 << 20, scratch, |measurement| {
             // Both sides take equally long here.
-            assert!(
-                matches!(measurement.verdict, Verdict::NotFaster { .. }),
-                "{measurement:?}"
-            );
+            assert!(matches!(measurement.verdict, Verdict::NotFaster { .. }), "{measurement:?}");
             workloads.push(measurement.workload);
         });
         workloads
@@ -140,10 +129,7 @@ fn a_step_names_its_variants_for_the_node() {
         panic!("the prompt gets no step");
     };
     assert!(engine.worker.begin_step(&mut step).is_ok());
-    let expected = RunningStep {
-        shape: record(folder.path()).key.shape,
-        variants: vec![FOLDED],
-    };
+    let expected = RunningStep { shape: record(folder.path()).key.shape, variants: vec![FOLDED] };
     assert_eq!(running_step(folder.path()), Some(expected));
 }
 
@@ -162,21 +148,12 @@ fn between_steps_no_variant_is_named() {
 
 /// A chip whose kernels cannot be launched, since MLX computes on the CPU.
 fn refusing_kernels(generation: u32) -> Backend {
-    Backend {
-        has_kernels: true,
-        ..Backend::emulated(Emulation {
-            generation,
-            fault: None,
-        })
-    }
+    Backend { has_kernels: true, ..Backend::emulated(Emulation { generation, fault: None }) }
 }
 
 #[test]
 fn a_kernel_that_is_refused_at_load_costs_one_warning_even_if_it_is_forced() {
-    let (folder, log) = (
-        tempfile::tempdir().unwrap(),
-        tempfile::NamedTempFile::new().unwrap(),
-    );
+    let (folder, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::WARN)
         .with_writer(std::sync::Arc::new(log.reopen().unwrap()));
@@ -215,10 +192,7 @@ fn a_record_from_before_these_variants_keeps_its_verdicts() {
         "crashes": {}, "verdicts": { "joined-experts": { "result": "not-faster", "speed": 0.9 } },
     });
     fs::write(file(folder.path()), earlier.to_string()).unwrap();
-    assert!(!uses(
-        &start_on(only(FOLDED, None), "qwen3_moe_q4", folder.path()),
-        JOINED
-    ));
+    assert!(!uses(&start_on(only(FOLDED, None), "qwen3_moe_q4", folder.path()), JOINED));
     assert_eq!(record(folder.path()).pending, [FOLDED].into());
 }
 

@@ -37,10 +37,7 @@ fn spoil_norm(engine: &Engine, value: u8) {
 
 fn turn(tokens: u32) -> Request {
     Request {
-        hints: Hints {
-            boundaries: vec![tokens - 3],
-            ..Hints::default()
-        },
+        hints: Hints { boundaries: vec![tokens - 3], ..Hints::default() },
         max_tokens: 8,
         ..request(&letters(tokens), Sampling::greedy())
     }
@@ -115,19 +112,13 @@ fn kv_of_spoiled_weights_reaches_no_disk() {
         for is_spoiled in [false, true] {
             let (model, disk) = (with_long_context(TINY), tempfile::tempdir().unwrap());
             let mut engine = Engine::like_metal(model.path(), Emulation::default());
-            engine
-                .worker
-                .handle_command(disk_cache(disk.path(), &[0]))
-                .unwrap();
+            engine.worker.handle_command(disk_cache(disk.path(), &[0])).unwrap();
             if is_spoiled {
                 spoil_norm(&engine, FINITE);
             }
             assert_eq!(engine.run(vec![turn(1100)])[0].failure, None);
             end(&mut engine);
-            assert_eq!(
-                pomona_store::blocks::scopes(disk.path()).unwrap().is_empty(),
-                is_spoiled
-            );
+            assert_eq!(pomona_store::blocks::scopes(disk.path()).unwrap().is_empty(), is_spoiled);
         }
     }
 }
@@ -162,10 +153,7 @@ fn a_trial_that_spoils_weights_costs_no_token_and_stays_off() {
         }
         engine.load(model.path(), ModelOptions::default()).unwrap();
         let record = engine.worker.tuner.tuning(&model_name()).unwrap().record();
-        assert_eq!(
-            record.verdicts,
-            [(FastPath::JoinedExperts, Verdict::Spoiled)].into()
-        );
+        assert_eq!(record.verdicts, [(FastPath::JoinedExperts, Verdict::Spoiled)].into());
         assert!(record.pending.is_empty() && decoder(&engine).backend.uses(FastPath::JoinedExperts));
     }
 }
@@ -179,8 +167,5 @@ fn damaged_files_are_refused_at_their_reload() {
     assert_eq!(rejection(&engine), ["failed", "load failed", "unloaded"]);
     let refused = engine.load(damaged.path(), ModelOptions::default());
     assert!(refused.is_err_and(|why| why.contains("files are probably damaged")));
-    assert_eq!(
-        engine.load(with_long_context("qwen3_5").path(), ModelOptions::default()),
-        Ok(())
-    );
+    assert_eq!(engine.load(with_long_context("qwen3_5").path(), ModelOptions::default()), Ok(()));
 }

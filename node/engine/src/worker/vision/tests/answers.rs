@@ -18,14 +18,10 @@ fn golden_request(name: &str, case: &Value, sampling: Sampling) -> Request {
     let conversation = Conversation::new(name);
     let spec = &conversation.spec;
     let mut prompt = tokens_of(&case["prompt"]);
-    let places: Vec<usize> = (0..prompt.len())
-        .filter(|at| prompt[*at] == spec.image_token)
-        .collect();
+    let places: Vec<usize> = (0..prompt.len()).filter(|at| prompt[*at] == spec.image_token).collect();
     let mut places = places.into_iter();
     let messages = case["messages"].as_array().unwrap();
-    let parts = messages
-        .iter()
-        .filter_map(|message| message["content"].as_array());
+    let parts = messages.iter().filter_map(|message| message["content"].as_array());
     let mut images = Vec::new();
     for file in parts.flatten().filter_map(|part| part["name"].as_str()) {
         let file = conversation.read(&file.replace('.', ".resized."));
@@ -38,34 +34,18 @@ fn golden_request(name: &str, case: &Value, sampling: Sampling) -> Request {
         (image.start, image.end) = (taken[0] as u32, taken[taken.len() - 1] as u32 + 1);
         images.push(image);
     }
-    Request {
-        images,
-        max_tokens: tokens_of(&case["greedy"]).len() as u32,
-        ..request(&prompt, sampling)
-    }
+    Request { images, max_tokens: tokens_of(&case["greedy"]).len() as u32, ..request(&prompt, sampling) }
 }
 
 fn greatest_logprob(logits: &Value) -> f32 {
     let logits: Vec<f32> = serde_json::from_value(logits.clone()).unwrap();
     let greatest = logits.iter().copied().fold(f32::MIN, f32::max);
-    -logits
-        .iter()
-        .map(|logit| (logit - greatest).exp())
-        .sum::<f32>()
-        .ln()
+    -logits.iter().map(|logit| (logit - greatest).exp()).sum::<f32>().ln()
 }
 
 #[test]
 fn greedy_answers_equal_those_of_transformers_alone_and_in_a_batch_of_chunks() {
-    for name in [
-        "qwen3_5",
-        "qwen3_vl",
-        "gemma3",
-        "gemma4",
-        "gemma4_e2b",
-        "gemma4_unified",
-        "mistral3",
-    ] {
+    for name in ["qwen3_5", "qwen3_vl", "gemma3", "gemma4", "gemma4_e2b", "gemma4_unified", "mistral3"] {
         let golden = std::fs::read(vision_path(name).join("golden.json")).unwrap();
         let golden: Value = serde_json::from_slice(&golden).unwrap();
 
@@ -80,15 +60,10 @@ fn greedy_answers_equal_those_of_transformers_alone_and_in_a_batch_of_chunks() {
         engine.worker.scheduler.set_knobs(knobs);
         let requests = CASES.map(|case| golden_request(name, &golden[case], scored()));
         for (case, answer) in CASES.into_iter().zip(engine.run(requests.into())) {
-            assert_eq!(
-                answer.tokens,
-                tokens_of(&golden[case]["greedy"]),
-                "{name}, {case}"
-            );
-            for (got, logits) in [
-                (answer.logprobs.first(), "logits"),
-                (answer.logprobs.last(), "last_logits"),
-            ] {
+            assert_eq!(answer.tokens, tokens_of(&golden[case]["greedy"]), "{name}, {case}");
+            for (got, logits) in
+                [(answer.logprobs.first(), "logits"), (answer.logprobs.last(), "last_logits")]
+            {
                 let distance = (got.unwrap() - greatest_logprob(&golden[case][logits])).abs();
                 assert!(distance < 2e-3, "{name}, {case}, {logits}: {distance}");
             }
@@ -107,31 +82,16 @@ fn an_image_is_encoded_once_for_a_conversation_and_again_for_another_salt() {
         let second = first.clone().text(10).image("b.png").text(5);
         let answer = engine.answer_to(&second.request());
         answer.assert_equals(&Engine::seeing(name).answer_to(&second.request()), name);
-        assert_eq!(
-            (answer.cached, engine.worker.vision.encoded_images),
-            (first.end(), 2),
-            "{name}"
-        );
+        assert_eq!((answer.cached, engine.worker.vision.encoded_images), (first.end(), 2), "{name}");
 
         let mut edited = second.clone();
         edited.tokens[0] += 1;
         let answer = engine.answer_to(&edited.request());
-        assert_eq!(
-            (answer.cached, engine.worker.vision.encoded_images),
-            (0, 2),
-            "{name}"
-        );
+        assert_eq!((answer.cached, engine.worker.vision.encoded_images), (0, 2), "{name}");
 
-        let salted = Request {
-            cache_salt: 1,
-            ..first.request()
-        };
+        let salted = Request { cache_salt: 1, ..first.request() };
         let answer = engine.answer_to(&salted);
-        assert_eq!(
-            (answer.cached, engine.worker.vision.encoded_images),
-            (0, 3),
-            "{name}"
-        );
+        assert_eq!((answer.cached, engine.worker.vision.encoded_images), (0, 3), "{name}");
     }
 }
 
@@ -145,10 +105,7 @@ fn another_image_at_the_same_place_gives_the_answer_of_an_empty_cache() {
         second.assert_equals(&Engine::seeing(name).answer_to(&with("b.png")), name);
         assert!(second.cached <= 300, "{name}");
         let mut pairs = first.logprobs.iter().zip(&second.logprobs);
-        assert!(
-            pairs.any(|(a, b)| (a - b).abs() > 2e-3),
-            "{name}: the images do not matter"
-        );
+        assert!(pairs.any(|(a, b)| (a - b).abs() > 2e-3), "{name}: the images do not matter");
     }
 }
 
@@ -169,17 +126,11 @@ fn drafts_of_the_lookup_and_of_an_mtp_head_change_no_answer() {
     let request = Request {
         prompt: conversation.tokens.as_slice().into(),
         max_tokens: 40,
-        sampling: Sampling {
-            repetition_penalty: 1.01,
-            ..biased(1.0, 3)
-        },
+        sampling: Sampling { repetition_penalty: 1.01, ..biased(1.0, 3) },
         ..conversation.request()
     };
     let expected = Engine::seeing("qwen3_5").answer_to(&request);
-    for (folder, has_head) in [
-        (vision_path("qwen3_5"), false),
-        (with_mtp_head.path().to_owned(), true),
-    ] {
+    for (folder, has_head) in [(vision_path("qwen3_5"), false), (with_mtp_head.path().to_owned(), true)] {
         let mut engine = Engine::new(&folder, true, true);
         let lane = engine.worker.models.lane(&model_name()).unwrap();
         assert_eq!(lane.decoder.has_mtp_head(), has_head);
@@ -192,15 +143,8 @@ fn drafts_of_the_lookup_and_of_an_mtp_head_change_no_answer() {
 #[test]
 fn an_answer_survives_preemption_and_the_loss_of_its_kv() {
     for name in KINDS {
-        let conversation = Conversation::new(name)
-            .text(40)
-            .image("a.png")
-            .text(9)
-            .image("b.png");
-        let request = Request {
-            class: Class::Batch,
-            ..conversation.request()
-        };
+        let conversation = Conversation::new(name).text(40).image("a.png").text(9).image("b.png");
+        let request = Request { class: Class::Batch, ..conversation.request() };
         let expected = Engine::seeing(name).answer_to(&request);
         let mut engine = Engine::seeing(name);
         let id = engine.start(request);

@@ -52,20 +52,11 @@ fn images_that_do_not_fit_the_model_never_reach_its_cache() {
     let mut engine = Engine::seeing("qwen3_5");
     engine.answer_to(&conversation().request());
     let mut odd = Conversation::new("qwen3_5");
-    odd.size = ImageSize {
-        width: 321,
-        height: 224,
-    };
+    odd.size = ImageSize { width: 321, height: 224 };
     let refused = [
         (changed(|request| request.images.clear()), "beyond the vocabulary"),
-        (
-            changed(|request| request.images[0].end -= 1),
-            "tokens that its size needs",
-        ),
-        (
-            changed(|request| request.resume = vec![IMAGE_ID_BIT]),
-            "beyond the vocabulary",
-        ),
+        (changed(|request| request.images[0].end -= 1), "tokens that its size needs"),
+        (changed(|request| request.resume = vec![IMAGE_ID_BIT]), "beyond the vocabulary"),
         (changed(|request| request.task = Task::Score), "log-probabilities"),
         (with_token(3, IMAGE_ID_BIT), "does not have"),
         (odd.image("a.png").request(), "its size"),
@@ -79,13 +70,7 @@ fn images_that_do_not_fit_the_model_never_reach_its_cache() {
 
     let mut blind = Engine::new(&tiny_path("plain"), false, false);
     blind.start(conversation().request());
-    assert!(
-        blind
-            .take_failure()
-            .unwrap()
-            .to_string()
-            .contains("reads text only")
-    );
+    assert!(blind.take_failure().unwrap().to_string().contains("reads text only"));
 }
 
 #[test]

@@ -21,10 +21,7 @@ fn tight() -> (Engine, u64) {
 /// A prompt of so many tokens that ends with an image.
 pub(super) fn prompt_of(tokens: u32) -> Request {
     let rest = Conversation::new(MODEL).image("a.png").request().prompt.len() as u32;
-    Conversation::new(MODEL)
-        .text(tokens - rest)
-        .image("a.png")
-        .request()
+    Conversation::new(MODEL).text(tokens - rest).image("a.png").request()
 }
 
 #[test]
@@ -43,10 +40,7 @@ fn a_prompt_that_fills_the_budget_gets_its_image_from_a_streamed_tower() {
     });
     engine.run(Vec::new())[0].assert_equals(&Engine::seeing(MODEL).answer_to(&request), MODEL);
     assert_eq!(engine.worker.vision.encoded_images, 2);
-    assert_eq!(
-        engine.worker.vision.bytes(),
-        engine.worker.vision.features.bytes()
-    );
+    assert_eq!(engine.worker.vision.bytes(), engine.worker.vision.features.bytes());
 }
 
 #[test]

@@ -2,16 +2,9 @@ use proptest::prelude::*;
 
 use super::*;
 
-const ATTENTION: RowCost = RowCost {
-    token: 100,
-    state: 0,
-    window: None,
-};
+const ATTENTION: RowCost = RowCost { token: 100, state: 0, window: None };
 /// The state takes as much as 2,300 tokens, as in a 27B model.
-const RECURRENT: RowCost = RowCost {
-    state: 230_000,
-    ..ATTENTION
-};
+const RECURRENT: RowCost = RowCost { state: 230_000, ..ATTENTION };
 const SYSTEM_END: u32 = 12_000;
 const QUESTION_END: u32 = 13_000;
 
@@ -25,10 +18,7 @@ struct Target {
 
 impl Target {
     fn stored(&self) -> StoredPrefix<'_> {
-        StoredPrefix {
-            in_blocks: self.in_blocks,
-            tails: &self.tails,
-        }
+        StoredPrefix { in_blocks: self.in_blocks, tails: &self.tails }
     }
 
     /// Copies a turn of `len` tokens whose prompt ends four tokens after its last boundary.
@@ -44,11 +34,7 @@ impl Target {
         };
         let verdict = plan_copy(turn, self.stored());
         if let CopyVerdict::Fetch(plan) = &verdict {
-            assert!(
-                plan.ends.len() <= 4 && plan.from <= self.in_blocks,
-                "{:?}",
-                plan.ends
-            );
+            assert!(plan.ends.len() <= 4 && plan.from <= self.in_blocks, "{:?}", plan.ends);
             for end in &plan.ends {
                 assert!(*end >= plan.from + MIN_STATE_TOKENS, "{end} from {}", plan.from);
                 self.store(cost, *end);
@@ -80,10 +66,7 @@ fn a_tail_waits_for_4096_tokens_or_an_idle_conversation() {
     let mut target = Target::default();
     let mut copy =
         |end, is_final| target.copy(RECURRENT, &[SYSTEM_END, QUESTION_END, end], end + 96, is_final);
-    assert_eq!(
-        range_of(copy(14_000, false)),
-        (0, vec![SYSTEM_END, QUESTION_END, 14_000])
-    );
+    assert_eq!(range_of(copy(14_000, false)), (0, vec![SYSTEM_END, QUESTION_END, 14_000]));
     assert_eq!(copy(18_000, false), CopyVerdict::Deferred);
     assert_eq!(range_of(copy(18_001, false)), (13_824, vec![18_001]));
     assert_eq!(copy(19_000, false), CopyVerdict::Deferred);
@@ -110,14 +93,8 @@ fn a_long_answer_is_copied_beside_the_prompt_that_a_template_may_go_back_to() {
 
 #[test]
 fn a_cut_copy_goes_on_from_its_blocks() {
-    let mut target = Target {
-        in_blocks: 8192,
-        ..Target::default()
-    };
-    assert_eq!(
-        range_of(target.copy(RECURRENT, &[9000], 9050, false)),
-        (8192, vec![9000])
-    );
+    let mut target = Target { in_blocks: 8192, ..Target::default() };
+    assert_eq!(range_of(target.copy(RECURRENT, &[9000], 9050, false)), (8192, vec![9000]));
 }
 
 #[test]

@@ -56,16 +56,9 @@ fn a_tool_loop_writes_at_most_twice_its_new_kv() {
     const TURN: u32 = 600;
     let attention = RowCost::from(64 << 10);
     // Qwen3.8-27B and Gemma 3 27B.
-    let recurrent = RowCost {
-        state: 150_000_000,
-        ..attention
-    };
+    let recurrent = RowCost { state: 150_000_000, ..attention };
     let windowed = RowCost {
-        window: Some(WindowCost {
-            token: 416 << 10,
-            room: 2048,
-            tokens: 1024,
-        }),
+        window: Some(WindowCost { token: 416 << 10, room: 2048, tokens: 1024 }),
         ..RowCost::from(80 << 10)
     };
     for (cost, max_lost) in [(attention, TURN), (recurrent, 4500), (windowed, 9000)] {
@@ -93,10 +86,7 @@ fn a_tool_loop_writes_at_most_twice_its_new_kv() {
 
 #[test]
 fn a_model_without_full_attention_writes_a_tail_by_tokens() {
-    let cost = RowCost {
-        token: 0,
-        ..RECURRENT
-    };
+    let cost = RowCost { token: 0, ..RECURRENT };
     let plan = run(&mut scheduler(cost, 1 << 30), turn(1, 20_000, 2)).unwrap();
     assert_eq!(plan.due_tails(&[2000]), [19_996]);
     assert!(plan.due_tails(&[10_000]).is_empty());
