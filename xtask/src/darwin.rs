@@ -10,6 +10,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use crate::commands::{CI, RELEASE, cargo, cargo_all, output, run, write_if_changed};
+use crate::lint_level::LintLevel;
 use crate::mlx::c_layer::{self, Toolchain};
 use crate::mlx::config::{self, Link, MAC_TARGET};
 use crate::mlx::platform::{METAL_BUILDS, MIN_MACOS};
@@ -18,7 +19,7 @@ use crate::report::{Report, in_ci};
 use crate::{mlx, python};
 
 /// Type-checks and lints every crate and its tests. Code for Linux alone is included by `cfg(clippy)`.
-pub(crate) fn check(report: &mut Report) -> anyhow::Result<()> {
+pub(crate) fn check(level: LintLevel, report: &mut Report) -> anyhow::Result<()> {
     if let Err(error) = ensure_target() {
         if in_ci() {
             return Err(error);
@@ -27,7 +28,7 @@ pub(crate) fn check(report: &mut Report) -> anyhow::Result<()> {
     }
     report.step("clippy", || {
         let mut clippy = checker("clippy")?;
-        run("clippy", clippy.args(["--all-targets", "--", "-D", "warnings"]))
+        run("clippy", clippy.args(["--all-targets", "--"]).args(level.flags()))
     })
 }
 

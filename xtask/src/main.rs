@@ -14,6 +14,7 @@ mod git_install;
 mod hub;
 mod idle;
 mod lint;
+mod lint_level;
 mod load;
 mod mlx;
 mod model;
@@ -36,6 +37,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use lint_level::LintLevel;
 use report::Report;
 
 /// Build, run, test, benchmark and check Pomona.
@@ -112,7 +114,9 @@ fn main() -> ExitCode {
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
         Command::Test { kind, sequence } => test::test(kind, &sequence, &mut report),
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
-        Command::CheckDarwin => mlx::ensure().and_then(|()| darwin::check(&mut report)),
+        Command::CheckDarwin => {
+            mlx::ensure().and_then(|()| darwin::check(LintLevel::detect(&mut report)?, &mut report))
+        }
         Command::Fix => commands::run("fmt", commands::cargo().arg("fmt")).and_then(|()| page::format()),
         Command::Bench { kind, rounds, gpu } => bench::bench(kind, rounds, &gpu),
         Command::Fuzz { target, seconds } => fuzz::fuzz(target.as_deref(), seconds),
