@@ -7,7 +7,8 @@ use pomona_tests::root;
 use crate::{is_test, sources};
 
 /// The module itself, and code that users do not run.
-const EXEMPT: [&str; 4] = ["common/src/durable.rs", "xtask", "fuzz", "node/engine/src/kernel/emulator"];
+const EXEMPT: [&str; 4] =
+    ["common/src/durable.rs", "xtask", "fuzz", "node/engine/src/runtime/kernel/emulator"];
 
 #[test]
 fn the_product_renames_files_only_through_durable() {

@@ -88,8 +88,8 @@ const METAL_ON_CPU: &str = "metal-on-cpu";
 const REAL_PROCESSES: &str =
     "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys) or binary(=sequence)";
 /// The engine's tests that run again with Metal's paths. The others have those always, or compute nothing with MLX.
-const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";
-const KERNELS: &str = "package(pomona-engine) and test(/^delta::|metal_source|kernel::|tiled::/)";
+const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(runtime::metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";
+const KERNELS: &str = "package(pomona-engine) and test(/^layers::delta::|metal_source|kernel::|tiled::/)";
 
 /// What CI runs, or one of the kinds.
 pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Report) -> anyhow::Result<()> {

@@ -8,6 +8,7 @@ pub mod hadamard;
 pub mod linear;
 pub mod mask;
 mod paged_head;
+pub(crate) mod pooling;
 pub mod quantized;
 pub(crate) mod quantized_attention;
 pub mod rope;

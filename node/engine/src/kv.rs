@@ -6,6 +6,7 @@
 
 mod part;
 mod payload;
+pub(crate) mod state_write;
 #[cfg(test)]
 mod tests;
 
@@ -18,9 +19,9 @@ use mlx_rs::{Array, Dtype};
 use pomona_sched::{CheckpointId, KvOp, KvSlot, RowCost, SlabId, WindowCost};
 use pomona_store::DecoderConfig;
 
-use crate::backend::Backend;
 use crate::blocks::quantized_attention::{KV_BITS, group_size};
-use crate::{ops, timeline};
+use crate::runtime::backend::Backend;
+use crate::runtime::{ops, timeline};
 use part::{Kind, Part};
 pub(crate) use payload::{Export, Extent, Import};
 

@@ -9,6 +9,11 @@
 //!
 //! Scheduling is in `pomona-sched`; it also decides which KV rows exist, which are copied and which prefixes stay.
 //!
+//! # Modules
+//!
+//! From the bottom: [`runtime`], [`sampler`], [`blocks`], [`kv`], [`pass`], `layers`, [`models`], [`vision`], [`checks`],
+//! [`tuning`], [`worker`]. Apart from tests, each imports only those before it.
+//!
 //! # Steps
 //!
 //! - Less urgent steps run in slices of about 30 ms (`engine.slice_ms`). After each slice the engine reads commands
@@ -31,9 +36,9 @@
 //!   there, and takes three times as long. On Linux, products of few rows are matrix-vector products
 //!   (`xtask/mlx/shim.c`).
 //!
-//! [`selftest`] compares each block with scalar code. A fast path that it finds wrong can be switched off by name
-//! ([`backend::Backend::uses`]). `tuner.rs` chooses among variants on the user's machine, and [`emulation`] lets tests
-//! take Metal's paths on a CPU.
+//! [`checks::selftest`] compares each block with scalar code. A fast path that it finds wrong can be switched off by name
+//! ([`runtime::backend::Backend::uses`]). [`tuning`] chooses among variants on the user's machine, and
+//! [`runtime::emulation`] lets tests take Metal's paths on a CPU.
 //!
 //! # KV cache
 //!
@@ -50,7 +55,7 @@
 //! it is prefilled. The same blocks move between engines (`worker/transfers.rs`).
 //!
 //! A step that fails or is not finite drops the whole KV cache of its model. Its answers are retried on plain operations,
-//! and then continue elsewhere (`recovery.rs`). After an error of the GPU itself the process ends, and the node starts a
+//! and then continue elsewhere (`checks/recovery.rs`). After an error of the GPU itself the process ends, and the node starts a
 //! new one.
 //!
 //! A canary compares a model with its state at the load: after a trial, after a step that fails on plain operations too,
@@ -70,46 +75,16 @@
 //! log-probabilities and grammars. Grammars mask the logits first; where an answer continues elsewhere, their state is
 //! built from its text.
 
-pub mod backend;
-pub mod bench;
 pub mod blocks;
-mod canary;
-mod conv;
-pub mod decoder;
-mod delta;
-pub mod device;
-mod draft_model;
-pub mod emulation;
-mod encoded;
-mod encoder;
-mod finite;
+pub mod checks;
 #[cfg(test)]
 mod fixtures;
-mod kernel;
 pub mod kv;
-mod lane;
-mod latent_attention;
-mod linear_attention;
-pub mod loader;
-mod memory;
-#[cfg(test)]
-mod metal_rules;
-mod ops;
-pub mod pace;
+mod layers;
+pub mod models;
 pub mod pass;
-mod pooling;
-mod probe;
-mod recovery;
-mod row_error;
-mod running_sum;
+pub mod runtime;
 pub mod sampler;
-mod self_attention;
-pub mod selftest;
-mod state_write;
-mod states;
-pub mod stats;
-mod timeline;
-pub mod tuner;
-mod variants;
+pub mod tuning;
 pub mod vision;
 pub mod worker;

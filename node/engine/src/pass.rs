@@ -3,6 +3,7 @@
 mod by_group;
 mod group;
 pub mod layout;
+pub mod pace;
 mod pieces;
 
 use std::collections::BTreeSet;
@@ -13,10 +14,10 @@ use mlx_rs::error::Exception;
 use pomona_sched::{KvSlot, SlabId};
 use pomona_store::config::BidirectionalLayers;
 
-use crate::backend::Backend;
 use crate::blocks::rope::{Rope, Rotation};
 use crate::kv::KvSlabs;
-use crate::state_write::{Overlay, StateWrite};
+use crate::kv::state_write::{Overlay, StateWrite};
+use crate::runtime::backend::Backend;
 pub(crate) use by_group::{by_group, columns_of};
 pub(crate) use group::Group;
 use group::groups;

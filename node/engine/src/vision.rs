@@ -23,8 +23,8 @@ use pomona_image::Pixels;
 use pomona_store::VisionFolder;
 use pomona_store::vision::{Patching, Rotary};
 
-use crate::backend::Backend;
-use crate::loader::LoadError;
+use crate::models::loader::LoadError;
+use crate::runtime::backend::Backend;
 pub use cost::TowerCost;
 pub use encoding::Encoding;
 use layer::Layer;

@@ -6,10 +6,10 @@
 //! | part | job |
 //! |---|---|
 //! | `events` | the channel to the node, and the clock |
-//! | `models` | loaded models with their KV, and their fast paths |
+//! | `models`, `lane` | loaded models with their KV, and their fast paths |
 //! | `sequences`, `intake`, `images` | requests from their start to their end |
 //! | `stage`, `stage_intake` | a range of layers for a prompt that several engines prefill together |
-//! | `answers` | tokens, results and counters |
+//! | `answers`, `stats` | tokens, results and counters |
 //! | `steps` | passes, slices and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
 //! | `vision` | the vision tower, and the features of images |
 //! | `failure` | the remedy for a failed step |
@@ -22,6 +22,7 @@
 mod answers;
 mod budget;
 mod drafts;
+mod encoded;
 mod encodings;
 mod events;
 mod failure;
@@ -30,6 +31,7 @@ mod harness;
 mod images;
 mod input;
 mod intake;
+mod lane;
 mod loads;
 mod models;
 mod mtp;
@@ -42,6 +44,7 @@ mod sequence;
 mod sequences;
 mod stage;
 mod stage_intake;
+pub mod stats;
 mod steps;
 mod transfers;
 mod tuning;
@@ -55,8 +58,8 @@ use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{EngineKnobs, GenerationEvent, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
-use crate::backend::Backend;
-use crate::tuner::Tuner;
+use crate::runtime::backend::Backend;
+use crate::tuning::tuner::Tuner;
 use answers::Answers;
 use budget::{Budget, Buffers};
 use events::{Clock, Disconnected, Events};
@@ -98,7 +101,7 @@ pub struct Worker {
 impl Drop for Worker {
     /// A step may still be computing, and would crash in the libraries that an exiting process shuts down.
     fn drop(&mut self) {
-        crate::device::synchronize();
+        crate::runtime::device::synchronize();
     }
 }
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 use mlx_rs::Dtype;
 use mlx_rs::memory::{active_memory, peak_memory, reset_peak_memory};
 use mlx_rs::transforms::eval;
-use pomona_engine::backend::Backend;
-use pomona_engine::decoder::Decoder;
 use pomona_engine::kv::KvSlabs;
-use pomona_engine::loader;
+use pomona_engine::models::decoder::Decoder;
+use pomona_engine::models::loader;
 use pomona_engine::pass::Feed;
+use pomona_engine::runtime::backend::Backend;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
 

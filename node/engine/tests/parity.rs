@@ -17,11 +17,11 @@ use std::path::PathBuf;
 
 use mlx_rs::Dtype;
 use mlx_rs::transforms::eval;
-use pomona_engine::backend::Backend;
-use pomona_engine::decoder::Decoder;
 use pomona_engine::kv::KvSlabs;
-use pomona_engine::loader;
+use pomona_engine::models::decoder::Decoder;
+use pomona_engine::models::loader;
 use pomona_engine::pass::Feed;
+use pomona_engine::runtime::backend::Backend;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{LayerKind, ModelFolder};
 
@@ -391,6 +391,6 @@ fn kv_rows_survive_growth_moves_and_restoring() {
 #[cfg(any(target_os = "linux", clippy))]
 #[test]
 fn openblas_is_the_blas_in_use() {
-    let blas = pomona_engine::backend::blas_library();
+    let blas = pomona_engine::runtime::backend::blas_library();
     assert!(blas.contains("openblas"), "{blas}");
 }

@@ -10,7 +10,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::Activation;
 
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 
 /// The way in which a back end computes activations.
 enum Form {

@@ -11,9 +11,9 @@ use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::{DecoderConfig, LayerKind};
 
-use crate::backend::Backend;
 use crate::blocks::activation::exp;
 use crate::blocks::mask::Mask;
+use crate::runtime::backend::Backend;
 
 /// In the emulation, attention over more pairs of query and key takes [`long_attention`].
 const MAX_FUSED_PAIRS: i32 = 1 << 16;
@@ -118,7 +118,7 @@ pub(crate) fn attend_step(input: &Attend<'_>, scale: f32, backend: &Backend) -> 
     }
     if backend.uses(FastPath::FoldedAttention) && folded::covers(input, backend) {
         #[cfg(test)]
-        crate::timeline::simulated::note_variant(FastPath::FoldedAttention);
+        crate::runtime::timeline::simulated::note_variant(FastPath::FoldedAttention);
         return folded::attend(input, scale, backend);
     }
     attend(input, scale, backend)

@@ -7,10 +7,10 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{concatenate, zeros_dtype};
 
-use crate::backend::Backend;
 use crate::blocks::attention::{Attend, Operand, attend_unfused};
 use crate::blocks::mask::Mask;
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// Keys or values that are in two places.
 struct Extended<'a> {

@@ -8,10 +8,10 @@ use mlx_rs::ops::{argsort, concatenate, sigmoid};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::Activation;
 
-use crate::backend::Backend;
 use crate::blocks::activation::{gated, relu2};
 use crate::blocks::linear::{Joined, Linear};
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 pub use router::{Router, RouterScales};
 
 /// Fewer choices of experts are not sorted: hardly any expert repeats, and sorting takes six operations.

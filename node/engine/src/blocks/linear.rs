@@ -5,10 +5,10 @@ use mlx_rs::ops::{concatenate, gather_mm};
 use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
-use crate::backend::Backend;
 use crate::blocks::hadamard::Hadamard;
 use crate::blocks::quantized::{Quantized, product_kernel, products};
-use crate::{emulation, ops};
+use crate::runtime::backend::Backend;
+use crate::runtime::{emulation, ops};
 
 /// Experts that most models choose for a token.
 const USUAL_ACTIVE_EXPERTS: usize = 8;

@@ -6,7 +6,7 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::select;
 
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 
 #[derive(Debug, Clone)]
 pub enum Mask {

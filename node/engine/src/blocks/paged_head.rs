@@ -8,9 +8,9 @@ use mlx_rs::ops::{concatenate, gather_mm};
 use mlx_rs::{Array, Dtype};
 use pomona_sched::DraftVocabulary;
 
-use crate::backend::Backend;
 use crate::blocks::linear::{Linear, Weight};
 use crate::blocks::quantized::products;
+use crate::runtime::backend::Backend;
 
 const PAGE_ROWS: i32 = DraftVocabulary::PAGE_TOKENS as i32;
 

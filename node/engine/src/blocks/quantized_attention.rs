@@ -7,10 +7,10 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_store::Packing;
 use pomona_store::quantization::Mode;
 
-use crate::backend::Backend;
 use crate::blocks::attention::{Attend, Operand, attend, attend_unfused};
 use crate::blocks::quantized::{Quantized, products};
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 pub(crate) const KV_BITS: u8 = 8;
 /// Numbers in each packed `u32`.

@@ -10,8 +10,8 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_store::config::RopeConfig;
 use pomona_store::{DecoderConfig, LayerKind, RopeScaling};
 
-use crate::backend::Backend;
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// Inverse frequencies of one head.
 ///

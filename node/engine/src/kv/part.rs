@@ -7,7 +7,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::{DecoderConfig, LayerKind};
 
 use crate::blocks::quantized_attention::{NUMBERS_PER_WORD, group_size};
-use crate::ops;
+use crate::runtime::ops;
 
 /// Axis of the positions of keys and values.
 const POSITION_AXIS: usize = 2;

@@ -6,7 +6,7 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 
 use super::{Group, Pass};
-use crate::ops;
+use crate::runtime::ops;
 
 /// Joins the outputs `[rows, len, …]` of all groups to `[N, width]`.
 pub(crate) fn by_group(

@@ -8,9 +8,9 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_sched::SlabId;
 
 use super::{Span, Window};
-use crate::backend::Backend;
 use crate::blocks::mask::{Mask, causal_mask, ring_mask};
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// Rows that attend together: consecutive single-token rows of one slab, or one chunk.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use pomona_sched::SlabId;
 
 use super::group::group;
 use super::{Group, Pass, Span};
-use crate::backend::Backend;
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// What is left of a layer whose graph is built.
 #[derive(Debug, Default)]

@@ -8,8 +8,8 @@ use mlx_rs::{Array, Dtype};
 use pomona_common::Sampling;
 
 use super::draw::{GAMMA, MIX_ROUNDS, MIX_SHIFT, noise_key};
-use crate::ops;
-use crate::running_sum::{Terms, running_sum};
+use crate::runtime::ops;
+use crate::runtime::running_sum::{Terms, running_sum};
 
 /// Parameters of one row's draw.
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn device_sampling_matches_host() {
-        crate::device::select_for_test();
+        crate::runtime::device::select_for_test();
         let settings = [
             (0.0, 1.0, 0, 0.0),
             (1.0, 1.0, 0, 0.0),

@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn penalties_on_the_device_match_the_host() {
-        crate::device::select_for_test();
+        crate::runtime::device::select_for_test();
         let sampling = Sampling {
             repetition_penalty: 1.25,
             presence_penalty: 1.5,

@@ -7,11 +7,11 @@ use pomona_store::vision::{Rotary, RotaryKind};
 
 use super::patches::Patches;
 use super::uses_host_kernels;
-use crate::backend::Backend;
 use crate::blocks::mask::Mask;
 use crate::blocks::{Attend, attend};
-use crate::encoder::kernels::{Matrix, add_attention, numbers};
-use crate::ops;
+use crate::models::encoder::kernels::{Matrix, add_attention, numbers};
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// Cosines and sines of a block in f32: `[patches, 1, parts, pairs]`, for heads whose `parts` each pair their halves.
 #[derive(Debug)]

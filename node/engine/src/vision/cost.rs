@@ -7,7 +7,7 @@ use pomona_store::VisionFolder;
 use pomona_store::vision::{Inventory, Matrix, Patching, Step, TowerConfig};
 
 use super::tower_backend;
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 
 /// Most multiplications of a slice, on a CPU and on a GPU: some 30 ms on two cores and on a base M1.
 pub(super) const SLICE_MULTIPLICATIONS: [u64; 2] = [2_000_000_000, 30_000_000_000];

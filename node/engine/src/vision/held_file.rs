@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use mlx_rs::{Array, Stream};
 
-use crate::loader::LoadError;
+use crate::models::loader::LoadError;
 
 #[derive(Debug, Clone)]
 pub(super) struct HeldFile {

@@ -7,7 +7,7 @@ use pomona_store::vision::Attention;
 use super::attention::{Rotation, attend_to_all};
 use super::operations::{Operation, apply};
 use super::patches::Patches;
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 
 /// A loaded [`LayerConfig`](pomona_store::vision::LayerConfig).
 #[derive(Debug)]

@@ -14,11 +14,11 @@ use super::layer::Layer;
 use super::operations::Operation;
 use super::source::TowerSource;
 use super::{Tower, tower_backend};
-use crate::backend::Backend;
 use crate::blocks::linear::Weight;
 use crate::blocks::quantized::Quantized;
 use crate::blocks::{Embedding, Linear};
-use crate::loader::{LoadError, check_group_size};
+use crate::models::loader::{LoadError, check_group_size};
+use crate::runtime::backend::Backend;
 
 /// A tower that is being loaded part by part, so that others can run in between.
 #[derive(Debug)]

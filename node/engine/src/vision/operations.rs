@@ -8,11 +8,11 @@ use pomona_store::vision::{Activation, Positions};
 
 use super::patches::Patches;
 use super::uses_host_kernels;
-use crate::backend::Backend;
 use crate::blocks::activation::{gelu, silu};
+use crate::blocks::pooling;
 use crate::blocks::{Embedding, Linear};
-use crate::encoder::kernels::{Kernel, numbers};
-use crate::pooling;
+use crate::models::encoder::kernels::{Kernel, numbers};
+use crate::runtime::backend::Backend;
 
 /// A loaded [`Step`](pomona_store::vision::Step). Pixels and pooled cells stay in f32 up to the next product.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use pomona_store::VisionFolder;
 use pomona_store::vision::tensor_name;
 
 use super::held_file::HeldFile;
-use crate::loader::LoadError;
+use crate::models::loader::LoadError;
 
 /// A checked tower with its open files. Clones share them.
 #[derive(Debug, Clone)]

@@ -8,8 +8,8 @@ use super::Features;
 use super::encoding::Encoding;
 use super::loading::TowerLoading;
 use super::source::TowerSource;
-use crate::backend::Backend;
-use crate::loader::LoadError;
+use crate::models::loader::LoadError;
+use crate::runtime::backend::Backend;
 
 /// An image on its way through a tower of which two parts at most are in memory.
 #[derive(Debug)]

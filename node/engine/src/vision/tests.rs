@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use super::cost::SLICE_MULTIPLICATIONS;
 use super::*;
+use crate::blocks::pooling::read;
 use crate::blocks::quantized::Quantized;
-use crate::emulation::Emulation;
-use crate::pooling::read;
+use crate::runtime::emulation::Emulation;
 
 /// A layer norm over a patch of one colour magnifies rounding errors to 6e-4.
 const F32_TOLERANCE: f32 = 1e-3;
@@ -112,7 +112,7 @@ fn assert_all_match_transformers(backend: &Backend) {
 
 /// A folder with a fixture's configuration and tensors after a change.
 fn changed(name: &str, change: impl FnOnce(&mut Value, &mut Tensors)) -> tempfile::TempDir {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let mut config: Value =
         serde_json::from_slice(&fs::read(fixture(name).join("config.json")).unwrap()).unwrap();
     let stored = Array::load_safetensors(fixture(name).join("model.safetensors")).unwrap();

@@ -7,7 +7,7 @@ use pomona_common::machine::report::{EngineBuild, EngineReport};
 use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, Reuse};
 use pomona_sched::{Scheduler, SequenceId, Step};
 
-use crate::stats::Stats;
+use super::stats::Stats;
 use crate::worker::events::{Disconnected, Events};
 use crate::worker::models::Models;
 use crate::worker::running::{Output, Outputs, Sampled};

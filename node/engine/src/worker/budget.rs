@@ -6,8 +6,8 @@ use pomona_common::EngineKnobs;
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget};
 use pomona_sched::{PrefillCost, RowCost, Scheduler, usable_context};
 
-use crate::backend::Backend;
-use crate::memory::{BudgetRule, GpuMemory};
+use crate::runtime::backend::Backend;
+use crate::runtime::memory::{BudgetRule, GpuMemory};
 use crate::worker::models::Models;
 
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +45,7 @@ impl Budget {
 
     /// Wires `loaded` bytes of weights. MLX fills the wired limit from all its buffers, so unused ones are freed first.
     pub(crate) fn wire(&self, loaded: u64) {
-        crate::device::synchronize();
+        crate::runtime::device::synchronize();
         let _ = mlx_rs::memory::clear_cache();
         if let Some(gpu) = self.gpu {
             gpu.wire(loaded);

@@ -14,11 +14,11 @@ use mlx_rs::error::Exception;
 use pomona_common::EncoderInput;
 use pomona_sched::{SequenceId, Step};
 
-use crate::encoded::Encoded;
-use crate::encoder::Encoder;
-use crate::lane::Lane;
+use super::encoded::Encoded;
+use super::lane::Lane;
+use crate::blocks::pooling;
+use crate::models::encoder::Encoder;
 use crate::pass::Span;
-use crate::pooling;
 use crate::worker::running::{EncoderStep, Running};
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;

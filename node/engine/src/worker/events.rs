@@ -7,7 +7,7 @@ use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Failure, GenerationEvent};
 use pomona_sched::SequenceId;
 
-use crate::timeline;
+use crate::runtime::timeline;
 
 /// The receiver of events is gone: the node has ended, and so does the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use pomona_common::machine::tuning::Verdict;
 use pomona_common::{Failure, ModelName};
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 
-use crate::finite::NotFinite;
-use crate::recovery::{Cause, suspects};
-use crate::tuner::Tuner;
-use crate::variants;
+use crate::checks::finite::NotFinite;
+use crate::checks::recovery::{Cause, suspects};
+use crate::tuning::tuner::Tuner;
+use crate::tuning::variants;
 use crate::worker::models::Models;
 use crate::worker::sequences::Sequences;
 

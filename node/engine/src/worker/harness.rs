@@ -13,10 +13,10 @@ use pomona_common::{Failure, GenerationEvent, Request, Sampling};
 use pomona_sched::SequenceId;
 use serde_json::{Value, json};
 
-use crate::backend::Backend;
-use crate::emulation::Emulation;
 pub(super) use crate::fixtures::{Answer, disk_cache, model_name, request, with_long_context};
-use crate::timeline;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline;
 use crate::worker::Worker;
 
 /// Prompts and biased answers consist of these tokens, so that drafts are frequent, and often right and wrong.

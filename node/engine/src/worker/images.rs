@@ -6,7 +6,7 @@ use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
 use pomona_common::{Failure, ModelName, Request, Task};
 use pomona_sched::ImageSpan;
 
-use crate::lane::Lane;
+use super::lane::Lane;
 use crate::pass::layout::ImageLayout;
 
 /// A request whose image ids are those of its files. Caches compare only ids, so no other request may reach them.

@@ -83,7 +83,7 @@ mod tests {
     use pomona_common::protocol::engine::EngineEvent;
 
     use super::*;
-    use crate::backend::Backend;
+    use crate::runtime::backend::Backend;
     use crate::worker::Worker;
 
     fn refused(sequence: Option<u64>) -> WireError {

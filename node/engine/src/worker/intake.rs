@@ -6,7 +6,7 @@ use pomona_common::{EncoderInput, Encoding, Failure, Request, Task};
 use pomona_sched::{Caching, LoopGuard, NewSequence, Scheduler, SequenceId};
 use pomona_store::EncoderConfig;
 
-use crate::encoded::Encoded;
+use super::encoded::Encoded;
 use crate::worker::events::Clock;
 use crate::worker::images::{SequenceImages, VerifiedRequest};
 use crate::worker::models::Models;

@@ -9,9 +9,9 @@ use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_sched::{RowCost, Scheduler};
 use pomona_store::EncoderConfig;
 
-use crate::encoder::Encoder;
-use crate::lane::{EncoderLane, Lane};
-use crate::tuner::Tuner;
+use super::lane::{EncoderLane, Lane};
+use crate::models::encoder::Encoder;
+use crate::tuning::tuner::Tuner;
 
 #[derive(Debug)]
 pub(crate) enum LoadedModel {

@@ -8,9 +8,9 @@ mod tests;
 use pomona_common::ModelName;
 use pomona_store::{ModelFolder, mtp};
 
-use crate::backend::Backend;
-use crate::decoder::mtp::is_worth_its_memory;
 use crate::kv::KvSlabs;
+use crate::models::decoder::mtp::is_worth_its_memory;
+use crate::runtime::backend::Backend;
 use crate::worker::budget::Room;
 
 /// Whether a model has a head that drafts tokens. Warns of a file with one that cannot be used.

@@ -6,7 +6,7 @@ use pomona_common::Request;
 use tracing::Span;
 use tracing::span::Entered;
 
-use crate::timeline;
+use crate::runtime::timeline;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {

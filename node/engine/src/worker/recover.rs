@@ -6,9 +6,9 @@ use mlx_rs::error::Exception;
 use pomona_common::{Failure, ModelName};
 use pomona_sched::SequenceId;
 
-use crate::device::is_device_error;
-use crate::finite::NotFinite;
-use crate::recovery::Cause;
+use crate::checks::finite::NotFinite;
+use crate::checks::recovery::Cause;
+use crate::runtime::device::is_device_error;
 use crate::worker::events::Disconnected;
 use crate::worker::failure::{self, DAMAGED_FILES, FailedStep, StepError};
 use crate::worker::{Worker, drafts};

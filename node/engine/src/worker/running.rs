@@ -7,7 +7,7 @@ use mlx_rs::error::Exception;
 use pomona_common::protocol::generation::TokenLogprob;
 use pomona_sched::{SequenceId, Step};
 
-use crate::encoder::EncoderPass;
+use crate::models::encoder::EncoderPass;
 use crate::pass::Pass;
 use crate::worker::sequences::Sequences;
 

@@ -7,8 +7,8 @@ mod tests;
 use mlx_rs::Array;
 use pomona_sched::RowWork;
 
-use crate::backend::Backend;
-use crate::lane::unconstrained;
+use super::lane::unconstrained;
+use crate::runtime::backend::Backend;
 use crate::sampler;
 use crate::sampler::device::Draw;
 use crate::worker::running::{Output, Outputs, Sampled};

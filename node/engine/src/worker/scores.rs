@@ -7,9 +7,9 @@ use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_sched::Step;
 
-use crate::finite::NotFinite;
-use crate::lane::Lane;
-use crate::ops;
+use super::lane::Lane;
+use crate::checks::finite::NotFinite;
+use crate::runtime::ops;
 use crate::worker::failure::StepError;
 use crate::worker::running::Running;
 use crate::worker::sequence::Sequence;

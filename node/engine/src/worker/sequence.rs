@@ -6,7 +6,7 @@ use pomona_common::{Accounting, Chunk, Failure, Request, Reuse, Task};
 use pomona_grammar::Constraint;
 use pomona_sched::{Admission, LoopGuard};
 
-use crate::encoded::Encoded;
+use super::encoded::Encoded;
 use crate::worker::images::SequenceImages;
 use crate::worker::phases::{Phase, Phases};
 use crate::worker::stage::StageWork;

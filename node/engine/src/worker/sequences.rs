@@ -7,7 +7,7 @@ use std::time::Duration;
 use pomona_common::{Class, Failure, ModelName};
 use pomona_sched::{Refusal, Scheduler, SequenceId};
 
-use crate::lane::Lane;
+use super::lane::Lane;
 use crate::worker::events::{Disconnected, Events};
 use crate::worker::sequence::Sequence;
 

@@ -5,8 +5,8 @@ use std::ops::Range;
 use mlx_rs::error::Exception;
 use pomona_sched::{KvOp, KvSlot};
 
-use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
+use crate::models::decoder::Decoder;
 use crate::pass::{Feed, Pass};
 
 /// The caller bounds both buffers: the input by what it pushes, the output by the stage's limit in the scheduler.

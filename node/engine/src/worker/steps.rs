@@ -16,12 +16,12 @@ use mlx_rs::error::Exception;
 use pomona_common::{Class, ModelName};
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step, Tier};
 
-use crate::backend::Backend;
-use crate::finite::FiniteCheck;
-use crate::lane::Lane;
-use crate::pace::LayerTimings;
+use super::lane::Lane;
+use crate::checks::finite::FiniteCheck;
+use crate::pass::pace::LayerTimings;
+use crate::runtime::backend::Backend;
+use crate::runtime::timeline;
 use crate::sampler::device;
-use crate::timeline;
 use crate::worker::failure::{FailedStep, StepError};
 use crate::worker::models::Models;
 use crate::worker::running::{EncoderStep, Finished, Outcome, Output, Outputs, Running, not_loaded};

@@ -22,8 +22,8 @@ use pomona_common::ModelName;
 use pomona_common::machine::report::EngineBuild;
 use pomona_sched::{Admission, Scheduler};
 
-use crate::backend::Backend;
-use crate::tuner::Tuner;
+use crate::runtime::backend::Backend;
+use crate::tuning::tuner::Tuner;
 use crate::worker::events::{Disconnected, Events};
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;

@@ -12,9 +12,9 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::TuningKey;
 use pomona_sched::{Scheduler, Step};
 
-use crate::decoder::Decoder;
-use crate::device::is_device_error;
-use crate::tuner::{Memory, Tuner};
+use crate::models::decoder::Decoder;
+use crate::runtime::device::is_device_error;
+use crate::tuning::tuner::{Memory, Tuner};
 use crate::worker::events::{Clock, Disconnected};
 use crate::worker::models::Models;
 

@@ -161,7 +161,7 @@ impl Worker {
     fn apply_budget(&mut self, knobs: EngineKnobs) {
         let budget = self.memory_budget();
         self.save_before_eviction(budget.kv, knobs.batch.max_slots == 0);
-        crate::memory::limit_mlx(budget, self.weight_bytes(), self.backend.is_gpu());
+        crate::runtime::memory::limit_mlx(budget, self.weight_bytes(), self.backend.is_gpu());
         budget::apply(budget, knobs, &mut self.models, &mut self.scheduler);
     }
 

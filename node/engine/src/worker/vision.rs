@@ -18,7 +18,7 @@ use anyhow::Context;
 use pomona_common::{Class, Failure, ModelName};
 use pomona_sched::{Refusal, Scheduler, SequenceId};
 
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 use crate::vision::{TowerCost, TowerSource};
 use crate::worker::events::Clock;
 use crate::worker::images::ImageKey;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mlx_rs::Dtype;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{EngineKnobs, Request};
-use pomona_engine::backend::Backend;
+use pomona_engine::runtime::backend::Backend;
 use pomona_engine::worker::Worker;
 
 use crate::fixtures::{Answer, model_name, with_long_context};

@@ -4,10 +4,11 @@
 
 use mlx_rs::Dtype;
 use pomona_common::Request;
-use pomona_engine::backend::Backend;
-use pomona_engine::decoder::Decoder;
+use pomona_engine::models::decoder::Decoder;
+use pomona_engine::models::loader;
 use pomona_engine::pass::Feed;
-use pomona_engine::{loader, sampler};
+use pomona_engine::runtime::backend::Backend;
+use pomona_engine::sampler;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mlx_rs::{Array, Dtype};
-use pomona_engine::backend::Backend;
-use pomona_engine::loader::{self, Loading};
+use pomona_engine::models::loader::{self, Loading};
+use pomona_engine::runtime::backend::Backend;
 use pomona_store::import::import_gguf;
 use pomona_store::{ModelFolder, mtp};
 use serde_json::{Value, from_value};

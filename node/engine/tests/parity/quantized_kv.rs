@@ -1,6 +1,6 @@
 //! Logits with KV in 8 bits.
 
-use pomona_engine::emulation::Emulation;
+use pomona_engine::runtime::emulation::Emulation;
 
 use super::*;
 

@@ -11,8 +11,8 @@ use mlx_rs::ops::ones_dtype;
 use pomona_store::DecoderConfig;
 
 use super::{Attend, Heads, Operand, attend_unfused};
-use crate::backend::Backend;
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 /// Tokens of the steps that it takes: up to the longest draft.
 pub(crate) const TOKENS: RangeInclusive<i32> = 2..=32;
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn folded_steps_match_the_attention_of_mlx_at_the_edges_of_spans() -> Result<(), Exception> {
-        crate::device::select_for_test();
+        crate::runtime::device::select_for_test();
         let plain = Backend { dtype: Dtype::Float32, ..Backend::metal() };
         let folding = plain.clone().forcing([FastPath::FoldedAttention]);
         let sample = Sample::new(HEADS, 32, 1600, 2048);
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn steps_whose_scores_exceed_the_scratch_memory_are_not_folded() -> Result<(), Exception> {
-        crate::device::select_for_test();
+        crate::runtime::device::select_for_test();
         let sample = Sample::new(HEADS, 33, 100, 128);
         // 26 numbers of 2 bytes for each of 5 tokens and 100 keys.
         for (len, max_dequantized_bytes, is_covered) in
@@ -143,7 +143,7 @@ mod tests {
     /// Metal's products copy a matrix only if neither of its axes has a stride of 1 (`check_transpose`).
     #[test]
     fn spans_are_views_of_the_slab() -> Result<(), Exception> {
-        crate::device::select_for_test();
+        crate::runtime::device::select_for_test();
         let step = Sample::new(HEADS, 5, 1600, 2048).step(5, 1600, Dtype::Bfloat16)?;
         let [_, values] = step.views;
         let [spans, rest] = InSpans(values).views()?.unwrap();

@@ -5,7 +5,7 @@ use mlx_rs::Array;
 use mlx_rs::error::Exception;
 
 use crate::blocks::mask::Mask;
-use crate::ops::call;
+use crate::runtime::ops::call;
 
 /// Fused attention of `[rows, heads, tokens, dim]`. With `is_forced`, MLX fails where it would build score matrices.
 pub(crate) fn fused_attention(

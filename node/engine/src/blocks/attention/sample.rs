@@ -5,10 +5,10 @@ use mlx_rs::ops::zeros_dtype;
 use mlx_rs::{Array, Dtype};
 
 use super::{Attend, Heads, attend_unfused};
-use crate::backend::Backend;
 use crate::blocks::mask::Mask;
-use crate::ops;
-use crate::row_error::worst_row;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
+use crate::runtime::row_error::worst_row;
 use crate::sampler::draw::{GAMMA, mix};
 
 /// A slab's rows, of which the last is used, so that views begin inside their array.

@@ -17,9 +17,9 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::DecoderConfig;
 
 use super::{Attend, Heads};
-use crate::backend::Backend;
 use crate::blocks::mask::Mask;
-use crate::kernel::{self, Launch, Launcher, Source};
+use crate::runtime::backend::Backend;
+use crate::runtime::kernel::{self, Launch, Launcher, Source};
 #[cfg(test)]
 pub(crate) use tests::emulated_case;
 

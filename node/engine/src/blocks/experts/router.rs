@@ -6,10 +6,10 @@ use mlx_rs::ops::{argpartition_axis, select, sigmoid, softmax_axis, sort_axis, t
 use mlx_rs::{Array, Dtype};
 use pomona_store::config::Routing;
 
-use crate::backend::Backend;
 use crate::blocks::activation::softplus;
 use crate::blocks::linear::Linear;
-use crate::ops;
+use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 
 #[derive(Debug, Clone)]
 pub struct Router {

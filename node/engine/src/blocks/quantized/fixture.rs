@@ -5,12 +5,12 @@ use pomona_sched::{KvOp, KvSlot};
 use pomona_store::quantization::Mode;
 use pomona_store::{ModelFolder, Packing};
 
-use crate::backend::Backend;
-use crate::decoder::Decoder;
-use crate::emulation::Emulation;
 use crate::fixtures::tiny_path;
-use crate::loader;
+use crate::models::decoder::Decoder;
+use crate::models::loader;
 use crate::pass::Feed;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
 
 const CAPACITY: u32 = 256;
 

@@ -18,8 +18,8 @@ use pomona_store::quantization::Mode;
 use pomona_store::{DecoderConfig, Packing};
 
 use super::Quantized;
-use crate::backend::Backend;
-use crate::kernel::{self, Launch, Launcher, Source};
+use crate::runtime::backend::Backend;
+use crate::runtime::kernel::{self, Launch, Launcher, Source};
 #[cfg(test)]
 pub(crate) use tests::emulated_case;
 

@@ -8,7 +8,7 @@ use mlx_rs::error::Exception;
 use pomona_store::quantization::Mode;
 
 use crate::blocks::quantized::Quantized;
-use crate::ops::call;
+use crate::runtime::ops::call;
 
 /// Multiplies by the transposed weight: `x Wᵀ`.
 pub(crate) fn quantized_matmul(x: &Array, weight: &Quantized) -> Result<Array, Exception> {

@@ -3,15 +3,15 @@ use std::path::Path;
 use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{Request, Sampling};
 
-use crate::backend::Backend;
-use crate::decoder::mtp::fixture::with_head;
-use crate::draft_model::DraftModel;
-use crate::emulation::Emulation;
 use crate::fixtures::FURTHER_FAMILIES;
-use crate::lane::Drafter;
-use crate::timeline::simulated;
+use crate::models::decoder::mtp::fixture::with_head;
+use crate::models::draft_model::DraftModel;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::simulated;
 use crate::worker::Worker;
 use crate::worker::harness::{Answer, Engine, VOCAB, model_name, request, with_tokenizer};
+use crate::worker::lane::Drafter;
 
 fn options(draft: &Path) -> ModelOptions {
     ModelOptions { draft_folder: Some(draft.display().to_string()), ..ModelOptions::default() }

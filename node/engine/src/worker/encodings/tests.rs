@@ -17,7 +17,7 @@ use pomona_common::{
 };
 use pomona_sched::Tier;
 
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 use crate::worker::Worker;
 use crate::worker::harness::model_name;
 

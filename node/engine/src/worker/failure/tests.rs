@@ -4,17 +4,17 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{Request, Sampling, Task};
 
-use crate::backend::Backend;
-use crate::decoder::mtp::fixture::with_head;
-use crate::device::is_device_error;
-use crate::emulation::{Emulation, Fault};
-use crate::lane::Lane;
-use crate::timeline::simulated;
+use crate::models::decoder::mtp::fixture::with_head;
+use crate::runtime::backend::Backend;
+use crate::runtime::device::is_device_error;
+use crate::runtime::emulation::{Emulation, Fault};
+use crate::runtime::timeline::simulated;
 use crate::worker::Worker;
 use crate::worker::harness::{
     Answer, Engine, biased, letters, model_name, replace_first, request, with_long_context, with_number,
     with_tokenizer,
 };
+use crate::worker::lane::Lane;
 
 fn lane(worker: &mut Worker) -> &mut Lane {
     worker.models.lane_mut(&model_name()).unwrap()

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{EngineKnobs, Hints, ModelName, Request};
 
-use crate::decoder::mtp::fixture::with_head;
+use crate::models::decoder::mtp::fixture::with_head;
 use crate::worker::harness::{
     Answer, Engine, biased, disk_cache, letters, model_name, request, with_long_context,
 };

@@ -6,7 +6,7 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{Request, Sampling};
 
-use crate::decoder::mtp::fixture::{counting_in_a_large_vocabulary, large_id};
+use crate::models::decoder::mtp::fixture::{counting_in_a_large_vocabulary, large_id};
 use crate::worker::harness::{Answer, Engine, model_name, request};
 
 fn load(folder: &Path, speculates: bool, pipelines: bool) -> Engine {

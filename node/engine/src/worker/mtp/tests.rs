@@ -3,9 +3,9 @@ use pomona_sched::budget_for_context;
 use pomona_store::ModelFolder;
 
 use super::{has_head, head_fits};
-use crate::decoder::mtp::fixture::{counting, counting_with_errors, with_head};
-use crate::emulation::Emulation;
-use crate::timeline::{self, simulated};
+use crate::models::decoder::mtp::fixture::{counting, counting_with_errors, with_head};
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::{self, simulated};
 use crate::worker::harness::{Answer, Engine, biased, model_name, request};
 
 /// Tokens that the counting model does not emit, so that the n-gram lookup finds no match.

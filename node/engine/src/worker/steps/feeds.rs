@@ -3,9 +3,9 @@
 use mlx_rs::error::Exception;
 use pomona_sched::{RowWork, Step};
 
-use crate::decoder::images::{FeedImages, ImageFeatures};
-use crate::lane::Lane;
+use crate::models::decoder::images::{FeedImages, ImageFeatures};
 use crate::pass::Feed;
+use crate::worker::lane::Lane;
 use crate::worker::running::Running;
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;

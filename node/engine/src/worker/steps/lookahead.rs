@@ -10,13 +10,13 @@ use mlx_rs::error::Exception;
 use pomona_common::ModelName;
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 
-use crate::backend::Backend;
-use crate::finite::FiniteCheck;
-use crate::lane::Lane;
+use crate::checks::finite::FiniteCheck;
 use crate::pass::Span;
+use crate::runtime::backend::Backend;
+use crate::runtime::timeline;
 use crate::sampler::device;
-use crate::timeline;
 use crate::worker::failure::StepError;
+use crate::worker::lane::Lane;
 use crate::worker::sampling;
 use crate::worker::sequences::Sequences;
 
@@ -120,7 +120,7 @@ mod tests {
     use pomona_common::Sampling;
 
     use super::*;
-    use crate::device::is_computed;
+    use crate::runtime::device::is_computed;
     use crate::worker::harness::{ALPHABET, Engine, request, with_long_context};
 
     #[test]

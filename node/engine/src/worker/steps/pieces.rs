@@ -9,10 +9,10 @@ use mlx_rs::error::Exception;
 use pomona_sched::{Scheduler, Step};
 
 use super::Steps;
-use crate::decoder::Decoder;
 use crate::kv::KvSlabs;
+use crate::models::decoder::Decoder;
 use crate::pass::Pass;
-use crate::timeline;
+use crate::runtime::timeline;
 
 /// Whether the next slice of a pass with so many layers `left` stays within one of them.
 pub(super) fn runs_in_pieces(pass: &Pass, left: usize, reads_output: bool) -> bool {

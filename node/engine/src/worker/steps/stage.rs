@@ -9,9 +9,9 @@ use pomona_sched::{Scheduler, Step};
 
 use super::Steps;
 use super::pieces::runs_in_pieces;
-use crate::finite::FiniteCheck;
+use crate::checks::finite::FiniteCheck;
 use crate::pass::{Feed, Pass};
-use crate::timeline;
+use crate::runtime::timeline;
 use crate::worker::failure::StepError;
 use crate::worker::models::Models;
 use crate::worker::running::{Outcome, Outputs, Running, not_loaded};

@@ -10,10 +10,10 @@ use pomona_common::{ClassReason, Request, Sampling};
 use pomona_sched::Tier;
 use tempfile::TempDir;
 
-use crate::backend::Backend;
-use crate::decoder::mtp::fixture::counting_with_errors;
-use crate::emulation::Emulation;
-use crate::timeline::{self, simulated};
+use crate::models::decoder::mtp::fixture::counting_with_errors;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::{self, simulated};
 use crate::worker::Worker;
 use crate::worker::harness::{Engine, biased, letters, request, with_long_context};
 

@@ -14,7 +14,7 @@ use pomona_sched::SequenceId;
 use super::blocks::layout;
 use super::disk::DiskCache;
 use super::supersede::SavedTurns;
-use crate::tuner::Tuner;
+use crate::tuning::tuner::Tuner;
 use crate::worker::events::{Disconnected, Events};
 use crate::worker::models::Models;
 use job::{Ending, Job, Problem};

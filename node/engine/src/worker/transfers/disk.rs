@@ -11,8 +11,8 @@ use pomona_sched::{Scheduler, Tuning};
 use pomona_store::blocks::{BlockStore, Chain};
 
 use super::blocks::layout;
-use crate::backend::Backend;
-use crate::tuner::Tuner;
+use crate::runtime::backend::Backend;
+use crate::tuning::tuner::Tuner;
 use crate::worker::models::Models;
 
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use pomona_store::transfer::{self, Download};
 
 use super::blocks::{extents, layout};
 use crate::kv::{Extent, KvSlabs};
-use crate::lane::Lane;
+use crate::worker::lane::Lane;
 
 #[derive(Debug)]
 pub(super) struct Fetch {

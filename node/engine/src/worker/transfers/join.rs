@@ -12,7 +12,7 @@ use pomona_store::transfer::{StageDownload, StageOutput, StageRequest};
 
 use super::blocks::{extents, layout};
 use crate::kv::{Extent, KvSlabs};
-use crate::lane::Lane;
+use crate::worker::lane::Lane;
 
 /// Size of a stage's first payload: its first layer, and the one after its last.
 const LAYERS_BYTES: usize = 8;

@@ -20,7 +20,7 @@ use super::fetch::Fetch;
 use super::join::Join;
 use super::pace::{BATCH_BYTES, pause};
 use crate::kv::{Extent, Import, KvSlabs};
-use crate::tuner::Tuner;
+use crate::tuning::tuner::Tuner;
 use crate::worker::events::Clock;
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;

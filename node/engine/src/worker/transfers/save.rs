@@ -13,7 +13,7 @@ use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
 use super::supersede::SavedTurns;
 use crate::kv::{Export, Extent, KvSlabs};
-use crate::tuner::Tuner;
+use crate::tuning::tuner::Tuner;
 use crate::worker::models::Models;
 
 /// Turns that wait to be saved; the oldest is dropped.

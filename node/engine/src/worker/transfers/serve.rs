@@ -15,7 +15,7 @@ use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
 use super::stages::Caller;
 use crate::kv::{Export, Extent};
-use crate::tuner::Tuner;
+use crate::tuning::tuner::Tuner;
 use crate::worker::models::Models;
 
 /// Time after which a target that neither asks nor reads is given up.

@@ -22,9 +22,9 @@ use tempfile::TempDir;
 
 use super::blocks::{full_extent, tail_extent};
 use super::*;
-use crate::decoder::mtp::fixture::with_head;
 use crate::fixtures::{FURTHER_FAMILIES, tiny_path};
 use crate::kv::{Export, Import};
+use crate::models::decoder::mtp::fixture::with_head;
 use crate::worker::harness::{Answer, Engine, disk_cache, model_name, request, with_long_context};
 
 /// End of the last message. The window before it lies across the end of the rings.

@@ -9,9 +9,9 @@ use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{TuningRecord, Verdict};
 use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
 
-use crate::backend::Backend;
-use crate::emulation::{Emulation, Fault};
-use crate::timeline::{self, simulated};
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::{Emulation, Fault};
+use crate::runtime::timeline::{self, simulated};
 use crate::worker::harness::{Engine, letters, request, with_long_context};
 
 const FORCED: FastPath = FastPath::ForcedAttention;
@@ -94,7 +94,7 @@ fn forced_attention_is_timed_against_attention_in_parts_and_its_win_is_kept() {
     let folder = tempfile::tempdir().unwrap();
     let mut engine = start("wide256_qwen3_5", folder.path(), 4, Some((FORCED, Fault::Fast)));
     assert!(!uses(&engine, FORCED));
-    let memory = crate::tuner::Memory { kv_budget: 16 << 20, free_kv: 16 << 20, scratch: 16 << 20 };
+    let memory = crate::tuning::tuner::Memory { kv_budget: 16 << 20, free_kv: 16 << 20, scratch: 16 << 20 };
     let (worker, model) = (&mut engine.worker, "tiny".parse().unwrap());
     let decoder = &mut worker.models.lane_mut(&model).unwrap().decoder;
     assert!((0..500).any(|_| worker.tuner.advance(&model, FORCED, decoder, memory).unwrap()));

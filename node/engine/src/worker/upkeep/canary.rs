@@ -9,7 +9,7 @@ use pomona_common::machine::tuning::Verdict;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Failure, ModelName};
 
-use crate::canary::Weights;
+use crate::checks::canary::Weights;
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
 use crate::worker::failure::SPOILED_WEIGHTS;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_common::Failure;
 use pomona_sched::SequenceId;
 
-use crate::device::is_device_error;
+use crate::runtime::device::is_device_error;
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
 

@@ -10,7 +10,7 @@ use pomona_sched::SequenceId;
 use pomona_store::VisionFolder;
 
 use super::readers::{Readers, Reading};
-use crate::backend::Backend;
+use crate::runtime::backend::Backend;
 use crate::vision::{Encoding, Features, StreamedEncoding, Tower, TowerLoading, TowerSource};
 use crate::worker::images::{ImageKey, invalid_image};
 

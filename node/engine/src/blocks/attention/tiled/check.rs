@@ -3,10 +3,10 @@
 use mlx_rs::error::Exception;
 
 use super::{Kernels, TOKENS};
-use crate::backend::Backend;
 use crate::blocks::attention::Heads;
 use crate::blocks::attention::sample::Sample;
-use crate::row_error::require_within;
+use crate::runtime::backend::Backend;
+use crate::runtime::row_error::require_within;
 
 /// Keys before a step. The steps then end on both sides of a span's edge, and have spans of several rounds.
 const CONTEXT: i32 = 250;

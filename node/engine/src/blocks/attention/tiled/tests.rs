@@ -6,8 +6,8 @@ use super::*;
 use crate::blocks::attention::attend_step;
 use crate::blocks::attention::sample::Sample;
 use crate::fixtures::tiny_path;
-use crate::kernel::emulator::Emulator;
 use crate::pass::Feed;
+use crate::runtime::kernel::emulator::Emulator;
 use crate::sampler::draw::mix;
 
 const fn heads(queries: i32, keys: i32, dim: i32) -> Heads {
@@ -32,7 +32,7 @@ fn install() -> Emulator {
 
 /// Metal's rules in f32, without the kernels that a load would check.
 fn metal() -> Backend {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let backend = Backend { dtype: Dtype::Float32, has_kernels: false, ..Backend::metal() };
     backend.without([FastPath::CompiledActivations])
 }
@@ -71,7 +71,7 @@ fn assert_right(kernels: &Kernels, sample: &Sample, (len, seen): (i32, i32), dty
 
 /// One small launch of both sources.
 pub(crate) fn emulated_case(emulator: &Emulator) {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let sample = Sample::new(heads(6, 2, 128), 3, 130, 192);
     assert_right(&emulated(emulator), &sample, (3, 130), Dtype::Float16);
 }
@@ -97,7 +97,7 @@ fn a_step_of_five_tokens_loads_each_kv_byte_once_in_place() {
 
 #[test]
 fn recommended_models_match_f32_at_seeded_lengths() {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let emulator = Emulator::new();
     let kernels = emulated(&emulator);
     // The shortest and the longest step of each, and both sides of the length at which its rows are divided.
@@ -116,7 +116,7 @@ fn recommended_models_match_f32_at_seeded_lengths() {
 
 #[test]
 fn the_edges_of_tiles_rounds_and_spans_match_f32() {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let kernels = emulated(&Emulator::new());
     // A SIMD group takes 8 keys, a round 64, and a span 128. Only the last token sees the last span of 129 keys.
     let sample = Sample::new(heads(3, 1, 64), 5, 257, 320);
@@ -140,7 +140,7 @@ fn the_edges_of_tiles_rounds_and_spans_match_f32() {
 
 #[test]
 fn scores_beyond_the_range_of_exp_stay_finite() {
-    crate::device::select_for_test();
+    crate::runtime::device::select_for_test();
     let sample = Sample::new(heads(3, 1, 64), 5, 200, 256);
     let step = sample.step(5, 200, Dtype::Float32).unwrap();
     let got = emulated(&Emulator::new()).attend(&step.input(), 1e4).unwrap();
@@ -222,7 +222,7 @@ fn steps_that_the_kernel_does_not_cover_take_the_path_of_mlx() {
 fn a_model_has_the_same_logits_with_the_kernel() {
     let emulator = install();
     let folder = ModelFolder::open(&tiny_path("wide256_qwen3_5")).unwrap();
-    let mut decoder = crate::loader::load(&folder, &metal()).unwrap();
+    let mut decoder = crate::models::loader::load(&folder, &metal()).unwrap();
     let slot = KvSlot::shared(256, 1);
     let [plain, tiled] = [metal(), with_kernel()].map(|backend| {
         decoder.backend = backend;

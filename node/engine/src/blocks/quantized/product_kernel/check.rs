@@ -6,8 +6,8 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
 use crate::blocks::quantized::{Quantized, products, samples};
-use crate::kernel::Launcher;
-use crate::row_error::{require_within, worst_row};
+use crate::runtime::kernel::Launcher;
+use crate::runtime::row_error::{require_within, worst_row};
 
 /// The edges of one tile of rows and of two, which are a pipeline each.
 const ROW_COUNTS: [i32; 4] = [5, 8, 9, 16];

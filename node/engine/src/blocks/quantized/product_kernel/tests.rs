@@ -3,7 +3,7 @@ use crate::blocks::Linear;
 use crate::blocks::linear::Weight;
 use crate::blocks::quantized::fixture::{affine, folder, like_metal, load, logits, relative_error, to_vec};
 use crate::blocks::quantized::samples;
-use crate::kernel::emulator::Emulator;
+use crate::runtime::kernel::emulator::Emulator;
 
 const BF16: Dtype = Dtype::Bfloat16;
 /// The packing of the recommended models.

@@ -11,8 +11,8 @@ use pomona_store::{ENCODER_SUBFILES, ModelFolder};
 use tempfile::TempDir;
 
 use super::{Engine, in_f32, metal_in_f32};
-use crate::backend::Backend;
-use crate::emulation::Emulation;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
 use crate::worker::harness::model_name;
 
 const MODELS: [&str; 8] = [

@@ -4,12 +4,12 @@ use pomona_common::{ClassReason, Request, Sampling};
 use pomona_sched::{KvOp, KvSlot, SlabId, Tier};
 use pomona_store::ModelFolder;
 
-use crate::backend::Backend;
-use crate::decoder::Decoder;
-use crate::emulation::Emulation;
-use crate::loader;
+use crate::models::decoder::Decoder;
+use crate::models::loader;
 use crate::pass::Feed;
-use crate::timeline::{self, simulated};
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::{self, simulated};
 use crate::worker::Worker;
 use crate::worker::harness::{Engine, letters, request, with_long_context};
 

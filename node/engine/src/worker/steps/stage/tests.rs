@@ -9,13 +9,13 @@ use pomona_common::request::stage::Stage;
 use pomona_common::{Class, ClassReason, Failure, NodeId, Request, Sampling, Task};
 use pomona_sched::{KvOp, KvSlot, KvSource, SequenceId, Tier};
 
-use crate::backend::Backend;
-use crate::decoder::mtp::fixture::with_head;
-use crate::emulation::Emulation;
 use crate::fixtures::tiny_path;
 use crate::kv::{Export, Extent, KvSlabs};
+use crate::models::decoder::mtp::fixture::with_head;
 use crate::pass::{Feed, Pass};
-use crate::timeline::simulated;
+use crate::runtime::backend::Backend;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::simulated;
 use crate::worker::Worker;
 use crate::worker::harness::{Engine, VOCAB, biased, model_name, request};
 use crate::worker::stage::StageWork;

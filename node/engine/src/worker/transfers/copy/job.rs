@@ -11,7 +11,7 @@ use pomona_store::blocks::{BlockId, BlockStore, Chain, Pending, Room};
 use pomona_store::transfer::{self, Download};
 
 use crate::kv::KvSlabs;
-use crate::lane::Lane;
+use crate::worker::lane::Lane;
 use crate::worker::transfers::blocks::{Block, BlockPath, extents, layout};
 use crate::worker::transfers::supersede::SavedTurns;
 

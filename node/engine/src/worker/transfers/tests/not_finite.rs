@@ -59,12 +59,12 @@ fn nan_from_a_peer_is_a_miss() {
 #[test]
 fn kv_of_spoiled_weights_reaches_no_peer_although_it_is_finite() {
     let (model, long) = (with_long_context("plain"), turn(LONG, seeded()));
-    let mut source = Engine::like_metal(model.path(), crate::emulation::Emulation::default());
+    let mut source = Engine::like_metal(model.path(), crate::runtime::emulation::Emulation::default());
     let norm = &source.worker.models.lane(&model_name()).unwrap().decoder.layers[0].input_norm;
-    crate::device::overwrite(norm, 0..norm.nbytes(), 0x40);
+    crate::runtime::device::overwrite(norm, 0..norm.nbytes(), 0x40);
     assert_eq!(source.run(vec![long.clone()])[0].failure, None);
     let link = Link::intact(&mut source);
-    let mut target = Engine::like_metal(model.path(), crate::emulation::Emulation::default());
+    let mut target = Engine::like_metal(model.path(), crate::runtime::emulation::Emulation::default());
     let moved = answer(&mut target, Some(&link), &long, serving(&mut source));
     assert_eq!(moved.reuse.peer_tokens, 0);
     assert!(!source.worker.models.contains(&model_name()));

@@ -4,7 +4,7 @@ use pomona_common::Request;
 use pomona_common::machine::tuning::{RunningStep, STEP_FILE};
 
 use super::*;
-use crate::tuner::measure;
+use crate::tuning::tuner::measure;
 use crate::worker::harness::{Answer, biased, model_name};
 
 const FOLDED: FastPath = FastPath::FoldedAttention;

@@ -9,11 +9,11 @@ use pomona_common::machine::tuning::Verdict;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::{Failure, GenerationEvent, Hints, Request, Sampling};
 
-use crate::backend::Backend;
-use crate::decoder::{Decoder, Mlp};
-use crate::device::overwrite;
-use crate::emulation::Emulation;
-use crate::timeline::{self, simulated};
+use crate::models::decoder::{Decoder, Mlp};
+use crate::runtime::backend::Backend;
+use crate::runtime::device::overwrite;
+use crate::runtime::emulation::Emulation;
+use crate::runtime::timeline::{self, simulated};
 use crate::worker::harness::{
     Engine, disk_cache, letters, model_name, request, with_long_context, with_number,
 };

@@ -3,7 +3,7 @@
 use pomona_common::{Class, EngineKnobs, Request, Sampling};
 use serde_json::Value;
 
-use crate::decoder::mtp::fixture::with_head;
+use crate::models::decoder::mtp::fixture::with_head;
 use crate::worker::harness::images::{Conversation, KINDS, image_at, scored, seeing, vision_path};
 use crate::worker::harness::{Engine, biased, letters, model_name, request};
 
