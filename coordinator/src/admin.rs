@@ -1,4 +1,5 @@
-//! The admin API, on a Unix socket that admits only the same user.
+//! The admin API: a handler for each route that `pomona_admin` declares, served on a Unix socket that admits only the
+//! same user.
 
 mod acceptance;
 mod aliases;
@@ -50,11 +51,11 @@ use pomona_link::Authority;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::Chain;
-use crate::backend::CoordinatorBackend;
-use crate::gather::Gatherer;
-use crate::peers::Peers;
-use crate::shed_history::ShedHistory;
+use crate::activity::audit::Chain;
+use crate::activity::shed_history::ShedHistory;
+use crate::coordinators::peers::Peers;
+use crate::endpoint::backend::CoordinatorBackend;
+use crate::endpoint::gather::Gatherer;
 use caller::AdminCaller;
 use errors::{bad_request, conflict, no_quorum, not_found, unavailable};
 use routes::Routes;
@@ -66,7 +67,7 @@ pub(crate) struct Admin {
     pub(crate) authority: Arc<Authority>,
     pub(crate) authority_folder: PathBuf,
     pub(crate) peers: Peers,
-    pub(crate) blobs: crate::blobs::Blobs,
+    pub(crate) blobs: crate::batches::blobs::Blobs,
     pub(crate) gatherer: Arc<Gatherer>,
     pub(crate) shed_history: ShedHistory,
     /// Operator's settings for gates.
@@ -75,7 +76,7 @@ pub(crate) struct Admin {
     pub(crate) audit: Chain,
     /// Log of requests sent to clouds.
     pub(crate) spills: Chain,
-    pub(crate) listening: crate::listening::Listening,
+    pub(crate) listening: crate::ports::listening::Listening,
     pub(crate) tls: pomona_cluster_config::TlsConfig,
 }
 
@@ -149,7 +150,7 @@ async fn write(caller: &AdminCaller, command: Command) -> Result<Changed, AdminE
     match replica.write(audited).await {
         Ok(Reply::Done) => {
             // The caller's next request may come before the task that follows the state has run.
-            crate::keys::learn(caller.backend.access(), replica);
+            crate::endpoint::keys::learn(caller.backend.access(), replica);
             Ok(Changed { changed: true })
         }
         Ok(Reply::Unchanged) => Ok(Changed { changed: false }),

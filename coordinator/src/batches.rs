@@ -1,5 +1,7 @@
-//! Durable batch jobs: their HTTP routes on every coordinator, and their runner on the leader.
+//! Durable batch jobs: their HTTP routes on every coordinator, their runner on the leader, and the blobs that hold
+//! their inputs and results.
 
+pub(crate) mod blobs;
 mod http;
 pub(crate) mod run;
 pub(crate) mod waiting;
@@ -9,8 +11,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::CoordinatorBackend;
-use crate::blobs::Blobs;
+use crate::batches::blobs::Blobs;
+use crate::endpoint::backend::CoordinatorBackend;
 
 /// Lets the backend answer the Batch and Files APIs until `stop` is cancelled.
 pub(crate) fn serve(

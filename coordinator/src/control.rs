@@ -1,4 +1,9 @@
-//! A node's control session: its reports come in, and changes of the replicated state go out.
+//! A node's control session: its reports come in, and changes of the replicated state go out. The node also
+//! sends the requests and admin calls of its own endpoint through it.
+
+mod admin_proxy;
+mod requests;
+pub(crate) mod sent_state;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,14 +16,14 @@ use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkE
 use pomona_raft::Replica;
 use tokio::task::JoinSet;
 
-use crate::backend::CoordinatorBackend;
-use crate::certificate::{certify, trust_again};
-use crate::connected::{Connected, Hello};
-use crate::rented::{is_rented, private_copies};
-use crate::requests::Requests;
-use crate::sent_state::SentState;
-use crate::sessions::refusal;
-use crate::unknown_node;
+use self::requests::Requests;
+use self::sent_state::SentState;
+use crate::endpoint::backend::CoordinatorBackend;
+use crate::membership::certificate::{certify, trust_again};
+use crate::membership::unknown_node;
+use crate::nodes::connected::{Connected, Hello};
+use crate::nodes::rented::{is_rented, private_copies};
+use crate::nodes::sessions::refusal;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,6 @@
-//! Dispatch of requests: the shell around `pomona_decide::dispatch`.
+//! Dispatch of requests: asks the nodes in the order that `pomona_decide::dispatch` gives, and then the clouds.
 
+pub(crate) mod clouds;
 mod stages;
 mod standby;
 mod stops;
@@ -26,11 +27,11 @@ use pomona_raft::Replica;
 use pomona_routing::{Affinity, Candidate, Holders, PrefixHashes};
 use tokio::sync::Semaphore;
 
-use crate::clouds::Clouds;
-use crate::connected::InFlight;
-use crate::inventory::{inventory, is_stale};
-use crate::moves::Moves;
-use crate::sessions::Sessions;
+use crate::activity::moves::Moves;
+use crate::dispatch::clouds::Clouds;
+use crate::nodes::connected::InFlight;
+use crate::nodes::inventory::{inventory, is_stale};
+use crate::nodes::sessions::Sessions;
 
 pub(crate) use switches::own_node;
 

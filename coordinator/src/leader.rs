@@ -15,11 +15,12 @@ use pomona_decide::{ClusterState, Command, GateWatch, Ladder, PlanningDelay, Rep
 use pomona_raft::{RaftError, Replica};
 use tokio_util::sync::CancellationToken;
 
-use crate::connected::Connected;
-use crate::inventory::{Usage, inventory, signals};
-use crate::sessions::Sessions;
-use crate::unknown_node::{self, Verdict};
-use crate::{epoch, model_updates};
+use crate::membership::epoch;
+use crate::membership::unknown_node::{self, Verdict};
+use crate::nodes::connected::Connected;
+use crate::nodes::inventory::{Usage, inventory, signals};
+use crate::nodes::model_updates;
+use crate::nodes::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);

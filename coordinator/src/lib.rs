@@ -2,58 +2,23 @@
 //! while it leads, and serves the cluster's `/v1` with or without a leader.
 #![forbid(unsafe_code)]
 
-mod address;
+mod activity;
 mod admin;
-mod admin_proxy;
-mod admin_service;
-mod admission;
-mod audit;
-mod authority;
-mod backend;
 mod batches;
-mod blobs;
-mod certificate;
-mod clouds;
-mod connected;
 mod control;
-mod dial_back;
+mod coordinators;
 mod dispatch;
-mod duplicate;
-mod epoch;
+mod endpoint;
 mod error;
-mod flows;
-mod former_node;
-mod gather;
-mod inventory;
-mod job_waits;
-mod joining;
-mod keys;
-mod kv_permits;
-mod last_copy_orders;
 mod leader;
-mod ledger;
-mod listening;
-mod members;
-mod model_updates;
-mod moves;
-mod peers;
-mod raft_link;
+mod membership;
+mod nodes;
+mod ports;
 mod random;
-mod reception;
 mod recover;
-mod rented;
-mod requests;
-mod router_slot;
-mod sent_state;
-mod sessions;
-mod shed_history;
-mod stopped_writing;
-mod telemetry;
 #[cfg(test)]
 mod test_port;
-mod unknown_node;
-mod wake;
-mod weights;
+mod transfers;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -74,21 +39,26 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use admission::Admission;
-use audit::Chain;
-use authority::FOUNDER;
-use backend::CoordinatorBackend;
-use blobs::Blobs;
-use clouds::Clouds;
+use activity::audit::Chain;
+use activity::shed_history;
+use batches::blobs::Blobs;
+use coordinators::members::{self, Announcement};
+use coordinators::peers::Peers;
+use coordinators::{duplicate, stopped_writing};
+use dispatch::clouds::Clouds;
+use endpoint::backend::CoordinatorBackend;
+use endpoint::gather::Gatherer;
+use endpoint::keys;
 use error::state_error;
-use gather::Gatherer;
-use listening::{HttpPort, Listeners, Listening};
-use members::Announcement;
-use peers::Peers;
+use membership::admission::Admission;
+use membership::authority::FOUNDER;
+use membership::{certificate, epoch, former_node};
+use nodes::sessions::Sessions;
+use ports::listening::{HttpPort, Listeners, Listening};
+use ports::reception::Reception;
+use ports::{dial_back, wake};
 use random::random;
-use reception::Reception;
-use sessions::Sessions;
-use weights::WeightsRelay;
+use transfers::weights::WeightsRelay;
 
 const USAGE_FOLDER: &str = "coordinator/usage";
 /// Time limit for the election in a cluster of one, which takes one election timeout.
@@ -98,10 +68,10 @@ const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after the disk has refused the end of a catch-up.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub use authority::{authority_folder, open_authority};
 pub use error::CoordinatorError;
-pub use listening::{apply_listen_choices, store_listen_choice};
+pub use membership::authority::{authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED};
+pub use ports::listening::{apply_listen_choices, store_listen_choice};
 pub use recover::{recover, stored_state};
 
 pub struct Coordinator {

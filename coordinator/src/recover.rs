@@ -5,8 +5,8 @@ use pomona_decide::{Audited, ClusterState, Command};
 use pomona_link::coordinator_credentials;
 
 use crate::admin::audit::record_of;
-use crate::authority::{FOUNDER, authority_folder};
 use crate::error::CoordinatorError;
+use crate::membership::authority::{FOUNDER, authority_folder};
 
 /// Makes this machine's stopped coordinator the only one. Removes the others, and returns their numbers.
 ///

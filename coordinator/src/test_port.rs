@@ -9,8 +9,8 @@ use pomona_link::blobs::BlobFolder;
 use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role, Session};
 use pomona_raft::{Replica, ReplicaConfig};
 
-use crate::connected::{Connected, Hello};
-use crate::peers::Peers;
+use crate::coordinators::peers::Peers;
+use crate::nodes::connected::{Connected, Hello};
 
 fn loopback() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{AdminCaller, Routes, current, unavailable};
-use crate::audit::Chain;
+use crate::activity::audit::Chain;
 
 pub(super) fn routes() -> Routes {
     Routes::new()

@@ -13,8 +13,8 @@ use pomona_raft::{Replica, STORED, Transport};
 
 use super::handover::hand_over;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
+use crate::coordinators::peers::Peers;
 use crate::dispatch::own_node;
-use crate::peers::Peers;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::LIST, list).add(&api::REMOVE, remove)

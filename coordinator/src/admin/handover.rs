@@ -6,7 +6,7 @@ use pomona_common::NodeId;
 use pomona_decide::Command;
 
 use super::{AdminCaller, write};
-use crate::raft_link::{self, OPEN_ENDPOINT_CODE, OPEN_ENDPOINT_SINCE};
+use crate::coordinators::raft_link::{self, OPEN_ENDPOINT_CODE, OPEN_ENDPOINT_SINCE};
 
 /// The holder of the grant if the shell's user cannot be one, such as for the name's letters.
 const FALLBACK_OPERATOR: &str = "operator";

@@ -10,7 +10,7 @@ use pomona_decide::{Availability, ClusterState, Command, last_copies, last_copie
 
 use super::membership::{find, name_of};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, write};
-use crate::inventory::inventory;
+use crate::nodes::inventory::inventory;
 
 /// Longest time for a drain: a day.
 const DRAIN_MAX_S: u64 = 24 * 3600;

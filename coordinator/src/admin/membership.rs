@@ -18,7 +18,7 @@ use super::audit::record_action;
 use super::{
     Admin, AdminCaller, AdminError, Routes, bad_request, batches, current, not_found, unavailable, write,
 };
-use crate::address::reachable;
+use crate::coordinators::address::reachable;
 
 pub(super) fn routes() -> Routes {
     Routes::new()

@@ -15,8 +15,8 @@ use pomona_decide::{ClusterState, Command, Replicas};
 use super::audit::record_action;
 use super::membership::{find, named};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, write};
-use crate::connected::Connected;
-use crate::model_updates::taken_name;
+use crate::nodes::connected::Connected;
+use crate::nodes::model_updates::taken_name;
 
 const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Nodes scan their store every two seconds, and later on a busy machine.

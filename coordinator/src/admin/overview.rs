@@ -10,8 +10,8 @@ use pomona_clocks::wall_s;
 use pomona_link::Session;
 
 use super::{Admin, AdminCaller, AdminError, Routes, status};
-use crate::flows::{Dispatched, merge};
-use crate::raft_link;
+use crate::activity::flows::{Dispatched, merge};
+use crate::coordinators::raft_link;
 
 /// How long the latest requests may name a machine that was removed.
 const FORMER_NAME_S: u64 = 7 * 86_400;

@@ -11,8 +11,8 @@ use super::audit::record_action;
 use super::membership::find;
 use super::pulls::progress;
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, not_found, unavailable};
-use crate::connected::Connected;
-use crate::inventory::inventory;
+use crate::nodes::connected::Connected;
+use crate::nodes::inventory::inventory;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::COPY_TO_NODE, copy)

@@ -16,7 +16,7 @@ use pomona_decide::{ClusterState, Command, Inventory, ModelPolicy, Move, Verdict
 use super::last_copies::at_risk;
 use super::membership::{find, name_of, named};
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, write};
-use crate::inventory::inventory;
+use crate::nodes::inventory::inventory;
 
 pub(super) fn routes() -> Routes {
     Routes::new()

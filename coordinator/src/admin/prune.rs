@@ -14,8 +14,8 @@ use super::audit::record_action;
 use super::membership::find;
 use super::models::{call_store, wait_for_rescan};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, unavailable};
-use crate::connected::Connected;
-use crate::inventory::inventory;
+use crate::nodes::connected::Connected;
+use crate::nodes::inventory::inventory;
 
 /// Before a node has claimed a deletion, every claim of another node counts.
 const UNCLAIMED: u64 = u64::MAX;

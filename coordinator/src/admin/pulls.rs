@@ -25,7 +25,7 @@ use super::audit::record_action;
 use super::membership::named;
 use super::models::call_store;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write};
-use crate::model_updates::taken_name;
+use crate::nodes::model_updates::taken_name;
 
 const MAX_RUNNING_PULLS: usize = 16;
 /// Time limit of a download, and again of the copies.

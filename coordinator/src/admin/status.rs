@@ -17,9 +17,9 @@ use pomona_decide::{
 };
 
 use super::{Admin, AdminCaller, AdminError, Routes, coordinators, last_copies};
-use crate::address::reachable;
-use crate::inventory::{inventory, signals};
-use crate::sessions::Sessions;
+use crate::coordinators::address::reachable;
+use crate::nodes::inventory::{inventory, signals};
+use crate::nodes::sessions::Sessions;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::STATUS, status)

@@ -5,8 +5,8 @@ use pomona_common::{ModelName, NodeId};
 use pomona_decide::updates::HolderStage;
 
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, not_found};
-use crate::inventory::inventory;
-use crate::model_updates::with_updates;
+use crate::nodes::inventory::inventory;
+use crate::nodes::model_updates::with_updates;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::UPDATE_PROGRESS, progress)

@@ -9,7 +9,7 @@ use pomona_ledger::{Month, SeriesIndex, Steps, Summary, Totals, UsageSeries};
 use tokio::sync::Mutex;
 
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, unavailable};
-use crate::gather::facts;
+use crate::endpoint::gather::facts;
 
 /// The page's summary lasts this many times as long as it took, which bounds its share of a core.
 const CACHE_FACTOR: u32 = 200;

@@ -24,8 +24,8 @@ use axum::response::Response;
 use pomona_api::BatchCaller;
 use pomona_common::BatchDialect;
 
-use crate::backend::CoordinatorBackend;
-use crate::blobs::Blobs;
+use crate::batches::blobs::Blobs;
+use crate::endpoint::backend::CoordinatorBackend;
 use call::{Call, Service};
 use error::Error;
 

@@ -37,11 +37,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::CoordinatorBackend;
-use crate::blobs::Blobs;
-use crate::job_waits::Reasons;
-use crate::peers::Peers;
-use crate::raft_link;
+use crate::activity::job_waits::Reasons;
+use crate::batches::blobs::Blobs;
+use crate::coordinators::peers::Peers;
+use crate::coordinators::raft_link;
+use crate::endpoint::backend::CoordinatorBackend;
 use context::Context;
 use members::Members;
 

@@ -8,7 +8,7 @@ use pomona_common::policy::spending::Account;
 use pomona_common::{Class, KeyId, ModelName};
 use pomona_decide::{ClusterState, JobRecord, JobStatus};
 
-use crate::backend::CoordinatorBackend;
+use crate::endpoint::backend::CoordinatorBackend;
 
 /// Batch work often yields for a moment, which needs no explanation.
 const NOTABLE_STALL: Duration = Duration::from_secs(10);

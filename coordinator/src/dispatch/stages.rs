@@ -9,8 +9,8 @@ use pomona_decide::stages::{StagePlan, may_share, stage_request};
 use pomona_dispatch::{GrantedStream, StageEvent, StageGrant, Stages};
 
 use super::{Dispatcher, GRANT_TIMEOUT};
-use crate::connected::InFlight;
-use crate::sessions::Sessions;
+use crate::nodes::connected::InFlight;
+use crate::nodes::sessions::Sessions;
 
 impl Dispatcher {
     /// Plans stages for a request that goes to `decoder`, and names them in `sent`. None runs until its engine asks.

@@ -9,7 +9,7 @@ use pomona_decide::planner::{Switch, switch};
 use pomona_decide::{Command, Reply};
 
 use super::Dispatcher;
-use crate::inventory::inventory;
+use crate::nodes::inventory::inventory;
 
 /// Time for a majority to confirm the leader, before a node is told to load a model by itself.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);

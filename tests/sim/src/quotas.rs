@@ -136,7 +136,7 @@ pub(crate) fn tokens(batch: &Batch) -> u64 {
     batch.spent.iter().map(|one| one.amount.tokens).sum()
 }
 
-/// What a node is told of its key; as `coordinator/src/sent_state/keys.rs`.
+/// What a node is told of its key; as `coordinator/src/control/sent_state/keys.rs`.
 pub fn updates(state: &ClusterState, node: NodeId, applied: u64, charged: Charged) -> CoordinatorMessage {
     let its = |(account, _): &(&Account, &Windows)| account.key == key_of(node);
     let spent = state.keys.spent.iter().filter(its);

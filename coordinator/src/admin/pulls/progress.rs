@@ -9,8 +9,8 @@ use pomona_decide::{Verdict, explain};
 
 use crate::admin::Admin;
 use crate::admin::models::call_store;
-use crate::connected::Connected;
-use crate::inventory::inventory;
+use crate::nodes::connected::Connected;
+use crate::nodes::inventory::inventory;
 
 /// Whether a connected node stores the catalogue's version of a model.
 pub(super) fn is_offered(admin: &Admin, model: &ModelName) -> bool {

@@ -10,7 +10,7 @@ use pomona_decide::{Availability, ClusterState};
 
 use crate::admin::Admin;
 use crate::admin::models::call_store;
-use crate::inventory::inventory;
+use crate::nodes::inventory::inventory;
 
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {

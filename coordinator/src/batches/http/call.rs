@@ -16,8 +16,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::error::Error;
 use super::objects;
 use super::paging::Tombstones;
-use crate::backend::CoordinatorBackend;
-use crate::blobs::{BlobWriter, Blobs};
+use crate::batches::blobs::{BlobWriter, Blobs};
+use crate::endpoint::backend::CoordinatorBackend;
 
 const DOWNLOAD_CHUNK_BYTES: usize = 256 * 1024;
 

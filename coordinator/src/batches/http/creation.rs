@@ -19,7 +19,7 @@ use super::parameters::{BatchRequest, DEFAULT_WINDOW_S};
 use super::repeats::Attempt;
 use super::upload::{self, SizeLimit};
 use super::{files, jobs};
-use crate::backend::CoordinatorBackend;
+use crate::endpoint::backend::CoordinatorBackend;
 use crate::random::random;
 
 const PARAMETERS_LIMIT: SizeLimit = SizeLimit {

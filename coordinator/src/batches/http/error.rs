@@ -8,7 +8,7 @@ use pomona_api::ErrorReply;
 use pomona_common::{BatchDialect, Failure};
 use pomona_raft::RaftError;
 
-use crate::blobs::BlobError;
+use crate::batches::blobs::BlobError;
 
 /// Time after which a client may retry: an election or a short upload is over by then.
 const RETRY_AFTER_S: u64 = 5;

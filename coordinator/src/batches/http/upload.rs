@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::error::Error;
 use super::parameters;
-use crate::blobs::BlobWriter;
+use crate::batches::blobs::BlobWriter;
 
 /// Name of a file that was sent without one.
 const DEFAULT_NAME: &str = "batch.jsonl";

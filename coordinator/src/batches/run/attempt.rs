@@ -11,7 +11,7 @@ use pomona_common::{Failure, RequestId};
 use pomona_decide::JobSpec;
 use tokio::time::sleep;
 
-use crate::backend::CoordinatorBackend;
+use crate::endpoint::backend::CoordinatorBackend;
 
 /// Time without a token after which a line of a replaced version starts again. Its failover would search for minutes.
 const OUTDATED_SILENCE: Duration = Duration::from_secs(3);

@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 
 use super::members::{Members, Room};
 use super::shares::Shares;
-use crate::backend::CoordinatorBackend;
-use crate::blobs::{BlobError, Blobs};
+use crate::batches::blobs::{BlobError, Blobs};
+use crate::coordinators::peers::Peers;
+use crate::endpoint::backend::CoordinatorBackend;
 use crate::error::CoordinatorError;
-use crate::inventory::is_stale;
-use crate::peers::Peers;
+use crate::nodes::inventory::is_stale;
 
 /// Time for which a segment collects lines.
 const SEAL_DELAY: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use super::lines::Lines;
 use super::recorder::Recorder;
 use super::schedule::{due_outcome, job_error, outcome_without_results};
 use super::{recovery, results};
-use crate::blobs::BlobError;
+use crate::batches::blobs::BlobError;
 
 const INITIAL_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(30);

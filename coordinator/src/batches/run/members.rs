@@ -10,8 +10,8 @@ use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::{BatchOwner, Class, ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, NodeInventory};
 
-use crate::inventory::inventory;
-use crate::sessions::Sessions;
+use crate::nodes::inventory::inventory;
+use crate::nodes::sessions::Sessions;
 
 /// A node that has sent no capacity by then sends none.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(3);

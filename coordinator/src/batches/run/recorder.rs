@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::context::{Context, RunError};
 use super::usage;
-use crate::blobs::BlobWriter;
-use crate::keys;
+use crate::batches::blobs::BlobWriter;
+use crate::endpoint::keys;
 
 /// Finished lines that are not committed yet. Their bodies are in a temporary file.
 struct OpenSegment {

@@ -8,7 +8,7 @@ use pomona_decide::{BatchCommand, ClusterState, JobRecord, JobTotals, LostSegmen
 
 use super::context::{Context, RunError};
 use super::usage;
-use crate::blobs::BlobError;
+use crate::batches::blobs::BlobError;
 
 /// Whether all coordinators can apply the command.
 pub(super) fn is_possible(context: &Context) -> bool {

@@ -8,7 +8,7 @@ use pomona_decide::{BatchCommand, JobEnd, JobOutcome, JobRecord};
 use super::context::{Context, RunError};
 use super::recovery;
 use super::schedule::job_error;
-use crate::blobs::{BlobError, BlobWriter, Committed};
+use crate::batches::blobs::{BlobError, BlobWriter, Committed};
 use crate::random::random;
 
 /// The output and the error file, unless they are empty.

@@ -13,7 +13,7 @@ use pomona_ledger::Record;
 use tokio::task::spawn_blocking;
 
 use super::context::{Context, RunError};
-use crate::raft_link;
+use crate::coordinators::raft_link;
 
 /// Records in one write and in one call: under a megabyte.
 const PAGE_RECORDS: usize = 1000;

@@ -8,7 +8,7 @@ use pomona_common::{BatchOwner, Class, ModelName};
 use pomona_decide::ClusterState;
 
 use super::shares::{Demand, Destination};
-use crate::sessions::Sessions;
+use crate::nodes::sessions::Sessions;
 
 /// A node that has the model loaded.
 #[derive(Debug, Clone, Copy)]

@@ -1,0 +1,430 @@
+//! State that a session has sent to its node already, so that only changes follow.
+
+mod keys;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use pomona_common::protocol::control::CoordinatorMessage;
+use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
+use pomona_decide::planner::policy_allows_copy;
+use pomona_decide::{ClusterState, Lease, Sets};
+
+use crate::nodes::connected::Connected;
+use crate::nodes::inventory::inventory;
+use crate::nodes::rented::{hidden_models, is_of_team, is_rented, may_dial, may_know};
+use crate::nodes::sessions::Sessions;
+
+/// Versions and values that the node has.
+#[derive(Default)]
+pub(crate) struct SentState {
+    epoch: u64,
+    generation: Option<u64>,
+    /// Log index at the last look at the node's report.
+    checked_index: u64,
+    kept: Option<BTreeSet<ModelName>>,
+    coordinators: Vec<(u64, SocketAddr)>,
+    catalogue: Option<Vec<ModelRecord>>,
+    /// Private models that were left out of what was sent.
+    hidden: BTreeSet<ModelName>,
+    keys_required: Option<bool>,
+    members: Vec<NodeId>,
+    /// Sent in every session: the node may remember a lease that was removed.
+    lease: Option<Option<Lease>>,
+    /// Version of the knobs.
+    knobs: Option<u64>,
+    /// Version of the fallbacks.
+    fallbacks: Option<u64>,
+    /// Version of the service levels.
+    slos: Option<u64>,
+    /// Version of the aliases.
+    aliases: Option<u64>,
+    /// Version of the sampling overrides.
+    sampling: Option<u64>,
+    /// Version of the models that cut long inputs.
+    truncation: Option<u64>,
+    length_refusals: LengthRefusals,
+    /// Sent in every session, like the lease.
+    shedding: Option<Shedding>,
+    is_draining: Option<bool>,
+    comfort: Option<Option<Watts>>,
+    contexts: BTreeMap<ModelName, u32>,
+    keys: keys::SentKeys,
+    /// Open fetch orders.
+    orders: BTreeMap<ModelName, SentOrder>,
+}
+
+struct SentOrder {
+    /// Kept for the cancellation, by when the catalogue may have lost the model.
+    record: ModelRecord,
+    /// The nodes to fetch from, and whether it is relayed through here.
+    sources: (Vec<SocketAddr>, bool),
+}
+
+/// Returns the current set, unless it is the version `sent` that the node has.
+fn unsent_set<T: Versioned>(sets: &Sets<T>, sent: &mut Option<u64>) -> Option<Box<T>> {
+    let set = sets.current().filter(|set| *sent != Some(set.version()))?;
+    *sent = Some(set.version());
+    Some(Box::new(set.clone()))
+}
+
+fn name_if_set<T: Versioned>(sets: &Sets<T>) -> Option<String> {
+    sets.current().map(|_| T::NAME.to_owned())
+}
+
+impl SentState {
+    /// Messages with what has changed since the last call.
+    pub(crate) fn updates(
+        &mut self,
+        state: &Arc<ClusterState>,
+        node: NodeId,
+        own_number: u64,
+    ) -> Vec<CoordinatorMessage> {
+        let applied = state.position(state.recent.index());
+        let mut updates = Vec::new();
+        // A removed coordinator gets no updates: others know better.
+        if !state.has_removed_coordinator(own_number) {
+            updates.extend(self.begin_epoch(state));
+            let coordinators = state.coordinator_addresses();
+            if coordinators != self.coordinators {
+                self.coordinators.clone_from(&coordinators);
+                updates.push(CoordinatorMessage::Coordinators(coordinators));
+            }
+            let listed = || state.catalogue.values().filter(|model| may_know(state, node, &model.name));
+            let known = self.catalogue.as_ref();
+            if known.is_none_or(|known| !known.iter().eq(listed())) {
+                let models: Vec<ModelRecord> = listed().cloned().collect();
+                self.catalogue = Some(models.clone());
+                updates.push(CoordinatorMessage::Catalogue { applied, models });
+            }
+            let lease = state.leases.of_nodes.get(&node).copied();
+            if self.lease != Some(lease) {
+                self.lease = Some(lease);
+                let ends_s = lease.map(|lease| lease.ends_s);
+                updates.push(CoordinatorMessage::Lease { applied, ends_s });
+                if lease.is_some_and(|lease| lease.evicting) {
+                    updates.push(CoordinatorMessage::Evict);
+                }
+            }
+            updates.extend(unsent_set(&state.knobs, &mut self.knobs).map(CoordinatorMessage::Knobs));
+            updates
+                .extend(unsent_set(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
+            updates.extend(unsent_set(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
+            updates.extend(self.model_settings(state, node));
+            let shedding = state.shedding(node);
+            if self.shedding != Some(shedding) {
+                self.shedding = Some(shedding);
+                updates.push(CoordinatorMessage::Shedding { applied, shedding });
+            }
+            let is_draining = state.availability(node, pomona_clocks::wall_s()).is_draining();
+            if self.is_draining.replace(is_draining) != Some(is_draining) {
+                updates.push(CoordinatorMessage::Draining { applied, is_draining });
+            }
+            updates.extend(self.kept(state, node, applied));
+            updates.extend(self.keys.updates(state, node, applied));
+        }
+        let peers = || state.nodes.keys().filter(|peer| may_dial(state, **peer, node));
+        if !self.members.iter().eq(peers()) {
+            self.members = peers().copied().collect();
+            updates.push(CoordinatorMessage::Members(self.members.clone()));
+        }
+        if let Some(target) = state.plan.nodes.get(&node)
+            && self.generation != Some(target.generation)
+        {
+            self.generation = Some(target.generation);
+            let mut target = target.clone();
+            target.generation = state.position(target.generation);
+            updates.push(CoordinatorMessage::Target(target));
+        }
+        updates
+    }
+
+    fn kept(&mut self, state: &ClusterState, node: NodeId, applied: u64) -> Option<CoordinatorMessage> {
+        let policies = state.placement.policies.iter();
+        let kept = policies.filter(|(model, policy)| policy.keeps_on(node) && may_know(state, node, model));
+        let models: BTreeSet<ModelName> = kept.map(|(model, _)| model.clone()).collect();
+        let is_new = self.kept.replace(models.clone()) != self.kept;
+        is_new.then_some(CoordinatorMessage::Kept { applied, models })
+    }
+
+    /// Has the target sent again to a node that has left it, which it reports as generation 0. That waits for a commit,
+    /// which shows that plans can be made again.
+    pub(crate) fn recall_to_plan(&mut self, state: &ClusterState, reached_generation: u64) {
+        let index = state.recent.index();
+        if std::mem::replace(&mut self.checked_index, index) != index && reached_generation == 0 {
+            self.generation = None;
+        }
+    }
+
+    /// Announces a new epoch, and has everything sent again: the node may have ignored it.
+    fn begin_epoch(&mut self, state: &ClusterState) -> Option<CoordinatorMessage> {
+        if self.epoch == state.epoch {
+            return None;
+        }
+        let epoch = state.epoch;
+        *self = Self { epoch, orders: std::mem::take(&mut self.orders), ..Self::default() };
+        let names = [
+            name_if_set(&state.knobs),
+            name_if_set(&state.fallbacks),
+            name_if_set(&state.slos),
+            name_if_set(&state.aliases),
+            name_if_set(&state.sampling),
+            name_if_set(&state.truncation),
+        ];
+        let sets = names.into_iter().flatten().collect();
+        Some(CoordinatorMessage::Epoch { epoch, sets })
+    }
+
+    /// Changed settings that name models, without the models that the node must not learn of.
+    fn model_settings(&mut self, state: &ClusterState, node: NodeId) -> Vec<CoordinatorMessage> {
+        let hidden = hidden_models(state, node);
+        if hidden != self.hidden {
+            // A node takes other contents under the version that it has.
+            self.aliases = None;
+            self.sampling = None;
+            self.truncation = None;
+            self.hidden = hidden;
+        }
+        let mut updates = Vec::new();
+        if let Some(mut aliases) = unsent_set(&state.aliases, &mut self.aliases) {
+            aliases.models.retain(|_, model| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Aliases(aliases));
+        }
+        if let Some(mut sampling) = unsent_set(&state.sampling, &mut self.sampling) {
+            sampling.models.retain(|model, _| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Sampling(sampling));
+        }
+        if let Some(mut truncation) = unsent_set(&state.truncation, &mut self.truncation) {
+            truncation.models.retain(|model| !self.hidden.contains(model));
+            updates.push(CoordinatorMessage::Truncation(truncation));
+        }
+        updates
+    }
+
+    /// Whether this coordinator requires API keys, for a rented node that has not been sent that.
+    pub(crate) fn keys_required(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        is_required: bool,
+    ) -> Option<CoordinatorMessage> {
+        let is_new = is_rented(state, node) && self.keys_required.replace(is_required) != Some(is_required);
+        is_new.then_some(CoordinatorMessage::KeysRequired(is_required))
+    }
+
+    /// Watts limit of a machine with this chip, if it has changed since the last call.
+    pub(crate) fn comfort(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        chip: &str,
+    ) -> Option<CoordinatorMessage> {
+        let watts = state.comfort(node, chip);
+        let has_changed = self.comfort != Some(watts);
+        self.comfort = Some(watts);
+        let applied = state.position(state.recent.index());
+        has_changed.then_some(CoordinatorMessage::Comfort { applied, watts })
+    }
+
+    /// Largest usable contexts, if they have changed since the last call. The catalogue bounds the message's size.
+    pub(crate) fn contexts(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        sessions: &Sessions,
+    ) -> Option<CoordinatorMessage> {
+        let all = sessions.contexts();
+        let listed = || {
+            all.iter()
+                .filter(|(model, _)| state.catalogue.contains_key(*model) && may_know(state, node, model))
+        };
+        if listed().eq(&self.contexts) {
+            return None;
+        }
+        self.contexts = listed().map(|(model, context)| (model.clone(), *context)).collect();
+        Some(CoordinatorMessage::Contexts(self.contexts.clone()))
+    }
+
+    /// Refusals of long inputs, if they have changed since the last call. They name the team's models and machines.
+    pub(crate) fn length_refusals(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        refusals: LengthRefusals,
+    ) -> Option<CoordinatorMessage> {
+        if !is_of_team(state, node) || refusals == self.length_refusals {
+            return None;
+        }
+        self.length_refusals = refusals.clone();
+        Some(CoordinatorMessage::LengthRefusals(refusals))
+    }
+
+    /// Has shedding, drain, comfort and the need for keys sent again: another coordinator's messages may have
+    /// replaced them.
+    pub(crate) fn repeat_shedding(&mut self) {
+        self.shedding = None;
+        self.is_draining = None;
+        self.comfort = None;
+        self.keys_required = None;
+    }
+
+    /// Orders to fetch planned models, last copies, requested ones and updates that the node lacks, if they have changed.
+    pub(crate) fn fetch_orders(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        connected: &Connected,
+        sessions: &Sessions,
+    ) -> Vec<CoordinatorMessage> {
+        let (stored, removed) = (connected.stored(), connected.removed());
+        let target = state.plan.nodes.get(&node).into_iter();
+        let last_copies = sessions.last_copy_orders.of(node, state, || inventory(sessions));
+        let (requested, forbidden): (Vec<ModelName>, Vec<ModelName>) =
+            connected.requested_copies().into_iter().partition(|name| {
+                state.catalogue.contains_key(name) && policy_allows_copy(state, node, name).is_ok()
+            });
+        for name in &forbidden {
+            connected.withdraw_copy(name);
+        }
+        let mut missing: Vec<&ModelRecord> = target
+            .flat_map(|target| target.models.keys())
+            // The next plan drops a deleted model, but a copy that has begun is not interrupted.
+            .filter(|name| !removed.contains(*name) || state.placement.policy(name).copies_to(node))
+            .chain(&last_copies)
+            .chain(&requested)
+            .filter(|name| stored.iter().all(|own| own.name != **name))
+            .filter_map(|name| state.catalogue.get(name))
+            .collect();
+        let updates = sessions.version_orders.of(node, state, || inventory(sessions));
+        missing.extend(updates.iter().map(|copy| &copy.record));
+        // The plan and the orders follow a private mark only in their next round.
+        missing.retain(|record| may_know(state, node, &record.name));
+        let mut fetch_orders = self.cancel_orders_except(&missing);
+        let requester = connected.session.remote_address();
+        for record in missing {
+            let update = updates.iter().find(|copy| copy.record.name == record.name);
+            let mut holders = sessions.all();
+            holders.retain(|id, other| match update {
+                Some(copy) => *id != node && copy.sources.contains(id),
+                None => *id != node && other.stores(record),
+            });
+            let sources: Vec<SocketAddr> = holders
+                .iter()
+                .filter(|(id, _)| may_dial(state, node, **id))
+                .filter_map(|(_, other)| other.gives_at(requester))
+                .collect();
+            let through = holders.values().any(|other| other.gives_through());
+            let has = (sources, through);
+            let is_nothing = has.0.is_empty() && !through;
+            let sent = self.orders.get(&record.name);
+            if is_nothing || sent.is_some_and(|sent| sent.sources == has && sent.record == *record) {
+                continue;
+            }
+            if !has.0.is_empty() {
+                let (record, sources) = (record.clone(), has.0.clone());
+                fetch_orders.push(CoordinatorMessage::Fetch { record, sources });
+            }
+            if through {
+                fetch_orders.push(CoordinatorMessage::Through(record.clone()));
+            }
+            let (record, sources) = (record.clone(), has);
+            self.orders.insert(record.name.clone(), SentOrder { record, sources });
+        }
+        fetch_orders
+    }
+
+    /// Cancels the orders of models that are stored by now, no longer planned, or out of the catalogue.
+    fn cancel_orders_except(&mut self, missing: &[&ModelRecord]) -> Vec<CoordinatorMessage> {
+        let mut cancellations = Vec::new();
+        self.orders.retain(|name, sent| {
+            let is_missing = missing.iter().any(|record| record.name == *name);
+            cancellations.extend(
+                (!is_missing)
+                    .then(|| CoordinatorMessage::Fetch { record: sent.record.clone(), sources: Vec::new() }),
+            );
+            is_missing
+        });
+        cancellations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::policy::spending::IngressId;
+    use pomona_common::{BatchOwner, BlobDigest, BlobRef, ClusterId, FileId, ModelDigests};
+    use pomona_decide::{BatchCommand, Command, NewFile, Proposal, Reply, apply_proposal};
+
+    use super::*;
+
+    #[test]
+    fn batch_commits_send_nothing_to_nodes() {
+        let (node, name) = (NodeId::from_bits(7), "mini".to_owned());
+        let blob = BlobRef { digest: BlobDigest([1; 32]), bytes: 9 };
+        let upload = BatchCommand::AddFile(NewFile {
+            id: FileId::from_bits(1),
+            owner: BatchOwner::Keyless(IngressId::Node(node)),
+            name: name.clone(),
+            blob,
+            expires_after_s: None,
+            now_s: 1,
+        });
+        let (mut state, mut sent) = (ClusterState::default(), SentState::default());
+        let mut commit = |index: u64, command| {
+            let proposal = Proposal { id: index.into(), seen: index - 1, command };
+            assert_eq!(apply_proposal(&mut state, index, &proposal), Reply::Done);
+            sent.updates(&Arc::new(state.clone()), node, 1).len()
+        };
+        commit(1, Command::Found(ClusterId::from_bits(1)));
+        assert!(commit(2, Command::AdmitNode { id: node, name, now_s: 1 }) > 0);
+        assert_eq!(commit(3, upload.into()), 0);
+    }
+
+    #[test]
+    fn an_order_is_cancelled_once_even_if_the_catalogue_has_lost_its_model() {
+        let record = ModelRecord {
+            name: "coder".parse().unwrap(),
+            digests: ModelDigests::default(),
+            weight_bytes: 20 << 30,
+            dequantized_bytes: 0,
+            kv_bytes_per_token: 0,
+            context: 0,
+            created_s: 0,
+        };
+        let mut sent = SentState::default();
+        let order = SentOrder { record: record.clone(), sources: (Vec::new(), true) };
+        sent.orders.insert(record.name.clone(), order);
+        assert!(sent.cancel_orders_except(&[&record]).is_empty());
+        assert!(matches!(
+            &sent.cancel_orders_except(&[])[..],
+            [CoordinatorMessage::Fetch { record: own, sources }] if *own == record && sources.is_empty()
+        ));
+        assert!(sent.cancel_orders_except(&[]).is_empty());
+    }
+
+    #[test]
+    fn a_new_epoch_sends_everything_again_above_earlier_positions() {
+        let node = NodeId::from_bits(7);
+        let mut state = ClusterState::default();
+        state.nodes.entry(node).or_default();
+        state.plan.nodes.entry(node).or_default();
+        let mut sent = SentState::default();
+        let before = sent.updates(&Arc::new(state.clone()), node, 1);
+        state.epoch = 1;
+        let first = state.position(0);
+        let state = Arc::new(state);
+        let after = sent.updates(&state, node, 1);
+        assert!(matches!(&after[0], CoordinatorMessage::Epoch { epoch: 1, sets } if sets.is_empty()));
+        assert_eq!(after.len(), before.len() + 1);
+        for message in after {
+            match message {
+                CoordinatorMessage::Keys { applied, .. }
+                | CoordinatorMessage::Lease { applied, .. }
+                | CoordinatorMessage::Draining { applied, .. } => assert_eq!(applied, first),
+                CoordinatorMessage::Target(target) => assert_eq!(target.generation, first),
+                _ => {}
+            }
+        }
+        assert!(sent.updates(&state, node, 1).is_empty());
+    }
+}

@@ -1,0 +1,170 @@
+//! Calls between coordinators over QUIC: one stream a call, on a connection of its own per peer.
+//!
+//! A call is its kind as one byte and its body; the answer is what comes back on the stream. Requests for
+//! blobs begin with a byte of their own, and go on as between a coordinator and a node.
+
+use std::time::Duration;
+
+use pomona_admin::Client;
+use pomona_admin::membership::{LISTEN, ListenRequest, Listener};
+use pomona_admin::status::STATUS;
+use pomona_common::limits;
+use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_link::blobs::{self, BlobFolder};
+use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
+use pomona_raft::{Replica, RpcKind};
+use tokio::task::JoinSet;
+use tokio::time::timeout_at;
+
+use crate::activity::flows::Flows;
+use crate::activity::job_waits::JobWaits;
+use crate::activity::ledger::AsyncLedger;
+
+/// Time limit for a call, snapshots included.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest message: a chunk of a snapshot, or a batch of log entries.
+const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
+
+/// A kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
+pub(crate) const LEDGER_CODE: u8 = 64;
+/// Adds the usage records of a batch job to the ledger.
+pub(crate) const RECORDS_CODE: u8 = 80;
+/// Reads the reasons for which batch jobs wait.
+pub(crate) const JOB_WAITS_CODE: u8 = 83;
+/// Reads the counts of the answers that a coordinator has dispatched.
+pub(crate) const FLOWS_CODE: u8 = 84;
+/// Opens `/v1` to the team, for a coordinator that leaves. Takes whether with TLS, and gives the URL or why not.
+pub(crate) const OPEN_ENDPOINT_CODE: u8 = 85;
+/// The stored version of the first coordinators that answer it.
+pub(crate) const OPEN_ENDPOINT_SINCE: u16 = 21;
+
+/// What a coordinator offers its peers beside Raft.
+#[derive(Clone)]
+pub(crate) struct Served {
+    pub(crate) ledger: AsyncLedger,
+    pub(crate) blobs: BlobFolder,
+    pub(crate) job_waits: JobWaits,
+    pub(crate) flows: Flows,
+    /// A client of its own admin socket.
+    pub(crate) admin: Client,
+}
+
+/// Calls the coordinator at the other end.
+pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec<u8>, LinkError> {
+    let exchange = async {
+        let (mut send, mut receive) = session.open().await?;
+        send.send_bytes(&[code]).await?;
+        send.send_bytes(body).await?;
+        send.finish();
+        receive.rest(MAX_MESSAGE_BYTES).await
+    };
+    tokio::time::timeout(CALL_TIMEOUT, exchange).await.map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
+}
+
+/// Answers the calls of another coordinator until its session ends.
+pub(crate) async fn serve(session: &Session, replica: &Replica, served: &Served) {
+    let mut calls = JoinSet::new();
+    loop {
+        tokio::select! {
+            stream = session.accept() => match stream {
+                Ok((send, receive)) => {
+                    let (replica, served) = (replica.clone(), served.clone());
+                    calls.spawn(async move {
+                        let answered = answer(send, receive, replica, served);
+                        if let Err(error) = answered.await {
+                            tracing::debug!(%error, "raft call failed");
+                        }
+                    });
+                }
+                Err(_) => return,
+            },
+            _ = calls.join_next(), if !calls.is_empty() => {}
+        }
+    }
+}
+
+async fn answer(
+    mut send: FrameSender,
+    mut receive: FrameReceiver,
+    replica: Replica,
+    served: Served,
+) -> Result<(), LinkError> {
+    let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
+    let late = |_| LinkError::Deadline(CALL_TIMEOUT);
+    let bad = || LinkError::Closed("not a raft message".into());
+    let mut first = [0];
+    timeout_at(deadline, receive.fill(&mut first)).await.map_err(late)??;
+    if first[0] == blobs::PEER_CODE {
+        let StreamRequest::Blob(request) = receive.expect::<StreamRequest>(CALL_TIMEOUT).await? else {
+            return Err(bad());
+        };
+        // Boxed, so that the task of each heartbeat stays small.
+        return Box::pin(blobs::serve(&served.blobs, *request, (send, receive))).await;
+    }
+    let body = timeout_at(deadline, receive.rest(MAX_MESSAGE_BYTES)).await.map_err(late)??;
+    let answer = match first[0] {
+        LEDGER_CODE => read_ledger(served.ledger, &body).await.map_err(|error| error.to_string()),
+        RECORDS_CODE => add_records(served.ledger, &body).await.map_err(|error| error.to_string()),
+        JOB_WAITS_CODE => serde_json::to_vec(&served.job_waits.all()).map_err(|error| error.to_string()),
+        FLOWS_CODE => serde_json::to_vec(&served.flows.dispatched()).map_err(|error| error.to_string()),
+        OPEN_ENDPOINT_CODE => {
+            let has_tls = serde_json::from_slice(&body).map_err(|_| bad())?;
+            let url = Box::pin(open_endpoint(&served.admin, has_tls)).await;
+            serde_json::to_vec(&url).map_err(|error| error.to_string())
+        }
+        code => replica.serve(kind(code).ok_or_else(bad)?, &body).await.map_err(|error| error.to_string()),
+    };
+    send.send_bytes(&answer.map_err(LinkError::Closed)?).await?;
+    send.finish();
+    Ok(())
+}
+
+/// As `pomona listen --http` here. It never turns TLS off.
+async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
+    let request = ListenRequest { listener: Listener::Http, network: true, tls: has_tls.then_some(true) };
+    let opened = admin.call_path(&LISTEN, LISTEN.route.path, &request).await;
+    opened.map_err(|error| error.to_string())?;
+    let status = admin.call_path(&STATUS, STATUS.route.path, &()).await;
+    let team = status.map_err(|error| error.to_string())?.value.team;
+    team.and_then(|team| team.url).ok_or_else(|| "its endpoint was closed again".to_owned())
+}
+
+async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {
+    let cursors = serde_json::from_slice(cursors)?;
+    let pages = ledger.call(move |ledger| Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?));
+    tokio::time::timeout(CALL_TIMEOUT, pages).await?
+}
+
+async fn add_records(ledger: AsyncLedger, records: &[u8]) -> std::io::Result<Vec<u8>> {
+    let records = serde_json::from_slice(records)?;
+    let added = ledger.call(move |ledger| ledger.add_records(records).map(|()| Vec::new()));
+    tokio::time::timeout(CALL_TIMEOUT, added).await?
+}
+
+fn kind(byte: u8) -> Option<RpcKind> {
+    [
+        RpcKind::Append,
+        RpcKind::Vote,
+        RpcKind::Snapshot,
+        RpcKind::Write,
+        RpcKind::ReadIndex,
+        RpcKind::LogStatus,
+        RpcKind::FullState,
+        RpcKind::Instance,
+    ]
+    .into_iter()
+    .find(|kind| code(*kind) == byte)
+}
+
+pub(crate) const fn code(kind: RpcKind) -> u8 {
+    match kind {
+        RpcKind::Append => 1,
+        RpcKind::Vote => 2,
+        RpcKind::Snapshot => 3,
+        RpcKind::Write => 4,
+        RpcKind::ReadIndex => 5,
+        RpcKind::LogStatus => 6,
+        RpcKind::FullState => 7,
+        RpcKind::Instance => 8,
+    }
+}

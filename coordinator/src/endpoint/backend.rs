@@ -1,0 +1,357 @@
+//! The cluster's `/v1`: requests go to a node that has the model, by the last plan and the last
+//! reports, with or without a leader.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
+use pomona_api::{
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
+    UsageLog, VisionCache,
+};
+use pomona_cluster_config::Config;
+use pomona_common::policy::spending::IngressId;
+use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::protocol::batch_call::BatchCall;
+use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
+use pomona_common::{
+    Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
+    SamplingOverrides, Slo, TextRequest, Truncation,
+};
+use pomona_dispatch::VisionAnswer;
+use pomona_raft::Replica;
+use pomona_text::ModelText;
+use tracing::Instrument;
+
+use crate::activity::job_waits::JobWaits;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::clouds::Clouds;
+use crate::endpoint::admin_service::AdminService;
+use crate::endpoint::router_slot::RouterSlot;
+use crate::nodes::connected::Connected;
+use crate::nodes::rented;
+use crate::nodes::sessions::Sessions;
+
+pub(crate) struct CoordinatorBackend {
+    pub(crate) admin: AdminService,
+    /// The handlers of the Batch and Files APIs.
+    pub(crate) batch_routes: RouterSlot,
+    pub(crate) job_waits: JobWaits,
+    pub(crate) replica: Replica,
+    pub(crate) sessions: Arc<Sessions>,
+    /// Clouds in this coordinator's configuration.
+    pub(crate) clouds: Arc<Clouds>,
+    pub(crate) dispatcher: Dispatcher,
+    texts: TextCache,
+    own_sampling: SamplingCache,
+    visions: VisionCache,
+    ingress_stats: Arc<IngressStats>,
+    access: Access,
+    usage: UsageLog,
+    timeouts: ProgressTimeouts,
+}
+
+impl CoordinatorBackend {
+    pub(crate) fn new(
+        replica: Replica,
+        sessions: Arc<Sessions>,
+        (access, usage): (Access, UsageLog),
+        clouds: Arc<Clouds>,
+        config: &Config,
+    ) -> Self {
+        let ingress_stats = Arc::<IngressStats>::default();
+        Self {
+            admin: AdminService::default(),
+            batch_routes: RouterSlot::default(),
+            job_waits: JobWaits::default(),
+            dispatcher: Dispatcher::new(
+                replica.clone(),
+                sessions.clone(),
+                clouds.clone(),
+                config,
+                ingress_stats.clone(),
+            ),
+            clouds,
+            replica,
+            sessions,
+            texts: TextCache::default(),
+            own_sampling: SamplingCache::default(),
+            visions: VisionCache::default(),
+            ingress_stats,
+            access,
+            usage,
+            timeouts: config.timeouts,
+        }
+    }
+
+    /// Starts an answer for a client of a node. The node itself holds requests that find no free slot.
+    pub(crate) async fn generate_for_node(
+        &self,
+        node: NodeId,
+        request: Request,
+    ) -> Result<GenerationStream, Failure> {
+        let span = tracing::error_span!(
+            "request",
+            id = %request.id,
+            task = request.task.name(),
+            model = %request.model,
+            class = %request.class,
+            ingress = %node,
+        );
+        let dispatcher = self.dispatcher.of(node);
+        dispatcher.generate(request).instrument(span).await
+    }
+
+    /// Starts a cloud's answer for a client of a node, by the fallback list known here.
+    pub(crate) async fn spill_for_node(&self, ask: &TextRequest) -> Result<GenerationStream, Failure> {
+        let list = self.replica.known().fallback(ask.class).into_owned();
+        self.clouds.answer(&list, ask).await
+    }
+
+    /// Answers a call of the Batch or Files API that the endpoint `ingress` has authenticated.
+    pub(crate) async fn batch_call(
+        &self,
+        ingress: IngressId,
+        call: BatchCall,
+        body: Body,
+    ) -> Result<Response<Body>, ErrorReply> {
+        let request = pomona_api::batch_request(call, ingress, body)?;
+        self.batch_routes.call(request).await.ok_or_else(|| {
+            ErrorReply::new(StatusCode::SERVICE_UNAVAILABLE, "no_coordinator", RouterSlot::EMPTY_REASON)
+        })
+    }
+
+    /// Fetches what tokenising for a model needs, from a node that stores it.
+    pub(crate) async fn fetch_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
+        let is_stored = || !self.holders(model).is_empty();
+        self.dispatcher.expect_copy(&model.name, is_stored).await;
+        for (connected, name) in self.holders(model) {
+            match pomona_dispatch::fetch_text(&connected.session, &name).await {
+                Ok(bundle) => return Ok(bundle),
+                Err(error) => tracing::warn!(node = connected.name, %error, "failed to fetch the tokenizer"),
+            }
+        }
+        Err(self.dispatcher.not_loaded(&model.name))
+    }
+
+    /// The nodes that have a version, with its name there. Those with the latest update's stop tokens come first.
+    fn holders(&self, model: &ModelRecord) -> Vec<(Arc<Connected>, ModelName)> {
+        let state = self.replica.known();
+        let latest = state.versions.get(&model.name).map(|history| &history.files);
+        let mut holders = Vec::new();
+        for connected in self.sessions.all().into_values() {
+            match connected.find(&model.name, &model.digests) {
+                Some((name, files)) if Some(&files) == latest => holders.insert(0, (connected, name)),
+                Some((name, _)) => holders.push((connected, name)),
+                None => {}
+            }
+        }
+        holders
+    }
+
+    /// Whether a connected node stores a model that is stopped there, which the next request loads.
+    fn has_stopped_copy(&self) -> bool {
+        let state = self.replica.known();
+        state.stops.iter().any(|(model, nodes)| {
+            let mut connected = nodes.keys().filter_map(|id| self.sessions.get(*id));
+            let record = state.catalogue.get(model);
+            record.is_some_and(|record| connected.any(|node| node.stores(record)))
+        })
+    }
+
+    /// Refusals of long inputs at any endpoint, of the models that would still refuse.
+    pub(crate) fn length_refusals(&self) -> LengthRefusals {
+        let mut refusals = self.ingress_stats.length_refusals();
+        let state = self.replica.known();
+        refusals.0.retain(|model, _| state.catalogue.contains_key(model) && !self.truncates(model));
+        refusals.made_by(&format!("coordinator {}", self.replica.number()))
+    }
+
+    /// Adds the refusals that a node reports.
+    pub(crate) fn learn_length_refusals(&self, mut refusals: LengthRefusals, node: NodeId) {
+        let state = self.replica.known();
+        refusals.0.retain(|model, _| state.catalogue.contains_key(model));
+        self.ingress_stats.learn_length_refusals(refusals.made_by(&state.node_name(node)));
+    }
+
+    /// A model's own sampling defaults; `None` while no node that stores it can send them.
+    pub(crate) async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
+        if let Some(known) = self.own_sampling.known(model) {
+            return Some(known);
+        }
+        let holders = self.holders(model);
+        let fetch = async {
+            for (connected, name) in &holders {
+                let fetched = pomona_dispatch::fetch_sampling(&connected.session, name).await;
+                if fetched.is_some() {
+                    return fetched;
+                }
+            }
+            None
+        };
+        match holders.is_empty() {
+            // Not remembered as a failure: a node may connect in the next moment.
+            true => None,
+            false => self.own_sampling.get(model, fetch).await,
+        }
+    }
+
+    /// Asks the nodes that store a model how it takes images, unless that is known.
+    pub(crate) async fn known_vision(&self, model: &ModelRecord) -> VisionAnswer {
+        if let Some(known) = self.visions.known(model) {
+            return Ok(known);
+        }
+        let state = self.replica.known();
+        let mut holders = self.holders(model);
+        let mut peers = Vec::new();
+        for (connected, _) in &holders {
+            let node = connected.session.peer().role.node();
+            let name = node.map_or_else(|| connected.name.clone(), |node| state.node_name(node));
+            peers.push((name, connected.session.version()));
+        }
+        let unanswered = || pomona_dispatch::why_no_vision(&model.name, &peers);
+        holders.retain(|(connected, _)| connected.session.version() >= VISION_SINCE);
+        if holders.is_empty() {
+            // Not remembered as a failure: a node may connect in the next moment.
+            return Err(unanswered());
+        }
+        // No digest covers the answer, so the team's word counts first. A silent node would use up a list's patience.
+        holders.sort_by_cached_key(|(connected, _)| {
+            let node = connected.session.peer().role.node();
+            let is_of_team = node.is_some_and(|node| rented::is_of_team(&state, node));
+            (!is_of_team, connected.report_age().is_late())
+        });
+        let fetch = async {
+            for (connected, name) in &holders {
+                if let Some(Ok(vision)) = pomona_dispatch::fetch_vision(&connected.session, name).await {
+                    return Some(vision);
+                }
+            }
+            None
+        };
+        self.visions.get(model, fetch).await.ok_or_else(unanswered)
+    }
+}
+
+impl Backend for CoordinatorBackend {
+    fn access(&self) -> &Access {
+        &self.access
+    }
+
+    fn usage(&self) -> &UsageLog {
+        &self.usage
+    }
+
+    fn slo(&self, class: Class) -> Slo {
+        self.replica.known().slo(class)
+    }
+
+    fn models(&self) -> Vec<ModelRecord> {
+        self.replica.known().catalogue.values().cloned().collect()
+    }
+
+    fn model(&self, name: &str) -> Option<ModelRecord> {
+        let name: ModelName = name.parse().ok()?;
+        self.replica.known().catalogue.get(&name).cloned()
+    }
+
+    fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
+        let usable = *self.sessions.contexts().get(&model.name)?;
+        Some(usable.min(model.context))
+    }
+
+    fn timeouts(&self) -> ProgressTimeouts {
+        self.timeouts
+    }
+
+    fn aliases(&self) -> Aliases {
+        self.replica.known().aliases.in_force()
+    }
+
+    async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
+        self.texts.get(model, || self.fetch_text(model)).await
+    }
+
+    fn truncates(&self, model: &ModelName) -> bool {
+        Truncation::is_on(self.replica.known().truncation.current(), model)
+    }
+
+    async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
+        let own = self.own_sampling(model).await.unwrap_or_default();
+        SamplingOverrides::of(self.replica.known().sampling.current(), &model.name).or(own)
+    }
+
+    async fn vision(&self, model: &ModelRecord) -> VisionAnswer {
+        self.known_vision(model).await
+    }
+
+    async fn generate(
+        &self,
+        request: Request,
+        text: Result<&TextRequest, &'static str>,
+    ) -> Result<GenerationStream, Failure> {
+        self.dispatcher.generate_held(request, text).await
+    }
+
+    async fn unload(&self, model: &ModelName) -> Result<(), String> {
+        self.dispatcher.unload(model).await
+    }
+
+    async fn batch_api(&self, call: BatchCall, body: Body) -> Result<Response<Body>, ErrorReply> {
+        let ingress = IngressId::Coordinator(self.replica.number());
+        self.batch_call(ingress, call, body).await
+    }
+
+    fn reports(&self) -> Vec<Reported> {
+        let state = self.replica.known();
+        self.sessions
+            .all()
+            .into_iter()
+            .filter_map(|(node, connected)| {
+                let (age, report) = connected.report()?;
+                // A session has only the host name; tokens and `node rename` set the one that commands accept.
+                let record = state.nodes.get(&node);
+                let name = record.map_or(&connected.name, |record| &record.name).clone();
+                Some(Reported {
+                    node,
+                    name,
+                    age,
+                    report,
+                    shed_level: state.shedding(node).shed_level,
+                    stalled_for: connected.stands_for(),
+                    gates: Some(state.gates.stages(node)),
+                    capacity: connected.capacity().and_then(|capacity| capacity.engine.clone()),
+                })
+            })
+            .collect()
+    }
+
+    fn ingress_stats(&self) -> &Arc<IngressStats> {
+        &self.ingress_stats
+    }
+
+    fn not_ready(&self) -> Vec<String> {
+        let nodes = self.sessions.all();
+        let mut failing = Vec::new();
+        if nodes.is_empty() {
+            failing.push("no node is connected".to_owned());
+        } else if self.loaded().is_empty() {
+            let blocked = nodes.values().find_map(|node| node.report()?.1.blocked.clone());
+            let unloaded = (!self.has_stopped_copy()).then(|| "no model is loaded yet".to_owned());
+            failing.extend(blocked.or(unloaded));
+        }
+        failing
+    }
+
+    fn loaded(&self) -> Vec<ModelName> {
+        let mut models: Vec<ModelName> = self
+            .reports()
+            .iter()
+            .filter_map(|reported| reported.report.engine.as_ref())
+            .flat_map(|engine| engine.models.keys().cloned())
+            .collect();
+        models.sort();
+        models.dedup();
+        models
+    }
+}

@@ -1,0 +1,9 @@
+//! The connected nodes: their sessions and latest reports, and what the planner and the ladder read of them.
+//! None of it is replicated.
+
+pub(crate) mod connected;
+pub(crate) mod inventory;
+pub(crate) mod last_copy_orders;
+pub(crate) mod model_updates;
+pub(crate) mod rented;
+pub(crate) mod sessions;

@@ -1,0 +1,110 @@
+//! Inputs of planner and ladder from the nodes' sessions, and which models are in use.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pomona_common::protocol::control::TURNS_SINCE;
+use pomona_common::request::encoding::{ENCODINGS_SINCE, YES_NO_SINCE};
+use pomona_common::{ModelName, NodeId};
+use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
+
+use crate::nodes::sessions::Sessions;
+
+/// Inventory of the nodes that have reported. Before that, nothing is known about their memory.
+pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
+    let nodes = sessions.all();
+    nodes
+        .iter()
+        .filter_map(|(id, connected)| {
+            let (_, report) = connected.report()?;
+            let joules = sessions.collector.joules_per_token(*id);
+            let store =
+                StoreInventory { stored: connected.stored(), serves: true, disk_free: connected.disk_free() };
+            let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
+            node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
+            node.versions = connected.versions();
+            node.lacks_yes_no = connected.session.version() < YES_NO_SINCE;
+            node.lacks_turns = connected.session.version() < TURNS_SINCE;
+            node.removed = connected.removed();
+            node.copy_on_demand = sessions.copy_on_demand;
+            let copy = connected.progress().into_iter().find(|progress| progress.is_copy);
+            node.copying = copy.map(|progress| progress.model);
+            if let Some(capacity) = connected.capacity() {
+                node.apply_capacity(&capacity);
+            }
+            Some((*id, node))
+        })
+        .collect()
+}
+
+/// Signals for the ladder from the nodes that have reported.
+pub(crate) fn signals(sessions: &Sessions) -> BTreeMap<NodeId, NodeSignals> {
+    let nodes = sessions.all().into_iter();
+    nodes
+        .filter_map(|(id, connected)| {
+            let (_, report) = connected.report()?;
+            let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.report_age());
+            if let Some(capacity) = connected.capacity() {
+                signals.discount_cache(&report, &capacity);
+            }
+            signals.speeds = connected.speeds();
+            signals.kill_causes = connected.kill_causes();
+            Some((id, signals))
+        })
+        .collect()
+}
+
+/// Tracks from the nodes' reports which models are in use.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    tokens: BTreeMap<(NodeId, ModelName), u64>,
+    /// Nodes that had reported at the last observation.
+    reporting: BTreeSet<NodeId>,
+    /// When a model was last seen in use, in seconds since 1970.
+    used_s: BTreeMap<ModelName, u64>,
+}
+
+impl Usage {
+    /// Models with a use that is due to be recorded, and one time for all of them.
+    pub(crate) fn take_due(
+        &mut self,
+        sessions: &Sessions,
+        state: &ClusterState,
+        now_s: u64,
+    ) -> Option<(Vec<ModelName>, u64)> {
+        self.observe(sessions, now_s);
+        self.used_s.retain(|name, used_s| state.placement.used_s(name) < *used_s);
+        let due = |(name, _): &(&ModelName, &u64)| is_stale(state, name, now_s);
+        let due: Vec<(&ModelName, &u64)> = self.used_s.iter().filter(due).collect();
+        // Of several times the earliest: a step later the others are due again.
+        let at_s = due.iter().map(|(_, used_s)| **used_s).min()?;
+        Some((due.into_iter().map(|(name, _)| name.clone()).collect(), at_s))
+    }
+
+    fn observe(&mut self, sessions: &Sessions, now_s: u64) {
+        let mut tokens = BTreeMap::new();
+        let known = std::mem::take(&mut self.reporting);
+        for (id, connected) in sessions.all() {
+            let Some((_, report)) = connected.report() else {
+                continue;
+            };
+            self.reporting.insert(id);
+            for (name, loaded) in report.engine.iter().flat_map(|engine| &engine.models) {
+                let key = (id, name.clone());
+                // The first report of a node does not say when its tokens were generated.
+                let initial = if known.contains(&id) { 0 } else { loaded.tokens };
+                let before = self.tokens.get(&key).copied().unwrap_or(initial);
+                if loaded.running > 0 || loaded.waiting > 0 || loaded.tokens > before {
+                    self.used_s.insert(name.clone(), now_s);
+                }
+                tokens.insert(key, loaded.tokens);
+            }
+        }
+        self.tokens = tokens;
+    }
+}
+
+/// Whether a model's recorded use is old enough to be recorded again.
+pub(crate) fn is_stale(state: &ClusterState, model: &ModelName, now_s: u64) -> bool {
+    let placement = &state.placement;
+    state.catalogue.contains_key(model) && placement.used_s(model) + placement.use_step_s(model) <= now_s
+}

@@ -1,0 +1,163 @@
+//! The nodes that are connected to this coordinator. Soft state: losing it costs seconds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::{Mutex, MutexGuard};
+use pomona_common::{KeyPrint, ModelName, NodeId, limits};
+use pomona_link::{CloseCode, LinkError};
+use pomona_raft::Replica;
+
+use crate::activity::flows::Flows;
+use crate::activity::telemetry::Collector;
+use crate::nodes::connected::Connected;
+use crate::nodes::last_copy_orders::LastCopyOrders;
+use crate::nodes::model_updates::VersionOrders;
+
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    nodes: Mutex<BTreeMap<NodeId, Arc<Connected>>>,
+    /// Nodes whose last session ended because they were told to stop.
+    stopped: Mutex<BTreeSet<NodeId>>,
+    /// Largest usable context of each model. Cached, because every session reads it after each message.
+    contexts: Mutex<Arc<BTreeMap<ModelName, u32>>>,
+    /// History of the nodes' reports.
+    pub(crate) collector: Collector,
+    /// The answers that this coordinator has dispatched.
+    pub(crate) flows: Flows,
+    /// Notified when the planner has something new to consider.
+    pub(crate) changed: tokio::sync::Notify,
+    /// Whether models in demand are copied to nodes without a policy.
+    pub(crate) copy_on_demand: bool,
+    pub(crate) last_copy_orders: LastCopyOrders,
+    pub(crate) version_orders: VersionOrders,
+}
+
+impl Sessions {
+    pub(crate) fn new(copy_on_demand: bool, flows: Flows) -> Self {
+        Self { flows, copy_on_demand, ..Self::default() }
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, Arc<Connected>> {
+        self.lock().clone()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
+    pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Connected>> {
+        self.lock().get(&id).cloned()
+    }
+
+    pub(crate) fn was_stopped(&self, id: NodeId) -> bool {
+        self.stopped.lock().contains(&id)
+    }
+
+    fn note_stop(&self, id: NodeId) {
+        let mut stopped = self.stopped.lock();
+        // Removed nodes never connect again, so nothing else takes them out.
+        if stopped.len() >= limits::NODES {
+            stopped.pop_first();
+        }
+        stopped.insert(id);
+    }
+
+    /// Largest usable context of each model on any connected node, in tokens.
+    pub(crate) fn contexts(&self) -> Arc<BTreeMap<ModelName, u32>> {
+        self.contexts.lock().clone()
+    }
+
+    /// Recomputes the largest contexts after a node's have changed, or a node has left.
+    pub(crate) fn update_contexts(&self) {
+        // Held throughout, so that an older result cannot replace a newer one.
+        let mut contexts = self.contexts.lock();
+        let mut largest = BTreeMap::new();
+        for capacity in self.all().values().filter_map(|node| node.capacity()) {
+            for (model, context) in capacity.engine.iter().flat_map(|engine| &engine.contexts) {
+                let known = largest.entry(model.clone()).or_insert(*context);
+                *known = (*known).max(*context);
+            }
+        }
+        *contexts = Arc::new(largest);
+    }
+
+    /// Whether an answer of any node passes through here.
+    pub(crate) fn any_in_flight(&self) -> bool {
+        let nodes = self.lock();
+        nodes.values().any(|node| node.in_flight.load(Ordering::Relaxed) > 0)
+    }
+
+    /// Ends all sessions; the nodes dial anew.
+    pub(crate) fn close_all(&self, why: &str) {
+        for connected in self.all().into_values() {
+            connected.session.close(why);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Connected>>> {
+        self.nodes.lock()
+    }
+
+    /// Registers a node's session. The newest one replaces an older one of the same process, or one that is silent. A
+    /// second process with a live node's identity runs on a copy of its disk, and is refused.
+    pub(crate) fn register(
+        &self,
+        id: NodeId,
+        connected: Arc<Connected>,
+    ) -> Result<Registered<'_>, LinkError> {
+        let mut nodes = self.lock();
+        if nodes.len() >= limits::NODES && !nodes.contains_key(&id) {
+            return Err(LinkError::Closed(format!(
+                "the limit of {} connected nodes is reached",
+                limits::NODES
+            )));
+        }
+        if let Some(older) = nodes.get(&id)
+            && older.instance != connected.instance
+            && older.is_alive()
+        {
+            tracing::warn!(node = %id, name = older.name, "a second process uses this node's identity");
+            return Err(LinkError::Refused(
+                "another process uses this node's identity; if its disk was copied, remove `node` from the state folder here and join anew".into(),
+            ));
+        }
+        self.stopped.lock().remove(&id);
+        if let Some(older) = nodes.insert(id, connected.clone()) {
+            older.session.close("replaced by a newer session");
+        }
+        self.changed.notify_one();
+        Ok(Registered { sessions: self, id, connected })
+    }
+}
+
+/// Waits until the cluster refuses this node, and returns the reason.
+pub(crate) async fn refusal(replica: &Replica, id: NodeId, key: KeyPrint) -> &'static str {
+    let mut state = replica.state();
+    let refused = state.wait_for(|state| state.refuses(id, key).is_some()).await;
+    let why = refused.ok().and_then(|state| state.refuses(id, key));
+    why.unwrap_or("the coordinator is shutting down")
+}
+
+/// Unregisters a node when its session ends.
+pub(crate) struct Registered<'a> {
+    sessions: &'a Sessions,
+    id: NodeId,
+    connected: Arc<Connected>,
+}
+
+impl Drop for Registered<'_> {
+    fn drop(&mut self) {
+        let mut nodes = self.sessions.lock();
+        if nodes.get(&self.id).is_some_and(|now| Arc::ptr_eq(now, &self.connected)) {
+            nodes.remove(&self.id);
+            if self.connected.session.close_code() == Some(CloseCode::Stopped) {
+                self.sessions.note_stop(self.id);
+            }
+        }
+        drop(nodes);
+        self.sessions.update_contexts();
+        self.sessions.changed.notify_one();
+    }
+}

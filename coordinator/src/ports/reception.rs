@@ -1,0 +1,68 @@
+//! The QUIC listener: hands each connection to the module that serves its purpose.
+
+use std::sync::Arc;
+
+use pomona_common::limits;
+use pomona_link::{Accepted, Endpoint, Purpose, Session};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::control;
+use crate::coordinators::peers::Peers;
+use crate::endpoint::backend::CoordinatorBackend;
+use crate::membership::admission::Admission;
+use crate::membership::certificate;
+use crate::membership::joining;
+use crate::transfers::weights::WeightsRelay;
+
+/// Accepts connections over QUIC.
+pub(crate) struct Reception {
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) backend: Arc<CoordinatorBackend>,
+    pub(crate) peers: Peers,
+    pub(crate) weights: Arc<WeightsRelay>,
+    pub(crate) admission: Admission,
+}
+
+impl Reception {
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let this = Arc::new(self);
+        let joins = Arc::new(Semaphore::new(limits::JOINS));
+        let mut peers = JoinSet::new();
+        loop {
+            let incoming = tokio::select! {
+                incoming = this.endpoint.accept() => incoming,
+                _ = peers.join_next(), if !peers.is_empty() => continue,
+                () = stop.cancelled() => return,
+            };
+            let Some(incoming) = incoming else {
+                return;
+            };
+            let (this, joins) = (this.clone(), joins.clone());
+            peers.spawn(async move {
+                match incoming.finish().await {
+                    Ok(Accepted::Session(session)) => this.serve(session).await,
+                    Ok(Accepted::Joining(joining)) => {
+                        joining::serve(joining, &this.admission, &joins).await;
+                    }
+                    Ok(Accepted::Renewing(renewing)) => {
+                        certificate::renew(renewing, &this.admission, &joins).await;
+                    }
+                    Err(error) => tracing::info!(%error, "session refused"),
+                }
+            });
+        }
+    }
+
+    async fn serve(&self, session: Session) {
+        match session.purpose() {
+            Purpose::Control => control::serve(session, &self.backend, &self.admission.authority).await,
+            Purpose::Raft => self.peers.serve(session, &self.backend.replica).await,
+            Purpose::RelayedWeights => self.weights.serve(session).await,
+            Purpose::Give => self.weights.take(session).await,
+            // Only nodes accept weights and dial-backs; joining and renewing have no session.
+            Purpose::Join | Purpose::Renew | Purpose::Weights | Purpose::DialBack => {}
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Recovery after the coordinator's machine has slept. The other ends have given up its sessions, and the nodes'
+//! reports are as old as the sleep, which `Instant` does not count on a Mac. So it renews its certificate and closes
+//! all sessions, which are then dialled again.
+
+use std::sync::Arc;
+
+use pomona_clocks::SleepWatch;
+use pomona_link::{Authority, Endpoint};
+use tokio_util::sync::CancellationToken;
+
+use crate::coordinators::peers::Peers;
+use crate::membership::certificate;
+use crate::nodes::sessions::Sessions;
+
+pub(crate) async fn watch(
+    endpoint: Arc<Endpoint>,
+    authority: Arc<Authority>,
+    (sessions, peers): (Arc<Sessions>, Peers),
+    stop: CancellationToken,
+) {
+    let mut watch = SleepWatch::default();
+    loop {
+        let slept = tokio::select! {
+            slept = pomona_clocks::next_wake(&mut watch) => slept,
+            () = stop.cancelled() => return,
+        };
+        tracing::info!(seconds = slept.as_secs(), "the machine slept");
+        if let Err(error) = certificate::issue(&endpoint, &authority, peers.number()) {
+            tracing::error!(%error, "failed to renew the certificate");
+        }
+        let why = "the coordinator's machine slept";
+        sessions.close_all(why);
+        peers.close_all(why);
+    }
+}
