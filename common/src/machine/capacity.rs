@@ -1,4 +1,4 @@
-//! Memory of an engine: its KV budget, and the contexts that fit it.
+//! Memory of an engine: the weights that fit a machine, the KV budget beside them, and the contexts that fit it.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,40 @@ const KV_FLOOR_BYTES: u64 = 2048 * MIB;
 pub const RESERVE_BYTES: u64 = 2048 * MIB;
 /// Available memory that a load must leave. Those programs use the rest of the reserve already.
 pub const RESERVE_NOW_BYTES: u64 = RESERVE_BYTES / 4;
+
+/// A machine's memory for models, in bytes. It is the one rule of what fits: the planner places by it, a node without
+/// coordinators loads by it, and commands advise by it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ModelMemory {
+    /// Physical memory.
+    pub total: u64,
+    /// What the GPU can work with; `None` on a CPU.
+    pub gpu_limit: Option<u64>,
+    /// The configured KV budget; `None` for an automatic one.
+    pub kv_budget: Option<u64>,
+}
+
+impl ModelMemory {
+    /// Whether weights of this size fit, with the KV cache beside them.
+    pub fn fits(self, weights: u64) -> bool {
+        self.need(weights) <= self.limit()
+    }
+
+    /// The weights, and the KV cache that stays free beside them.
+    pub fn need(self, weights: u64) -> u64 {
+        weights.saturating_add(self.kv_budget.unwrap_or_else(|| kv_floor(self.total)))
+    }
+
+    /// Most bytes of weights and KV cache together. The reserve lies outside the GPU's limit.
+    pub fn limit(self) -> u64 {
+        self.total.saturating_sub(RESERVE_BYTES).min(self.gpu_limit.unwrap_or(u64::MAX))
+    }
+
+    /// The GPU's limit, if the machine could hold more without it.
+    pub fn binding_gpu_limit(self) -> Option<u64> {
+        self.gpu_limit.filter(|limit| *limit < self.total.saturating_sub(RESERVE_BYTES))
+    }
+}
 
 /// Memory for KV caches and for the temporary arrays of steps, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,10 +96,10 @@ impl MemoryBudget {
     /// machine then still runs, with a short context.
     fn at_least(self, floor: u64, room: u64) -> Self {
         let kv = floor.min(room.saturating_sub(MIN_SCRATCH_BYTES));
-        match kv > self.kv {
-            true => Self { kv, scratch: Self::fixed(kv).scratch.min(room - kv) },
-            false => self,
+        if kv <= self.kv {
+            return self;
         }
+        Self { kv, scratch: Self::fixed(kv).scratch.min(room - kv) }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pomona_common::ModelName;
-use pomona_common::machine::capacity::{RESERVE_BYTES, RESERVE_NOW_BYTES, kv_floor};
+use pomona_common::machine::capacity::{ModelMemory, RESERVE_NOW_BYTES};
 
 use crate::turns::{Target, Turns};
 
@@ -46,13 +46,12 @@ impl Memory {
     }
 
     fn fits(&self, target: &Target) -> bool {
-        let limit = self.total.saturating_sub(RESERVE_BYTES).min(self.gpu_limit.unwrap_or(u64::MAX));
-        let kv = self.kv_budget.unwrap_or_else(|| kv_floor(self.total));
+        let memory = ModelMemory { total: self.total, gpu_limit: self.gpu_limit, kv_budget: self.kv_budget };
         let weights = self.bytes(target);
         let is_available = |available: u64| {
             weights.saturating_add(RESERVE_NOW_BYTES) <= available.saturating_add(self.bytes(&self.loaded))
         };
-        weights.saturating_add(kv) <= limit && self.available.is_none_or(is_available)
+        memory.fits(weights) && self.available.is_none_or(is_available)
     }
 
     fn bytes(&self, models: &BTreeSet<ModelName>) -> u64 {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, RESERVE_BYTES, RESERVE_NOW_BYTES};
+use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, ModelMemory, RESERVE_NOW_BYTES};
 use pomona_common::machine::conditions::PRESSURE_MAX;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::gate::{Gate, Stage};
@@ -125,16 +125,18 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Physical memory as far as the engine may use it. The reserve lies outside the GPU's limit.
-    fn memory(&self) -> Option<u64> {
-        let limit = self.node.gpu_limit.unwrap_or(u64::MAX);
-        Some(self.node.memory_total?.min(limit.saturating_add(RESERVE_BYTES)))
+    /// `None` when the node cannot tell its memory.
+    fn memory(&self) -> Option<ModelMemory> {
+        Some(ModelMemory {
+            total: self.node.memory_total?,
+            gpu_limit: self.node.gpu_limit,
+            kv_budget: Some(self.node.kv_budget),
+        })
     }
 
     /// Names the GPU's limit if that is what weights exceed.
     fn too_large(&self, need: u64, room: u64) -> Rejected {
-        let is_binding = self.memory() < self.node.memory_total;
-        match self.node.gpu_limit.filter(|_| is_binding) {
+        match self.memory().and_then(ModelMemory::binding_gpu_limit) {
             Some(limit) => Rejected::TooLargeForGpu { need, room, limit },
             None => Rejected::TooLarge { need, room },
         }
@@ -142,20 +144,18 @@ impl<'a> Site<'a> {
 
     /// Bytes of weights that nothing is planned for; `None` when the node cannot tell its memory.
     pub(crate) fn room(&self) -> Option<u64> {
-        let total = self.memory()?;
-        Some(total.saturating_sub(self.spoken_for()))
+        self.room_after(0)
     }
 
-    /// Bytes of physical memory that something is planned for.
-    fn spoken_for(&self) -> u64 {
-        let fixed = RESERVE_BYTES.saturating_add(self.node.kv_budget);
-        fixed.saturating_add(self.planned)
+    /// The room once `freed` bytes of the planned weights are gone.
+    fn room_after(&self, freed: u64) -> Option<u64> {
+        let memory = self.memory()?;
+        Some(memory.limit().saturating_add(freed).saturating_sub(memory.need(self.planned)))
     }
 
     /// Whether more is planned for it than it has memory for.
     pub(crate) fn is_overfull(&self) -> bool {
-        let total = self.memory();
-        self.planned > 0 && total.is_some_and(|total| total < self.spoken_for())
+        self.planned > 0 && self.memory().is_some_and(|memory| !memory.fits(self.planned))
     }
 
     /// Whether it may hold what it holds, or must give it up at once.
@@ -338,8 +338,8 @@ impl<'a> Site<'a> {
 
     /// Whether it could load a model once all others are unloaded.
     pub(crate) fn could_ever_run(&self, model: &ModelRecord) -> bool {
-        let needed = RESERVE_BYTES.saturating_add(self.node.kv_budget).saturating_add(self.need(model));
-        !self.node.lacks_engine && !self.node.lent && self.memory().is_some_and(|memory| needed <= memory)
+        let has_room = self.memory().is_some_and(|memory| memory.fits(self.need(model)));
+        !self.node.lacks_engine && !self.node.lent && has_room
     }
 
     /// Whether a load may make macOS compress other programs, which it does only on demand: for a model that has no
@@ -430,9 +430,7 @@ impl<'a> Site<'a> {
         // What is not loaded yet frees what is `coming` for it.
         let freed = victims.iter().fold(0u64, |freed, victim| freed.saturating_add(self.need(victim)));
         let is_loaded = self.node.loaded.contains(&model.name);
-        let room = self.memory();
-        let room = room.map(|total| total.saturating_add(freed).saturating_sub(self.spoken_for()));
-        match room {
+        match self.room_after(freed) {
             None if !is_loaded => return Err(Rejected::UnknownMemory),
             Some(room) if need > room => return Err(self.too_large(need, room)),
             // Loaded models take no more memory, but a model that replaces them counts on theirs.
