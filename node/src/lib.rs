@@ -2,49 +2,19 @@
 //! second, follows its target, and serves `/v1` on loopback, with or without a coordinator.
 #![forbid(unsafe_code)]
 
-mod admin_proxy;
-pub mod adopted;
-mod awake;
-mod backend;
-mod batch_proxy;
-mod coordinators;
-mod credentials;
-mod dial_back;
-pub mod disk_cache;
-pub mod echo;
-pub mod engine_check;
-mod fetcher;
+mod cluster;
+mod endpoint;
+mod engines;
 mod files;
-mod ingress;
-mod instructions;
-mod joining;
-mod keys;
-mod kv_fetcher;
-mod kv_server;
-mod kv_sockets;
-mod lease;
-mod neighbours;
-pub mod offload;
-mod paths;
-mod pipes;
+mod kv;
+mod machine;
+mod membership;
 pub mod pull;
-pub mod reach;
-mod reconnect;
-mod reporter;
-mod requests;
-mod saved_instructions;
 mod session;
-mod sharing;
-mod standby;
 mod startup;
 pub mod store;
-mod store_requests;
 mod supervisor;
-mod tls;
-pub mod tuning;
-mod vault;
 pub mod weights;
-mod weights_pusher;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -64,11 +34,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use lease::Lease;
-use requests::Drain;
+use membership::lease::Lease;
+use session::requests::Drain;
 use startup::{LocalState, Services};
+use store::vault::Vault;
 use supervisor::EngineView;
-use vault::Vault;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +109,7 @@ impl Node {
     pub async fn start(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
         let state = LocalState::open(config, authority.clone())?;
         let (id, vault) = (state.id, state.vault.clone());
-        let tls = tls::start(config, authority, id, default_name(config))?;
+        let tls = endpoint::tls::start(config, authority, id, default_name(config))?;
         let address = config.node_http;
         let listener = pomona_api::listen(address).map_err(|source| NodeError::Listen { address, source })?;
         let usage = state.start_usage_log()?;
@@ -151,7 +121,7 @@ impl Node {
         let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "").into_router();
         let http = HttpServer::start(listener, pomona_api::router(backend, &config.state, admin), tls);
         let view = services.supervisor.view();
-        tasks.spawn(awake::keep_awake(view.clone(), stop.clone()));
+        tasks.spawn(machine::awake::keep_awake(view.clone(), stop.clone()));
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
@@ -212,12 +182,16 @@ pub fn default_name(config: &Config) -> String {
     if config.node_name.is_empty() { pomona_probe::host_name() } else { config.node_name.clone() }
 }
 
-pub use dial_back::{dial_back_address, join_when_dialled};
-pub use joining::{issue_own_membership, join_cluster, leave_cluster};
+pub use endpoint::tls::issued_certificate;
+pub use engines::{adopted, echo, engine_check, tuning};
+pub use kv::disk_cache;
+pub use machine::offload;
+pub use membership::dial_back::{dial_back_address, join_when_dialled};
+pub use membership::joining::{issue_own_membership, join_cluster, leave_cluster};
+pub use membership::reach;
 pub use pomona_probe::{disk_free, is_laptop, listener, process_memory, sleep_minutes};
-pub use saved_instructions::saved_catalogue;
+pub use session::saved_instructions::saved_catalogue;
 pub use supervisor::engine_pid;
-pub use tls::issued_certificate;
 
 /// Where the engine's program is, if it is anywhere.
 pub fn engine_path(config: &Config) -> Option<PathBuf> {

@@ -1,4 +1,11 @@
-//! The node's session with one coordinator, from the dial to the end.
+//! The node's sessions with its coordinators. This file runs one, from the dial to the end; its modules keep one open with
+//! each coordinator, serve the streams that these open, and save their instructions.
+
+mod paths;
+pub(crate) mod reconnect;
+pub(crate) mod requests;
+pub(crate) mod saved_instructions;
+pub(crate) mod store_requests;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,19 +22,19 @@ use pomona_link::{
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::coordinators::Coordinators;
-use crate::credentials::Credentials;
-use crate::fetcher::{FetchOrder, Fetcher};
-use crate::instructions::Instructed;
-use crate::keys::Keys;
-use crate::lease::Lease;
-use crate::reporter::{Reported, Reporter};
-use crate::requests::Requests;
-use crate::saved_instructions::SavedInstructions;
+use self::requests::Requests;
+use self::saved_instructions::SavedInstructions;
+use crate::cluster::coordinators::Coordinators;
+use crate::cluster::credentials::Credentials;
+use crate::cluster::instructions::Instructed;
+use crate::cluster::keys::Keys;
+use crate::machine::reporter::{Reported, Reporter};
+use crate::membership::lease::Lease;
+use crate::store::vault::Vault;
 use crate::store::{Store, Versions};
 use crate::supervisor::Supervisor;
-use crate::vault::Vault;
-use crate::weights_pusher::WeightsPusher;
+use crate::weights::fetcher::{FetchOrder, Fetcher};
+use crate::weights::pusher::WeightsPusher;
 
 /// Interval between checks whether the certificate is due for renewal.
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,5 +1,7 @@
 //! The steps of a node's start: read the state folder, start the local services, connect to the cluster.
 
+mod sharing;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,32 +15,34 @@ use pomona_link::{Authority, Dialler, GivenAddresses, LinkError};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::NodeBackend;
-use crate::batch_proxy::BatchProxy;
-use crate::coordinators::Coordinators;
-use crate::credentials::Credentials;
-use crate::disk_cache::Keeper;
-use crate::ingress::Ingress;
-use crate::instructions::Instructed;
-use crate::keys::Keys;
-use crate::kv_fetcher::KvFetcher;
-use crate::kv_sockets::KvSockets;
-use crate::lease::{self, Lease};
-use crate::neighbours::Neighbours;
-use crate::offload::Offload;
+use self::sharing::Sharing;
+use crate::cluster::coordinators::Coordinators;
+use crate::cluster::credentials::Credentials;
+use crate::cluster::instructions::Instructed;
+use crate::cluster::keys::Keys;
+use crate::cluster::neighbours::Neighbours;
+use crate::endpoint::admin_proxy;
+use crate::endpoint::backend::NodeBackend;
+use crate::endpoint::batch_proxy::BatchProxy;
+use crate::endpoint::ingress::Ingress;
+use crate::kv::disk_cache::Keeper;
+use crate::kv::fetcher::KvFetcher;
+use crate::kv::sockets::KvSockets;
+use crate::kv::standby::Standby;
+use crate::machine::offload::Offload;
+use crate::machine::reporter::Reporter;
+use crate::membership::dial_back;
+use crate::membership::lease::{self, Lease};
 use crate::pull::Puller;
-use crate::reconnect::keep_sessions;
-use crate::reporter::Reporter;
-use crate::requests::{Drain, Requests};
-use crate::saved_instructions::SavedInstructions;
 use crate::session::SessionContext;
-use crate::sharing::Sharing;
-use crate::standby::Standby;
+use crate::session::reconnect::keep_sessions;
+use crate::session::requests::{Drain, Requests};
+use crate::session::saved_instructions::SavedInstructions;
+use crate::session::store_requests::StoreRequests;
 use crate::store::Store;
-use crate::store_requests::StoreRequests;
+use crate::store::vault::Vault;
 use crate::supervisor::{EngineProgram, Features, ModelSettings, Setup, Supervisor};
-use crate::vault::Vault;
-use crate::{NodeError, admin_proxy, default_name, dial_back, engine_path, node_id, random, state_error};
+use crate::{NodeError, default_name, engine_path, node_id, random, state_error};
 
 /// The node's state folder and its identity.
 pub(crate) struct LocalState {

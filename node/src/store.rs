@@ -3,6 +3,7 @@
 
 mod next_version;
 pub(crate) mod record;
+pub(crate) mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -51,8 +51,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::instructions::Instructions;
-use crate::kv_sockets::KvSockets;
+use crate::cluster::instructions::Instructions;
+use crate::kv::sockets::KvSockets;
 use crate::store::Store;
 use actor::{Actor, Shared};
 use kills::Kills;

@@ -6,7 +6,9 @@
 //! chunks on unread.
 
 mod fetch;
+pub(crate) mod fetcher;
 mod partial;
+pub(crate) mod pusher;
 mod serve;
 mod work;
 

@@ -15,7 +15,7 @@ use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::adopted::Adopted;
+use crate::engines::adopted::Adopted;
 
 pub(super) const RECORD: &str = "pomona.json";
 pub(super) const MANIFEST: &str = "pomona.manifest";

@@ -30,8 +30,8 @@ use super::settings::{Changed, Settings};
 use super::setup::Setup;
 use super::status::EngineStatus;
 use super::view::EngineView;
-use crate::instructions::Instructions;
-use crate::kv_sockets::KvSockets;
+use crate::cluster::instructions::Instructions;
+use crate::kv::sockets::KvSockets;
 use crate::store::{Store, Versions};
 
 /// Interval between requests for the engine's report.
@@ -268,7 +268,7 @@ impl Actor {
         let Some(clearance) = self.self_test.clearance(&program) else {
             return;
         };
-        crate::tuning::forget_step(self.engine.folder());
+        crate::engines::tuning::forget_step(self.engine.folder());
         self.engine.start(&clearance);
         if let Some(engine) = self.engine.process() {
             self.kills.on_engine_start(engine.pid());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::process::{Clearance, EngineProcess, EngineProgram};
 use super::view::EngineView;
-use crate::adopted::GpuLease;
+use crate::engines::adopted::GpuLease;
 use crashes::Crashes;
 
 /// First wait before a restart; doubled while the engine dies young.

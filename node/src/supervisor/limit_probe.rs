@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::process::EngineProgram;
-use crate::engine_check;
+use crate::engines::engine_check;
 
 /// Longest delay of a node's start by the engine's `info`. A later answer goes out with the next report.
 const START_TIMEOUT: Duration = Duration::from_secs(5);

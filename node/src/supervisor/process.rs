@@ -17,8 +17,8 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::engine_check::disable_value;
-use crate::pipes::read_frame;
+use crate::engines::engine_check::disable_value;
+use crate::engines::pipes::read_frame;
 
 /// Capacity of the queue to the engine, which takes commands between two steps.
 const COMMANDS: usize = 4096;

@@ -6,7 +6,7 @@ use pomona_common::machine::selftest::FastPath;
 use tokio::task::JoinSet;
 
 use super::process::{Clearance, EngineProgram};
-use crate::engine_check::{self, EngineFault, Outcome, Record};
+use crate::engines::engine_check::{self, EngineFault, Outcome, Record};
 
 pub(super) struct SelfTest {
     /// The node's folder, with the saved result.

@@ -21,7 +21,7 @@ use super::models::Models;
 use super::process::EngineProcess;
 use super::prompts::Prompts;
 use super::view::EngineView;
-use crate::kv_sockets::{KvSockets, PendingServe};
+use crate::kv::sockets::{KvSockets, PendingServe};
 use active::{Active, Delivery};
 use answer_stats::AnswerStats;
 

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::machine_now::MachineNow;
 use super::process::EngineProcess;
-use crate::instructions::Instructions;
+use crate::cluster::instructions::Instructions;
 
 pub(crate) use features::Features;
 

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::blocking;
-use crate::kv_server::KvServer;
+use crate::kv::server::KvServer;
 use crate::store::Store;
 
 /// Nodes that are served at once.

@@ -6,11 +6,11 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_node_decide::reload::Remedy;
 
 use super::Actor;
+use crate::engines::tuning::{blame_last_step, has_running_trial};
 use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
 use crate::supervisor::models::SecondOutcome;
 use crate::supervisor::process::EngineProgram;
-use crate::tuning::{blame_last_step, has_running_trial};
 
 impl Actor {
     pub(super) fn on_event(&mut self, mut event: EngineEvent) {

@@ -1,5 +1,5 @@
 //! Which turns of a node's own endpoint leave it, and where their KV is: the product's `Offloader`, driven as by
-//! `node/src/offload.rs` and `node/src/ingress.rs`.
+//! `node/src/machine/offload.rs` and `node/src/endpoint/ingress.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,0 +1,78 @@
+//! The status that a node gives of itself, for commands on a machine that is away from its cluster.
+
+use std::sync::Arc;
+
+use pomona_admin::readiness::UnavailableModel;
+use pomona_admin::status::{ModelStatus, NodeStatus, Status, WrongClock};
+use pomona_common::{ClusterId, ModelRecord, NodeId};
+use tokio::sync::watch;
+
+use crate::cluster::instructions::Instructions;
+use crate::cluster::keys::Keys;
+use crate::machine::reporter::Reporter;
+use crate::store::Store;
+use crate::supervisor::Supervisor;
+
+/// The parts of a node that its status is read from.
+#[derive(Clone)]
+pub(crate) struct OwnStatus {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) keys: Keys,
+    pub(crate) store: Store,
+    pub(crate) supervisor: Supervisor,
+    pub(crate) reporter: Reporter,
+    pub(crate) instructions: watch::Receiver<Instructions>,
+}
+
+impl OwnStatus {
+    /// This node with its models. The cluster's other models are listed as unavailable.
+    pub(super) fn read(&self) -> Status {
+        let stored = self.store.models().borrow().clone();
+        let elsewhere = self.instructions.borrow().models_elsewhere(&stored);
+        let loaded = Vec::from_iter(self.supervisor.view().borrow().loaded.iter().cloned());
+        let node = self.node();
+        let model = |record: &ModelRecord| ModelStatus {
+            record: record.clone(),
+            task: record.known_task(),
+            trained_context: Some(record.context),
+            usable_context: node.context(&record.name),
+        };
+        let models = stored.iter().chain(&elsewhere).map(model).collect();
+        let unavailable = elsewhere.into_iter().map(|record| UnavailableModel {
+            model: record.name,
+            expected: "on the cluster".to_owned(),
+            cause: "the cluster is unreachable".to_owned(),
+            advice: "it answers again when this machine reaches a coordinator".to_owned(),
+        });
+        let jumped = pomona_clocks::jump().map(|jump| WrongClock::Jumped {
+            name: self.name.clone(),
+            by_s: jump.by_s,
+            left_s: jump.left_s,
+        });
+        Status {
+            wrong_clocks: Vec::from_iter(jumped),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: self.cluster,
+            nodes: vec![node],
+            models,
+            loaded,
+            not_ready: vec!["the cluster is unreachable".to_owned()],
+            unavailable: unavailable.collect(),
+            restricted: true,
+            ..Status::default()
+        }
+    }
+
+    fn node(&self) -> NodeStatus {
+        let role = self.keys.role().unwrap_or_default();
+        let mut node = NodeStatus::without_session(self.id, self.name.clone(), role);
+        node.version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        node.report = Some(self.reporter.latest().borrow().report.clone());
+        node.capacity = Some(Arc::new(self.supervisor.capacity()));
+        node.comfort_watts = self.instructions.borrow().comfort;
+        node.derive_state();
+        node
+    }
+}

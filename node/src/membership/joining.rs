@@ -1,0 +1,105 @@
+//! Joining and leaving a cluster, as far as the state folder is concerned.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use pomona_cluster_config::Config;
+use pomona_link::blobs::BlobFolder;
+use pomona_link::join::{self, Joined};
+use pomona_link::{Authority, JoinToken, LinkError, Membership};
+
+use crate::cluster::credentials;
+use crate::kv::disk_cache;
+use crate::membership::lease;
+use crate::{NodeError, files, node_id, state_error};
+
+/// Joins a token's cluster through a coordinator, and stores the membership below the state folder for the next start.
+///
+/// # Errors
+/// The coordinator is not reached or refuses, or this machine belongs to a cluster already.
+pub async fn join_cluster(
+    config: &Config,
+    token: &JoinToken,
+    coordinator: SocketAddr,
+    name: &str,
+) -> Result<Joined, NodeError> {
+    let folder = config.state.join("node");
+    lease::finish(&folder).map_err(state_error(&folder))?;
+    fs::create_dir_all(&folder).map_err(state_error(&folder))?;
+    let authority = config.state.join("cluster");
+    if authority.join("ca.key").exists() {
+        return Err(NodeError::OwnCluster(config.state.clone()));
+    }
+    let place = credentials::membership_folder(&folder);
+    let (id_file, key_file) = (folder.join("id"), folder.join("join.key"));
+    let own = Membership::open(&place)?;
+    join::check_cluster(token, own.as_ref().map(Membership::cluster))?;
+    let id = match &own {
+        Some(membership) => membership.node(),
+        None => node_id(&id_file)?,
+    };
+    // The key is on disk before it is sent: a lost answer can be asked for again.
+    let applicant = join::Applicant::open(&key_file, id, name.to_owned())?;
+    let joined = match join::join(coordinator, token, &applicant).await {
+        // A revoked id and key are refused for ever: the token lets the machine in under new ones.
+        Err(LinkError::Revoked) => {
+            for gone in [&BlobFolder::node_path(&config.state), &place, &id_file, &key_file] {
+                files::remove(gone).map_err(state_error(gone))?;
+            }
+            let applicant = join::Applicant::open(&key_file, node_id(&id_file)?, name.to_owned())?;
+            join::join(coordinator, token, &applicant).await?
+        }
+        joined => joined?,
+    };
+    match &joined {
+        Joined::Node { membership, .. } => {
+            // A repeated join keeps the lease.
+            if own.is_none() || membership.node() != id {
+                lease::forget(&folder).map_err(state_error(&folder))?;
+            }
+            membership.save(&place)?;
+        }
+        Joined::Coordinator(commission) => {
+            commission.save(&authority)?;
+        }
+    }
+    Ok(joined)
+}
+
+/// Lets the node of a coordinator's machine do without the cluster's authority. It keeps its id.
+///
+/// # Errors
+/// The authority cannot be read, or the membership not written.
+pub fn issue_own_membership(config: &Config, coordinators: Vec<SocketAddr>) -> Result<(), NodeError> {
+    let folder = config.state.join("node");
+    let place = credentials::membership_folder(&folder);
+    if Membership::open(&place)?.is_some() {
+        return Ok(());
+    }
+    fs::create_dir_all(&folder).map_err(state_error(&folder))?;
+    let authority = Authority::open(&config.state.join("cluster"))?;
+    Membership::issue(&authority, node_id(&folder.join("id"))?, coordinators)?.save(&place)?;
+    Ok(())
+}
+
+/// Deletes the identity, the disk cache, the tuning records and the blobs of a stopped node. A rented machine loses its
+/// models too; any other keeps them.
+///
+/// # Errors
+/// Something cannot be removed.
+pub fn leave_cluster(config: &Config) -> Result<(), NodeError> {
+    let folder = config.state.join("node");
+    lease::destroy_if_rented(&folder).map_err(state_error(&folder))?;
+    disk_cache::erase(&folder).map_err(state_error(&folder))?;
+    // The membership goes last: while it is there, the command can be repeated.
+    for path in [
+        BlobFolder::node_path(&config.state),
+        folder.join("join.key"),
+        crate::engines::tuning::folder(&folder),
+        folder.join("id"),
+        credentials::membership_folder(&folder),
+    ] {
+        files::remove(&path).map_err(state_error(&path))?;
+    }
+    Ok(())
+}
