@@ -120,6 +120,18 @@ fn run_pulls_a_model_once_and_chats_with_it() {
 }
 
 #[test]
+fn pull_finds_the_running_node_from_a_shell_without_its_address() {
+    let mut machine = Machine::empty();
+    machine.start_up("echo");
+    eventually("its node has published its settings", SOON, || machine.path("running-node.json").exists());
+    machine.set("POMONA_NODE_HTTP", format!("127.0.0.1:{}", pomona_tests::free_port()));
+
+    let (ok, out, errors) = machine.pomona(&["pull", gguf().to_str().unwrap(), "--name", "own"]);
+
+    assert!(ok && out.contains("the node of this machine loads it by itself"), "{out}{errors}");
+}
+
+#[test]
 fn chat_names_a_frozen_coordinator() {
     let cluster = founder();
     cluster.signal("STOP");

@@ -1,15 +1,26 @@
-//! Stops the process that runs the node or the coordinator of a state folder.
+//! Finds and stops the process that runs the node or the coordinator of a state folder.
 
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 
-use crate::host::settings::Settings;
+use crate::host::settings::{PARTS, Settings};
 
 /// Longer than a drain and the stops of node and coordinator together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether a node runs on this state folder. Version 0.1.0 publishes no settings, so its port is tried.
+pub(crate) fn has_running_node(config: &Config) -> bool {
+    let is_published = |part| Settings::of_running(&config.state, part).is_some();
+    if PARTS.into_iter().any(is_published) {
+        return is_published("node");
+    }
+    TcpStream::connect_timeout(&config.own_node_http(), CONNECT_TIMEOUT).is_ok()
+}
 
 /// Stops the process that runs this part, and returns whether there was one. It exits with success, so neither launchd
 /// nor systemd restarts it.

@@ -30,6 +30,7 @@ pub(crate) use self::show::show;
 use crate::arguments::PullArguments;
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
+use crate::host::process::has_running_node;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -127,7 +128,7 @@ pub(crate) fn pull(
 
 /// Gives a running node time to find a new model, so that a script's next request gets no 404.
 fn await_listing(config: &Config, name: &ModelName) {
-    if !update::has_running_node(config) {
+    if !has_running_node(config) {
         return;
     }
     // The node's endpoint, and the coordinator's where one runs beside it.
@@ -262,7 +263,7 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
         tables::print_json(&serde_json::to_value(record)?);
     } else {
         let size = format::gib(record.weight_bytes as f64);
-        let next = match update::has_running_node(config) {
+        let next = match has_running_node(config) {
             _ if update::is_pending(config, record) => {
                 "the old version serves until this one has loaded, and in a cluster until an operator's machine offers it"
             }

@@ -1,8 +1,5 @@
 //! A pull that changes a served model: shows the update until the new version answers, or has failed.
 
-use std::net::TcpStream;
-use std::time::Duration;
-
 use anyhow::{Context, bail};
 use pomona_admin::ErrorCode;
 use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
@@ -15,6 +12,7 @@ use pomona_node::store::{is_being_promoted, next_folder, recorded, scan};
 use super::remote::{describe, follow};
 use super::{folder, wait_until};
 use crate::client::admin;
+use crate::host::process::has_running_node;
 use crate::host::store_node;
 use crate::terminal::progress::Progress;
 
@@ -38,10 +36,6 @@ pub(super) fn served(config: &Config) -> Served {
         is_read_only: admin::has_removed_coordinator(config)
             || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
-}
-
-pub(super) fn has_running_node(config: &Config) -> bool {
-    TcpStream::connect_timeout(&config.own_node_http(), Duration::from_secs(1)).is_ok()
 }
 
 /// Whether a pull has left a next version that waits to replace the served one.
