@@ -13,7 +13,7 @@ import { overview } from "./views/overview.js";
 import { badge, field, form, hint, panel, primary } from "./widgets.js";
 
 const VIEWS = Object.entries({ overview, macs, models, chat, activity, keys });
-/** Where bookmarks of released versions lead. */
+/** Where bookmarks of 0.2.0 and 0.3.0 lead. */
 const FORMER_VIEWS = new Map([
   ["#connect", "#overview"],
   ["#running", "#overview"],

@@ -128,7 +128,7 @@ const TONES = {
 };
 
 /**
- * A machine's state, its tone and its reason. Released coordinators send only the presence.
+ * A machine's state, its tone and its reason. Coordinators before 0.3.0 send only the presence.
  * @param {Mac} mac
  * @returns {[string, string, string]}
  */

@@ -8,7 +8,7 @@ pub enum CloseCode {
     Revoked = 2,
     /// Another process runs under this coordinator's number.
     DuplicateCoordinator = 3,
-    /// The node was told to stop. Releases treat it as any other close.
+    /// The node was told to stop. Versions up to 0.4.0 treat it as any other close.
     Stopped = 4,
 }
 
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn close_codes_are_decoded_by_number_and_from_released_phrases() {
+    fn close_codes_are_decoded_by_number_and_from_phrases_up_to_protocol_19() {
         for (code, reason, decoded) in [
             (2, "any text", Some(CloseCode::Revoked)),
             (3, "", Some(CloseCode::DuplicateCoordinator)),

@@ -57,7 +57,7 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Decodes a refusal. Released frames have no field for a code, so one exact text stands for a revocation.
+    /// Decodes a refusal. Its frame has no field for a code, so one exact text stands for a revocation.
     pub fn refusal(why: String) -> Self {
         match why.as_str() {
             pomona_common::REVOKED => Self::Revoked,

@@ -58,7 +58,7 @@ impl GivenAddresses {
         write_private(&self.path(), &lines.join("\n"))
     }
 
-    /// Creates the file if a released version joined. That version stored the address of the join among the cluster's,
+    /// Creates the file if a version before 0.4.0 joined. It stored the address of the join among the cluster's,
     /// so a stored address that the cluster does not name counts as given.
     ///
     /// # Errors
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn address_of_a_released_join_is_adopted_once() {
+    fn address_of_a_join_before_0_4_0_is_adopted_once() {
         let (_state, given) = member();
         let [forwarded, lan, moved] = [1, 2, 3].map(|n| SocketAddr::from(([10, 0, 0, n], 7712)));
         given.adopt(&[forwarded, lan], &[]).unwrap();

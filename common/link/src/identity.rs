@@ -76,7 +76,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// Its name in a certificate. A DNS name, because released programs refuse a second URI.
+    /// Its name in a certificate. A DNS name, because versions before 0.4.0 refuse a second URI.
     pub(crate) fn dns_name(self) -> String {
         let label = match self {
             Standing::Authority => "authority".to_owned(),

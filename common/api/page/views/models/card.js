@@ -147,7 +147,7 @@ function unload(model) {
       `${model} is unloaded when its answers have ended, until its next request.`,
     );
   }
-  // Released coordinators unload only by policy.
+  // Coordinators before 0.4.0 unload only by policy.
   return confirm(`Unload ${model} everywhere, and remove its pins?`) && place(model, { replicas: 0, pins: [] });
 }
 

@@ -1,5 +1,5 @@
 //! A budget of tokens for reasoning. The generation is stopped at the budget, and resumed with the mark that ends the
-//! reasoning as if the model had written it. Every released node resumes answers, as it does after a failover.
+//! reasoning as if the model had written it. Every node from 0.1.0 on resumes answers, as it does after a failover.
 
 use pomona_common::Request;
 
