@@ -84,9 +84,6 @@ pub enum Failure {
     Unreachable { model: String },
 }
 
-/// Version of the protocol that brought [`Failure::StepFailed`].
-pub(crate) const STEP_FAILURES_SINCE: u16 = 22;
-
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
 const TOO_OLD_FOR_IMAGES: &str = "too old for images";
 /// Most machines that a refusal names.
@@ -141,6 +138,16 @@ impl Failure {
         Failure::UnknownModel { model: name.chars().take(limits::MODEL_NAME_CHARS).collect() }
     }
 
+    /// A model of the catalogue that cannot answer here at the moment.
+    pub fn not_loaded(model: &ModelName, detail: impl Into<String>) -> Self {
+        Failure::ModelNotLoaded { model: model.to_string(), detail: detail.into() }
+    }
+
+    /// A bug of ours. The detail must hold no secret and no prompt.
+    pub fn internal(detail: impl Into<String>) -> Self {
+        Failure::Internal { detail: detail.into() }
+    }
+
     /// The refusal of images by programs that cannot see. `machines` is empty if their names are not known.
     pub fn too_old_for_images(model: &ModelName, machines: &[String]) -> Self {
         let mut names = machines[..machines.len().min(MAX_NAMED_MACHINES)].join(", ");
@@ -155,15 +162,12 @@ impl Failure {
                 format!("Pomona or its engine on {names} is {TOO_OLD_FOR_IMAGES}: run `pomona update` there")
             }
         };
-        Failure::ModelNotLoaded { model: model.to_string(), detail }
+        Failure::not_loaded(model, detail)
     }
 
     /// No machine can say at the moment whether a model sees.
     pub fn vision_unknown(model: &ModelName) -> Self {
-        Failure::ModelNotLoaded {
-            model: model.to_string(),
-            detail: "no node has said whether it reads images; try again".to_owned(),
-        }
+        Failure::not_loaded(model, "no node has said whether it reads images; try again")
     }
 
     /// What to update, if this is a [refusal of images](Self::too_old_for_images).
@@ -254,8 +258,7 @@ mod tests {
             assert!(refusal.update_for_images().unwrap().contains(expected), "{refusal}");
             assert!(refusal.is_retryable());
         }
-        let loading =
-            Failure::ModelNotLoaded { model: model.to_string(), detail: "a node is loading it".to_owned() };
+        let loading = Failure::not_loaded(&model, "a node is loading it");
         assert_eq!(loading.update_for_images(), None);
     }
 }

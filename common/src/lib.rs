@@ -18,6 +18,7 @@ pub mod machine;
 pub mod model_versions;
 pub mod policy;
 pub mod protocol;
+pub mod protocol_versions;
 pub mod quantile;
 pub mod request;
 pub mod sse;
@@ -51,7 +52,7 @@ pub use policy::versioned::Versioned;
 pub use protocol::generation::{
     Accounting, AnswerSource, Chunk, Energy, FinishReason, GenerationEvent, Reuse,
 };
-pub use protocol::join::{KeyPrint, REVOKED, TokenVerifier};
+pub use protocol::join::{KeyPrint, NodeRefusal, REVOKED, TokenVerifier};
 pub use request::encoding::{EncoderInput, Encoding, Vectors};
 pub use request::text_request::{TextPart, TextPrompt, TextRequest, Usage};
 pub use request::{Hints, Request, Seek, Task};

@@ -4,8 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalogue::{DIGEST_CHARS, ModelDigests, ModelRecord};
 
-/// Version of the protocol that brought versions of models.
-pub const MODEL_VERSIONS_SINCE: u16 = 23;
 /// Earlier versions that are remembered of a model. A machine that missed more updates needs a pull of its own.
 pub const MAX_REPLACED_VERSIONS: usize = 16;
 const MAX_REASON_CHARS: usize = 500;

@@ -12,9 +12,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::KeyId;
-
-/// Version of the protocol that brought [`BatchCall`].
-pub const BATCH_CALLS_SINCE: u16 = 21;
+pub use crate::protocol_versions::BATCH_CALLS_SINCE;
 
 /// The head of one authenticated HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-
-/// Version of the protocol that brought blobs.
-pub const BLOBS_SINCE: u16 = 21;
+pub use crate::protocol_versions::BLOBS_SINCE;
 
 /// Every reply begins with a status byte, and ends there unless the status is 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

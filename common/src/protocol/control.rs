@@ -11,7 +11,7 @@ use crate::machine::capacity::NodeCapacity;
 use crate::machine::gate_counters::{GateCounters, Speeds};
 use crate::machine::report::{ModelProgress, NodeReport};
 use crate::machine::speed::ModelSpeeds;
-use crate::model_versions::{MODEL_VERSIONS_SINCE, ModelVersions};
+use crate::model_versions::ModelVersions;
 use crate::policy::alias::Aliases;
 use crate::policy::fallback::Fallbacks;
 use crate::policy::key::KeyRecord;
@@ -23,33 +23,15 @@ use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
-use crate::protocol::kv_permit::KV_TRANSFERS_SINCE;
+use crate::protocol_versions::{
+    ALIASES_SINCE, CONTEXTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
+    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, TRUNCATION_SINCE,
+};
+pub use crate::protocol_versions::{
+    OLDEST_PROTOCOL, PROTOCOL, SPEEDS_SINCE, STAGES_SINCE, TURNS_SINCE, VISION_SINCE,
+};
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
-
-/// Version of the protocol between nodes and coordinators. Version 14 added grammars, 15 aliases of models and admin
-/// commands on machines of nodes, 16 log-probabilities of prompts, 17 progress, usage records and trials of knobs,
-/// 18 usable contexts, prompt boundaries and progress of answers, 19 sampling defaults, 20 admin calls from nodes,
-/// 21 encodings and reuse, 22 the loop guard, failed steps and tuning, 23 versions and truncation of models,
-/// 24 requests with named fields, 25 images, 26 speeds of models, standby copies and stages, 27 models that take
-/// turns. `since` gives the version of each message: older peers are not sent it.
-pub const PROTOCOL: u16 = 27;
-/// Protocol version of the first release. Older peers are refused.
-pub const OLDEST_PROTOCOL: u16 = 13;
-/// Version of the protocol that brought usable contexts, boundaries of prompts and progress of answers.
-pub(crate) const CONTEXTS_SINCE: u16 = 18;
-/// Version of the protocol that brought sampling defaults.
-pub(crate) const SAMPLING_SINCE: u16 = 19;
-/// Version of the protocol that brought the truncation of models.
-const TRUNCATION_SINCE: u16 = 23;
-/// Version of the protocol that brought images, for nodes, coordinators and engines alike.
-pub const VISION_SINCE: u16 = 25;
-/// Version of the protocol that brought speeds of models, and routing by them.
-pub const SPEEDS_SINCE: u16 = 26;
-/// Version of the protocol that brought the tasks `Copy` and `Stage`, for nodes, coordinators and engines alike.
-pub const STAGES_SINCE: u16 = 26;
-/// Version of the protocol from which a node lets a replaced model finish its answers.
-pub const TURNS_SINCE: u16 = 27;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -118,7 +100,7 @@ impl NodeMessage {
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
-            NodeMessage::Progress(_) => Some(17),
+            NodeMessage::Progress(_) => Some(LOAD_PROGRESS_SINCE),
             NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
             NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
             NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
@@ -254,12 +236,13 @@ impl CoordinatorMessage {
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
-            CoordinatorMessage::Aliases(_) => Some(15),
+            CoordinatorMessage::Aliases(_) => Some(ALIASES_SINCE),
             CoordinatorMessage::Kept { .. } => Some(TURNS_SINCE),
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
-            CoordinatorMessage::KeysRequired(_) | CoordinatorMessage::Epoch { .. } => Some(23),
+            CoordinatorMessage::KeysRequired(_) => Some(KEYS_REQUIRED_SINCE),
+            CoordinatorMessage::Epoch { .. } => Some(EPOCHS_SINCE),
             CoordinatorMessage::Truncation(_) | CoordinatorMessage::LengthRefusals(_) => {
                 Some(TRUNCATION_SINCE)
             }

@@ -10,12 +10,11 @@ use crate::policy::knobs::EngineKnobs;
 use crate::policy::slo::SloSet;
 pub use crate::protocol::disk_cache::DiskCacheSettings;
 use crate::protocol::generation::GenerationEvent;
+pub use crate::protocol_versions::TUNING_SINCE;
 use crate::request::Request;
 
 /// Exit status of the engine for a model that it cannot load (`EX_DATAERR` of sysexits.h).
 pub const CANNOT_LOAD: u8 = 65;
-/// Version of the protocol that brought [`EngineCommand::TuningFolder`] and [`EngineCommand::MayTune`].
-pub const TUNING_SINCE: u16 = 22;
 
 /// Sent by the node.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,11 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, STEP_FAILURES_SINCE};
+use crate::failure::Failure;
 use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
-use crate::protocol::control::{CONTEXTS_SINCE, STAGES_SINCE};
-use crate::request::encoding::{ENCODINGS_SINCE, Vectors};
+pub use crate::protocol_versions::REUSE_SINCE;
+use crate::protocol_versions::{
+    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PROMPT_LOGPROBS_SINCE, STAGES_SINCE,
+    STEP_FAILURES_SINCE,
+};
+use crate::request::encoding::Vectors;
 use crate::request::text_request::TextPart;
 
 /// One step of an answer.
@@ -129,12 +133,6 @@ pub enum GenerationEvent {
     AwaitsStages,
 }
 
-/// Version of the protocol that brought [`GenerationEvent::Looped`].
-const LOOP_GUARD_SINCE: u16 = 22;
-
-/// Version of the protocol that brought [`Reuse`], and the engine's commands for it.
-pub const REUSE_SINCE: u16 = 21;
-
 /// Tokens of one answer that came from the disk cache, another node or drafts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reuse {
@@ -198,8 +196,8 @@ impl GenerationEvent {
             GenerationEvent::Failed(Failure::StepFailed { .. }) => Some(STEP_FAILURES_SINCE),
             GenerationEvent::Looped { .. } => Some(LOOP_GUARD_SINCE),
             GenerationEvent::AwaitsStages => Some(STAGES_SINCE),
-            GenerationEvent::Prompt(_) => Some(16),
-            GenerationEvent::Part(_) => Some(14),
+            GenerationEvent::Prompt(_) => Some(PROMPT_LOGPROBS_SINCE),
+            GenerationEvent::Part(_) => Some(GRAMMARS_SINCE),
             _ => None,
         }
     }

@@ -9,6 +9,33 @@ use crate::id::{NodeId, TokenId};
 
 /// Refusal for a revoked node. A rented one then removes what it holds.
 pub const REVOKED: &str = "this node was revoked";
+/// Refusal for a node that no operator has approved yet.
+pub const UNAPPROVED: &str = "this node awaits approval by an operator: `pomona node approve`";
+/// Refusal for a node that lost its approval by renewing an expired certificate.
+pub const EXPIRED: &str =
+    "its certificate had expired, so an operator must approve it again: `pomona node approve`";
+/// Ends the refusals of a node without approval, in every version.
+const APPROVE_COMMAND: &str = "`pomona node approve`";
+
+/// Why coordinators refuse a node. Their frames have no field for a code, so the words stand for one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeRefusal {
+    Revoked,
+    Unapproved,
+}
+
+impl NodeRefusal {
+    /// Finds a refusal in an error, which other processes may have added to.
+    pub fn in_message(message: &str) -> Option<Self> {
+        if message.contains(REVOKED) {
+            Some(Self::Revoked)
+        } else if message.contains(APPROVE_COMMAND) {
+            Some(Self::Unapproved)
+        } else {
+            None
+        }
+    }
+}
 
 /// SHA-256 of a public key as X.509 encodes it (SubjectPublicKeyInfo): the name of a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -104,6 +131,14 @@ pub enum JoinAnswer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_refusal_is_recognised() {
+        assert_eq!(NodeRefusal::in_message(REVOKED), Some(NodeRefusal::Revoked));
+        assert_eq!(NodeRefusal::in_message(UNAPPROVED), Some(NodeRefusal::Unapproved));
+        assert_eq!(NodeRefusal::in_message(EXPIRED), Some(NodeRefusal::Unapproved));
+        assert_eq!(NodeRefusal::in_message("no answer"), None);
+    }
 
     #[test]
     fn words_are_proquints() {

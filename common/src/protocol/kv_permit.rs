@@ -7,10 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::policy::role::Pools;
+pub use crate::protocol_versions::KV_TRANSFERS_SINCE;
 use crate::request::{Request, Task};
-
-/// Version of the protocol that brought transfers of KV.
-pub const KV_TRANSFERS_SINCE: u16 = 21;
 
 /// The KV that a node wants for a request that it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

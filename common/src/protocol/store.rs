@@ -5,9 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ModelName;
-
-/// Version of the protocol that brought [`StoreRequest`].
-pub const STORE_REQUESTS_SINCE: u16 = 20;
+pub use crate::protocol_versions::STORE_REQUESTS_SINCE;
 
 /// Answered with a [`StoreReply`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,12 +2,15 @@
 
 use crate::id::ModelName;
 use crate::protocol::admin::AdminCall;
-use crate::protocol::batch_call::{BATCH_CALLS_SINCE, BatchCall};
-use crate::protocol::blobs::{BLOBS_SINCE, BlobRequest};
-use crate::protocol::control::{OLDEST_PROTOCOL, SAMPLING_SINCE, VISION_SINCE};
-use crate::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvPermit, KvRequest};
-use crate::protocol::store::{STORE_REQUESTS_SINCE, StoreRequest};
+use crate::protocol::batch_call::BatchCall;
+use crate::protocol::blobs::BlobRequest;
+use crate::protocol::kv_permit::{KvPermit, KvRequest};
+use crate::protocol::store::StoreRequest;
 use crate::protocol::trial::Trial;
+use crate::protocol_versions::{
+    ADMIN_CALLS_SINCE, ADMIN_QUERIES_SINCE, BATCH_CALLS_SINCE, BLOBS_SINCE, KV_TRANSFERS_SINCE,
+    OLDEST_PROTOCOL, SAMPLING_SINCE, STORE_REQUESTS_SINCE, TRIALS_SINCE, USAGE_SINCE, VISION_SINCE,
+};
 use crate::request::Request;
 use crate::request::text_request::TextRequest;
 
@@ -46,15 +49,16 @@ pub enum StreamRequest {
 }
 
 impl StreamRequest {
-    /// First protocol version that knows it. `pomona-wire` translates `Run` and `Spill` for released peers.
+    /// First protocol version that knows it. `pomona-wire` translates `Run` and `Spill` for 0.3.0 and older.
     pub fn since(&self) -> u16 {
         match self {
             StreamRequest::Run(_) | StreamRequest::Spill(_) | StreamRequest::FetchText(_) => OLDEST_PROTOCOL,
-            StreamRequest::AdminQuery(_) => 15,
-            StreamRequest::FetchUsage(_) | StreamRequest::TryKnobs(_) => 17,
+            StreamRequest::AdminQuery(_) => ADMIN_QUERIES_SINCE,
+            StreamRequest::FetchUsage(_) => USAGE_SINCE,
+            StreamRequest::TryKnobs(_) => TRIALS_SINCE,
             StreamRequest::Store(_) => STORE_REQUESTS_SINCE,
             StreamRequest::FetchSampling(_) => SAMPLING_SINCE,
-            StreamRequest::Admin(_) => 20,
+            StreamRequest::Admin(_) => ADMIN_CALLS_SINCE,
             StreamRequest::Batch(_) => BATCH_CALLS_SINCE,
             StreamRequest::PermitKv(_) | StreamRequest::ExpectKv(_) => KV_TRANSFERS_SINCE,
             StreamRequest::Blob(_) => BLOBS_SINCE,

@@ -5,11 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, InvalidCode};
 use crate::limits;
-
-/// Version of the protocol that brought encodings.
-pub const ENCODINGS_SINCE: u16 = 21;
-/// Version of the protocol from which nodes run rerankers that answer `yes` or `no`.
-pub const YES_NO_SINCE: u16 = 23;
+pub use crate::protocol_versions::{ENCODINGS_SINCE, YES_NO_SINCE};
 
 /// Division of a generation's prompt into independent inputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use crate::positional::tagged;
 /// Followed by the sequence in eight little-endian bytes, so that a request that cannot be read can still be failed.
 const START: u8 = 23;
 
-// The gaps are the tag above, and those of released starts.
+// The gaps are the tag above, and those of starts up to 0.3.0.
 tagged! {
     EngineCommand except EngineCommand::Start { .. },
     0 => Load { model, folder },

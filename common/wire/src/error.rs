@@ -1,6 +1,6 @@
 //! Errors of frames and stored values.
 
-use pomona_common::protocol::control::{STAGES_SINCE, VISION_SINCE};
+use pomona_common::protocol_versions::{STAGES_SINCE, VISION_SINCE};
 use pomona_common::{Failure, ModelName, Request, Task};
 
 /// A frame that cannot be read or written.
@@ -90,17 +90,15 @@ impl WireError {
 }
 
 pub(crate) fn unreadable(cause: impl std::fmt::Display) -> Failure {
-    Failure::Internal { detail: format!("the request cannot be read: {cause}") }
+    Failure::internal(format!("the request cannot be read: {cause}"))
 }
 
 /// The refusal of a need that a program does not know. Other machines may be newer, so they are still asked.
 pub(crate) fn too_old_for(model: &ModelName, need: &str) -> Failure {
-    Failure::ModelNotLoaded {
-        model: model.to_string(),
-        detail: format!(
-            "its nodes or the coordinator are too old for {need}: `pomona doctor` names the machines to update"
-        ),
-    }
+    let detail = format!(
+        "its nodes or the coordinator are too old for {need}: `pomona doctor` names the machines to update"
+    );
+    Failure::not_loaded(model, detail)
 }
 
 /// Refuses a request with a need that came after this version of the protocol.

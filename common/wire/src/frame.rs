@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use pomona_common::protocol::control::PROTOCOL;
+use pomona_common::protocol_versions::PROTOCOL;
 
 use crate::error::WireError;
 use crate::message::Message;

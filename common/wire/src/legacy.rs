@@ -1,6 +1,6 @@
-//! The shapes in which released programs send requests, and their translation to and from today's.
+//! The shapes in which 0.1.0 to 0.3.0 send requests, and their translation to and from today's.
 //!
-//! A released request is a `Generation` with `Extension`s beside it. Reading needs no version, because every shape
+//! Such a request is a `Generation` with `Extension`s beside it. Reading needs no version, because every shape
 //! has its own tag. Writing drops the hints that a release does not know, and refuses the needs.
 
 mod engine;

@@ -8,7 +8,10 @@
 //! looked at, and nothing longer than the kind's limit is read.
 //!
 //! Payloads are bincode, except for a [`Request`](pomona_common::Request) and a request to a cloud: those are
-//! MessagePack with named fields, so that they can grow. [`legacy`] translates them for released programs.
+//! MessagePack with named fields, so that they can grow. [`legacy`] translates them for 0.3.0 and older.
+//!
+//! [`pomona_common::protocol_versions`] lists what each version of the protocol brought, and [`stored::VERSION`] does so
+//! for stored values.
 #![forbid(unsafe_code)]
 
 mod engine_command;

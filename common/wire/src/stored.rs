@@ -8,14 +8,23 @@ use serde::de::DeserializeOwned;
 
 use crate::WireError;
 
-/// Newest version of stored values. Version 13 added aliases of models, 14 changes of a machine's kind, 15 overrides of
-/// sampling defaults, 16 operator grants, 17 batch jobs and their files, 18 join tokens for several machines, and
-/// addresses to dial, 19 versions of models, their truncation, and changes of jobs' owners, 20 stopped models, 21
-/// grants for coordinators' machines.
+/// Newest version of stored values. Coordinators also name it to each other as the version of their sessions.
+///
+/// | version | brought by | what |
+/// |---|---|---|
+/// | 13 | 8ce983d | aliases of models (`Command::SetAliases`) |
+/// | 14 | cc023d3 | changes of a machine's kind (`Command::SetRole`) |
+/// | 15 | df85ce6 | overrides of sampling defaults (`Command::SetSampling`) |
+/// | 16 | 96b5511, 39d8ef8 | operator grants (`Command::GrantOperator`, `RevokeOperator`, `OpenOperatorToken`), drains that nodes begin (`Command::SetOwnDrain`), audit records of pulls, removals and `listen` (`Command::NoOp`) |
+/// | 17 | 1abee52 | files and jobs of the batch APIs (`Command::Batch`) |
+/// | 18 | 69635de3, 2c56051f | join tokens for several nodes (`Command::OpenMultiUseToken`), addresses at which coordinators dial machines (`Command::SetDial`) |
+/// | 19 | e8b7719e to c49bb21e | updates of models (`Command::UpdateModel`), models that cut long inputs (`SetTruncation`), batch jobs that stay with their machine (`RetireCoordinator`, `GiveBatchesToCoordinator`), lost segments (`BatchCommand::DropSegments`), restores (`BeginEpoch`, `ReadmitNode`); the journal |
+/// | 20 | 348f1cc6 | stopped models (`Command::StopModel`, `ResumeModel`) |
+/// | 21 | feb0bb53, 60f85424 | grants for the machines of former coordinators (`Command::GrantFormerCoordinator`); between coordinators, the call that opens the team's endpoint (`OPEN_ENDPOINT_CODE`) |
 pub const VERSION: u8 = 21;
-/// Version of the first release. Every coordinator reads it, and nothing older is written.
+/// Version of 0.1.0. Every coordinator reads it, and nothing older is written.
 pub const FIRST_RELEASED: u8 = 12;
-/// Oldest version that is read. The first release (0.1.0) tags each value with the lowest version that its content
+/// Oldest version that is read. 0.1.0 tags each value with the lowest version that its content
 /// needs, and omits the fields of later ones. Its files and Raft messages therefore have tags and layouts from 3 up.
 const OLDEST: u8 = 3;
 

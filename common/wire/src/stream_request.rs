@@ -10,7 +10,7 @@ use crate::positional::tagged;
 const RUN: u8 = 18;
 const SPILL: u8 = 19;
 
-// The gaps are the two tags above, and those of released requests.
+// The gaps are the two tags above, and those of requests up to 0.3.0.
 tagged! {
     StreamRequest except StreamRequest::Run(_) | StreamRequest::Spill(_),
     1 => FetchText(model),

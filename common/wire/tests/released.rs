@@ -1,10 +1,10 @@
-//! Requests to and from the released programs, against frames that their own encoders wrote.
+//! Requests to and from 0.1.0 to 0.3.0, against frames that their own encoders wrote.
 
 use std::error::Error;
 
-use pomona_common::protocol::control::{OLDEST_PROTOCOL, PROTOCOL, STAGES_SINCE, VISION_SINCE};
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::{OLDEST_PROTOCOL, PROTOCOL, STAGES_SINCE, VISION_SINCE};
 use pomona_common::request::PromptImage;
 use pomona_common::request::stage::Stage;
 use pomona_common::{
@@ -23,7 +23,7 @@ const GOLDENS: [(u16, &str, usize); 3] = [
 const NODE: NodeId = NodeId::from_bits(4);
 
 #[test]
-fn released_frames_are_read_and_written_byte_for_byte() -> Outcome {
+fn frames_up_to_0_3_0_are_read_and_written_byte_for_byte() -> Outcome {
     for (protocol, file, frames) in GOLDENS {
         let lines: Vec<&str> = file.lines().skip(1).collect();
         assert_eq!(lines.len(), frames);
@@ -34,7 +34,7 @@ fn released_frames_are_read_and_written_byte_for_byte() -> Outcome {
             let frame = match message {
                 "run" => round_trip(&StreamRequest::Run(Box::new(case(name)?)), protocol)?,
                 "spill" => round_trip(&StreamRequest::Spill(Box::new(text(name == "body")?)), protocol)?,
-                _ => round_trip(&released_start(case(name)?), protocol)?,
+                _ => round_trip(&legacy_start(case(name)?), protocol)?,
             };
             assert_eq!(hex::encode(frame), golden, "{protocol}: {message} {name}");
         }
@@ -77,7 +77,7 @@ fn a_release_gets_only_the_hints_that_it_knows() -> Outcome {
 }
 
 #[test]
-fn stop_tokens_decide_the_loop_guard_of_a_released_request() -> Outcome {
+fn stop_tokens_decide_the_loop_guard_of_a_request_up_to_0_3_0() -> Outcome {
     for (stop_tokens, is_on) in [(vec![], true), (vec![2], false)] {
         let mut sent = case("generate")?;
         sent.stop_tokens = stop_tokens;
@@ -102,7 +102,7 @@ fn a_warm_up_and_its_switch_seek_any_better_target_before_0_3() -> Outcome {
 }
 
 #[test]
-fn a_warm_up_that_a_released_coordinator_passes_on_is_recognised() -> Outcome {
+fn a_warm_up_that_a_coordinator_up_to_0_3_0_passes_on_is_recognised() -> Outcome {
     let passed_on = Request { max_tokens: 2, ..case("generate")? };
     assert!(received(passed_on.clone(), 21)?.task.is_warm_up());
     let last_token = Request { seek: Seek::Better, ..passed_on };
@@ -143,7 +143,7 @@ fn images_travel_packed_and_only_to_current_programs() -> Outcome {
         file: vec![0xff; FILE_BYTES].into(),
     });
     assert_eq!(received(request.clone(), PROTOCOL)?, request);
-    let start = released_start(request.clone());
+    let start = legacy_start(request.clone());
     let run = StreamRequest::Run(Box::new(request));
     assert!(encode_for(&run, PROTOCOL)?.len() < FILE_BYTES + 1000);
     for protocol in OLDEST_PROTOCOL..VISION_SINCE {
@@ -161,7 +161,7 @@ fn copies_and_stages_go_only_to_current_programs() -> Outcome {
     for (task, name) in [(Task::Copy { source: NODE }, "`copy`"), (Task::Stage(stage), "`stage`")] {
         let request = Request { task, ..base()? };
         assert_eq!(received(request.clone(), PROTOCOL)?, request);
-        let start = released_start(request.clone());
+        let start = legacy_start(request.clone());
         let run = StreamRequest::Run(Box::new(request));
         for protocol in OLDEST_PROTOCOL..STAGES_SINCE {
             for refused in [encode_for(&run, protocol), encode_for(&start, protocol)] {
@@ -223,8 +223,8 @@ fn received(request: Request, protocol: u16) -> Outcome<Request> {
     }
 }
 
-/// A start without the parts that released nodes keep from their engines.
-fn released_start(mut request: Request) -> EngineCommand {
+/// A start without the parts that nodes of 0.3.0 or older keep from their engines.
+fn legacy_start(mut request: Request) -> EngineCommand {
     request.pools = Pools::default();
     request.hints.kv_source = None;
     request.hints.loop_guard = false;

@@ -1,4 +1,4 @@
-//! Starts of sequences between a node and an engine, one of which is a released program.
+//! Starts of sequences between a node and an engine, one of which is of 0.3.0 or older.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub(crate) fn encode_start(sequence: u64, request: &Request, frame: &mut Vec<u8>
 pub(crate) fn decode_start(tag: u8, fields: &[u8]) -> Result<EngineCommand, WireError> {
     let ((sequence, generation), extensions) = decode_parts(tag, fields)?;
     let mut request = generation.into_request(extensions)?;
-    // A released node does not know the event with which the guard ends an answer.
+    // A node of 0.3.0 or older does not know the event with which the guard ends an answer.
     request.hints.loop_guard = false;
     Ok(EngineCommand::Start { sequence, request: Box::new(request) })
 }

@@ -1,4 +1,4 @@
-//! The events of an answer as released programs know them.
+//! The events of an answer as 0.1.0 to 0.3.0 know them.
 
 use pomona_common::{Failure, GenerationEvent, TextPart};
 
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_peers_get_byte_context_errors_and_no_progress() {
+    fn peers_of_0_2_0_get_byte_context_errors_and_no_progress() {
         let exceeded = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 9, context: 8 });
         assert_eq!(event_for(exceeded.clone(), 21, 100), exceeded);
         let translated = event_for(exceeded, 17, 100);
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn released_peers_get_the_cause_of_a_failed_step_and_no_loop() {
+    fn peers_of_0_3_0_get_the_cause_of_a_failed_step_and_no_loop() {
         let failed = GenerationEvent::Failed(Failure::StepFailed { detail: "NaN".into() });
         assert_eq!(event_for(failed.clone(), 24, 0), failed);
         let internal = GenerationEvent::Failed(Failure::Internal { detail: "NaN".into() });

@@ -1,7 +1,6 @@
-//! The released versions that get their own shapes.
+//! The releases that get their own shapes: 0.1.0 to 0.3.0.
 
-/// Version of the protocol that brought requests with named fields.
-const NAMED_REQUESTS_SINCE: u16 = 24;
+use pomona_common::protocol_versions::NAMED_REQUESTS_SINCE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Release {

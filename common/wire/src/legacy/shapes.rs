@@ -1,4 +1,4 @@
-//! The parts of released requests. Their fields and variants are positional, and never change.
+//! The parts of requests up to 0.3.0. Their fields and variants are positional, and never change.
 
 use std::sync::Arc;
 
@@ -183,7 +183,7 @@ impl Generation {
         if self.class_reason == ClassReason::Canary {
             return Task::Canary;
         }
-        // A released coordinator or node passes a warm-up on as a begun answer with one token left.
+        // A coordinator or node of 0.3.0 or older passes a warm-up on as a begun answer with one token left.
         let max_tokens = self.max_tokens;
         if !self.resume.is_empty() && max_tokens as usize == self.resume.len() + 1 {
             return Task::WarmUp { max_tokens };

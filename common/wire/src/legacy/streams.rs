@@ -1,4 +1,4 @@
-//! Requests between released nodes and coordinators.
+//! Requests between nodes and coordinators of 0.3.0 or older.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
