@@ -3,3 +3,4 @@
 pub(crate) mod admin;
 pub(crate) mod agreed;
 pub(crate) mod endpoint;
+pub(crate) mod nodes;

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use pomona_admin::ErrorCode;
 use pomona_admin::placement::{self as api, LastCopy, NodeHoldings};
-use pomona_admin::{ErrorCode, unknown_name};
 use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_decide::planner::copy_duration_s;
 
 use crate::client::admin;
+use crate::client::nodes::find_node;
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
 
@@ -29,10 +30,7 @@ pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<(NodeHoldi
 
 fn holdings_in_status(config: &Config, text: &str) -> anyhow::Result<NodeHoldings> {
     let nodes = admin::status(config)?.nodes;
-    let by_name = nodes.iter().find(|node| node.name == text);
-    let node = by_name
-        .or_else(|| nodes.iter().find(|node| node.id.to_string().starts_with(text)))
-        .with_context(|| unknown_name("node", text, nodes.iter().map(|node| &node.name)))?;
+    let node = find_node(&nodes, text)?;
     let planned = node.target.iter().flat_map(|target| target.models.keys());
     let loaded = node.engine().into_iter().flat_map(|engine| engine.models.keys());
     let mut models: Vec<_> = planned.chain(loaded).cloned().collect();

@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::untagged;
 use crate::arguments::Stop;
 use crate::client::admin;
+use crate::client::nodes::find_node;
 use crate::terminal::tables;
 
 /// Longest wait for the unload. The stop holds beyond it.
@@ -77,17 +78,7 @@ fn chosen_nodes(config: &Config, options: &Stop, status: &Status) -> anyhow::Res
         let own = admin::own_node(config).unwrap_or_default();
         return Ok(ids.filter(|id| id.to_string() == own).collect());
     }
-    options.nodes.iter().map(|text| node_named(status, text)).collect()
-}
-
-fn node_named(status: &Status, text: &str) -> anyhow::Result<NodeId> {
-    let is_meant =
-        |node: &&NodeStatus| node.name == text || (text.len() >= 4 && node.id.to_string().starts_with(text));
-    match Vec::from_iter(status.nodes.iter().filter(is_meant)).as_slice() {
-        [node] => Ok(node.id),
-        [] => bail!(unknown_name("node", text, status.nodes.iter().map(|node| &node.name))),
-        _ => bail!("`{text}` matches several nodes: give the id that `pomona nodes` shows"),
-    }
+    options.nodes.iter().map(|text| Ok(find_node(&status.nodes, text)?.id)).collect()
 }
 
 /// Whether a node has the model in memory, or is to load it.

@@ -64,6 +64,6 @@ pub use records::reply::Reply;
 pub use records::sets::{Revision, Sets};
 pub use records::token_uses::TokenUses;
 pub use records::{audit, clouds, keys, offload, placement, sets};
-pub use state::{Admits, ClusterState, NodeRecord, RevokedNode, TokenRecord};
+pub use state::{Admits, ClusterState, NodeRecord, RevokedNode, TokenRecord, names_node};
 pub use telemetry::{Point, Series, Telemetry};
 pub use upgrade::too_new;

@@ -159,6 +159,13 @@ pub struct RevokedNode {
     pub revoked_s: u64,
 }
 
+/// Whether a user's text is a node's name, or the start of its id.
+pub fn names_node(text: &str, id: NodeId, name: &str) -> bool {
+    /// Shorter texts are more likely misspelt names.
+    const MIN_ID_PREFIX: usize = 4;
+    text == name || (text.len() >= MIN_ID_PREFIX && id.to_string().starts_with(text))
+}
+
 impl ClusterState {
     /// A log index or plan generation as nodes are told it: above all that they heard before a restore.
     pub fn position(&self, counter: u64) -> u64 {
@@ -172,11 +179,9 @@ impl ClusterState {
         record.map_or_else(|| node.short(), |record| record.name.clone())
     }
 
-    /// The nodes that have this name, or an id that begins with these four or more characters.
+    /// The nodes that a user's text names, by [`names_node`].
     pub fn nodes_matching(&self, text: &str) -> impl Iterator<Item = NodeId> {
-        let matching = self.nodes.iter().filter(move |(id, record)| {
-            record.name == text || (text.len() >= 4 && id.to_string().starts_with(text))
-        });
+        let matching = self.nodes.iter().filter(move |(id, record)| names_node(text, **id, &record.name));
         matching.map(|(id, _)| *id)
     }
 

@@ -10,6 +10,7 @@ use pomona_common::ModelName;
 use super::remote::{follow, report};
 use crate::arguments::PullArguments;
 use crate::client::admin::{self, own_node};
+use crate::client::nodes::find_node;
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 
@@ -21,14 +22,9 @@ pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool 
     let (Ok(id), Ok(status)) = (own_node(config), admin::status(config)) else {
         return false;
     };
-    arguments.nodes.iter().all(|text| match status.nodes.iter().find(|node| node.name == *text) {
-        Some(node) => node.id.to_string() == id,
-        None => text.len() >= MIN_ID_PREFIX && id.starts_with(text.as_str()),
-    })
+    let mut named = arguments.nodes.iter().map(|text| find_node(&status.nodes, text));
+    named.all(|node| node.is_ok_and(|node| node.id.to_string() == id))
 }
-
-/// Shorter texts are more likely misspelt names.
-const MIN_ID_PREFIX: usize = 4;
 
 fn is_operator(config: &Config) -> bool {
     admin::has_coordinator(config) || admin::get(config, &WHOAMI).is_ok_and(|identity| identity.is_operator)
