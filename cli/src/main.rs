@@ -1,4 +1,19 @@
-//! `pomona`: wiring and subcommands.
+//! The program `pomona`. This file only parses and dispatches. A room imports only rooms above it in this table.
+//!
+//! | room | holds |
+//! |---|---|
+//! | `terminal` | lines, tables, JSON, progress bars, confirmations |
+//! | `arguments` | the command line and its help |
+//! | `host` | this machine's settings, processes, services and log files |
+//! | `client` | clients of the admin API and of `/v1` |
+//! | `configure` | `config`, `import`, `listen`, `tls`, `engine`, `cache` |
+//! | `models` | `pull`, `model`, `plan`; the first and the recommended model |
+//! | `inspect` | `status`, `nodes`, `why`, `logs`, `page`, `doctor`, `selftest` |
+//! | `cluster` | `token`, and the subcommands of `node` and `coordinator` |
+//! | `policy` | `key`, `operator`, `cloud`, `fallback`, `knobs`, `slo`, `gates`, `audit` |
+//! | `lifecycle` | `up`, `down`, `join`, `leave`, `backup`, `restore`, `update`, `uninstall` |
+//! | `measure` | `bench`, `accept`, `ticket`, `report` |
+//! | `inference` | `chat`, `run`, `launch`, `batch` |
 #![forbid(unsafe_code)]
 
 mod arguments;
