@@ -12,15 +12,25 @@ use serde::Serialize;
 use crate::client::admin;
 use crate::terminal::tables;
 
+/// A change of these values in the current version.
+pub(crate) fn setting<V>(values: impl Into<BTreeMap<String, V>>) -> Change<V> {
+    Change { set: values.into(), ..Change::default() }
+}
+
+/// A return to an earlier version.
+pub(crate) fn rollback<V>(version: u64) -> Change<V> {
+    Change { to_version: Some(version), ..Change::default() }
+}
+
 /// Makes a new version in the name of the shell's user, and prints `done`.
 pub(crate) fn change<V: Serialize>(
     config: &Config,
     endpoint: &Endpoint<Change<V>, Changed>,
-    (set, to_version): (BTreeMap<String, V>, Option<u64>),
+    change: Change<V>,
     done: &str,
 ) -> anyhow::Result<()> {
     let by = admin::user(config);
-    admin::call(config, endpoint, [], &Change { set, to_version, by })?;
+    admin::call(config, endpoint, [], &Change { by, ..change })?;
     tables::say(done);
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(crate) fn run(
         None => format!("Removed the alias {alias}"),
     };
     let set = [(alias.to_owned(), model.map(str::parse::<ModelName>).transpose()?)];
-    agreed::change(config, &api::CHANGE, (set.into(), None), &done)
+    agreed::change(config, &api::CHANGE, agreed::setting(set), &done)
 }
 
 fn show(ModelAliases { aliases, .. }: &ModelAliases) {

@@ -28,7 +28,7 @@ pub(crate) fn run(
         settings.iter().map(|setting| parse(setting)).collect::<anyhow::Result<_>>()?;
     let set = [(model.to_string(), (!reset).then_some(fields))];
     let done = format!("The defaults of {model} are changed: see `pomona model sampling {model}`");
-    agreed::change(config, &api::CHANGE, (set.into(), None), &done)
+    agreed::change(config, &api::CHANGE, agreed::setting(set), &done)
 }
 
 /// Parses `FIELD=VALUE`; the value `default` removes an override.

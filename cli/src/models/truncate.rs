@@ -24,7 +24,7 @@ pub(crate) fn run(
             format!("{model} refuses long inputs, unless a request asks to cut them")
         };
         let set = [(model.to_owned(), is_on)];
-        let change = || agreed::change(config, &api::CHANGE, (set.into(), None), &done);
+        let change = || agreed::change(config, &api::CHANGE, agreed::setting(set), &done);
         tables::aside(json, change)?;
         if !json {
             return Ok(());

@@ -1,7 +1,5 @@
 //! Where requests of each class go, in which order.
 
-use std::collections::BTreeMap;
-
 use pomona_admin::fallback::{self as api, FallbackLists, ListsVersion};
 use pomona_cluster_config::Config;
 
@@ -18,9 +16,9 @@ pub(crate) fn run(config: &Config, command: &FallbackCommand, json: bool) -> any
             return Ok(());
         }
         FallbackCommand::Set { lists } => {
-            (agreed::assignments(lists, FORM, |_, targets| Ok(targets.to_owned()))?, None)
+            agreed::setting(agreed::assignments(lists, FORM, |_, targets| Ok(targets.to_owned()))?)
         }
-        FallbackCommand::Rollback { version } => (BTreeMap::new(), Some(*version)),
+        FallbackCommand::Rollback { version } => agreed::rollback(*version),
     };
     let done = "New requests follow these lists: see `pomona fallback show`.";
     agreed::change(config, &api::CHANGE, change, done)

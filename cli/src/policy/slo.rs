@@ -1,7 +1,5 @@
 //! The service levels that the cluster agrees on.
 
-use std::collections::BTreeMap;
-
 use pomona_admin::slo::{self as api, ServiceLevels};
 use pomona_cluster_config::Config;
 use pomona_common::{Class, SLO_NAMES};
@@ -16,8 +14,8 @@ pub(crate) fn run(config: &Config, command: &SloCommand, json: bool) -> anyhow::
             agreed::print(&admin::reply(config, &api::SHOW, [], &())?, json, show);
             return Ok(());
         }
-        SloCommand::Set { values } => (agreed::numbers(values, "interactive.ttft_ms=600")?, None),
-        SloCommand::Rollback { version } => (BTreeMap::new(), Some(*version)),
+        SloCommand::Set { values } => agreed::setting(agreed::numbers(values, "interactive.ttft_ms=600")?),
+        SloCommand::Rollback { version } => agreed::rollback(*version),
     };
     let done = "The service levels are set, and reach every node within seconds: see `pomona slo show`.";
     agreed::change(config, &api::CHANGE, change, done)
