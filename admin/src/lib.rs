@@ -44,7 +44,7 @@ use serde::{Deserialize, Serialize};
 pub use client::{BlockingClient, Client, ClientError, Reply};
 pub use endpoint::{Access, Endpoint, Event, Events, Method, Route};
 pub use error::{AdminError, ErrorCode};
-pub use names::{misspelling_of, nearest, shell_word, unknown_name};
+pub use names::{misspelling_of, nearest, shell_quoted, shell_word, unknown_name};
 pub use socket::AdminSocket;
 
 /// Header with the user's name for the audit log. It is not verified.

@@ -82,10 +82,13 @@ pub fn unknown_name<S: AsRef<str>>(kind: &str, typed: &str, known: impl IntoIter
 
 /// Quotes a name or a path where a shell needs that, so that a command works as printed.
 pub fn shell_word(word: &str) -> String {
-    match word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { word.to_owned() } else { shell_quoted(word) }
+}
+
+/// Puts any text into single quotes for a shell.
+pub fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

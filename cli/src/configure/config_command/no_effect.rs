@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pomona_admin::status::{STATUS, Status};
-use pomona_admin::{knobs, slo};
+use pomona_admin::{knobs, shell_quoted, slo};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{MachineRole, ModelName};
 
@@ -90,9 +90,9 @@ fn of_other_machine(key: &str, machine: &Machine) -> Option<String> {
 fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
     if key == "node.name" {
         let (node, name) = (machine.node.as_ref()?, pomona_node::default_name(config));
-        let quoted = name.replace('\'', r"'\''");
+        let quoted = shell_quoted(&name);
         return (machine.name.as_ref() != Some(&name)).then(|| {
-            format!("the cluster keeps this machine's name until an operator runs `pomona node rename {node} '{quoted}'`")
+            format!("the cluster keeps this machine's name until an operator runs `pomona node rename {node} {quoted}`")
         });
     }
     let name = key.strip_prefix("engine.")?;

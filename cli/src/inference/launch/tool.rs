@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use pomona_admin::shell_quoted;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -222,12 +223,10 @@ fn proxy_exceptions(address: SocketAddr, shell: Variables<'_>) -> BTreeMap<&'sta
     BTreeMap::from([("NO_PROXY", hosts.clone()), ("no_proxy", hosts)])
 }
 
+/// Unlike `shell_word`, leaves a URL bare and keeps an empty value visible.
 fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:".contains(c));
+    if is_plain { word.to_owned() } else { shell_quoted(word) }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
+use pomona_admin::shell_quoted;
 use pomona_common::durable;
 
 use crate::lifecycle::update::installation::{Installation, or_absent};
@@ -44,8 +45,8 @@ pub(super) fn find(state: &Path, package: &Path) -> Option<PathBuf> {
 pub(super) fn advice(state: &Path) -> String {
     let line = |kept: PathBuf| {
         let version = package::version(&Installation { prefix: kept.join(PROGRAMS) });
-        let quoted = kept.to_string_lossy().replace('\'', "'\\''");
-        format!("\nTo go back to {version} and its state: pomona update '{quoted}'")
+        let quoted = shell_quoted(&kept.to_string_lossy());
+        format!("\nTo go back to {version} and its state: pomona update {quoted}")
     };
     all(state).into_iter().map(line).collect()
 }

@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use pomona_admin::shell_quoted;
 use pomona_admin::status::Status;
 use pomona_cluster_config::{Config, VARIABLES};
 use serde::{Deserialize, Serialize};
@@ -190,8 +191,8 @@ impl Process {
         let Some(file) = &self.file else {
             return format!("pomona {}", self.command);
         };
-        let file = file.to_string_lossy().replace('\'', "'\\''");
-        format!("pomona --config '{file}' {}", self.command)
+        let file = shell_quoted(&file.to_string_lossy());
+        format!("pomona --config {file} {}", self.command)
     }
 
     fn spawn(&self, config: &Config, pomona: &Path) -> anyhow::Result<Child> {
