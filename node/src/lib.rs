@@ -121,7 +121,7 @@ impl Node {
         let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "").into_router();
         let http = HttpServer::start(listener, pomona_api::router(backend, &config.state, admin), tls);
         let view = services.supervisor.view();
-        tasks.spawn(machine::awake::keep_awake(view.clone(), stop.clone()));
+        tasks.spawn(machine::keep_awake(view.clone(), stop.clone()));
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;

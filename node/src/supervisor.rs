@@ -22,30 +22,31 @@ mod kills;
 mod last_run;
 mod limit_probe;
 mod machine_now;
-mod message;
 mod models;
 mod process;
 mod prompts;
 mod self_test;
 mod sequences;
 mod settings;
-mod setup;
 mod status;
 mod view;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_api::{StopHandle, stop_pair};
+use pomona_api::{StopHandle, StopSignal, stop_pair};
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::report::MachineReport;
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Failure, ModelName, Request, Slo, limits};
+use pomona_common::{Accounting, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits};
 use pomona_node_decide::Strain;
+use pomona_probe::KillCause;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -58,7 +59,6 @@ use actor::{Actor, Shared};
 use kills::Kills;
 use last_run::{LastRun, Left};
 use machine_now::MachineNow;
-use message::Message;
 use prompts::Prompts;
 
 pub use last_run::engine_pid;
@@ -66,8 +66,55 @@ pub(crate) use machine_now::ProcessTree;
 pub(crate) use models::ModelSettings;
 pub(crate) use process::EngineProgram;
 pub(crate) use settings::Features;
-pub(crate) use setup::Setup;
 pub(crate) use view::EngineView;
+
+/// The supervisor's configuration.
+#[derive(Debug, Clone)]
+pub(crate) struct Setup {
+    pub(crate) node: NodeId,
+    pub(crate) program: EngineProgram,
+    pub(crate) knobs: EngineKnobs,
+    /// Whether the engine derives its KV budget from the machine.
+    pub(crate) automatic_kv_budget: bool,
+    pub(crate) features: Features,
+    pub(crate) models: ModelSettings,
+    pub(crate) slos: SloSet,
+    pub(crate) timeouts: ProgressTimeouts,
+    /// The node's folder, with a record of the running engine.
+    pub(crate) folder: PathBuf,
+}
+
+/// A message to the supervisor's task.
+#[derive(Debug)]
+enum Message {
+    Start {
+        request: Box<Request>,
+        events: mpsc::Sender<GenerationEvent>,
+        stop_signal: StopSignal,
+    },
+    Target {
+        generation: u64,
+        models: BTreeSet<ModelName>,
+    },
+    /// A request needs a stored model, and no plan can be made.
+    LoadAlone {
+        model: ModelName,
+        verdict: oneshot::Sender<Result<(), &'static str>>,
+    },
+    /// A client asks for an unload.
+    UnloadAlone(ModelName),
+    /// The system killed the engine of an earlier process of this node.
+    KilledBefore {
+        model: ModelName,
+        cause: KillCause,
+    },
+    /// The cause of a kill that is counted already, as the model's `nth`.
+    KillExplained {
+        model: ModelName,
+        nth: u64,
+        cause: KillCause,
+    },
+}
 
 /// A handle on the supervisor; clones share it.
 #[derive(Debug, Clone)]

@@ -9,17 +9,15 @@ mod pace;
 mod prompt_memory;
 pub mod recent_samples;
 mod rendezvous;
-mod report_age;
 pub mod router;
 pub mod standby;
 mod work;
 
 pub use affinity::{Affinity, Holders, PrefixHashes, PrefixHit};
-pub use candidate::Candidate;
+pub use candidate::{Candidate, ReportAge};
 pub use failover::{FailoverStream, Next};
 pub use handover::{Handover, WarmUp};
 pub use prompt_memory::PromptMemory;
 pub use rendezvous::Rendezvous;
-pub use report_age::ReportAge;
 pub use router::{Route, route};
 pub use work::Work;

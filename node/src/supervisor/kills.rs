@@ -10,10 +10,10 @@ use pomona_probe::{KillCause, KillTally};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::Message;
 use super::engine::Exit;
 use super::last_run::{LastRun, reported};
 use super::machine_now::MachineNow;
-use super::message::Message;
 use super::view::EngineView;
 use served::{Ended, MOST, Served};
 

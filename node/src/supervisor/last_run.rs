@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::files::{self, write_json};
-use crate::supervisor::message::Message;
+use crate::supervisor::Message;
 
 /// File with the running engine, in the node's folder.
 const FILE: &str = "engine.json";

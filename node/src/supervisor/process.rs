@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::engines::engine_check::disable_value;
-use crate::engines::pipes::read_frame;
+use crate::engines::read_frame;
 
 /// Capacity of the queue to the engine, which takes commands between two steps.
 const COMMANDS: usize = 4096;

@@ -25,7 +25,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::engines::adopted::Adopted;
-use crate::engines::pipes::read_frame;
+use crate::engines::read_frame;
 use load::Others;
 use queue::{Job, Queue};
 use server::{Ended, Server};

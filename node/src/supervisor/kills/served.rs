@@ -11,9 +11,9 @@ use pomona_probe::{KillCause, KillTally};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::supervisor::Message;
 use crate::supervisor::last_run::reported;
 use crate::supervisor::machine_now::ProcessTree;
-use crate::supervisor::message::Message;
 
 /// Number of a server's child processes that are watched, the largest first.
 pub(super) const MOST: usize = 16;
