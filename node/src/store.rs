@@ -3,6 +3,7 @@
 
 mod next_version;
 pub(crate) mod record;
+mod settings;
 pub(crate) mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,6 @@ use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::weights::Manifest;
-use pomona_common::vision::VisionSpec;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};
@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
+use self::settings::{SettingsByVersion, VersionSettings};
 
 /// How often the directory is looked at: a pull by another process appears within this time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,6 +46,7 @@ pub struct Store {
     versions: watch::Receiver<Arc<Versions>>,
     promotions: Arc<Promotions>,
     records: Arc<Records>,
+    settings: Arc<SettingsByVersion>,
     /// Whether the folder was read once.
     scanned: watch::Receiver<bool>,
     /// Manifests by model, each with the time of its file.
@@ -88,6 +90,7 @@ impl Store {
             versions: results.versions.subscribe(),
             promotions: Arc::default(),
             records: Arc::default(),
+            settings: Arc::default(),
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
         };
@@ -128,7 +131,9 @@ impl Store {
             }
         }
         self.records.forget_removed();
-        results.publish(rescan(&self.folder, &known, &self.records));
+        let found = rescan(&self.folder, &known, &self.records);
+        self.settings.update(&self.folder, &found, &self.records);
+        results.publish(found);
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
             if let Err(error) = next_version::remove_replaced(&self.folder, name) {
@@ -237,18 +242,15 @@ impl Store {
         ModelFolder::open(&self.path(model))?.text()
     }
 
-    /// How a model takes images: `Some(None)` if it is blind, `None` if its files cannot be read now.
-    pub(crate) async fn vision(&self, model: &ModelName) -> Option<Option<VisionSpec>> {
-        let folder = self.path(model);
-        let read = tokio::task::spawn_blocking(move || pomona_store::vision_spec(&folder));
-        match read.await.ok()? {
-            Ok(vision) => Some(vision),
-            Err(StoreError::Io { .. }) => None,
-            Err(error @ StoreError::Invalid { .. }) => {
-                tracing::warn!(%model, %error, "the model's vision tower cannot be used");
-                Some(None)
-            }
-        }
+    /// The settings of exactly this version; `None` unless the store lists it, or did so lately.
+    pub(crate) fn settings(&self, record: &ModelRecord) -> Option<VersionSettings> {
+        self.settings.get(record)
+    }
+
+    /// The settings of the version that the store lists under a name.
+    pub(crate) fn listed_settings(&self, model: &ModelName) -> Option<VersionSettings> {
+        let models = self.models.borrow().clone();
+        self.settings(models.iter().find(|record| record.name == *model)?)
     }
 }
 

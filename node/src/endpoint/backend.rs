@@ -33,8 +33,9 @@ pub(crate) struct NodeBackend {
     batches: BatchProxy,
     reporter: Reporter,
     texts: TextCache,
-    own_sampling: SamplingCache,
-    visions: VisionCache,
+    /// Settings of models that are stored elsewhere.
+    fetched_sampling: SamplingCache,
+    fetched_visions: VisionCache,
     ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
@@ -59,8 +60,8 @@ impl NodeBackend {
             batches,
             reporter,
             texts: TextCache::default(),
-            own_sampling: SamplingCache::default(),
-            visions: VisionCache::default(),
+            fetched_sampling: SamplingCache::default(),
+            fetched_visions: VisionCache::default(),
             ingress_stats,
             access,
             usage,
@@ -137,31 +138,23 @@ impl Backend for NodeBackend {
     }
 
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
-        let load = async {
-            if !self.is_stored(model) {
-                return self.ingress.fetch_sampling(&model.name).await;
-            }
-            let folder = self.store.path(&model.name);
-            let read = tokio::task::spawn_blocking(move || pomona_store::sampling_defaults(&folder));
-            read.await.ok()?.ok()
+        let own = match self.store.settings(model) {
+            Some(stored) => stored.sampling,
+            None => self.fetched_sampling.get(model, self.ingress.fetch_sampling(&model.name)).await,
         };
-        let own = self.own_sampling.get(model, load).await.unwrap_or_default();
-        self.ingress.sampling_overrides(&model.name).or(own)
+        self.ingress.sampling_overrides(&model.name).or(own.unwrap_or_default())
     }
 
     async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
-        if let Some(known) = self.visions.known(model) {
+        if let Some(stored) = self.store.settings(model) {
+            return stored.vision.ok_or_else(|| Failure::vision_unknown(&model.name));
+        }
+        if let Some(known) = self.fetched_visions.known(model) {
             return Ok(known);
         }
         // Failures are not remembered: the cache would lose their reason.
-        let vision = match self.is_stored(model) {
-            true => {
-                let read = self.store.vision(&model.name).await;
-                read.ok_or_else(|| Failure::vision_unknown(&model.name))?
-            }
-            false => self.ingress.fetch_vision(&model.name).await?,
-        };
-        let kept = self.visions.get(model, std::future::ready(Some(vision))).await;
+        let vision = self.ingress.fetch_vision(&model.name).await?;
+        let kept = self.fetched_visions.get(model, std::future::ready(Some(vision))).await;
         kept.ok_or_else(|| Failure::vision_unknown(&model.name))
     }
 

@@ -73,18 +73,19 @@ impl Requests {
                 Ok(Err(_)) | Err(_) => Ok(()),
             },
             StreamRequest::FetchSampling(model) => {
-                let folder = self.store.path(&model);
-                match spawn_blocking(move || pomona_store::sampling_defaults(&folder)).await {
-                    Ok(Ok(defaults)) => pomona_dispatch::send_last(send, &defaults).await,
-                    Ok(Err(_)) | Err(_) => Ok(()),
+                match self.store.listed_settings(&model).and_then(|settings| settings.sampling) {
+                    Some(defaults) => pomona_dispatch::send_last(send, &defaults).await,
+                    None => Ok(()),
                 }
             }
-            StreamRequest::FetchVision(model) => match self.store.vision(&model).await {
-                Some(vision) => {
-                    pomona_dispatch::send_last::<pomona_dispatch::VisionAnswer>(send, &Ok(vision)).await
+            StreamRequest::FetchVision(model) => {
+                match self.store.listed_settings(&model).and_then(|settings| settings.vision) {
+                    Some(vision) => {
+                        pomona_dispatch::send_last::<pomona_dispatch::VisionAnswer>(send, &Ok(vision)).await
+                    }
+                    None => Ok(()),
                 }
-                None => Ok(()),
-            },
+            }
             StreamRequest::FetchUsage(cursor) => {
                 match spawn_blocking(move || self.usage_after(&cursor)).await {
                     Ok(Ok(page)) => reply(send, &page).await,
