@@ -160,6 +160,19 @@ impl Identity {
     pub fn is_current(&self) -> bool {
         expired_peer(&self.certificate_pem, self, Duration::ZERO).is_ok()
     }
+
+    /// Whether the end of its certificate has passed. By a clock that is behind, it is neither expired nor current.
+    pub fn has_expired(&self) -> bool {
+        let Ok(der) = parse(&self.certificate_pem) else {
+            return false;
+        };
+        let now = UnixTime::since_unix_epoch(WallClock::now());
+        let usage = webpki::KeyUsage::client_auth();
+        // webpki checks the dates before it looks for an issuer.
+        let verdict = webpki::EndEntityCert::try_from(&der)
+            .and_then(|leaf| leaf.verify_for_usage(&[], &[], &[], now, usage, None, None).map(drop));
+        matches!(verdict, Err(webpki::Error::CertExpired { .. }))
+    }
 }
 
 /// For a machine without certificate: `verifier` checks the server's.

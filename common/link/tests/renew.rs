@@ -104,7 +104,7 @@ async fn expired_certificate_renews_within_the_grace_period() {
     assert!(identity.is_current() && gets_in(&authority, identity.clone()).await);
 
     clock.set(25 * HOUR);
-    assert!(!identity.is_current());
+    assert!(!identity.is_current() && identity.has_expired());
     assert!(!gets_in(&authority, identity.clone()).await, "it has run out");
     for hours in [25, 3 * 24, 13 * 24] {
         clock.set(hours * HOUR);

@@ -121,7 +121,7 @@ impl ClusterMembership {
 
     /// Whether its certificate has run out.
     pub fn has_expired(&self) -> bool {
-        !self.identity.is_current()
+        self.identity.has_expired()
     }
 
     /// Opens a session with a coordinator, and closes it. Returns the round-trip time.
@@ -150,7 +150,7 @@ impl ClusterMembership {
         wait: Duration,
     ) -> Result<(Option<u64>, Duration), LinkError> {
         let mut identity = self.identity.clone();
-        if self.has_expired() {
+        if !identity.is_current() {
             // For this check only: the node stores its own renewals.
             let certificate = renew::renew(address, &identity).await?;
             identity = identity.with_certificate(certificate);

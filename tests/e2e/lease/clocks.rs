@@ -60,6 +60,21 @@ fn wrong_clocks_have_their_own_verdicts() {
 }
 
 #[test]
+fn a_certificate_expires_only_by_a_clock_that_is_ahead() {
+    let mut coordinator = Machine::with_clocks();
+    start(&mut coordinator);
+    let mini = Machine::with_clocks();
+    mini.join(&coordinator, &["token", "create", "--name", "mini"]);
+    // No coordinator tells `doctor` that the clocks differ.
+    coordinator.stop();
+    for (ahead_s, has_expired) in [(-5 * 3600, false), (2 * DAY_S, true)] {
+        mini.set_clocks(0, ahead_s);
+        let doctor = mini.pomona(&["doctor"]).1;
+        assert_eq!(doctor.contains("expired"), has_expired, "{doctor}");
+    }
+}
+
+#[test]
 fn jump_of_the_clock_deletes_nothing_until_it_has_lasted() {
     let mut coordinator = Machine::with_clocks();
     start(&mut coordinator);
