@@ -1,6 +1,5 @@
 //! One pass of some tokens through a model's layers: what is fed, and how far it is.
 
-mod by_group;
 mod group;
 pub mod layout;
 pub mod pace;
@@ -18,9 +17,8 @@ use crate::blocks::rope::{Rope, Rotation};
 use crate::kv::KvSlabs;
 use crate::kv::state_write::{Overlay, StateWrite};
 use crate::runtime::backend::Backend;
-pub(crate) use by_group::{by_group, columns_of};
-pub(crate) use group::Group;
 use group::groups;
+pub(crate) use group::{Group, by_group, columns_of};
 pub(crate) use pieces::Pieces;
 
 /// A pass, which may rest between two layers, or two pieces of one, while others run.

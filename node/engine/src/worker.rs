@@ -22,7 +22,6 @@
 mod answers;
 mod budget;
 mod drafts;
-mod encoded;
 mod encodings;
 mod events;
 mod failure;

@@ -1,15 +1,15 @@
 //! The attention of one layer.
 
-mod gate;
 mod images;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
-use mlx_rs::ops::concatenate;
+use mlx_rs::ops::{concatenate, sigmoid};
 use pomona_common::machine::selftest::FastPath;
-use pomona_store::config::KeysAndValues;
+use pomona_store::config::{KeysAndValues, OutputGate};
 
+use crate::blocks::activation::softplus;
 use crate::blocks::attention::folded::InSpans;
 use crate::blocks::attention::{attend, attend_step};
 use crate::blocks::draft_attention::attend_draft;
@@ -23,7 +23,6 @@ use crate::layers::states::States;
 use crate::pass::{Group, Pass};
 use crate::runtime::backend::Backend;
 use crate::runtime::ops;
-pub(crate) use gate::Gate;
 use images::WindowCopies;
 
 #[derive(Debug)]
@@ -59,6 +58,29 @@ pub(crate) enum Values {
     Keys,
     /// Another layer, as the keys do.
     Shared,
+}
+
+/// The gate on the output of attention.
+#[derive(Debug)]
+pub(crate) struct Gate {
+    pub(crate) projection: Linear,
+    pub(crate) kind: OutputGate,
+}
+
+impl Gate {
+    /// Gates `attended`, `[N, heads × dim]`, by the layer's input `x`.
+    fn apply(&self, attended: &Array, x: &Array, backend: &Backend) -> Result<Array, Exception> {
+        let gate = self.projection.apply(x, backend)?;
+        match self.kind {
+            OutputGate::Sigmoid => attended.multiply(sigmoid(gate)?),
+            OutputGate::Softplus => attended.multiply(softplus(&gate, backend)?),
+            OutputGate::SoftplusByHead => {
+                let by_head = attended.reshape(&[gate.dim(0), gate.dim(1), -1])?;
+                let gated = by_head.multiply(softplus(&gate, backend)?.expand_dims(-1)?)?;
+                gated.reshape(attended.shape())
+            }
+        }
+    }
 }
 
 /// Keys and values as a slab has them.

@@ -7,7 +7,7 @@ use mlx_rs::error::Exception;
 use pomona_common::machine::selftest::FastPath;
 use pomona_sched::SlabId;
 
-use super::{Span, Window};
+use super::{Pass, Span, Window};
 use crate::blocks::mask::{Mask, causal_mask, ring_mask};
 use crate::runtime::backend::Backend;
 use crate::runtime::ops;
@@ -171,4 +171,22 @@ impl Group {
         }
         Ok(())
     }
+}
+
+/// Joins the outputs `[rows, len, …]` of all groups to `[N, width]`.
+pub(crate) fn by_group(
+    pass: &Pass,
+    mut output_of: impl FnMut(&Group) -> Result<Array, Exception>,
+) -> Result<Array, Exception> {
+    let mut outputs = Vec::with_capacity(pass.groups.len());
+    for group in &pass.groups {
+        outputs.push(output_of(group)?.reshape(&[group.rows * group.len, -1])?);
+    }
+    ops::joined(&outputs, 0)
+}
+
+/// Some columns of a group's tokens in `[N, width]`, as `[rows, len, columns]`.
+pub(crate) fn columns_of(all: &Array, group: &Group, columns: Range<i32>) -> Result<Array, Exception> {
+    let end = group.first + group.rows * group.len;
+    ops::slice(all, &[group.first, columns.start], &[end, columns.end])?.reshape(&[group.rows, group.len, -1])
 }

@@ -7,7 +7,6 @@
 mod comparison;
 mod measure;
 mod plan;
-mod step_file;
 mod trial;
 mod watch;
 
@@ -31,8 +30,8 @@ use crate::tuning::variants;
 pub use measure::measure;
 pub(crate) use plan::Memory;
 use plan::Plan;
-use step_file::StepFile;
 use trial::Trial;
+use watch::StepFile;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tuner {

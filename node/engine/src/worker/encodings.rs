@@ -14,13 +14,12 @@ use mlx_rs::error::Exception;
 use pomona_common::EncoderInput;
 use pomona_sched::{SequenceId, Step};
 
-use super::encoded::Encoded;
 use super::lane::Lane;
 use crate::blocks::pooling;
 use crate::models::encoder::Encoder;
 use crate::pass::Span;
 use crate::worker::running::{EncoderStep, Running};
-use crate::worker::sequence::Sequence;
+use crate::worker::sequence::{Encoded, Sequence};
 use crate::worker::sequences::Sequences;
 
 /// The inputs of a sequence that have no vector yet, with their places in its prompt.

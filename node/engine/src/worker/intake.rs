@@ -6,11 +6,10 @@ use pomona_common::{EncoderInput, Encoding, Failure, Request, Task};
 use pomona_sched::{Caching, LoopGuard, NewSequence, Scheduler, SequenceId};
 use pomona_store::EncoderConfig;
 
-use super::encoded::Encoded;
 use crate::worker::events::Clock;
 use crate::worker::images::{SequenceImages, VerifiedRequest};
 use crate::worker::models::Models;
-use crate::worker::sequence::Sequence;
+use crate::worker::sequence::{Encoded, Sequence};
 use crate::worker::sequences::refused;
 
 /// Returns the sequence of a request that the scheduler has queued.

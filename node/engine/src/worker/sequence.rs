@@ -1,12 +1,12 @@
 //! One request in the engine.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use pomona_common::{Accounting, Chunk, Failure, Request, Reuse, Task};
+use pomona_common::{Accounting, Chunk, EncoderInput, Encoding, Failure, Request, Reuse, Task, Vectors};
 use pomona_grammar::Constraint;
 use pomona_sched::{Admission, LoopGuard};
 
-use super::encoded::Encoded;
 use crate::worker::images::SequenceImages;
 use crate::worker::phases::{Phase, Phases};
 use crate::worker::stage::StageWork;
@@ -174,6 +174,39 @@ impl Sequence {
 
 fn ms_between(from: Duration, to: Duration) -> f64 {
     to.saturating_sub(from).as_secs_f64() * 1e3
+}
+
+/// The inputs of a sequence that asks for vectors, and the vectors so far, which survive its preemption.
+#[derive(Debug)]
+pub(crate) struct Encoded {
+    /// Each input with its place in the prompt.
+    inputs: Vec<(EncoderInput, Range<u32>)>,
+    vectors: Vec<Vec<f32>>,
+}
+
+impl Encoded {
+    pub(crate) fn new(encoding: &Encoding) -> Self {
+        let mut end = 0;
+        let place = |input: &EncoderInput| {
+            end += input.tokens;
+            (*input, end - input.tokens..end)
+        };
+        Self { inputs: encoding.inputs.iter().map(place).collect(), vectors: Vec::new() }
+    }
+
+    /// The inputs without a vector, in order.
+    pub(crate) fn pending(&self) -> &[(EncoderInput, Range<u32>)] {
+        self.inputs.get(self.vectors.len()..).unwrap_or_default()
+    }
+
+    /// Adds the vector of the first pending input.
+    pub(crate) fn push(&mut self, vector: Vec<f32>) {
+        self.vectors.push(vector);
+    }
+
+    pub(crate) fn vectors(&self) -> Vectors {
+        Vectors { width: self.vectors.first().map_or(0, Vec::len) as u32, values: self.vectors.concat() }
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@
 mod features;
 mod job;
 mod needs;
-mod readers;
 #[cfg(test)]
 mod tests;
 
@@ -25,9 +24,8 @@ use crate::worker::images::ImageKey;
 use crate::worker::models::Models;
 use crate::worker::sequences::{Sequences, refused};
 pub(crate) use features::FeatureCache;
-use job::{Job, Memory, Owner, ResidentTower};
+use job::{Job, Memory, Owner, Readers, ResidentTower};
 use needs::Needs;
-use readers::Readers;
 
 /// Time without an image after which a tower is freed: longer than an agent takes between two screenshots.
 const TOWER_IDLE_TIME: Duration = Duration::from_secs(120);

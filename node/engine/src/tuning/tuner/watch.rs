@@ -1,15 +1,22 @@
 //! Watches the steps of requests for variants that stall or hang after they have won.
 
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::machine::tuning::{RunningStep, Verdict};
+use pomona_common::machine::tuning::{RunningStep, STEP_FILE, Verdict};
 use pomona_sched::{RowWork, Step, slow_from};
 
 use super::Tuner;
 use crate::models::decoder::Decoder;
 use crate::runtime::backend::Backend;
 use crate::tuning::variants;
+
+/// Every content is padded to this length, so that one write replaces the last.
+const STEP_FILE_BYTES: usize = 256;
 
 impl Tuner {
     /// Records the variants of a step that begins or resumes, in case it never ends.
@@ -87,5 +94,28 @@ impl Tuner {
         {
             tracing::debug!(%error, "the running step's variants cannot be recorded");
         }
+    }
+}
+
+/// Tells the node which variants the running step uses. An engine that hangs can no longer say so.
+#[derive(Debug, Default)]
+pub(super) struct StepFile {
+    file: Option<File>,
+    written: Option<RunningStep>,
+}
+
+impl StepFile {
+    /// Writes only changes, and never waits for the disk: the file has to outlive the process, but not the system.
+    fn write(&mut self, folder: &Path, step: Option<RunningStep>) -> io::Result<()> {
+        if step == self.written {
+            return Ok(());
+        }
+        let text = format!("{:STEP_FILE_BYTES$}", serde_json::to_string(&step)?);
+        self.written = step;
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(File::create(folder.join(STEP_FILE))?),
+        };
+        file.write_all_at(text.as_bytes(), 0)
     }
 }

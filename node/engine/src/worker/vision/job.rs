@@ -1,18 +1,23 @@
 //! One image on its way from its file to its features, and the tower that it needs.
 
-use std::sync::mpsc::TryRecvError;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use pomona_common::request::PromptImage;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{Class, Failure, ModelName};
-use pomona_image::Pixels;
+use pomona_image::{ImageError, Pixels};
 use pomona_sched::SequenceId;
 use pomona_store::VisionFolder;
 
-use super::readers::{Readers, Reading};
 use crate::runtime::backend::Backend;
 use crate::vision::{Encoding, Features, StreamedEncoding, Tower, TowerLoading, TowerSource};
 use crate::worker::images::{ImageKey, invalid_image};
+
+/// Threads that read files at a time: one, and that of a cancelled request, which cannot be stopped.
+const MAX_READERS: usize = 2;
 
 pub(super) struct Job {
     pub(super) key: ImageKey,
@@ -144,5 +149,29 @@ impl Job {
             Stage::Streaming(encoding) => return Ok(encoding.advance()?),
         }
         Ok(None)
+    }
+}
+
+type Reading = Receiver<Result<Vec<Pixels>, ImageError>>;
+
+/// Decodes and resizes files on threads of their own, since one can take seconds.
+#[derive(Debug, Default)]
+pub(super) struct Readers(Vec<JoinHandle<()>>);
+
+impl Readers {
+    /// Starts reading an image; `None` while all threads are busy.
+    fn start(&mut self, image: &PromptImage, spec: &VisionSpec) -> std::io::Result<Option<Reading>> {
+        self.0.retain(|thread| !thread.is_finished());
+        if self.0.len() >= MAX_READERS {
+            return Ok(None);
+        }
+        let (file, spec, size) = (Arc::clone(&image.file), spec.clone(), image.size());
+        let (sender, reading) = sync_channel(1);
+        let read = move || {
+            // The request may have ended.
+            let _ = sender.send(pomona_image::prepare(&file, &spec, size));
+        };
+        self.0.push(std::thread::Builder::new().name("image".to_owned()).spawn(read)?);
+        Ok(Some(reading))
     }
 }
