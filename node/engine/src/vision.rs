@@ -135,7 +135,7 @@ fn tower_backend(of_decoder: &Backend) -> Backend {
     backend
 }
 
-/// Whether the encoders' loops compute softmax, GELU and layer norms, which MLX takes one number at a time on a CPU.
+/// Whether our own loops compute softmax, GELU and layer norms, which MLX takes one number at a time on a CPU.
 fn uses_host_kernels(backend: &Backend) -> bool {
     !backend.is_gpu() && backend.dtype == Dtype::Float32
 }

@@ -352,6 +352,7 @@ impl Joined {
     }
 
     /// The one layer that all parts have become, if they are quantised alike.
+    #[cfg(test)]
     pub(crate) fn single(&self) -> Option<&Linear> {
         self.0.first().filter(|_| self.0.len() == 1)
     }

@@ -1,17 +1,15 @@
 //! Bidirectional encoders, for embeddings and as rerankers: BERT and its descendants, and EmbeddingGemma.
 //!
-//! The tokens of all inputs of a pass are packed without padding. A GPU runs MLX's fused operations. For BERT, a CPU
-//! calls BLAS and loops of our own, since MLX evaluates GELU, softmax and norms there one number at a time.
+//! The tokens of all inputs of a pass are packed without padding.
 
 pub(crate) mod attention;
 pub(crate) mod device;
 pub(crate) mod head;
-pub(crate) mod host;
 pub(crate) mod kernels;
 pub(crate) mod layer;
 
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::{Array, Dtype};
 use pomona_common::EncoderInput;
 use pomona_store::EncoderConfig;
 
@@ -57,14 +55,9 @@ pub(crate) struct EncoderPass {
     /// Tokens of each input.
     lengths: Vec<usize>,
     /// Activations `[tokens, hidden]` before `layer`.
-    x: Activations,
+    x: Array,
+    inputs: Inputs,
     layer: usize,
-}
-
-#[derive(Debug)]
-enum Activations {
-    Host(Vec<f32>),
-    Device(Array, Inputs),
 }
 
 impl EncoderPass {
@@ -91,18 +84,10 @@ impl Encoder {
     /// Starts a pass over at least one input. Tokens and lengths have to be within the model's bounds.
     pub(crate) fn begin(&self, inputs: &[(EncoderInput, &[u32])]) -> Result<EncoderPass, Exception> {
         let x = self.embeddings.lookup(inputs)?;
-        let norm = self.embeddings.norm.as_ref();
+        let x = normalize(&x, self.embeddings.norm.as_ref())?;
         let lengths: Vec<usize> = inputs.iter().map(|(_, tokens)| tokens.len()).collect();
-        let is_f32_on_cpu = !self.backend.is_gpu() && self.backend.dtype == Dtype::Float32;
-        let x = if is_f32_on_cpu && self.layers.iter().all(host::covers) {
-            let mut x = pooling::read(&x)?;
-            host::normalize(&mut x, norm)?;
-            Activations::Host(x)
-        } else {
-            let inputs = Inputs::new(&lengths, &self.ropes, &self.backend)?;
-            Activations::Device(normalize(&x, norm)?, inputs)
-        };
-        Ok(EncoderPass { lengths, x, layer: 0 })
+        let inputs = Inputs::new(&lengths, &self.ropes, &self.backend)?;
+        Ok(EncoderPass { lengths, x, inputs, layer: 0 })
     }
 
     pub(crate) fn layers_left(&self, pass: &EncoderPass) -> usize {
@@ -112,26 +97,15 @@ impl Encoder {
     /// Computes the next `layers` layers, and waits for them.
     pub(crate) fn advance(&self, pass: &mut EncoderPass, layers: usize) -> Result<(), Exception> {
         for layer in self.layers.iter().skip(pass.layer).take(layers) {
-            match &mut pass.x {
-                Activations::Host(x) => host::apply(layer, x, &pass.lengths)?,
-                Activations::Device(x, inputs) => {
-                    *x = device::apply(layer, x, inputs, &self.ropes, &self.backend)?
-                }
-            }
+            pass.x = device::apply(layer, &pass.x, &pass.inputs, &self.ropes, &self.backend)?;
             pass.layer += 1;
         }
-        match &pass.x {
-            Activations::Host(_) => Ok(()),
-            Activations::Device(x, _) => x.eval(),
-        }
+        pass.x.eval()
     }
 
     /// The vector or logit of each input, after the last layer.
     pub(crate) fn finish(&self, pass: EncoderPass) -> Result<Vec<Vec<f32>>, Exception> {
-        let states = match pass.x {
-            Activations::Host(x) => x,
-            Activations::Device(x, _) => pooling::read(&normalize(&x, self.final_norm.as_ref())?)?,
-        };
+        let states = pooling::read(&normalize(&pass.x, self.final_norm.as_ref())?)?;
         let hidden = self.hidden();
         let own_states = pass.lengths.iter().scan(&states[..], |rest, len| {
             let (own, others) = rest.split_at(len * hidden);

@@ -1,4 +1,4 @@
-//! Numerical routines of encoders and vision towers on a CPU: BLAS products, and loops that the compiler vectorises.
+//! Numerical routines of vision towers on a CPU: BLAS products, and loops that the compiler vectorises.
 #![expect(unsafe_code, reason = "calls into BLAS, and selects AVX2 at run time")]
 
 use std::ffi::c_int;
@@ -44,7 +44,7 @@ pub(crate) struct Matrix<'a> {
 }
 
 impl<'a> Matrix<'a> {
-    pub(crate) fn dense(numbers: &'a [f32], columns: usize) -> Self {
+    fn dense(numbers: &'a [f32], columns: usize) -> Self {
         Self { numbers, rows: numbers.len() / columns, columns, stride: columns }
     }
 
@@ -58,13 +58,13 @@ impl<'a> Matrix<'a> {
 
 /// The second factor of a product.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Factor<'a> {
+enum Factor<'a> {
     Plain(Matrix<'a>),
     Transposed(Matrix<'a>),
 }
 
 /// `out += scale · a · b`; the rows of `out` are `stride` apart.
-pub(crate) fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<'_>, b: Factor<'_>) {
+fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<'_>, b: Factor<'_>) {
     let (b, transpose, inner, columns) = match b {
         Factor::Plain(b) => (b, NO_TRANSPOSE, b.rows, b.columns),
         Factor::Transposed(b) => (b, TRANSPOSE, b.columns, b.rows),
