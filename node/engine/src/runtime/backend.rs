@@ -2,6 +2,7 @@
 
 mod drafts;
 pub(crate) mod latent;
+mod prefill;
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,7 @@ use pomona_common::machine::chip;
 use pomona_common::machine::report::EngineBuild;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::{EngineKnobs, Sampling};
-use pomona_sched::PrefillCost;
-use pomona_store::{DecoderConfig, LayerKind, ModelFolder};
+use pomona_store::{DecoderConfig, ModelFolder};
 
 use crate::runtime::device::{self, DeviceKind};
 use crate::runtime::emulation::{self, Emulation, Fault};
@@ -75,15 +75,6 @@ pub struct Backend {
 
 /// Factor for the prefill chunks of the knobs, whose defaults are tuned for CPUs.
 const GPU_CHUNK_FACTOR: u32 = 8;
-/// Slices that a layer may take on an idle GPU. With one, a Mac's chunks have 128 to 256 tokens, at which models with
-/// experts prefill a sixth slower or more.
-const GPU_IDLE_SLICES: u32 = 4;
-/// The same with forced attention, whose kernel on M5 wants 1,024 queries: at 100,000 tokens of context a base M5 needs
-/// about five slices for them.
-const FORCED_IDLE_SLICES: u32 = 8;
-/// MLX multiplies a tile of 16 rows once for each expert in it. With 256 experts, chunks of 128 tokens do 3.9 times the
-/// work a token of those of 2,048.
-const EXPERT_CHUNK_TOKENS: u32 = 1024;
 /// Widest head that Metal and CUDA prefill without a whole matrix of scores by themselves.
 const MAX_FUSED_HEAD: u32 = 128;
 /// Wider heads for which Metal has a fused kernel when asked.
@@ -343,51 +334,6 @@ impl Backend {
         }
     }
 
-    /// Time and temporary memory of a model's prefill, from its shape.
-    pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
-        let latent = config.layer_kinds.iter().find_map(|kind| kind.latent());
-        let dim = latent.map_or(config.head_dim, |latent| latent.stored_dim());
-        let [hidden, heads, dim] = [config.hidden_size, config.num_attention_heads, dim].map(u64::from);
-        let number = self.kv_number_bytes();
-        let experts = config.experts.as_ref();
-        let routed = experts
-            .map_or(0, |experts| u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width)));
-        let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
-        let mixers = config.layer_kinds.iter().copied().map(mixer_token_bytes);
-        let recurrent_bytes = mixers.max().unwrap_or(0);
-        let is_fused = |dim: u32| dim <= MAX_FUSED_HEAD || self.forces_attention(dim);
-        let has_score_matrix = !self.uses(FastPath::FusedAttention) || !head_widths(config).all(is_fused);
-        let layers = 0..config.num_hidden_layers;
-        let full_layers = layers.filter(|layer| config.layer_kind(*layer).sees_all_tokens());
-        let quantized = full_layers.clone().filter(|_| self.quantizes_kv);
-        let dequantized = quantized
-            .map(|layer| config.keys_and_values(layer))
-            .map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim));
-        let cost = PrefillCost {
-            context_bytes: dequantized.max().unwrap_or(0),
-            token_bytes: (dense + routed) * number + recurrent_bytes + rotation_bytes(config),
-            recurrent_bytes,
-            pair_bytes: if has_score_matrix { self.pair_bytes(heads) } else { 0 },
-            ..PrefillCost::default()
-        };
-        let cost = latent.map_or(cost, |latent| latent::prefill_cost(cost, &latent, heads, self));
-        if !self.is_gpu() {
-            return cost;
-        }
-        let full_layers = full_layers.count().max(1) as u64;
-        // A layer has about 12 × hidden² active weights.
-        let unit = 6 * hidden * hidden * u64::from(config.num_hidden_layers) / (heads * dim * full_layers);
-        PrefillCost {
-            context_unit: unit.try_into().unwrap_or(u32::MAX),
-            idle_slices: match !has_score_matrix && widest_head(config) > MAX_FUSED_HEAD {
-                true => FORCED_IDLE_SLICES,
-                false => GPU_IDLE_SLICES,
-            },
-            expert_chunk: experts.map_or(0, |_| EXPERT_CHUNK_TOKENS),
-            ..cost
-        }
-    }
-
     /// Bytes that the GPU can work with; `None` on a CPU.
     pub fn gpu_limit(&self) -> Option<u64> {
         self.is_on_gpu().then(device::gpu_memory).flatten()
@@ -448,37 +394,6 @@ pub(crate) fn head_widths(config: &DecoderConfig) -> impl Iterator<Item = u32> {
         Some(latent) if latent.key_dim() == latent.value_dim => latent.key_dim(),
         _ => config.keys_and_values(layer).dim,
     })
-}
-
-/// Temporary bytes for each token of rotating the widest input: its copies in f32 and the result.
-fn rotation_bytes(config: &DecoderConfig) -> u64 {
-    match config.hadamard_blocks.is_empty() {
-        true => 0,
-        false => 12 * u64::from(config.intermediate_size.max(config.hidden_size)),
-    }
-}
-
-/// Temporary bytes for each token of a prefill, beyond those that attention takes.
-fn mixer_token_bytes(kind: LayerKind) -> u64 {
-    match kind {
-        LayerKind::Delta(delta) => 32 * u64::from(delta.channels()),
-        LayerKind::ChannelDelta(delta) => 48 * u64::from(delta.channels()),
-        LayerKind::Mamba(mamba) => 48 * u64::from(mamba.channels()) + scan_token_bytes(mamba.state_shape()),
-        LayerKind::Lightning(lightning) => {
-            96 * u64::from(lightning.width()) + scan_token_bytes(lightning.state_shape())
-        }
-        LayerKind::FullAttention
-        | LayerKind::WindowAttention(_)
-        | LayerKind::Latent(_)
-        | LayerKind::Conv { .. }
-        | LayerKind::MlpOnly => 0,
-    }
-}
-
-/// A token's share of four states and four squares of decays, in f32, for each chunk of 64 tokens.
-fn scan_token_bytes(state_shape: [u32; 3]) -> u64 {
-    let [heads, key_dim, value_dim] = state_shape.map(u64::from);
-    heads * (key_dim * value_dim + 64 * 64) / 4
 }
 
 fn widest_head(config: &DecoderConfig) -> u32 {

@@ -1,0 +1,125 @@
+//! Time and temporary memory of a model's prefill on a back end, from the model's shape.
+
+use pomona_common::machine::selftest::FastPath;
+use pomona_sched::PrefillCost;
+use pomona_store::{DecoderConfig, LayerKind};
+
+use super::{Backend, MAX_FUSED_HEAD, head_widths, latent, widest_head};
+
+/// Slices that a layer may take on an idle GPU. With one, a Mac's chunks have 128 to 256 tokens, at which models with
+/// experts prefill a sixth slower or more.
+const GPU_IDLE_SLICES: u32 = 4;
+/// The same with forced attention, whose kernel on M5 wants 1,024 queries: at 100,000 tokens of context a base M5 needs
+/// about five slices for them.
+const FORCED_IDLE_SLICES: u32 = 8;
+/// MLX multiplies a tile of 16 rows once for each expert in it. With 256 experts, chunks of 128 tokens do 3.9 times the
+/// work a token of those of 2,048.
+const EXPERT_CHUNK_TOKENS: u32 = 1024;
+
+impl Backend {
+    /// The costs from which the scheduler sizes the chunks of a model's prompts.
+    pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
+        let memory = self.prefill_memory(config);
+        if !self.is_gpu() {
+            return memory;
+        }
+        let forces_attention = self.fuses_all_heads(config) && widest_head(config) > MAX_FUSED_HEAD;
+        PrefillCost {
+            context_unit: context_unit(config),
+            idle_slices: if forces_attention { FORCED_IDLE_SLICES } else { GPU_IDLE_SLICES },
+            expert_chunk: if config.experts.is_some() { EXPERT_CHUNK_TOKENS } else { 0 },
+            ..memory
+        }
+    }
+
+    fn prefill_memory(&self, config: &DecoderConfig) -> PrefillCost {
+        let heads = u64::from(config.num_attention_heads);
+        let recurrent_bytes = config.layer_kinds.iter().copied().map(mixer_token_bytes).max().unwrap_or(0);
+        let activation_bytes = token_activations(config) * self.kv_number_bytes();
+        let cost = PrefillCost {
+            context_bytes: self.dequantized_context_bytes(config),
+            token_bytes: activation_bytes + recurrent_bytes + rotation_bytes(config),
+            recurrent_bytes,
+            pair_bytes: if self.fuses_all_heads(config) { 0 } else { self.pair_bytes(heads) },
+            ..PrefillCost::default()
+        };
+        match config.layer_kinds.iter().find_map(|kind| kind.latent()) {
+            Some(latent) => latent::prefill_cost(cost, &latent, heads, self),
+            None => cost,
+        }
+    }
+
+    /// Whether every layer attends without a whole matrix of scores.
+    fn fuses_all_heads(&self, config: &DecoderConfig) -> bool {
+        self.uses(FastPath::FusedAttention)
+            && head_widths(config).all(|dim| dim <= MAX_FUSED_HEAD || self.forces_attention(dim))
+    }
+
+    /// Bytes for each token of context that the widest layer takes to unpack its KV from 8 bits.
+    fn dequantized_context_bytes(&self, config: &DecoderConfig) -> u64 {
+        if !self.quantizes_kv {
+            return 0;
+        }
+        let kept = full_layers(config).map(|layer| config.keys_and_values(layer));
+        kept.map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim)).max().unwrap_or(0)
+    }
+}
+
+/// The layers that attend to all tokens.
+fn full_layers(config: &DecoderConfig) -> impl Iterator<Item = u32> {
+    (0..config.num_hidden_layers).filter(|layer| config.layer_kind(*layer).sees_all_tokens())
+}
+
+/// Tokens of context at which a token's attention costs as much as its products with weights.
+fn context_unit(config: &DecoderConfig) -> u32 {
+    let latent = config.layer_kinds.iter().find_map(|kind| kind.latent());
+    let dim = u64::from(latent.map_or(config.head_dim, |latent| latent.stored_dim()));
+    let heads = u64::from(config.num_attention_heads);
+    let hidden = u64::from(config.hidden_size);
+    let full_layers = full_layers(config).count().max(1) as u64;
+    // A layer has about 12 × hidden² active weights.
+    let unit = 6 * hidden * hidden * u64::from(config.num_hidden_layers) / (heads * dim * full_layers);
+    unit.try_into().unwrap_or(u32::MAX)
+}
+
+/// Temporary numbers for each token in a layer's projections, its MLP and its active experts.
+fn token_activations(config: &DecoderConfig) -> u64 {
+    let hidden = u64::from(config.hidden_size);
+    let dense = 4 * u64::from(config.intermediate_size) + 16 * hidden;
+    let routed = match &config.experts {
+        Some(experts) => u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width)),
+        None => 0,
+    };
+    dense + routed
+}
+
+/// Temporary bytes for each token of rotating the widest input: its copies in f32 and the result.
+fn rotation_bytes(config: &DecoderConfig) -> u64 {
+    if config.hadamard_blocks.is_empty() {
+        return 0;
+    }
+    12 * u64::from(config.intermediate_size.max(config.hidden_size))
+}
+
+/// Temporary bytes for each token of a prefill, beyond those that attention takes.
+fn mixer_token_bytes(kind: LayerKind) -> u64 {
+    match kind {
+        LayerKind::Delta(delta) => 32 * u64::from(delta.channels()),
+        LayerKind::ChannelDelta(delta) => 48 * u64::from(delta.channels()),
+        LayerKind::Mamba(mamba) => 48 * u64::from(mamba.channels()) + scan_token_bytes(mamba.state_shape()),
+        LayerKind::Lightning(lightning) => {
+            96 * u64::from(lightning.width()) + scan_token_bytes(lightning.state_shape())
+        }
+        LayerKind::FullAttention
+        | LayerKind::WindowAttention(_)
+        | LayerKind::Latent(_)
+        | LayerKind::Conv { .. }
+        | LayerKind::MlpOnly => 0,
+    }
+}
+
+/// A token's share of four states and four squares of decays, in f32, for each chunk of 64 tokens.
+fn scan_token_bytes(state_shape: [u32; 3]) -> u64 {
+    let [heads, key_dim, value_dim] = state_shape.map(u64::from);
+    heads * (key_dim * value_dim + 64 * 64) / 4
+}
