@@ -1,4 +1,8 @@
 //! State of the scheduler, and its interface.
+//!
+//! A sequence is [submitted](Scheduler::submit) to the queue of its class. In each turn the engine then
+//! [admits](Scheduler::admit) waiting ones to slots and KV rows, has a step [composed](Scheduler::compose), and reports
+//! it as [interrupted](Scheduler::interrupt) or [complete](Scheduler::complete), until the sequence [ends](Scheduler::end).
 
 mod admission;
 mod chunking;
@@ -225,13 +229,34 @@ impl Scheduler {
         if tokens >= context {
             return Err(Refusal::ContextExceeded { tokens, context });
         }
+        let longest_wait = self.check_queue(&new, now)?;
+        // Batch with a cached prompt gets a head start in the queue.
+        let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
+        let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
+        self.note_arrival();
+        // A request that is marked as interactive comes from an editor, whose next one is likely to follow.
+        if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off() {
+            self.editor_active_until = now + EDITOR_MEMORY;
+        }
+        let waiting = &mut self.waiting[new.class];
+        if waiting.is_empty() {
+            self.turnover[new.class].begins();
+        }
+        waiting.insert((queue_key, new.id));
+        self.sequences.insert(new.id, Sequence::waiting(new, context, queue_key, now, longest_wait));
+        Ok(())
+    }
+
+    /// Checks that the queue has room for a new sequence. Returns the longest time that it may wait there.
+    fn check_queue(&self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
         // Less urgent sequences do not count: they may stand still for long.
         let ahead = self.waiting.up_to(new.class);
         let waiting: usize = ahead.iter().map(BTreeSet::len).sum();
         // A sequence that was started elsewhere has waited there.
-        let queue = match new.begun {
-            true => QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() },
-            false => self.queues[new.class],
+        let queue = if new.begun {
+            QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() }
+        } else {
+            self.queues[new.class]
         };
         // Sequences that find a free slot do not wait.
         let slots = admission::slots_left(self, new.class) as usize;
@@ -241,47 +266,7 @@ impl Scheduler {
                 retry_after_s: self.turnover[new.class].seconds_for(1, now),
             });
         }
-        let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
-        let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
-        self.note_arrival();
-        if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off() {
-            self.editor_active_until = now + EDITOR_MEMORY;
-        }
-        let waiting = &mut self.waiting[new.class];
-        if waiting.is_empty() {
-            self.turnover[new.class].begins();
-        }
-        waiting.insert((queue_key, new.id));
-        let sequence = Sequence {
-            model: new.model,
-            class: new.class,
-            is_unmarked: new.is_unmarked,
-            tokens: new.tokens,
-            prompt_len: tokens,
-            caching: new.caching,
-            row: None,
-            keeps_row: false,
-            is_ahead: false,
-            is_restoring: false,
-            is_blocked: false,
-            overtook: None,
-            left: new.max_new.min(context - tokens),
-            phase: Phase::Waiting,
-            queue_key,
-            arrived: now,
-            queued: now,
-            expires: now + queue.wait,
-            admitted: 0,
-            passed: 0,
-            cuts: Vec::new(),
-            ready_images: 0,
-            reserve: 0,
-            promised_reserve: 0,
-            lookup: None,
-            stage: None,
-        };
-        self.sequences.insert(new.id, sequence);
-        Ok(())
+        Ok(queue.wait)
     }
 
     /// Seconds until a new sequence of a class gets a slot, estimated from recent turnover.
@@ -312,19 +297,22 @@ impl Scheduler {
             return;
         };
         sequence.is_restoring = false;
+        // An interrupted step continues without it, unless it was its last row.
         let mut interrupted = None;
         for step in self.parked.values_mut() {
             interrupted = step.rows.extract_if(.., |work| work.id == id).last().or(interrupted);
         }
         self.parked.retain(|_, step| !step.rows.is_empty());
+        // The cache has to know what a queued or interrupted step has written into the row.
         if std::mem::take(&mut sequence.is_ahead) {
             self.cache.advance(row, &sequence.tokens);
         } else if let Some(work) = interrupted {
             self.cache.abandon_step(row, work.fed());
         }
-        match keeps_row {
-            true => self.cache.keep(row, self.now),
-            false => self.cache.remove(row),
+        if keeps_row {
+            self.cache.keep(row, self.now);
+        } else {
+            self.cache.remove(row);
         }
     }
 
@@ -387,11 +375,9 @@ impl Scheduler {
         if step.tier != Tier::LongPrompts {
             return;
         }
-        let is_passed = |(id, sequence): &(&SequenceId, &Sequence)| {
-            let sits_out = step.rows.iter().all(|row| row.id != **id);
-            sits_out && sequence.model == step.model && self.tier(sequence) == Tier::LongPrompts
-        };
-        let passed: Vec<SequenceId> = self.running().filter(is_passed).map(|(id, _)| *id).collect();
+        let overtaken =
+            self.sitting_out(step).filter(|(_, sequence)| self.tier(sequence) == Tier::LongPrompts);
+        let passed: Vec<SequenceId> = overtaken.map(|(id, _)| *id).collect();
         for id in passed {
             if let Some(sequence) = self.sequences.get_mut(&id) {
                 sequence.passed = sequence.passed.saturating_add(step.prefill());
@@ -435,22 +421,24 @@ impl Scheduler {
 
     pub(crate) fn unpark(&mut self, tier: Tier) -> Option<Step> {
         let mut step = self.parked.remove(&tier)?;
+        // Its rows may have moved while other steps ran.
         for row in &mut step.rows {
             if let Some(kv_slot) = self.kv_slot(row.id) {
                 row.kv_slot = kv_slot;
             }
         }
-        let sits_out = |id: &SequenceId, sequence: &Sequence| {
-            sequence.model == step.model && !step.rows.iter().any(|row| row.id == *id)
-        };
-        step.paused =
-            self.running().filter(|(id, sequence)| sits_out(id, sequence)).map(|(id, _)| *id).collect();
+        step.paused = self.sitting_out(&step).map(|(id, _)| *id).collect();
         Some(step)
+    }
+
+    /// The running sequences of a step's model that have no row in it.
+    fn sitting_out(&self, step: &Step) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
+        self.running().filter(|(id, sequence)| sequence.model == step.model && !step.has_row_of(**id))
     }
 
     /// Whether a sequence is in an interrupted step: some layers have read more of it than others.
     pub fn is_parked(&self, id: SequenceId) -> bool {
-        self.parked.values().any(|step| step.rows.iter().any(|row| row.id == id))
+        self.parked.values().any(|step| step.has_row_of(id))
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
@@ -460,9 +448,12 @@ impl Scheduler {
     /// Ends the sequences that have waited for too long, and returns them.
     pub fn expire(&mut self, now: Duration) -> Vec<SequenceId> {
         let waiting = self.waiting.iter().flatten().map(|(_, id)| *id);
-        let is_over = |id: &SequenceId| self.sequences.get(id).is_some_and(|one| now > one.expires);
-        let expired: Vec<SequenceId> = waiting.filter(is_over).collect();
-        expired.iter().for_each(|id| self.end(*id));
+        let expired: Vec<SequenceId> = waiting
+            .filter(|id| self.sequences.get(id).is_some_and(|sequence| now > sequence.expires))
+            .collect();
+        for id in &expired {
+            self.end(*id);
+        }
         expired
     }
 

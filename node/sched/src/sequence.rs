@@ -134,6 +134,45 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
+    /// A sequence that enters the queue `now`. Its tokens are fewer than the `context` of its model.
+    pub(crate) fn waiting(
+        new: NewSequence,
+        context: u32,
+        queue_key: Duration,
+        now: Duration,
+        longest_wait: Duration,
+    ) -> Self {
+        let tokens = new.tokens.len() as u32;
+        Self {
+            model: new.model,
+            class: new.class,
+            is_unmarked: new.is_unmarked,
+            tokens: new.tokens,
+            prompt_len: tokens,
+            caching: new.caching,
+            row: None,
+            keeps_row: false,
+            is_ahead: false,
+            is_restoring: false,
+            is_blocked: false,
+            overtook: None,
+            left: new.max_new.min(context - tokens),
+            phase: Phase::Waiting,
+            queue_key,
+            arrived: now,
+            queued: now,
+            expires: now + longest_wait,
+            admitted: 0,
+            passed: 0,
+            cuts: Vec::new(),
+            ready_images: 0,
+            reserve: 0,
+            promised_reserve: 0,
+            lookup: None,
+            stage: None,
+        }
+    }
+
     pub(crate) fn known(&self) -> u32 {
         self.tokens.len() as u32
     }

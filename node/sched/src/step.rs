@@ -31,6 +31,10 @@ impl Step {
         self.tier != Tier::Interactive
     }
 
+    pub(crate) fn has_row_of(&self, id: SequenceId) -> bool {
+        self.rows.iter().any(|row| row.id == id)
+    }
+
     /// Prompt tokens in it.
     pub fn prefill(&self) -> u32 {
         self.rows.iter().map(|row| row.len).filter(|len| *len > 1).sum()

@@ -19,6 +19,8 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
 const AWAITED_PREFIX_TOKENS: u32 = 256;
 /// A shorter rest of that prefix is computed again, so that short prompts still enter together.
 const AWAITED_REST_TOKENS: u32 = 64;
+/// Batch windows of a class that are kept until the next report.
+const MAX_KEPT_WINDOWS: usize = 1024;
 
 /// A sequence that got a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +68,9 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
             continue;
         }
         let before = admitted.len();
+        // Admissions and preemptions change the queue, so this walks a copy.
         let queue: Vec<SequenceId> = scheduler.waiting[class].iter().map(|(_, id)| *id).collect();
-        let idle = scheduler.sequence_counts(Some(class), None).running == 0;
+        let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
         for id in queue {
             match judge(scheduler, id, blocked, scheduler.reserve()) {
                 Verdict::Enters { size, victims } => {
@@ -92,17 +95,24 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                 Verdict::NoSlot => return admitted,
             }
         }
-        if admitted.len() > before && idle {
-            let arrived = |one: &Admission| scheduler.sequences[&one.id].arrived;
-            let held = admitted[before..].iter().map(arrived).min().unwrap_or(now);
-            let stats = &mut scheduler.stats[class];
-            stats.batches += 1;
-            if scheduler.knobs.class(class).window_ms > 0 && stats.windows.len() < 1024 {
-                stats.windows.push(now.saturating_sub(held));
-            }
+        if was_idle {
+            count_batch(scheduler, class, &admitted[before..], now);
         }
     }
     admitted
+}
+
+/// Counts the sequences that were admitted together to an idle class, and how long its window has held the first.
+fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now: Duration) {
+    let arrivals = batch.iter().map(|admission| scheduler.sequences[&admission.id].arrived);
+    let Some(first_arrival) = arrivals.min() else {
+        return;
+    };
+    let stats = &mut scheduler.stats[class];
+    stats.batches += 1;
+    if scheduler.knobs.class(class).window_ms > 0 && stats.windows.len() < MAX_KEPT_WINDOWS {
+        stats.windows.push(now.saturating_sub(first_arrival));
+    }
 }
 
 /// The first sequence that [`admit`] would let in now, if the vision tower had a reserve of this size.
@@ -145,15 +155,16 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     let Some(size) = row_size(scheduler, id, reserve) else {
         return Verdict::Skipped { keeps_claim: false };
     };
-    let may_pass = blocked.is_none_or(|head| fits_beside(scheduler, head, size, reserve));
-    let awaits_saves = may_pass && scheduler.waits_for_saves(id, size);
-    let room = match may_pass && !awaits_saves {
-        true => find_room(scheduler, class, size, reserve),
-        false => Err(Shortage::Memory),
-    };
-    match room {
+    // It may overtake a blocked sequence only with memory that this one does not need.
+    if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
+        return Verdict::WaitsForMemory { size, awaits_saves: false };
+    }
+    if scheduler.waits_for_saves(id, size) {
+        return Verdict::WaitsForMemory { size, awaits_saves: true };
+    }
+    match find_room(scheduler, class, size, reserve) {
         Ok(victims) => Verdict::Enters { size, victims },
-        Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves },
+        Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
         Err(Shortage::Slot) => Verdict::NoSlot,
     }
 }
@@ -191,20 +202,23 @@ fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> b
 fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
     let sequence = &scheduler.sequences[&id];
     let is_new = sequence.admitted == 0 && sequence.queue_key != RESUMED_QUEUE_KEY;
-    let is_prefilling_it = |other: &Sequence| {
-        let Some(done) = other.prefilled() else {
-            return false;
-        };
-        // A nearer checkpoint is awaited too: recurrent states can be copied only there.
-        let end = done + other.readable(done).min(AWAITED_REST_TOKENS);
-        let prefix = other.tokens.get(..end.max(AWAITED_PREFIX_TOKENS) as usize);
-        other.class == Class::Batch
-            && (&other.model, other.caching.salt) == (&sequence.model, sequence.caching.salt)
-            && prefix.is_some_and(|prefix| sequence.tokens.starts_with(prefix))
-    };
     is_new
         && !sequence.caching.computes_whole_prompt
-        && scheduler.running().any(|(_, other)| is_prefilling_it(other))
+        && scheduler.running().any(|(_, other)| prefills_prefix_of(other, sequence))
+}
+
+/// Whether a running sequence is batch, and has yet to prefill tokens that a waiting one could then reuse.
+fn prefills_prefix_of(running: &Sequence, waiting: &Sequence) -> bool {
+    let Some(done) = running.prefilled() else {
+        return false;
+    };
+    // A nearer checkpoint is awaited too: recurrent states can be copied only there.
+    let end = done + running.readable(done).min(AWAITED_REST_TOKENS);
+    let prefix = running.tokens.get(..end.max(AWAITED_PREFIX_TOKENS) as usize);
+    running.class == Class::Batch
+        && running.model == waiting.model
+        && running.caching.salt == waiting.caching.salt
+        && prefix.is_some_and(|prefix| waiting.tokens.starts_with(prefix))
 }
 
 /// Size of the row that a waiting sequence needs beside a reserve; `None` if it exceeds the usable context.
@@ -242,16 +256,20 @@ fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize, reserve: 
 /// The largest reserve that more urgent sequences have waited for and may still need. Batch that was preempted for it
 /// would otherwise return between two images, and send them back to the queue.
 fn promised_reserve(scheduler: &Scheduler, class: Class) -> u64 {
-    let counts = |one: &&Sequence| {
-        one.class < class && one.has_images_left() && !scheduler.knobs.class(one.class).is_paused()
-    };
-    let counted = scheduler.sequences.values().filter(counts);
-    counted.map(|one| one.promised_reserve).max().unwrap_or(0)
+    let mut reserve = 0;
+    for other in scheduler.sequences.values() {
+        if other.class < class && other.has_images_left() && !scheduler.knobs.class(other.class).is_paused() {
+            reserve = reserve.max(other.promised_reserve);
+        }
+    }
+    reserve
 }
 
+/// Marks a sequence as blocked. A long prompt may then wait beyond the limit of its queue.
 fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now: Duration) {
-    let sequence = scheduler.sequences.get_mut(&id);
-    if let Some(sequence) = sequence.filter(|sequence| !sequence.is_blocked) {
+    if let Some(sequence) = scheduler.sequences.get_mut(&id)
+        && !sequence.is_blocked
+    {
         sequence.is_blocked = true;
         if size.is_own {
             sequence.expires = sequence.expires.max(now + MAX_MEMORY_WAIT);
@@ -270,6 +288,7 @@ fn find_room(
     let reserve = reserve.max(promised_reserve(scheduler, class));
     let mut victims = Vec::new();
     let mut candidates = preemption_order(scheduler, class);
+    // One more is preempted in each round, until there are both a slot and the memory.
     loop {
         let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
         let usage = staying.chain([size]).collect();
@@ -360,6 +379,7 @@ pub(crate) fn readmit(scheduler: &mut Scheduler, id: SequenceId, keeps_row: bool
     }
 }
 
+/// Moves a sequence from its queue into a slot, with a row that starts as its longest cached prefix.
 fn enter(
     scheduler: &mut Scheduler,
     id: SequenceId,
@@ -368,7 +388,8 @@ fn enter(
     now: Duration,
 ) -> Option<Admission> {
     let sequence = scheduler.sequences.get_mut(&id)?;
-    let (class, cache) = (sequence.class, &mut scheduler.cache);
+    let class = sequence.class;
+    let cache = &mut scheduler.cache;
     scheduler.waiting[class].remove(&(sequence.queue_key, id));
     scheduler.turnover[class].left(now);
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
@@ -386,10 +407,10 @@ fn enter(
         };
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
-    sequence.cuts = match sequence.stage.is_none() && (sequence.keeps_row || size.is_own) {
-        true => cache.plan_cuts(row, lengths, prompt, branch),
-        false => Vec::new(),
-    };
+    // Steps end at checkpoints only where something may return to them.
+    let needs_checkpoints = sequence.stage.is_none() && (sequence.keeps_row || size.is_own);
+    sequence.cuts =
+        if needs_checkpoints { cache.plan_cuts(row, lengths, prompt, branch) } else { Vec::new() };
     scheduler.admissions += 1;
     sequence.admitted = scheduler.admissions;
     sequence.row = Some(row);

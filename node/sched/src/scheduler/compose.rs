@@ -7,88 +7,102 @@ use pomona_common::{Class, ModelName};
 
 use crate::draft_depth::Drafting;
 use crate::scheduler::admission::window_left;
-use crate::scheduler::turns::{self, Turn};
+use crate::scheduler::turns::{self, NewStep, Turn};
 use crate::scheduler::{Decision, Scheduler};
 use crate::sequence::{Sequence, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
 pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
+    // The pace of batch counts the time from the start of its turn to the next decision.
     scheduler.pace.end(now);
-    let turn = turns::next(scheduler, now);
-    if let Some(
-        Turn::Resume(Tier::Batch) | Turn::Encode(Tier::Batch, _) | Turn::Begin { tier: Tier::Batch, .. },
-    ) = turn
-    {
+    let Some(turn) = turns::next(scheduler, now) else {
+        return wait(scheduler, now);
+    };
+    if turn.tier() == Tier::Batch {
         scheduler.pace.begin(now);
     }
     match turn {
-        Some(Turn::Resume(tier)) => match scheduler.unpark(tier) {
-            Some(step) => Decision::Resume(step),
-            None => Decision::Idle,
-        },
-        Some(Turn::Encode(_, id)) => Decision::Encode(id),
-        Some(Turn::Begin { tier, model, rides }) => Decision::Begin(begin(scheduler, tier, model, rides)),
-        None => {
-            let windows = Class::ALL.iter().filter_map(|class| window_left(scheduler, *class, now));
-            let window = windows.min().map(|at| (at, "batch window"));
-            let works = scheduler.sequence_counts(Some(Class::Batch), None).running > 0;
-            let rest = scheduler.pace.rest(now).filter(|_| works);
-            let wake = rest.map(|at| (at, "pace")).into_iter().chain(window).min();
-            wake.map_or(Decision::Idle, |(at, why)| Decision::WaitUntil(at, why))
-        }
+        Turn::Resume(tier) => scheduler.unpark(tier).map_or(Decision::Idle, Decision::Resume),
+        Turn::Encode(_, id) => Decision::Encode(id),
+        Turn::Begin(step) => Decision::Begin(begin(scheduler, step)),
     }
 }
 
-fn begin(scheduler: &Scheduler, tier: Tier, model: ModelName, rides: [bool; Tier::COUNT]) -> Step {
-    let running = in_order_of_admission(scheduler, &model);
-    let takes_part = |id: SequenceId, s: &Sequence| {
-        turns::takes_part(s, scheduler.tier(s), tier, rides) && !scheduler.is_parked(id)
-    };
-    let mut prompts: Vec<(u32, Prompt)> = running
-        .iter()
-        .filter(|(id, s)| takes_part(*id, s))
-        .filter_map(|(id, s)| {
-            let done = s.prefilled()?;
-            let prompt = Prompt {
-                id: *id,
-                left: s.readable(done).min(s.ready_tokens(done)),
-                chunk: match tier {
-                    Tier::Interactive | Tier::Unmarked => scheduler.chunk(s),
-                    Tier::LongPrompts | Tier::Stage | Tier::Background | Tier::Batch => {
-                        scheduler.chunk_in_pieces(s)
-                    }
-                },
-            };
-            Some(((s.known() - done).saturating_sub(s.passed), prompt))
-        })
-        .collect();
-    if tier == Tier::LongPrompts {
-        // The least remaining prompt first, but none is overtaken by more tokens than it has left.
-        prompts.sort_by_key(|(order, _)| *order);
+/// Nothing can run now: waits for the first batch window to close, or for the end of batch's rest.
+fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
+    let mut wakes = Vec::new();
+    for class in Class::ALL {
+        if let Some(at) = window_left(scheduler, class, now) {
+            wakes.push((at, "batch window"));
+        }
     }
-    if tier == Tier::Stage {
-        // Each stage has its own layers.
-        prompts.truncate(1);
+    if scheduler.sequence_counts(Some(Class::Batch), None).running > 0
+        && let Some(at) = scheduler.pace.rest(now)
+    {
+        wakes.push((at, "pace"));
     }
-    let prompts: Vec<Prompt> = prompts.into_iter().map(|(_, prompt)| prompt).collect();
-    let chunks = share_chunk(&prompts);
+    match wakes.into_iter().min() {
+        Some((at, why)) => Decision::WaitUntil(at, why),
+        None => Decision::Idle,
+    }
+}
+
+/// Gives each prompt of a new step its share of the chunk, and each answer one token.
+fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
+    let running = in_order_of_admission(scheduler, &step.model);
+    let shares = share_chunk(&prompts(scheduler, &step, &running));
     let mut rows = Vec::new();
     let mut paused = Vec::new();
     for (id, sequence) in running {
-        let span = match sequence.prefilled() {
-            Some(done) => chunks.get(&id).map(|len| (done, sequence.step_len(done, *len))),
-            None => takes_part(id, sequence).then_some((sequence.known() - 1, 1)),
+        let work = match (sequence.prefilled(), shares.get(&id)) {
+            (Some(done), Some(share)) => row(scheduler, id, sequence, done, sequence.step_len(done, *share)),
+            (None, _) if step.takes(scheduler, id, sequence) => {
+                row(scheduler, id, sequence, sequence.known() - 1, 1)
+            }
+            _ => None,
         };
-        let emits = |end: u32| end == sequence.known() && sequence.stage.is_none();
-        let work = span.and_then(|(start, len)| row(scheduler, id, start, len, emits(start + len)));
         match work {
             Some(work) => rows.push(work),
             None => paused.push(id),
         }
     }
+    // Neighbours in a slab attend together.
     rows.sort_by_key(|row| row.kv_slot);
+    let NewStep { tier, model, .. } = step;
     Step { class: tier.class(), tier, model, rows, paused, drafting: Drafting::default() }
+}
+
+/// The prompts that take part in a step, in the order in which they share it.
+fn prompts(scheduler: &Scheduler, step: &NewStep, running: &[(SequenceId, &Sequence)]) -> Vec<Prompt> {
+    let mut prefilling = Vec::new();
+    for &(id, sequence) in running {
+        if let Some(done) = sequence.prefilled()
+            && step.takes(scheduler, id, sequence)
+        {
+            prefilling.push((id, sequence, done));
+        }
+    }
+    if step.tier == Tier::LongPrompts {
+        // The least remaining prompt first, but none is overtaken by more tokens than it has left.
+        prefilling
+            .sort_by_key(|(_, sequence, done)| (sequence.known() - done).saturating_sub(sequence.passed));
+    }
+    if step.tier == Tier::Stage {
+        // Each stage has its own layers.
+        prefilling.truncate(1);
+    }
+    let mut prompts = Vec::new();
+    for (id, sequence, done) in prefilling {
+        let chunk = match step.tier {
+            Tier::Interactive | Tier::Unmarked => scheduler.chunk(sequence),
+            Tier::LongPrompts | Tier::Stage | Tier::Background | Tier::Batch => {
+                scheduler.chunk_in_pieces(sequence)
+            }
+        };
+        prompts.push(Prompt { id, left: sequence.readable(done).min(sequence.ready_tokens(done)), chunk });
+    }
+    prompts
 }
 
 /// A prompt that takes part in a step.
@@ -101,19 +115,25 @@ struct Prompt {
     chunk: u32,
 }
 
+impl Prompt {
+    /// The share of a step that so many of its tokens take: more after a long context.
+    fn share_of(&self, tokens: u32) -> f64 {
+        f64::from(tokens) / f64::from(self.chunk)
+    }
+}
+
 /// Shares a step among prompts, given in order. Half of it may go to prompts that it finishes, the shortest first, so
 /// that a short one never waits for the whole of a long one; the rest goes in order.
 fn share_chunk(prompts: &[Prompt]) -> BTreeMap<SequenceId, u32> {
     let mut shares = BTreeMap::new();
-    // Share of the step that is taken: tokens after a long context take more of it.
     let mut used = 0.0;
-    let part = |prompt: &Prompt, tokens: u32| f64::from(tokens) / f64::from(prompt.chunk);
+    // The first prompt is served first below in any case.
     let mut by_length: Vec<&Prompt> = prompts.iter().skip(1).collect();
     by_length.sort_by_key(|prompt| prompt.left);
     for prompt in by_length {
-        if used + part(prompt, prompt.left) <= 0.5 {
+        if used + prompt.share_of(prompt.left) <= 0.5 {
             shares.insert(prompt.id, prompt.left);
-            used += part(prompt, prompt.left);
+            used += prompt.share_of(prompt.left);
         }
     }
     for prompt in prompts {
@@ -121,7 +141,7 @@ fn share_chunk(prompts: &[Prompt]) -> BTreeMap<SequenceId, u32> {
         let len = fits.min(prompt.left);
         if len > 0 && !shares.contains_key(&prompt.id) {
             shares.insert(prompt.id, len);
-            used += part(prompt, len);
+            used += prompt.share_of(len);
         }
     }
     shares
@@ -134,8 +154,11 @@ fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec
     running
 }
 
-fn row(scheduler: &Scheduler, id: SequenceId, start: u32, len: u32, emits: bool) -> Option<RowWork> {
+/// The work of feeding `len` tokens of a sequence from position `start`.
+fn row(scheduler: &Scheduler, id: SequenceId, sequence: &Sequence, start: u32, len: u32) -> Option<RowWork> {
     let kv_slot = scheduler.kv_slot(id)?;
+    // The last known token yields the next one, except in a stage.
+    let emits = start + len == sequence.known() && sequence.stage.is_none();
     Some(RowWork { id, kv_slot, start, len, emits, drafts: Vec::new() })
 }
 

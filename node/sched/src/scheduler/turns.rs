@@ -48,16 +48,44 @@ pub(crate) enum Turn {
     Resume(Tier),
     /// A slice of the vision tower for this sequence.
     Encode(Tier, SequenceId),
-    /// A new step of this tier and model; `rides` says which less urgent tiers' decoding rows
-    /// take part.
-    Begin { tier: Tier, model: ModelName, rides: [bool; Tier::COUNT] },
+    Begin(NewStep),
+}
+
+impl Turn {
+    pub(crate) fn tier(&self) -> Tier {
+        match self {
+            Self::Resume(tier) | Self::Encode(tier, _) => *tier,
+            Self::Begin(step) => step.tier,
+        }
+    }
+}
+
+/// A step whose rows are not chosen yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NewStep {
+    pub(crate) tier: Tier,
+    pub(crate) model: ModelName,
+    /// The less urgent tiers whose decoding rows take part.
+    rides: [bool; Tier::COUNT],
+}
+
+impl NewStep {
+    /// Whether a sequence of its model takes part.
+    pub(crate) fn takes(&self, scheduler: &Scheduler, id: SequenceId, sequence: &Sequence) -> bool {
+        let tier = scheduler.tier(sequence);
+        let is_due = match sequence.phase {
+            Phase::Waiting => false,
+            Phase::Decode => tier == self.tier || self.rides[tier.index()],
+            Phase::Prefill { .. } => tier == self.tier && !sequence.is_stalled(),
+        };
+        is_due && !scheduler.is_parked(id)
+    }
 }
 
 /// Work of one tier that no interrupted step holds.
 #[derive(Debug, Clone, Default)]
 struct Claim {
-    /// Models with work, and whether one of their sequences still waits for its first token.
-    models: Vec<(ModelName, bool)>,
+    models: Vec<ModelWork>,
     /// Whether all of it is decoding.
     decodes_only: bool,
     parked: bool,
@@ -65,9 +93,18 @@ struct Claim {
     encoding: Option<SequenceId>,
 }
 
+/// A model with work in a tier.
+#[derive(Debug, Clone)]
+struct ModelWork {
+    model: ModelName,
+    /// Whether one of its sequences still waits for its first token.
+    owes_first_token: bool,
+}
+
 impl Claim {
-    fn of(scheduler: &Scheduler, tier: Tier) -> Self {
-        if scheduler.knobs.class(tier.class()).is_paused() {
+    fn of(scheduler: &Scheduler, tier: Tier, now: Duration) -> Self {
+        let rests = tier == Tier::Batch && scheduler.pace.rest(now).is_some();
+        if rests || scheduler.knobs.class(tier.class()).is_paused() {
             return Self::default();
         }
         let parked = scheduler.parked.contains_key(&tier);
@@ -83,9 +120,11 @@ impl Claim {
             }
             let prefills = matches!(sequence.phase, Phase::Prefill { .. });
             claim.decodes_only &= !prefills;
-            match claim.models.iter_mut().find(|(model, _)| *model == sequence.model) {
-                Some((_, first)) => *first |= prefills,
-                None => claim.models.push((sequence.model.clone(), prefills)),
+            match claim.models.iter_mut().find(|work| work.model == sequence.model) {
+                Some(work) => work.owes_first_token |= prefills,
+                None => {
+                    claim.models.push(ModelWork { model: sequence.model.clone(), owes_first_token: prefills })
+                }
             }
         }
         claim
@@ -100,7 +139,30 @@ impl Claim {
     }
 
     fn only_decodes_on(&self, model: &ModelName) -> bool {
-        self.decodes_only && self.models.iter().all(|(at, _)| at == model)
+        self.decodes_only && self.models.iter().all(|work| work.model == *model)
+    }
+
+    fn owes_first_token(&self) -> bool {
+        self.models.iter().any(|work| work.owes_first_token)
+    }
+}
+
+/// The work of all tiers.
+struct Claims([Claim; Tier::COUNT]);
+
+impl Claims {
+    fn of(&self, tier: Tier) -> &Claim {
+        &self.0[tier.index()]
+    }
+
+    /// The tiers with work, the most urgent first.
+    fn tiers(&self) -> impl Iterator<Item = Tier> {
+        Tier::ALL.into_iter().filter(|tier| self.of(*tier).exists())
+    }
+
+    /// Those that are less urgent than this one.
+    fn below(&self, tier: Tier) -> impl Iterator<Item = Tier> {
+        self.tiers().filter(move |other| *other > tier)
     }
 }
 
@@ -115,58 +177,77 @@ fn share(knobs: &EngineKnobs, tier: Tier) -> u32 {
 
 /// Decides and records the turn; `None` when nothing runs.
 pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
-    let rests = |tier| tier == Tier::Batch && scheduler.pace.rest(now).is_some();
-    let claims = Tier::ALL.map(|tier| match rests(tier) {
-        true => Claim::default(),
-        false => Claim::of(scheduler, tier),
-    });
-    let claim = |tier: Tier| &claims[tier.index()];
-    let top = Tier::ALL.into_iter().find(|tier| claim(*tier).exists())?;
-    let first_token = top.class() == Class::Interactive && claim(top).models.iter().any(|(_, first)| *first);
+    let claims = Claims(Tier::ALL.map(|tier| Claim::of(scheduler, tier, now)));
+    let top = claims.tiers().next()?;
+    // A user who waits for a first token may overtake the tiers and models that are due.
+    let first_token = top.class() == Class::Interactive && claims.of(top).owes_first_token();
     let turns = &mut scheduler.turns;
-    for tier in Tier::ALL {
-        if tier <= top || !claim(tier).exists() {
-            turns.credit[tier.index()] = 0;
-        }
-    }
+    turns.drop_unused_credit(&claims, top);
     let tier = turns.tier(top, first_token);
-    let others = || Tier::ALL.into_iter().filter(|other| *other > top && claim(*other).exists());
-    let encoding = turns.encoding(claim(tier));
-    // A user waits: others earn credit by each interactive step, not by each slice.
-    let earns = match (top.class(), encoding) {
-        _ if tier != top => false,
-        (Class::Interactive, Some(_)) => turns.count_tower_slice(),
-        (Class::Interactive, None) => !claim(top).parked,
-        _ => true,
-    };
-    if earns {
-        for other in others() {
-            // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
-            let credit = &mut turns.credit[other.index()];
-            if *credit < TURN_COST {
-                *credit += share(&scheduler.knobs, other);
-            }
-        }
+    let claim = claims.of(tier);
+    let encoding = turns.encoding(claim);
+    if tier == top && turns.counts_for_others(top, claim, encoding.is_some()) {
+        turns.earn_credit(&claims, top, &scheduler.knobs);
     }
     if let Some(id) = encoding {
         return Some(Turn::Encode(tier, id));
     }
-    if claim(tier).parked {
+    if claim.parked {
         return Some(Turn::Resume(tier));
     }
-    let model = turns.model(tier, claim(tier), first_token && tier == top)?;
-    let mut rides = [false; Tier::COUNT];
-    for other in others().filter(|other| *other > tier && tier != Tier::Stage) {
-        let credit = &mut turns.credit[other.index()];
-        if *credit >= TURN_COST && claim(other).only_decodes_on(&model) {
-            *credit -= TURN_COST;
-            rides[other.index()] = true;
-        }
-    }
-    Some(Turn::Begin { tier, model, rides })
+    let model = turns.model(tier, claim, first_token && tier == top)?;
+    let rides = turns.take_rides(&claims, tier, &model);
+    Some(Turn::Begin(NewStep { tier, model, rides }))
 }
 
 impl Turns {
+    /// Leaves credit only to the tiers that have work and wait behind the top one.
+    fn drop_unused_credit(&mut self, claims: &Claims, top: Tier) {
+        for tier in Tier::ALL {
+            if tier <= top || !claims.of(tier).exists() {
+                self.credit[tier.index()] = 0;
+            }
+        }
+    }
+
+    /// Whether this turn of the top tier earns the others credit. Where a user waits, each step does, not each slice.
+    fn counts_for_others(&mut self, top: Tier, claim: &Claim, is_encoding: bool) -> bool {
+        if top.class() != Class::Interactive {
+            true
+        } else if is_encoding {
+            self.count_tower_slice()
+        } else {
+            !claim.parked
+        }
+    }
+
+    fn earn_credit(&mut self, claims: &Claims, top: Tier, knobs: &EngineKnobs) {
+        for other in claims.below(top) {
+            // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
+            let credit = &mut self.credit[other.index()];
+            if *credit < TURN_COST {
+                *credit += share(knobs, other);
+            }
+        }
+    }
+
+    /// Spends the turns of the less urgent tiers that only decode on this model, whose rows then join the step.
+    fn take_rides(&mut self, claims: &Claims, tier: Tier, model: &ModelName) -> [bool; Tier::COUNT] {
+        let mut rides = [false; Tier::COUNT];
+        // The step of a stage has only some of the layers.
+        if tier == Tier::Stage {
+            return rides;
+        }
+        for other in claims.below(tier) {
+            let credit = &mut self.credit[other.index()];
+            if *credit >= TURN_COST && claims.of(other).only_decodes_on(model) {
+                *credit -= TURN_COST;
+                rides[other.index()] = true;
+            }
+        }
+        rides
+    }
+
     /// The tier that runs: the top one, or a less urgent one that has earned its turn.
     fn tier(&mut self, top: Tier, first_token: bool) -> Tier {
         let earned = Tier::ALL.into_iter().find(|tier| *tier > top && self.credit[tier.index()] >= TURN_COST);
@@ -203,10 +284,9 @@ impl Turns {
     /// Selects the model that has waited longest; one that owes a first token overtakes it, but only a few times in a
     /// row.
     fn model(&mut self, tier: Tier, claim: &Claim, first_token: bool) -> Option<ModelName> {
-        let last = |model: &ModelName| self.last_run.get(&(tier, model.clone())).copied().unwrap_or(0);
-        let (longest, _) = claim.models.iter().min_by_key(|(model, _)| last(model))?;
-        let owing = claim.models.iter().filter(|(_, owes)| *owes && first_token);
-        let owing = owing.min_by_key(|(model, _)| last(model)).map(|(model, _)| model);
+        let longest = self.longest_waiting(tier, claim.models.iter())?;
+        let owing = claim.models.iter().filter(|work| first_token && work.owes_first_token);
+        let owing = self.longest_waiting(tier, owing);
         let chosen = match owing {
             Some(owing) if owing != longest && self.passed_model < FIRST_TOKENS_IN_A_ROW => {
                 self.passed_model += 1;
@@ -222,16 +302,16 @@ impl Turns {
         Some(chosen.clone())
     }
 
+    fn longest_waiting<'a>(
+        &self,
+        tier: Tier,
+        works: impl Iterator<Item = &'a ModelWork>,
+    ) -> Option<&'a ModelName> {
+        let models = works.map(|work| &work.model);
+        models.min_by_key(|model| self.last_run.get(&(tier, (*model).clone())).copied().unwrap_or(0))
+    }
+
     pub(crate) fn forget(&mut self, model: &ModelName) {
         self.last_run.retain(|(_, known), _| known != model);
-    }
-}
-
-/// Whether a sequence of this tier takes part in a step of `tier`.
-pub(crate) fn takes_part(sequence: &Sequence, own: Tier, tier: Tier, rides: [bool; Tier::COUNT]) -> bool {
-    match sequence.phase {
-        Phase::Waiting => false,
-        Phase::Decode => own == tier || rides[own.index()],
-        Phase::Prefill { .. } => own == tier && !sequence.is_stalled(),
     }
 }
