@@ -71,7 +71,7 @@ pub(crate) fn events<Q: Serialize, E: DeserializeOwned, B, const N: usize>(
     run(config, async |client| client.follow(endpoint, parameters, body, each).await)
 }
 
-/// Asks this machine's node about itself; `None` if it is frozen, revoked or of a released version.
+/// Asks this machine's node about itself; `None` if it is frozen, revoked or of a version before 0.4.0.
 pub(crate) fn own_status(config: &Config) -> Option<Reply<Status>> {
     let client = Client::new(config.state.join("admin.sock"), user(config));
     BlockingClient::new(client).ok()?.run(async |client| {

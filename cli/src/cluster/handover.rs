@@ -7,7 +7,7 @@ use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
 const OLDER: &str = "this coordinator is an older version";
 
-/// `config` is that of the running coordinator. Without `handover`, it is a released one.
+/// `config` is that of the running coordinator. Without `handover`, it runs 0.4.0 or older.
 pub(super) fn lines(config: &Config, handover: Option<&Handover>) -> Vec<String> {
     let older = Handover {
         url_problem: (!config.coordinator_http.ip().is_loopback()).then(|| OLDER.to_owned()),

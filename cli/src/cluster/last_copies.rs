@@ -18,7 +18,7 @@ use crate::terminal::tables;
 const GRACE: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a node holds. The flag is false for released coordinators, which do not know last copies.
+/// What a node holds. The flag is false for coordinators before 0.3.0, which do not know last copies.
 pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<(NodeHoldings, bool)> {
     match admin::call(config, &api::HOLDINGS, [&node], &()) {
         Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {

@@ -35,7 +35,7 @@ pub(crate) fn set(
     for copy in &at_risk {
         tables::inform(&format!("May be lost when the lease ends: {copy}."));
     }
-    // Scripts written for released versions have no `--yes`.
+    // Scripts written for versions before 0.3.0 have no `--yes`.
     let asks = !has_time && !at_risk.is_empty() && !yes && std::io::stdin().is_terminal();
     if asks && !confirmed("The lease may end before they are copied. Set it anyway? [y/N] ")? {
         bail!("cancelled: nothing was changed");

@@ -66,7 +66,7 @@ fn create(
     json: bool,
 ) -> anyhow::Result<()> {
     if request.operator.is_some() {
-        // A released coordinator would only complain of an unknown field; this call says that it is too old.
+        // A coordinator before 0.3.0 would only complain of an unknown field; this call says that it is too old.
         call(config, &pomona_admin::operators::LIST, [], &())?;
     }
     let created = reply(config, &api::CREATE_TOKEN, [], request).map_err(explain_unknown_uses)?;
@@ -87,7 +87,7 @@ fn create(
     Ok(())
 }
 
-/// A released coordinator refuses the field, in the words of its JSON parser.
+/// A coordinator before 0.4.0 refuses the field, in the words of its JSON parser.
 fn explain_unknown_uses(error: anyhow::Error) -> anyhow::Error {
     match error.to_string().contains("unknown field `uses`") {
         true => {

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn options_become_a_request_that_released_coordinators_accept() -> anyhow::Result<()> {
+    fn options_become_a_request_that_coordinators_of_0_2_0_accept() -> anyhow::Result<()> {
         assert_eq!(change(&options(&[], &[]))?, TermsChange::default());
         let mut some = options(&["rpm=5", "org/a:tokens_per_day=none"], &["rack", ANY]);
         some.models = vec!["org/a".into()];

@@ -188,7 +188,7 @@ fn rows_without_text_keep_their_place_and_have_no_request() {
 }
 
 #[test]
-fn rows_files_of_released_versions_are_read() {
+fn rows_files_of_0_3_0_are_read() {
     let row: layout::Row = serde_json::from_str(r#"{"line":2,"cells":["a"]}"#).unwrap();
     assert!(!row.is_skipped);
 }

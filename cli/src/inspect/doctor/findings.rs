@@ -62,14 +62,14 @@ const CLUSTER: &str = "cluster";
 const PLACE: &str = "place in the cluster";
 
 /// Scripts know that check by one name on every machine.
-fn released_name<S: Serializer>(what: &str, serializer: S) -> Result<S::Ok, S::Error> {
+fn json_name<S: Serializer>(what: &str, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(if what == CLUSTER { COORDINATOR_HERE } else { what })
 }
 
 /// Result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    #[serde(serialize_with = "released_name")]
+    #[serde(serialize_with = "json_name")]
     pub(super) what: &'static str,
     pub(super) level: Level,
     pub(super) found: String,
