@@ -81,6 +81,11 @@ struct ControlStream {
     send: FrameSender,
 }
 
+/// Lets the coordinator show this node as stopped, and not as lost.
+fn close_as_stopped(session: &Session) {
+    session.close_with(CloseCode::Stopped, "on request");
+}
+
 impl SessionContext {
     /// Dials, says hello, and serves until the session ends.
     pub(crate) async fn run(
@@ -231,7 +236,7 @@ impl SessionContext {
                 }
                 changed = models.changed() => {
                     if changed.is_err() {
-                        return Ok(());
+                        break;
                     }
                     let models = models.borrow_and_update().to_vec();
                     send.send(&NodeMessage::Store { models }).await?;
@@ -239,7 +244,7 @@ impl SessionContext {
                 }
                 changed = reports.changed() => {
                     if changed.is_err() {
-                        return Ok(());
+                        break;
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
@@ -247,6 +252,9 @@ impl SessionContext {
                 }
             }
         }
+        // The store and the reporter end only with the node, and may do so before `keep_sessions` has noticed.
+        close_as_stopped(session);
+        Ok(())
     }
 
     /// Sends the versions of the models that have changed since `sent`.

@@ -4,13 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_common::lasting::EndOnPanic;
-use pomona_link::CloseCode;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::coordinators::Coordinators;
-use crate::session::SessionContext;
-use crate::session::paths;
+use crate::session::{SessionContext, close_as_stopped, paths};
 
 /// Interval between warnings that no coordinator is in reach.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,6 +63,6 @@ pub(crate) async fn keep_sessions(
         }
     }
     for session in coordinators.open_sessions() {
-        session.close_with(CloseCode::Stopped, "on request");
+        close_as_stopped(&session);
     }
 }

@@ -68,8 +68,9 @@ def a_new_cluster_shows_next_steps_and_remedies(browser: Browser) -> None:
             expect(page).to_have_title("Models · Pomona")
         finally:
             node.terminate()
-    lost = show(page, "Overview").get_by_role("region", name="Needs attention").get_by_role("listitem")
-    expect(lost.filter(has_text="mini-1 is ").locator("code")).to_contain_text("pomona")
+    items = show(page, "Overview").get_by_role("region", name="Needs attention").get_by_role("listitem")
+    remedies = items.filter(has_text="mini-1 is stopped").locator("code")
+    expect(remedies).to_have_text(["pomona up", "pomona up --service"])
     audit(page)
     page.close()
 
