@@ -1,11 +1,20 @@
 //! Membership of the Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use openraft::{ChangeMembers, EmptyNode};
+use openraft::raft::AppendEntriesRequest;
+use openraft::{ChangeMembers, EmptyNode, RaftMetrics, ServerState};
 use pomona_decide::{MemberChange, Members};
+use tokio::time::{Instant, timeout_at};
 
+use crate::TypeConfig;
+use crate::network::RpcKind;
 use crate::replica::{RaftError, Replica};
+use crate::tables::encode;
+
+/// Longest delay of a membership change by members that leave with it.
+const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Replica {
     /// Members as this replica knows them. Only the leader knows how far learners are behind.
@@ -44,6 +53,11 @@ impl Replica {
     /// # Errors
     /// This replica does not lead, or another change is under way.
     pub async fn change_members(&self, change: MemberChange) -> Result<(), RaftError> {
+        // A member learns of its removal from the state, and openraft sends it nothing once the change has begun.
+        let deadline = Instant::now() + LAST_COMMIT_TIMEOUT;
+        for member in self.connected_members_that_leave(&change) {
+            let _ = timeout_at(deadline, self.send_commit(member)).await;
+        }
         let outcome = match change {
             MemberChange::AddLearner(n) => self.raft().add_learner(n, EmptyNode::new(), false).await,
             MemberChange::SetVoters(voters) => {
@@ -60,5 +74,41 @@ impl Replica {
             None => RaftError::Stopped(error.to_string()),
         })?;
         Ok(())
+    }
+
+    fn connected_members_that_leave(&self, change: &MemberChange) -> Vec<u64> {
+        let mut leaving = match change {
+            MemberChange::AddLearner(_) => Vec::new(),
+            MemberChange::SetVoters(voters) => self.members().voters.difference(voters).copied().collect(),
+            MemberChange::RemoveLearner(learner) => vec![*learner],
+        };
+        let connected = self.caller.peers();
+        leaving.retain(|member| connected.contains(member));
+        leaving
+    }
+
+    /// Waits until a member has all committed entries, and tells it that they are committed.
+    async fn send_commit(&self, member: u64) {
+        let raft = self.raft();
+        let read = raft.with_raft_state(|state| (state.server_state, *state.vote_ref(), state.committed));
+        let Ok((ServerState::Leader, vote, committed)) = read.await else {
+            return;
+        };
+        let has_entries = |metrics: &RaftMetrics<u64, EmptyNode>| {
+            let matched = metrics.replication.as_ref().and_then(|members| members.get(&member));
+            matched.is_some_and(|matched| *matched >= committed)
+        };
+        if raft.metrics().wait_for(has_entries).await.is_err() {
+            return;
+        }
+        let heartbeat = AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id: committed,
+            entries: Vec::new(),
+            leader_commit: committed,
+        };
+        if let Ok(body) = encode(&heartbeat) {
+            let _ = self.caller.call(member, RpcKind::Append, body).await;
+        }
     }
 }

@@ -135,3 +135,22 @@ async fn slow_entries_and_snapshots_reach_far_coordinators() {
     let caught_up = state.wait_for(|state| state.nodes.len() == 1);
     assert!(tokio::time::timeout(PATIENCE, caught_up).await.is_ok());
 }
+
+// On a paused clock, so that a busy machine does not use up the leader's wait.
+#[tokio::test(start_paused = true)]
+async fn a_far_learner_applies_the_last_commit_before_its_removal() {
+    let cluster = Arc::new(Cluster::default());
+    let leader = start(&cluster, 1).await;
+    let learner = start(&cluster, 2).await;
+    leader.found().await.unwrap();
+    assert!(leader.wait_for_leader(PATIENCE).await);
+    commit(&leader, &Command::Found(ClusterId::from_bits(5))).await;
+    leader.change_members(MemberChange::AddLearner(2)).await.unwrap();
+    cluster.is_far.store(true, Ordering::Relaxed);
+
+    commit(&leader, &admit(1)).await;
+    leader.change_members(MemberChange::RemoveLearner(2)).await.unwrap();
+    let mut state = learner.state();
+    let applied = state.wait_for(|state| state.nodes.len() == 1);
+    assert!(tokio::time::timeout(PATIENCE, applied).await.is_ok());
+}
