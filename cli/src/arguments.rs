@@ -1,57 +1,33 @@
 //! The command line.
 
-mod accept;
+mod addresses;
 mod batch;
-mod bench;
-mod cache;
 mod cloud;
-mod config;
-mod connect;
-mod dial;
+mod configure;
 mod documents;
-mod engine;
-mod fallback;
 pub(crate) mod help;
-mod import;
-mod join;
 pub(crate) mod keys;
-mod knobs;
 mod launch;
-mod listen;
 mod machines;
+mod measure;
 mod membership;
 mod models;
-mod node_add;
-mod operators;
-mod slo;
-mod tls;
-mod unload;
+mod policy;
 mod upkeep;
 
-pub(crate) use accept::Accept;
+pub(crate) use addresses::{Connect, parse_dial_address};
 pub(crate) use batch::{BatchCommand, BatchOutput, BatchRun};
-pub(crate) use bench::Bench;
-pub(crate) use cache::CacheCommand;
 pub(crate) use cloud::CloudCommand;
-pub(crate) use config::ConfigCommand;
-pub(crate) use connect::Connect;
-pub(crate) use dial::parse_dial_address;
+pub(crate) use configure::{CacheCommand, ConfigCommand, EngineCommand, ImportCommand, Listen, TlsCommand};
 pub(crate) use documents::{Format, Output, Report, TicketCommand};
-pub(crate) use engine::EngineCommand;
-pub(crate) use fallback::FallbackCommand;
-pub(crate) use import::ImportCommand;
-pub(crate) use join::Join;
-pub(crate) use knobs::KnobsCommand;
 pub(crate) use launch::{Launch, Tool};
-pub(crate) use listen::Listen;
-pub(crate) use machines::{CoordinatorCommand, NodeCommand, ServiceOptions};
-pub(crate) use membership::{CreateToken, DRAIN_MINUTES, Leave, Logs, TokenCommand};
-pub(crate) use models::{ModelCommand, Place, PlanCommand, Prune, PullArguments, Purpose, RemoveArguments};
-pub(crate) use node_add::AddNode;
-pub(crate) use operators::OperatorCommand;
-pub(crate) use slo::SloCommand;
-pub(crate) use tls::TlsCommand;
-pub(crate) use unload::{Rm, Stop};
+pub(crate) use machines::{AddNode, CoordinatorCommand, NodeCommand, ServiceOptions};
+pub(crate) use measure::{Accept, Bench};
+pub(crate) use membership::{CreateToken, DRAIN_MINUTES, Join, Leave, Logs, TokenCommand};
+pub(crate) use models::{
+    ModelCommand, Place, PlanCommand, Prune, PullArguments, Purpose, RemoveArguments, Rm, Stop,
+};
+pub(crate) use policy::{FallbackCommand, KnobsCommand, OperatorCommand, SloCommand};
 pub(crate) use upkeep::{Uninstall, Update};
 
 use std::path::PathBuf;

@@ -1,9 +1,11 @@
 //! Arguments of `pomona node` and `pomona coordinator`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use pomona_common::{HostPort, MachineRole};
 
-use super::{AddNode, Connect};
+use super::Connect;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
@@ -17,7 +19,7 @@ pub(crate) enum NodeCommand {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
         /// HOST or HOST:PORT of the node; the UDP port is 7713 by default.
-        #[arg(group = "dial", value_parser = super::dial::parse_dial_address)]
+        #[arg(group = "dial", value_parser = super::addresses::parse_dial_address)]
         address: Option<HostPort>,
         /// Stop dialling it.
         #[arg(long, group = "dial")]
@@ -172,4 +174,35 @@ pub(crate) struct ServiceOptions {
     /// Show what would be written and run, and do nothing.
     #[arg(long)]
     pub(crate) print: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AddNode {
+    /// The machine, as you give it to ssh; a host of your SSH configuration works too.
+    #[arg(value_name = "USER@HOST")]
+    pub(crate) destination: String,
+    /// Kind of machine: rack, rented or laptop; rack by default.
+    #[arg(long)]
+    pub(crate) role: Option<MachineRole>,
+    /// Lease of a rented machine, in hours from now; at its end the machine leaves and deletes its cluster data.
+    #[arg(long, value_name = "HOURS")]
+    pub(crate) lease_hours: Option<f64>,
+    /// Name of the machine; its own by default.
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// Archive to install, or the folder that has it; by default this machine's own installation.
+    #[arg(long, value_name = "PATH")]
+    pub(crate) package: Option<PathBuf>,
+    /// Option for ssh, such as IdentityFile=~/.ssh/rented. May be repeated.
+    #[arg(long = "ssh-option", short = 'o', value_name = "OPTION")]
+    pub(crate) ssh_options: Vec<String>,
+    /// Port of its SSH server.
+    #[arg(long, short = 'p')]
+    pub(crate) port: Option<u16>,
+    /// Address at which coordinators dial the machine if it cannot reach them; by default SSH's host, UDP port 7713.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub(crate) address: Option<String>,
+    /// Copy no model to the new machine now.
+    #[arg(long)]
+    pub(crate) no_pull: bool,
 }
