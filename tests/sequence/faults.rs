@@ -69,8 +69,7 @@ fn cut_power(world: &mut World, expected: &Expected, step: &Step) {
         world.machines[machine].signal("STOP");
     }
     for &machine in &machines {
-        world.machines[machine].signal("KILL");
-        world.kill(machine);
+        world.kill_with_engine(machine);
         world.lose_unsynced_files(machine);
     }
     let first = step.variant % machines.len();

@@ -139,7 +139,7 @@ fn move_away(world: &mut World, expected: &Expected, machine: usize) -> Outcome 
 }
 
 fn restore(world: &mut World, expected: &Expected, machine: usize) -> Outcome {
-    world.kill(machine);
+    world.kill_with_engine(machine);
     world.lose_disk(machine);
     world.run(machine, "restore last.backup")?;
     world.store_vision_model(machine);

@@ -165,6 +165,12 @@ impl World {
         self.machines[machine].kill();
     }
 
+    /// An engine that outlives its node still writes its disk cache.
+    pub(crate) fn kill_with_engine(&mut self, machine: usize) {
+        self.machines[machine].signal("KILL");
+        self.kill(machine);
+    }
+
     pub(crate) fn freeze(&mut self, machine: usize) {
         self.note(machine, "SIGSTOP");
         self.frozen = Some(machine);
