@@ -3,8 +3,9 @@
 use serde_json::Value as Json;
 use toml_edit::{Array, Document, DocumentMut, Item, Key, Table, TableLike, Value};
 
-use crate::file;
-use crate::values::{is_named, key_of_variable};
+use crate::settings::key_of_variable;
+use crate::values::is_named;
+use crate::{file, settings};
 
 /// Similarity from which a key is offered for a misspelt one.
 const MIN_SIMILARITY: f64 = 0.6;
@@ -85,8 +86,7 @@ pub fn plain_key(key: &str) -> String {
 }
 
 fn is_section(key: &str) -> bool {
-    let (prefix, values) = (format!("{key}."), file::default().values());
-    is_named(&prefix) || values.iter().any(|(known, _)| known.starts_with(&prefix))
+    is_named(&format!("{key}.")) || settings::is_section(key)
 }
 
 fn remove(table: &mut dyn TableLike, path: &[String]) {

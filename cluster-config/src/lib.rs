@@ -9,11 +9,13 @@ mod cloud;
 mod disk_cache;
 pub mod edit;
 mod environment;
+mod field;
 mod file;
 mod laptop;
 pub mod litellm;
 mod model;
 mod reader;
+mod settings;
 mod tls;
 mod tls_record;
 mod values;
@@ -29,11 +31,12 @@ use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, SloSet};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
-pub use environment::{Environment, VARIABLES};
+pub use environment::Environment;
 pub use laptop::LaptopConfig;
 pub use model::ModelConfig;
+pub use settings::variable_names;
 pub use tls::{HttpEndpoint, TlsConfig, TlsRecord, TlsSource};
-pub use values::{Setting, Source, overriding_variable, variable_names};
+pub use values::{Setting, Source, overriding_variable};
 
 /// Small enough for a first answer within a minute, on any machine.
 pub const STARTER_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -199,10 +202,7 @@ impl Config {
     pub fn scheme(&self, address: SocketAddr) -> &'static str {
         let is_node =
             address.port() == self.node_http.port() && address.port() != self.coordinator_http.port();
-        let endpoint = match is_node {
-            true => HttpEndpoint::Node,
-            false => HttpEndpoint::Coordinator,
-        };
+        let endpoint = if is_node { HttpEndpoint::Node } else { HttpEndpoint::Coordinator };
         match self.tls.source_of(endpoint) {
             Some(_) if !address.ip().is_loopback() => "https",
             _ => "http",
@@ -376,6 +376,12 @@ mod tests {
         assert_eq!(config.knobs.interactive.window_ms, 0);
         assert_eq!(config.knobs.interactive.prefill_chunk, 256);
         Ok(())
+    }
+
+    #[test]
+    fn a_quoted_key_with_dots_is_no_setting() {
+        let error = load("\"node.offload\" = false", &[]).unwrap_err();
+        assert_eq!(error.problems, ["node.offload: no such setting"]);
     }
 
     #[test]

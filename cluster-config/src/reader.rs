@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use pomona_common::{HostPort, ModelName, limits};
 use toml::{Table, Value};
@@ -75,6 +76,11 @@ impl Reader<'_> {
         self.expect(name, value.as_str().map(str::to_owned), "a string", target);
     }
 
+    /// Reads one of a few words, which `expected` lists.
+    pub(crate) fn word<T: FromStr>(&mut self, name: &str, value: &Value, expected: &str, target: &mut T) {
+        self.expect(name, value.as_str().and_then(|text| text.parse().ok()), expected, target);
+    }
+
     pub(crate) fn boolean(&mut self, name: &str, value: &Value, target: &mut bool) {
         self.expect(name, value.as_bool(), "true or false, without quotes", target);
     }
@@ -106,6 +112,12 @@ impl Reader<'_> {
         let text = |item: &Value| item.as_str().and_then(origin);
         let origins = value.as_array().and_then(|list| list.iter().map(text).collect());
         self.expect(name, origins, "a list of origins like [\"http://localhost:3000\"]", target);
+    }
+
+    pub(crate) fn key_names(&mut self, name: &str, value: &Value, target: &mut Option<Vec<String>>) {
+        let text = |item: &Value| item.as_str().map(str::to_owned);
+        let names = value.as_array().and_then(|list| list.iter().map(text).collect());
+        self.expect(name, names.map(Some), "a list of key names like [\"prometheus\"]", target);
     }
 
     pub(crate) fn addresses(&mut self, name: &str, value: &Value, target: &mut Vec<HostPort>) {

@@ -1,55 +1,13 @@
 //! A configuration as a list of settings, by their keys in the file.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use pomona_common::Class;
 use serde_json::{Value, json};
 use toml::Table;
 
-use crate::tls::Issuer;
-use crate::{Config, EngineKind, Environment, VARIABLES};
-
-/// Keys and the variables that override them. Of two variables the first wins.
-const OVERRIDES: &[(&str, &str)] = &[
-    ("state", "POMONA_STATE"),
-    ("http.coordinator", "POMONA_COORDINATOR_HTTP"),
-    ("http.node", "POMONA_NODE_HTTP"),
-    ("http.origins", "POMONA_ORIGINS"),
-    ("tls.issuer", "POMONA_TLS_ISSUER"),
-    ("tls.certificate", "POMONA_TLS_CERTIFICATE"),
-    ("tls.key", "POMONA_TLS_KEY"),
-    ("quic.listen", "POMONA_QUIC"),
-    ("quic.node", "POMONA_NODE_QUIC"),
-    ("discovery.mdns", "POMONA_MDNS"),
-    ("security.require_keys", "POMONA_REQUIRE_KEYS"),
-    ("coordinator.shared_prefill", "POMONA_SHARED_PREFILL"),
-    ("node.name", "POMONA_NODE_NAME"),
-    ("node.offload", "POMONA_OFFLOAD"),
-    ("node.max_slowdown", "POMONA_MAX_SLOWDOWN"),
-    ("node.prefer_faster", "POMONA_PREFER_FASTER"),
-    ("node.standby_copies", "POMONA_STANDBY_COPIES"),
-    ("engine.kind", "POMONA_ENGINE"),
-    ("engine.program", "POMONA_ENGINE_PROGRAM"),
-    ("engine.total_slots", "POMONA_TOTAL_SLOTS"),
-    ("engine.kv_budget_mib", "POMONA_KV_BUDGET_MIB"),
-    ("engine.speculation", "POMONA_SPECULATION"),
-    ("engine.loop_guard", "POMONA_LOOP_GUARD"),
-    ("engine.tune", "POMONA_TUNE"),
-    ("engine.batch.window_ms", "MLX_BATCH_BATCH_WINDOW_MS"),
-    ("engine.batch.window_ms", "BATCH_WINDOW_MS"),
-    ("engine.batch.max_slots", "MLX_BATCH_MAX_BATCH_SIZE"),
-    ("engine.batch.max_slots", "MAX_BATCH_SIZE"),
-    ("engine.batch.prefill_chunk", "MLX_BATCH_BATCH_PREFILL_STEP_SIZE"),
-    ("disk_cache.max_mib", "POMONA_DISK_CACHE_MIB"),
-    ("disk_cache.min_free_mib", "POMONA_DISK_CACHE_MIN_FREE_MIB"),
-    ("timeouts.progress_s", "POMONA_PROGRESS_TIMEOUT_S"),
-    ("timeouts.batch_progress_s", "POMONA_BATCH_PROGRESS_TIMEOUT_S"),
-    ("timeouts.min_prefill_tok_s", "POMONA_MIN_PREFILL_TOK_S"),
-    ("probe.interval_ms", "POMONA_PROBE_INTERVAL_MS"),
-    ("probe.power", "POMONA_PROBE_POWER"),
-    ("probe.script", "POMONA_PROBE_SCRIPT"),
-];
+use crate::environment::text_of;
+use crate::settings::{self, KEYLESS_VARIABLES, SETTINGS};
+use crate::{Config, Environment};
 
 /// A value in effect, and where it comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,19 +32,8 @@ pub enum Source {
 
 /// The variable of this environment that overrides a key.
 pub fn overriding_variable(key: &str, environment: &dyn Environment) -> Option<&'static str> {
-    let names = OVERRIDES.iter().filter(|(own, _)| *own == key);
-    names.map(|(_, name)| *name).find(|name| environment.get(name).is_some_and(|value| !value.is_empty()))
-}
-
-/// The names of all variables that are read.
-pub fn variable_names() -> impl Iterator<Item = &'static str> {
-    let names = VARIABLES.iter().copied();
-    names.chain(["BATCH_WINDOW_MS", "MAX_BATCH_SIZE"])
-}
-
-pub(crate) fn key_of_variable(name: &str) -> Option<&'static str> {
-    let found = OVERRIDES.iter().find(|(_, own)| *own == name);
-    found.map(|(key, _)| *key)
+    let row = settings::by_key(key)?;
+    row.variables.iter().copied().find(|name| text_of(name, environment).is_some())
 }
 
 /// Whether a key lies in a table that the user names.
@@ -116,10 +63,10 @@ impl Config {
             let source = Source::File;
             settings.push(Setting { key, value, source });
         }
-        for name in variable_names().filter(|name| key_of_variable(name).is_none()) {
-            if let Some(text) = environment.get(name).filter(|text| !text.is_empty()) {
-                let (key, value, source) = (name.to_owned(), Value::String(text), Source::Variable(name));
-                settings.push(Setting { key, value, source });
+        for name in KEYLESS_VARIABLES {
+            if let Some(text) = text_of(name, environment) {
+                let source = Source::Variable(name);
+                settings.push(Setting { key: name.to_owned(), value: Value::String(text), source });
             }
         }
         settings
@@ -127,96 +74,10 @@ impl Config {
 
     /// Every fixed key with its value.
     pub(crate) fn values(&self) -> Vec<(String, Value)> {
-        let fixed = self.network_values().into_iter().chain(self.machine_values());
-        let mut values: Vec<(String, Value)> = fixed.map(|(key, value)| (key.to_owned(), value)).collect();
-        for class in Class::ALL {
-            let (knobs, slo) = (self.knobs.class(class), self.slos.class(class));
-            let numbers = [
-                ("window_ms", json!(knobs.window_ms)),
-                ("max_slots", json!(knobs.max_slots)),
-                ("reserved_slots", json!(knobs.reserved_slots)),
-                ("prefill_chunk", json!(knobs.prefill_chunk)),
-                ("step_share", json!(knobs.step_share)),
-                ("queue", json!(slo.queue)),
-                ("wait_s", json!(slo.wait_s)),
-            ];
-            values.extend(numbers.map(|(name, value)| (format!("engine.{class}.{name}"), value)));
-        }
-        values
+        // The table reaches fields only for writing.
+        let mut copy = self.clone();
+        SETTINGS.iter().map(|row| (row.key.to_owned(), (row.field)(&mut copy).show())).collect()
     }
-
-    fn network_values(&self) -> Vec<(&'static str, Value)> {
-        let issuer = match self.tls.issuer {
-            Issuer::None => "none",
-            Issuer::Cluster => "cluster",
-        };
-        let approve = if self.approve_manually { "manual" } else { "token" };
-        let coordinators = Vec::from_iter(self.coordinators.iter().map(ToString::to_string));
-        let name = Some(&self.node_name).filter(|name| !name.is_empty());
-        vec![
-            ("state", path(Some(self.state.as_path()))),
-            ("http.coordinator", json!(self.coordinator_http.to_string())),
-            ("http.node", json!(self.node_http.to_string())),
-            ("http.origins", json!(self.origins)),
-            ("tls.issuer", json!(issuer)),
-            ("tls.certificate", path(self.tls.certificate.as_deref())),
-            ("tls.key", path(self.tls.key.as_deref())),
-            ("quic.listen", json!(self.quic.to_string())),
-            ("quic.node", json!(self.node_quic.to_string())),
-            ("discovery.mdns", json!(self.mdns)),
-            ("security.approve", json!(approve)),
-            ("security.require_keys", json!(self.require_keys)),
-            ("security.metrics_keys", json!(self.metrics_keys)),
-            ("placement.copy_on_demand", json!(self.copy_on_demand)),
-            ("gates.swap.literal", json!(self.literal_swap)),
-            ("coordinator.shared_prefill", json!(self.shared_prefill.as_str())),
-            ("node.name", json!(name)),
-            ("node.offload", json!(self.offload)),
-            ("node.max_slowdown", json!(self.laptop.max_slowdown)),
-            ("node.prefer_faster", json!(self.laptop.prefer_faster)),
-            ("node.standby_copies", json!(self.standby_copies)),
-            ("node.coordinators", json!(coordinators)),
-        ]
-    }
-
-    fn machine_values(&self) -> Vec<(&'static str, Value)> {
-        let kind = match self.engine {
-            EngineKind::Mlx => "mlx".to_owned(),
-            EngineKind::None => "none".to_owned(),
-            EngineKind::Echo { step_ms: 0 } => "echo".to_owned(),
-            EngineKind::Echo { step_ms } => format!("echo:{step_ms}"),
-        };
-        let kv_budget = match self.automatic_kv_budget {
-            true => json!("auto"),
-            false => json!(self.knobs.kv_budget_bytes >> 20),
-        };
-        let (cache, timeouts) = (&self.disk_cache, &self.timeouts);
-        let interval_ms = self.probe_interval.as_millis() as u64;
-        vec![
-            ("disk_cache.max_mib", json!(cache.max_mib)),
-            ("disk_cache.min_free_mib", json!(cache.min_free_mib)),
-            ("disk_cache.daily_write_mib", json!(cache.daily_write_mib)),
-            ("disk_cache.max_age_days", json!(cache.max_age_days)),
-            ("timeouts.progress_s", json!(timeouts.progress_s)),
-            ("timeouts.batch_progress_s", json!(timeouts.batch_progress_s)),
-            ("timeouts.min_prefill_tok_s", json!(timeouts.min_prefill_tok_s)),
-            ("probe.interval_ms", json!(interval_ms)),
-            ("probe.power", json!(self.probe_power)),
-            ("probe.script", path(self.probe_script.as_deref())),
-            ("engine.kind", json!(kind)),
-            ("engine.program", path(self.engine_program.as_deref())),
-            ("engine.total_slots", json!(self.knobs.total_slots)),
-            ("engine.kv_budget_mib", kv_budget),
-            ("engine.speculation", json!(self.speculation)),
-            ("engine.loop_guard", json!(self.loop_guard)),
-            ("engine.tune", json!(self.tune)),
-            ("engine.slice_ms", json!(self.knobs.slice_ms)),
-        ]
-    }
-}
-
-fn path(path: Option<&Path>) -> Value {
-    json!(path.map(Path::to_string_lossy))
 }
 
 fn flatten(prefix: &str, table: &Table, values: &mut BTreeMap<String, Value>) {
@@ -267,11 +128,36 @@ mod tests {
     #[test]
     fn each_variable_changes_the_key_that_it_is_listed_for() {
         let texts = ["200", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "http://a"];
-        for (key, name) in OVERRIDES {
-            let default = setting("", &[], key).0;
-            let changes = |text: &&str| setting("", &[(*name, *text)], key).0 != default;
-            assert!(texts.iter().any(changes), "{name}");
-            assert!(variable_names().any(|known| known == *name), "{name}");
+        for row in SETTINGS {
+            let default = setting("", &[], row.key).0;
+            for name in row.variables {
+                let changes = |text: &&str| setting("", &[(*name, *text)], row.key).0 != default;
+                assert!(texts.iter().any(changes), "{name}");
+                assert!(settings::variable_names().any(|known| known == *name), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn coordinators_from_a_variable_name_it_as_their_source() {
+        let name = "POMONA_COORDINATORS";
+        let found = setting("", &[(name, "127.0.0.1:9")], "node.coordinators");
+        assert_eq!(found, (json!(["127.0.0.1:9"]), Source::Variable(name)));
+    }
+
+    #[test]
+    fn no_two_keys_share_a_field() {
+        let defaults = Config::inspect("", &BTreeMap::<String, String>::new()).0;
+        let texts = ["201", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "http://a", "manual"];
+        for row in SETTINGS {
+            let changed = texts.iter().find_map(|text| {
+                let mut config = defaults.clone();
+                (row.field)(&mut config).parse(text).ok()?;
+                (config != defaults).then_some(config)
+            });
+            let pairs = changed.unwrap().values().into_iter().zip(defaults.values());
+            let keys = Vec::from_iter(pairs.filter(|(new, old)| new != old).map(|((key, _), _)| key));
+            assert_eq!(keys, [row.key]);
         }
     }
 

@@ -267,7 +267,7 @@ fn no_todo_markers_remain() {
 #[test]
 fn every_variable_that_is_read_is_documented() {
     let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
-    for name in pomona_cluster_config::VARIABLES {
+    for name in pomona_cluster_config::variable_names() {
         assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/reference/configuration.md");
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use pomona_cluster_config::{Config, VARIABLES};
+use pomona_cluster_config::{Config, variable_names};
 use pomona_common::Class;
 use pomona_common::machine::report::ClassReport;
 use pomona_common::machine::selftest::DISABLE_VARIABLE;
@@ -63,8 +63,7 @@ impl Cluster {
         let config = Config { state: state.clone(), ..Config::load(&text, &BTreeMap::new())? };
 
         let mut command = Command::new(pomona_api::own_program()?);
-        let own = VARIABLES.iter().copied();
-        for name in own.chain(["POMONA_LOG", "BATCH_WINDOW_MS", "MAX_BATCH_SIZE"]) {
+        for name in variable_names().chain(["POMONA_LOG"]) {
             if !INHERITED.contains(&name) {
                 command.env_remove(name);
             }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use pomona_admin::shell_quoted;
 use pomona_admin::status::Status;
-use pomona_cluster_config::{Config, VARIABLES};
+use pomona_cluster_config::{Config, variable_names};
 use serde::{Deserialize, Serialize};
 
 use crate::client::admin::{self, own_node};
@@ -198,7 +198,7 @@ impl Process {
     fn spawn(&self, config: &Config, pomona: &Path) -> anyhow::Result<Child> {
         let log = File::options().create(true).append(true).open(config.state.join(TRIAL_LOG))?;
         let mut command = Command::new(pomona);
-        for name in VARIABLES.iter().copied().chain(["POMONA_CONFIG"]) {
+        for name in variable_names().chain(["POMONA_CONFIG"]) {
             command.env_remove(name);
         }
         if let Some(file) = &self.file {
