@@ -12,6 +12,8 @@ use crate::coordinators::{founder, three};
 
 const ECHO: &str = "echo:10";
 const MODELS: [&str; 2] = ["a", "b"];
+/// Their weights differ, so a real engine's answer shows which one it has.
+const VERSIONS: [usize; 2] = [1, 3];
 /// Gives a model of 4.2 MiB.
 const WIDTH: usize = 384;
 const ROOM_MIB: u64 = 6;
@@ -19,9 +21,9 @@ const ROOM_MIB: u64 = 6;
 /// A machine that stores both models, and whose KV budget leaves room for one.
 fn with_room_for_one() -> Machine {
     let mut machine = Machine::empty();
-    for model in MODELS {
+    for (model, version) in MODELS.into_iter().zip(VERSIONS) {
         let folder = machine.path(model);
-        model_folder::write_wide(&folder, 1, WIDTH);
+        model_folder::write_wide(&folder, version, WIDTH);
         machine.json(&["pull", folder.to_str().unwrap(), "--name", model]);
     }
     let total = pomona_probe::usable_memory().unwrap();
@@ -91,6 +93,20 @@ fn twenty_alternating_requests_are_all_answered() {
         assert_eq!(loaded(desk.node), [model]);
     }
     eventually("both count as available", SOON, || desk.json(&["status"])["not_ready"] == json!([]));
+}
+
+#[test]
+fn a_real_engine_answers_alternating_requests_with_the_right_weights() {
+    let mut desk = with_room_for_one();
+    desk.start_up("mlx");
+    eventually("one is loaded", SOON, || is_ready(&desk));
+    for (model, version) in MODELS.into_iter().zip(VERSIONS).cycle().take(20) {
+        let mut greedy = chat(model, 2);
+        greedy["temperature"] = 0.into();
+        let answer = try_stream(desk.node, &greedy).unwrap();
+        assert_eq!(answer.text, model_folder::favourite(version).to_string().repeat(2), "{model}");
+        assert_eq!(loaded(desk.node), [model]);
+    }
 }
 
 #[test]
