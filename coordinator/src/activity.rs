@@ -5,6 +5,5 @@ pub(crate) mod audit;
 pub(crate) mod flows;
 pub(crate) mod job_waits;
 pub(crate) mod ledger;
-pub(crate) mod moves;
-pub(crate) mod shed_history;
+pub(crate) mod recent;
 pub(crate) mod telemetry;

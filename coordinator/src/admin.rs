@@ -11,7 +11,6 @@ mod caller;
 mod clouds;
 mod coordinators;
 mod dials;
-mod errors;
 mod fallback;
 mod gates;
 mod handover;
@@ -39,11 +38,12 @@ mod updates;
 mod usage;
 mod versioned;
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use pomona_admin::{AdminError, AdminSocket, Changed, Empty, PING};
+use pomona_admin::{AdminError, AdminSocket, Changed, Empty, ErrorCode, PING};
 use pomona_api::Backend;
 use pomona_decide::gates::GateOptions;
 use pomona_decide::{Audited, ClusterState, Command, Reply};
@@ -52,12 +52,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::audit::Chain;
-use crate::activity::shed_history::ShedHistory;
+use crate::activity::recent::ShedHistory;
 use crate::coordinators::peers::Peers;
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::endpoint::gather::Gatherer;
 use caller::AdminCaller;
-use errors::{bad_request, conflict, no_quorum, not_found, unavailable};
 use routes::Routes;
 
 /// Shared state of the admin API.
@@ -157,4 +156,29 @@ async fn write(caller: &AdminCaller, command: Command) -> Result<Changed, AdminE
         Ok(Reply::Refused(why)) => Err(conflict(why)),
         Err(error) => Err(no_quorum(error)),
     }
+}
+
+/// The request is invalid.
+fn bad_request(why: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::BadRequest, why)
+}
+
+/// The request names an unknown node, key or model.
+fn not_found(why: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::NotFound, why)
+}
+
+/// The cluster's state forbids the change.
+fn conflict(why: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::Conflict, why)
+}
+
+/// The request is valid, but cannot be served now.
+fn unavailable(why: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::Unavailable, why)
+}
+
+/// Raft could not read or commit.
+fn no_quorum(why: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::NoQuorum, why)
 }

@@ -27,7 +27,7 @@ use pomona_raft::Replica;
 use pomona_routing::{Affinity, Candidate, Holders, PrefixHashes};
 use tokio::sync::Semaphore;
 
-use crate::activity::moves::Moves;
+use crate::activity::recent::Moves;
 use crate::dispatch::clouds::Clouds;
 use crate::nodes::connected::InFlight;
 use crate::nodes::inventory::{inventory, is_stale};

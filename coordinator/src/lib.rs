@@ -14,7 +14,6 @@ mod leader;
 mod membership;
 mod nodes;
 mod ports;
-mod random;
 mod recover;
 #[cfg(test)]
 mod test_port;
@@ -40,7 +39,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use activity::audit::Chain;
-use activity::shed_history;
+use activity::recent::start_shed_history;
 use batches::blobs::Blobs;
 use coordinators::members::{self, Announcement};
 use coordinators::peers::Peers;
@@ -50,14 +49,13 @@ use endpoint::backend::CoordinatorBackend;
 use endpoint::gather::Gatherer;
 use endpoint::keys;
 use error::state_error;
-use membership::admission::Admission;
+use membership::Admission;
 use membership::authority::FOUNDER;
 use membership::{certificate, epoch, former_node};
 use nodes::sessions::Sessions;
 use ports::listening::{HttpPort, Listeners, Listening};
 use ports::reception::Reception;
 use ports::{dial_back, wake};
-use random::random;
 use transfers::weights::WeightsRelay;
 
 const USAGE_FOLDER: &str = "coordinator/usage";
@@ -109,6 +107,13 @@ async fn catch_up(replica: Replica, stop: CancellationToken) {
         () = waits => {}
         () = stop.cancelled() => {}
     }
+}
+
+/// Randomness from the operating system.
+fn random() -> Result<u128, CoordinatorError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| CoordinatorError::Random(error.to_string()))?;
+    Ok(u128::from_le_bytes(bytes))
 }
 
 fn open_blobs(config: &Config) -> Result<BlobFolder, CoordinatorError> {
@@ -299,7 +304,7 @@ impl Coordinator {
         self.listening = Some(listening.clone());
         let admin = admin::Admin {
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),
-            shed_history: shed_history::start(&backend.replica, tasks, stop),
+            shed_history: start_shed_history(&backend.replica, tasks, stop),
             backend,
             blobs,
             choices,

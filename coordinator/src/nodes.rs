@@ -2,8 +2,8 @@
 //! None of it is replicated.
 
 pub(crate) mod connected;
+pub(crate) mod copy_orders;
 pub(crate) mod inventory;
-pub(crate) mod last_copy_orders;
 pub(crate) mod model_updates;
 pub(crate) mod rented;
 pub(crate) mod sessions;

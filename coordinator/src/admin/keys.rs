@@ -19,7 +19,7 @@ use super::batches::remove_owner;
 use super::{
     Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write,
 };
-use crate::random::random;
+use crate::random;
 
 /// Expired keys that go at the limit: room for creations that run at the same time.
 const REVOKED_AT_ONCE: usize = 16;

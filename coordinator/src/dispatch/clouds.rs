@@ -24,7 +24,7 @@ use pomona_upstream::{
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::random::random;
+use crate::random;
 
 /// Attempts to record the cost of an answer. After that, the whole reservation counts as spent.
 const SETTLE_ATTEMPTS: u32 = 4;

@@ -1,4 +1,4 @@
-//! A router that the backend calls, although the router holds the backend.
+//! The routers of the batch and admin APIs, which the backend calls although they hold the backend.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use parking_lot::RwLock;
+use pomona_admin::{AdminError, ErrorCode};
 use tower_service::Service;
 
 /// Filled while the coordinator runs. Clones share it.
@@ -37,5 +38,26 @@ impl RouterSlot {
     pub(crate) async fn call(&self, request: Request) -> Option<Response> {
         let mut router = self.0.read().clone()?;
         Some(router.call(request).await.into_response())
+    }
+}
+
+/// The admin API for callers in this process, once the coordinator has started.
+#[derive(Clone, Default)]
+pub(crate) struct AdminService(RouterSlot);
+
+impl AdminService {
+    pub(crate) fn attach(self, router: Router) -> Attached {
+        self.0.attach(router)
+    }
+
+    /// For the page, which cannot name this type.
+    pub(crate) fn into_router(self) -> Router {
+        Router::new().fallback(move |request: Request| async move { self.call(request).await })
+    }
+
+    pub(crate) async fn call(&self, request: Request) -> Response {
+        let unavailable =
+            || AdminError::new(ErrorCode::Unavailable, RouterSlot::EMPTY_REASON).into_response();
+        self.0.call(request).await.unwrap_or_else(unavailable)
     }
 }

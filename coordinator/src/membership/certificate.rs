@@ -12,7 +12,7 @@ use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::admission::Admission;
+use crate::membership::Admission;
 
 /// Certificates are replaced at half of their 24 hours.
 const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);

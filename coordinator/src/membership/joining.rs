@@ -8,7 +8,7 @@ use pomona_decide::{Admits, Command, Reply};
 use pomona_link::{Joining, Proofs, join};
 use tokio::sync::Semaphore;
 
-use crate::membership::admission::Admission;
+use crate::membership::Admission;
 use crate::membership::certificate::certify;
 
 /// Serves one machine that wants to join.

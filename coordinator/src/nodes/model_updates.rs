@@ -1,17 +1,12 @@
-//! Changes of the catalogue that nodes cause. Decides which new models enter it, orders the copies of updates, and
-//! changes versions when those are ready.
+//! Changes of the catalogue that nodes cause. Decides which new models enter it, and changes versions when their
+//! copies are ready.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use pomona_admin::access::{Caller, Role};
 use pomona_common::{ModelRecord, NodeId};
-use pomona_decide::updates::{Updates, VersionCopy};
+use pomona_decide::updates::Updates;
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
-
-/// Time for which the orders are reused.
-const ORDERS_TTL: Duration = Duration::from_millis(500);
 
 fn is_operator(state: &ClusterState, node: NodeId) -> bool {
     Caller::Node(node).role(state) == Role::Operator || state.coordinator_beside(node).is_some()
@@ -56,25 +51,4 @@ pub(crate) fn due(state: &ClusterState, inventory: &Inventory, now_s: u64) -> Ve
         }
         commands
     })
-}
-
-/// Cached, because every session asks after each message.
-#[derive(Debug, Default)]
-pub(crate) struct VersionOrders(Mutex<Option<(Instant, Vec<VersionCopy>)>>);
-
-impl VersionOrders {
-    pub(crate) fn of(
-        &self,
-        node: NodeId,
-        state: &ClusterState,
-        inventory: impl FnOnce() -> Inventory,
-    ) -> Vec<VersionCopy> {
-        let mut cached = self.0.lock();
-        cached.take_if(|(at, _)| at.elapsed() >= ORDERS_TTL);
-        let (_, copies) = cached.get_or_insert_with(|| {
-            let copies = with_updates(state, &inventory(), |updates| updates.copies());
-            (Instant::now(), copies)
-        });
-        copies.iter().filter(|copy| copy.node == node).cloned().collect()
-    }
 }

@@ -12,8 +12,7 @@ use pomona_raft::Replica;
 use crate::activity::flows::Flows;
 use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
-use crate::nodes::last_copy_orders::LastCopyOrders;
-use crate::nodes::model_updates::VersionOrders;
+use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {

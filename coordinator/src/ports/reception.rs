@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::control;
 use crate::coordinators::peers::Peers;
 use crate::endpoint::backend::CoordinatorBackend;
-use crate::membership::admission::Admission;
+use crate::membership::Admission;
 use crate::membership::certificate;
 use crate::membership::joining;
 use crate::transfers::weights::WeightsRelay;

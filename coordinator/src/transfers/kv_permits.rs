@@ -10,7 +10,7 @@ use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
 use crate::nodes::rented::may_dial;
 use crate::nodes::sessions::Sessions;
-use crate::random::random;
+use crate::random;
 
 fn refusal(
     state: &ClusterState,

@@ -20,7 +20,7 @@ use super::repeats::Attempt;
 use super::upload::{self, SizeLimit};
 use super::{files, jobs};
 use crate::endpoint::backend::CoordinatorBackend;
-use crate::random::random;
+use crate::random;
 
 const PARAMETERS_LIMIT: SizeLimit = SizeLimit {
     bytes: limits::JOB_PARAMETERS_BYTES,

@@ -14,7 +14,7 @@ use super::error::Error;
 use super::objects;
 use super::paging::{Listing, PageRequest};
 use super::upload::{self, SizeLimit};
-use crate::random::random;
+use crate::random;
 
 const FILE_LIMIT: SizeLimit =
     SizeLimit { bytes: limits::JOB_INPUT_BYTES, remedy: "split the file, and create a batch for each part" };

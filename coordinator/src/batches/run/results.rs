@@ -9,7 +9,7 @@ use super::context::{Context, RunError};
 use super::recovery;
 use super::schedule::job_error;
 use crate::batches::blobs::{BlobError, BlobWriter, Committed};
-use crate::random::random;
+use crate::random;
 
 /// The output and the error file, unless they are empty.
 type Files = [Option<Committed>; 2];

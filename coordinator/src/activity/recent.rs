@@ -1,19 +1,50 @@
-//! The latest steps of shedding, for the page. The replicated state has only the last one of each node.
+//! The latest moves of answers and steps of shedding, for the page.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pomona_admin::overview::ShedStep;
+use parking_lot::Mutex;
+use pomona_admin::overview::{Migration, ShedStep};
+use pomona_common::{NodeId, Request};
 use pomona_raft::Replica;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+const KEPT_MOVES: usize = 32;
 const KEPT_STEPS: usize = 100;
 
-/// The newest step first.
+/// The answers that moved between nodes through this coordinator.
+#[derive(Debug, Default)]
+pub(crate) struct Moves(Mutex<VecDeque<Migration>>);
+
+impl Moves {
+    pub(crate) fn add(&self, rest: &Request, from: NodeId, to: NodeId) {
+        let mut moves = self.0.lock();
+        let number = moves.front().map_or(0, |last| last.number + 1);
+        moves.push_front(Migration {
+            number,
+            at_s: pomona_clocks::wall_s(),
+            class: rest.class,
+            from,
+            to,
+            tokens: rest.resume.len(),
+        });
+        moves.truncate(KEPT_MOVES);
+    }
+
+    pub(crate) fn newest_first(&self) -> VecDeque<Migration> {
+        self.0.lock().clone()
+    }
+}
+
+/// The newest step first. The replicated state has only the last one of each node.
 pub(crate) type ShedHistory = watch::Receiver<VecDeque<ShedStep>>;
 
-pub(crate) fn start(replica: &Replica, tasks: &mut JoinSet<()>, stop: &CancellationToken) -> ShedHistory {
+pub(crate) fn start_shed_history(
+    replica: &Replica,
+    tasks: &mut JoinSet<()>,
+    stop: &CancellationToken,
+) -> ShedHistory {
     let (history, receiver) = watch::channel(VecDeque::new());
     let (mut states, stop) = (replica.state(), stop.clone());
     states.mark_changed();
