@@ -5,7 +5,7 @@ pub(crate) mod aliases;
 mod built_in;
 pub(crate) mod first_model;
 pub(crate) mod fit;
-mod fleet;
+pub(crate) mod fleet;
 mod hub_search;
 pub(crate) mod plan;
 pub(crate) mod sampling;

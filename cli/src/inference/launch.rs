@@ -20,7 +20,7 @@ use crate::arguments::{Launch, Tool};
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
-use crate::models::store;
+use crate::models::{fleet, store};
 use crate::terminal::tables;
 
 /// A node rescans its store every two seconds.
@@ -106,10 +106,10 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
     let mut loaded = endpoint.readiness()?.loaded;
     loaded.extend(status.loaded.iter().map(ToString::to_string));
     Ok(Facts {
+        hardware: fleet::own_hardware(config, &status),
         stored: pomona_node::store::scan(&store::folder(config)),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
-        memory_bytes: pomona_probe::usable_memory(),
     })
 }
 

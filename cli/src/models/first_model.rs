@@ -41,7 +41,7 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
         tables::say(&format!(
             "No model is here yet: downloading {model} ({size}). POMONA_FIRST_MODEL=none starts without."
         ));
-        let record = store::download(&store::puller(config)?, &snapshot, model, progress)?;
+        let record = store::download(config, &store::puller(config)?, &snapshot, model, progress)?;
         store::report(config, &record, false)?;
     }
     Ok(fs::write(config.state.join(MARKER), "")?)

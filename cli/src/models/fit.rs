@@ -1,8 +1,12 @@
 //! Whether a model fits a machine by the rules of planner and engine, and its context and speed there.
 
+#[cfg(test)]
+pub(crate) mod cases;
+
 use std::time::Duration;
 
-use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, RESERVE_BYTES, kv_floor};
+use pomona_common::ModelRecord;
+use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, ModelMemory};
 use pomona_common::machine::chip::{Chip, ChipSpeed};
 use pomona_sched::{RowCost, WindowCost, usable_context};
 
@@ -32,6 +36,19 @@ pub(crate) struct Hardware {
     pub(crate) kv_budget: Option<u64>,
     /// `None` without published figures.
     pub(crate) speed: Option<MacSpeed>,
+}
+
+impl Hardware {
+    pub(crate) fn model_memory(self) -> ModelMemory {
+        let gpu_limit = self.gpu.map(|(GpuLimit::Unified(bytes) | GpuLimit::Dedicated(bytes))| bytes);
+        ModelMemory { total: self.memory, gpu_limit, kv_budget: self.kv_budget }
+    }
+
+    /// Whether the planner would place a stored model here, alone.
+    pub(crate) fn fits(self, model: &ModelRecord) -> bool {
+        let weights = if self.gpu.is_some() { model.weight_bytes } else { model.dequantized_bytes };
+        self.model_memory().fits(weights)
+    }
 }
 
 /// The speed that is expected of a Mac.
@@ -88,14 +105,11 @@ pub(crate) struct Fit {
 
 /// Returns `None` if placement or the engine would refuse the model.
 pub(crate) fn fit(shape: &Shape, hardware: Hardware) -> Option<Fit> {
-    let (placed, loaded, limit) = match hardware.gpu {
-        Some(GpuLimit::Unified(limit) | GpuLimit::Dedicated(limit)) => {
-            (shape.download_bytes, shape.weight_bytes, limit)
-        }
-        None => (shape.dequantized_bytes, shape.dequantized_bytes, u64::MAX),
+    let (placed, loaded) = match hardware.gpu {
+        Some(_) => (shape.download_bytes, shape.weight_bytes),
+        None => (shape.dequantized_bytes, shape.dequantized_bytes),
     };
-    let reserved = hardware.kv_budget.unwrap_or_else(|| kv_floor(hardware.memory));
-    if placed.saturating_add(reserved) > limit.min(hardware.memory.saturating_sub(RESERVE_BYTES)) {
+    if !hardware.model_memory().fits(placed) {
         return None;
     }
     let trained = shape.trained_tokens.unwrap_or(u32::MAX);

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use pomona_admin::status::{NodeStatus, Status};
+use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_common::machine::capacity::GpuLimit;
 use pomona_common::machine::chip::Tier;
@@ -12,6 +13,7 @@ use pomona_decide::Availability;
 
 use super::fit::{Hardware, MIN_AGENT_TOKENS, MacSpeed, fit};
 use super::shape::Shape;
+use crate::client::admin;
 use crate::terminal::format;
 
 /// Machines on which a model has the same context and speed.
@@ -37,11 +39,49 @@ pub(crate) struct Member {
 
 /// The GPU of a machine, with the limit that its engine reports. Without one, a Mac is assumed to allow the common
 /// three quarters of its memory.
-pub(crate) fn gpu_of(chip: &str, memory: u64, limit: Option<u64>) -> Option<GpuLimit> {
+fn gpu_of(chip: &str, memory: u64, limit: Option<u64>) -> Option<GpuLimit> {
     match Tier::of(chip) {
         Some(_) => Some(GpuLimit::Unified(limit.unwrap_or(memory / 4 * 3))),
         None => limit.map(GpuLimit::Dedicated),
     }
+}
+
+/// Returns `None` for a node that has not reported its memory.
+pub(crate) fn hardware_of(node: &NodeStatus) -> Option<Hardware> {
+    let report = node.report.as_deref()?;
+    let chip = &report.machine.chip;
+    let memory = report.machine.memory_total.value()?.get();
+    let capacity = node.capacity.as_deref();
+    let gpu = match capacity.and_then(|capacity| capacity.gpu_limit) {
+        None if report.dequantizes => None,
+        limit => gpu_of(chip, memory, limit).or(Some(GpuLimit::Unified(memory))),
+    };
+    let is_automatic = capacity.is_some_and(|capacity| capacity.is_automatic);
+    Some(Hardware {
+        memory,
+        gpu,
+        kv_budget: (!is_automatic).then_some(report.kv_budget_bytes),
+        speed: gpu.and_then(|_| MacSpeed::of(chip, &report.machine.os, memory)),
+    })
+}
+
+/// This machine as the planner sees it, or by its sensors and settings while its node is in no status.
+pub(crate) fn own_hardware(config: &Config, status: &Status) -> Option<Hardware> {
+    let id = admin::own_node(config).ok().and_then(|id| id.parse().ok());
+    let reported = id.and_then(|id| status.node(id)).and_then(hardware_of);
+    reported.or_else(|| probed_hardware(config, None))
+}
+
+/// This machine by its sensors and settings, and the GPU's limit if an engine has named it.
+pub(crate) fn probed_hardware(config: &Config, gpu_limit: Option<u64>) -> Option<Hardware> {
+    let memory = pomona_probe::usable_memory()?;
+    let (chip, os) = pomona_probe::chip_and_os();
+    Some(Hardware {
+        memory,
+        gpu: gpu_of(&chip, memory, gpu_limit),
+        kv_budget: (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes),
+        speed: MacSpeed::of(&chip, &os, memory),
+    })
 }
 
 impl Group {
@@ -65,19 +105,6 @@ impl Group {
         if !node.approved || backend == Some(ADOPTED_BACKEND) {
             return None;
         }
-        let (chip, memory) = (&report.machine.chip, report.machine.memory_total.value()?.get());
-        let capacity = node.capacity.as_deref();
-        let gpu = match capacity.and_then(|capacity| capacity.gpu_limit) {
-            None if report.dequantizes => None,
-            limit => gpu_of(chip, memory, limit).or(Some(GpuLimit::Unified(memory))),
-        };
-        let is_automatic = capacity.is_some_and(|capacity| capacity.is_automatic);
-        let hardware = Hardware {
-            memory,
-            gpu,
-            kv_budget: (!is_automatic).then_some(report.kv_budget_bytes),
-            speed: gpu.and_then(|_| MacSpeed::of(chip, &report.machine.os, memory)),
-        };
         let member = Member {
             name: node.name.clone(),
             role: node.role,
@@ -86,7 +113,7 @@ impl Group {
             disk_free: node.disk_free_bytes,
             measured: node.model_speeds.clone(),
         };
-        Some(Self::new(chip, hardware, member))
+        Some(Self::new(&report.machine.chip, hardware_of(node)?, member))
     }
 
     /// The median speed of a model's answers on the members that have measured it.

@@ -11,7 +11,6 @@ use pomona_cluster_config::Config;
 use pomona_node::engine_check;
 
 use self::results::{Results, Scope};
-use super::fit::{Hardware, MacSpeed};
 use super::fleet::{self, Group, Member};
 use super::{hub_search, store};
 use crate::arguments::Purpose;
@@ -54,18 +53,12 @@ pub(crate) fn run(
 }
 
 fn this_machine(config: &Config) -> Option<Group> {
-    let (memory, (chip, os)) = (pomona_probe::usable_memory()?, pomona_probe::chip_and_os());
     let engine = pomona_node::engine_path(config).and_then(|program| {
         let runtime = runtime::current_thread().ok()?;
         runtime.block_on(engine_check::info(&program)).ok()
     });
-    let gpu = fleet::gpu_of(&chip, memory, engine.and_then(|engine| engine.gpu_limit));
-    let hardware = Hardware {
-        memory,
-        gpu,
-        kv_budget: (!config.automatic_kv_budget).then_some(config.knobs.kv_budget_bytes),
-        speed: MacSpeed::of(&chip, &os, memory),
-    };
+    let hardware = fleet::probed_hardware(config, engine.and_then(|engine| engine.gpu_limit))?;
+    let (chip, _) = pomona_probe::chip_and_os();
     let member = Member { name: "this machine".to_owned(), is_own: true, ..Member::default() };
     Some(Group::new(&chip, hardware, member))
 }

@@ -114,6 +114,15 @@ mod tests {
     }
 
     #[test]
+    fn gpt_oss_20b_needs_more_than_16_gb() {
+        for (gib, fits) in [(16, false), (24, true)] {
+            let mut memory = Memory { total: gib * GIB, gpu_limit: Some(gib * GIB / 4 * 3), ..mac() };
+            memory.weights.insert(name("gpt-oss"), 12_100_000_000);
+            assert_eq!(memory.fits(&target("gpt-oss")), fits, "{gib} GB");
+        }
+    }
+
+    #[test]
     fn least_recently_used_models_give_way_unless_they_are_kept() {
         let mut turns = Turns::default();
         turns.follow(target("small old recent"), Duration::ZERO);

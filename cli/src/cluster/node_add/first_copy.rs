@@ -13,6 +13,7 @@ use pomona_decide::Replicas;
 
 use super::interrupt::{self, Interrupted};
 use crate::client::admin;
+use crate::models::fleet;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -53,14 +54,13 @@ pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option
 /// Models that the planner has placed there, then chat models, each by their last use. A number of replicas is
 /// the operator's choice, and gets no extra copy.
 fn candidates<'a>(models: &'a [PlannedModel], status: &Status, node: &NodeStatus) -> Vec<&'a PlannedModel> {
-    let report = node.report.as_ref();
-    let memory = report.and_then(|report| report.machine.memory_total.value());
+    let hardware = fleet::hardware_of(node);
     let ranked = models.iter().filter_map(|model| {
         let (listed, policy) = (status.model(model.name.as_str())?, &model.policy);
         let is_allowed = policy.replicas.0 == Replicas::Everywhere
             && (policy.pools.is_empty() || policy.pools.contains(&node.role))
             && !listed.record.digests.is_adopted()
-            && memory.is_none_or(|memory| listed.record.weight_bytes < memory.get() / 4 * 3);
+            && hardware.is_none_or(|hardware| hardware.fits(&listed.record));
         let is_planned = is_planned(model, node);
         let rank = (is_planned, listed.task == Some(ModelTask::Chat), model.used_s);
         (is_planned || is_allowed).then_some((Reverse(rank), model))
@@ -128,10 +128,32 @@ fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
 #[cfg(test)]
 mod tests {
     use pomona_admin::placement::{Holder, Policy};
+    use pomona_admin::status::ModelStatus;
     use pomona_common::MachineRole;
 
     use super::*;
     use crate::inspect::status::fixtures;
+    use crate::models::fit::cases::cases;
+
+    fn unplaced(name: &ModelName, used_s: u64) -> PlannedModel {
+        PlannedModel {
+            name: name.clone(),
+            policy: Policy::default(),
+            used_s,
+            holders: Vec::new(),
+            unplaced: None,
+        }
+    }
+
+    #[test]
+    fn only_a_model_that_fits_is_copied() {
+        for case in cases() {
+            let listed = ModelStatus { record: case.record(), ..fixtures::model("model", 0, 0) };
+            let models = [unplaced(&listed.record.name, 0)];
+            let status = Status { models: vec![listed], ..Status::default() };
+            assert_eq!(!candidates(&models, &status, &case.node()).is_empty(), case.fits, "{case:?}");
+        }
+    }
 
     #[test]
     fn the_planners_choice_comes_first_and_policies_hold() {
@@ -140,13 +162,7 @@ mod tests {
         for (name, used_s) in [("old", 1), ("recent", 5), ("embedder", 9), ("pooled", 9), ("planned", 0)] {
             let mut listed = fixtures::model(name, 1, 8192);
             listed.task = Some(ModelTask::Chat);
-            models.push(PlannedModel {
-                name: listed.record.name.clone(),
-                policy: Policy::default(),
-                used_s,
-                holders: Vec::new(),
-                unplaced: None,
-            });
+            models.push(unplaced(&listed.record.name, used_s));
             status.models.push(listed);
         }
         status.models[2].task = Some(ModelTask::Embedding);

@@ -6,6 +6,7 @@ use pomona_common::ModelRecord;
 
 use crate::arguments::Tool;
 use crate::client::endpoint::models::ModelEntry;
+use crate::models::fit::Hardware;
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -15,13 +16,29 @@ pub(super) struct Facts {
     pub(super) catalogue: Vec<ModelRecord>,
     /// The models that any node has loaded.
     pub(super) loaded: Vec<String>,
-    pub(super) memory_bytes: Option<u64>,
+    /// This machine; `None` if its memory is unknown.
+    pub(super) hardware: Option<Hardware>,
 }
 
 impl Facts {
     pub(super) fn is_loaded(&self, model: &str) -> bool {
         self.loaded.iter().any(|name| name == model)
     }
+
+    /// Whether a model is stored on this machine, and fits it.
+    fn runs_here(&self, model: &str) -> bool {
+        find(&self.stored, model)
+            .is_some_and(|record| self.hardware.is_none_or(|machine| machine.fits(record)))
+    }
+
+    fn weight_bytes(&self, model: &str) -> Option<u64> {
+        let record = find(&self.stored, model).or_else(|| find(&self.catalogue, model))?;
+        Some(record.weight_bytes)
+    }
+}
+
+fn find<'a>(records: &'a [ModelRecord], model: &str) -> Option<&'a ModelRecord> {
+    records.iter().find(|record| record.name.as_str() == model)
 }
 
 /// The chat models, best first. An alias has no record, so it comes after its model.
@@ -32,20 +49,13 @@ pub(super) fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> 
         None => !["embed", "rerank"].iter().any(|word| model.id.to_lowercase().contains(*word)),
     });
     models.sort_by_key(|model| {
-        let weights = |records: &[ModelRecord]| {
-            let record = records.iter().find(|record| record.name.as_str() == model.id);
-            record.map(|record| record.weight_bytes)
-        };
-        let stored = weights(&facts.stored);
-        // macOS leaves the GPU about three quarters of the memory.
-        let runs_here =
-            stored.is_some_and(|bytes| facts.memory_bytes.is_none_or(|memory| bytes < memory / 4 * 3));
+        let runs_here = facts.runs_here(&model.id);
         Reverse((
             runs_here || facts.is_loaded(&model.id),
             model.context_window > tool.first_prompt_tokens(),
             model.context_window >= tool.working_context(),
             runs_here,
-            stored.or_else(|| weights(&facts.catalogue)),
+            facts.weight_bytes(&model.id),
         ))
     });
     models
@@ -70,6 +80,8 @@ mod tests {
     use pomona_common::{ModelDigests, ModelTask};
 
     use super::*;
+    use crate::models::fit::cases::cases;
+    use crate::models::fit::tests::mac;
 
     fn record(name: &str, gib: u64) -> ModelRecord {
         ModelRecord {
@@ -92,10 +104,19 @@ mod tests {
             stored: vec![record("small", 2), record("large", 18), record("huge", 60)],
             catalogue: vec![record("on-rack", 40), record("unplaced", 200)],
             loaded: vec!["small".into(), "on-rack".into()],
-            memory_bytes: Some(32 << 30),
+            hardware: Some(mac("Apple M4", 32, 9)),
         };
         let listed = models.iter().map(|(id, context)| entry(id, *context, Some(ModelTask::Chat)));
         ranked(listed.collect(), &facts, Tool::Claude).remove(0).id
+    }
+
+    #[test]
+    fn a_stored_model_runs_here_if_it_fits() {
+        for case in cases() {
+            let facts =
+                Facts { stored: vec![case.record()], hardware: Some(case.hardware()), ..Facts::default() };
+            assert_eq!(facts.runs_here("model"), case.fits, "{case:?}");
+        }
     }
 
     #[test]

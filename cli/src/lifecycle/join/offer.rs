@@ -10,7 +10,8 @@ use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::client::admin;
 use crate::models::advice::suits_agents;
-use crate::models::store;
+use crate::models::fit::Hardware;
+use crate::models::{fleet, store};
 use crate::terminal::format;
 use crate::terminal::progress::Progress;
 
@@ -49,13 +50,12 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
         return Ok(());
     };
     let laptop = status.node(id).filter(|node| node.role == MachineRole::Laptop);
-    let memory = laptop.and_then(|node| node.report.as_ref()?.machine.memory_total.value());
-    let Some(memory) = memory else {
+    let Some(hardware) = laptop.and_then(fleet::hardware_of) else {
         return Ok(());
     };
     let catalogue = Vec::from_iter(status.models.iter().map(|model| model.record.clone()));
     let stored = pomona_node::store::scan(&store::folder(config));
-    let mut best_first = candidates(&catalogue, &status.loaded, &stored, memory.get()).into_iter();
+    let mut best_first = candidates(&catalogue, &status.loaded, &stored, hardware).into_iter();
     let Some(model) = best_first.find(|model| store::would_copy(config, &model.name)) else {
         return Ok(());
     };
@@ -90,14 +90,15 @@ fn candidates<'a>(
     catalogue: &'a [ModelRecord],
     loaded: &[ModelName],
     stored: &[ModelRecord],
-    memory: u64,
+    hardware: Hardware,
 ) -> Vec<&'a ModelRecord> {
     let is_chat = |model: &ModelRecord| model.known_task().is_some_and(|task| task.is_chat());
     let own = stored.iter().filter(|model| is_chat(model));
     let best_stored = own.map(suits_agents).max();
-    let mut found = Vec::from_iter(catalogue.iter().filter(|model| {
-        is_chat(model) && store::fits(model.weight_bytes, memory) && Some(suits_agents(model)) > best_stored
-    }));
+    let mut found =
+        Vec::from_iter(catalogue.iter().filter(|model| {
+            is_chat(model) && hardware.fits(model) && Some(suits_agents(model)) > best_stored
+        }));
     found.sort_by_key(|model| {
         std::cmp::Reverse((suits_agents(model), loaded.contains(&model.name), model.weight_bytes))
     });
@@ -131,6 +132,8 @@ mod tests {
     use pomona_common::ModelDigests;
 
     use super::*;
+    use crate::models::fit::cases::cases;
+    use crate::models::fit::tests::mac;
 
     fn model(name: &str, gib: u64) -> ModelRecord {
         ModelRecord {
@@ -145,10 +148,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_model_that_fits_is_offered() {
+        for case in cases() {
+            let is_offered = !candidates(&[case.record()], &[], &[], case.hardware()).is_empty();
+            assert_eq!(is_offered, case.fits, "{case:?}");
+        }
+    }
+
+    #[test]
     fn a_laptop_is_offered_the_best_model_that_fits_unless_it_has_as_good_a_one() {
         let catalogue = [model("tiny", 1), model("small", 3), model("medium", 6), model("large", 20)];
         let offered = |loaded: &str, stored: &[ModelRecord]| {
-            let found = candidates(&catalogue, &[loaded.parse().unwrap()], stored, 16 << 30);
+            let found = candidates(&catalogue, &[loaded.parse().unwrap()], stored, mac("Apple M4", 16, 9));
             Vec::from_iter(found.into_iter().map(|model| model.name.to_string()))
         };
         assert_eq!(offered("tiny", &[]), ["medium", "small", "tiny"]);
