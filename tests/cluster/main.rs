@@ -9,6 +9,7 @@ mod entry;
 mod former;
 mod gates;
 mod key_limits;
+mod killed_release;
 mod kv_move;
 mod lan_discovery;
 mod leader_kills;

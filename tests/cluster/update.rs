@@ -29,6 +29,9 @@ pub(crate) fn run(_: Scale) -> Value {
         if folder.ends_with(crate::mixed_images::RELEASE) {
             figures["image_answers"] = crate::mixed_images::ask(&folder).into();
         }
+        if !lacks_batches(&folder) {
+            figures["lines_before_the_kill"] = crate::killed_release::finish_its_job(&folder).into();
+        }
         (commit, figures)
     };
     std::env::split_paths(&releases).map(of_release).collect()
