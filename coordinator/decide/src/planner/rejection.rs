@@ -114,7 +114,7 @@ impl fmt::Display for Rejected {
             }
             Rejected::Lent => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(
-                "not in its store, and no other node can supply it: run `pomona model pull` there",
+                "not in its store, and no other node can supply it: run `pomona model pull OWNER/MODEL` there",
             ),
             Rejected::NotCopied => {
                 f.write_str("not in its store: set a replica count or a pin to copy it there")
