@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use pomona_store::{ModelFolder, gguf::Gguf};
+use pomona_store::{ModelFolder, gguf::Gguf, import::import_gguf};
 
 fn tiny(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/tiny").join(name)
@@ -254,4 +254,18 @@ fn damaged_gguf_files_are_refused_by_name() {
         let error = Gguf::open(&path).map(|_| ()).expect_err(word).to_string();
         assert!(error.contains(word), "{word}: {error}");
     }
+}
+
+#[test]
+fn a_gguf_adapter_is_refused_as_one() {
+    const STRING: u32 = 8;
+    let meta = |key: &str, value: &str| [text(key), STRING.to_le_bytes().to_vec(), text(value)].concat();
+    let metas = [meta("general.architecture", "llama"), meta("general.type", "adapter")].concat();
+    let mut file = gguf(0, 2, &metas);
+    file.resize(file.len().next_multiple_of(32), 0);
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("lora.gguf");
+    fs::write(&path, file).unwrap();
+    let refusal = import_gguf(&path, &folder.path().join("stored")).unwrap_err().to_string();
+    assert!(refusal.contains("LoRA adapter") && refusal.contains("llama-export-lora"), "{refusal}");
 }
