@@ -18,12 +18,13 @@ mod score;
 mod spare_copies;
 mod switch;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::records::placement::{Availability, Keep, ModelPolicy, Move, PlanStep, Replicas};
-use crate::state::ClusterState;
+use crate::state::{ClusterState, NodeRecord};
 use copies::CopyGoal;
 pub use copies::MAX_CONCURRENT_COPIES;
 pub use explain::{Explanation, Verdict, explain};
@@ -54,7 +55,10 @@ pub struct PlanOutcome {
 /// Plans; `now_s` is in seconds since 1970.
 pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutcome {
     let mut planning = Planning::new(state, inventory, now_s);
+    // First, so that the room of these models is free for others.
     planning.give_up_impossible();
+    planning.unload_overfull();
+    // Earlier models get the room when memory is short.
     let order = planning.order();
     let mut unplaced = BTreeMap::new();
     for model in &order {
@@ -73,6 +77,7 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
     PlanOutcome { step: planning.step(), unplaced }
 }
 
+/// A plan in the making. Each move changes `sites` at once, so later decisions see it.
 struct Planning<'a> {
     state: &'a ClusterState,
     now_s: u64,
@@ -101,36 +106,47 @@ impl<'a> Planning<'a> {
         models
     }
 
-    fn rank(&self, model: &'a ModelRecord) -> (bool, std::cmp::Reverse<u64>, &'a ModelName) {
+    fn rank(&self, model: &'a ModelRecord) -> (bool, Reverse<u64>, &'a ModelName) {
         let placement = &self.state.placement;
         let kept = placement.policy(&model.name).keep == Keep::Always;
-        (!kept, std::cmp::Reverse(placement.used_s(&model.name)), &model.name)
+        (!kept, Reverse(placement.used_s(&model.name)), &model.name)
     }
 
-    /// What a node cannot or must not hold is given up at once.
+    /// Unloads what nodes cannot or must not hold, without waiting for other replicas.
     fn give_up_impossible(&mut self) {
-        let mut gone: Vec<(NodeId, ModelName, String)> = Vec::new();
+        let mut impossible = Vec::new();
         for (id, site) in &self.sites {
-            let targets = self.state.plan.nodes.get(id).into_iter();
-            for name in targets.flat_map(|target| target.models.keys()) {
-                let why = match self.state.catalogue.get(name) {
-                    None => "no longer in the catalogue".to_owned(),
-                    Some(_) if site.is_stopped(name) && !site.node.busy.contains(name) => {
-                        Rejected::Stopped.to_string()
-                    }
-                    Some(model) => match site.may_hold(model) {
-                        Ok(()) => continue,
-                        // Its running answers finish while the new version is copied.
-                        Err(Rejected::OtherContents) if site.is_outdated(model) => continue,
-                        Err(rejected) => rejected.to_string(),
-                    },
-                };
-                gone.push((*id, name.clone(), why));
+            let Some(target) = self.state.plan.nodes.get(id) else {
+                continue;
+            };
+            for name in target.models.keys() {
+                if let Some(why) = self.why_impossible(site, name) {
+                    impossible.push((*id, name, why));
+                }
             }
         }
-        for (id, name, why) in gone {
-            self.unload(id, &name, why);
+        for (id, name, why) in impossible {
+            self.unload(id, name, why);
         }
+    }
+
+    fn why_impossible(&self, site: &Site<'a>, name: &ModelName) -> Option<String> {
+        let Some(model) = self.state.catalogue.get(name) else {
+            return Some("no longer in the catalogue".to_owned());
+        };
+        if site.is_stopped(name) && !site.node.busy.contains(name) {
+            return Some(Rejected::Stopped.to_string());
+        }
+        match site.may_hold(model) {
+            Ok(()) => None,
+            // Its running answers finish while the new version is copied.
+            Err(Rejected::OtherContents) if site.is_outdated(model) => None,
+            Err(rejected) => Some(rejected.to_string()),
+        }
+    }
+
+    /// Unloads the least wanted models from nodes that have less memory than is planned for them.
+    fn unload_overfull(&mut self) {
         let overfull: Vec<NodeId> =
             self.sites.values().filter(|site| site.is_overfull()).map(|site| site.id).collect();
         for id in overfull {
@@ -153,12 +169,12 @@ impl<'a> Planning<'a> {
     fn place(&mut self, model: &'a ModelRecord) -> Option<String> {
         let policy = self.state.placement.policy(&model.name);
         if self.is_idle(model, &policy) {
-            let holders = self.holders(&model.name);
-            for id in holders {
+            for id in self.holders(&model.name) {
                 self.unload(id, &model.name, "not requested within its time to live".into());
             }
             return Some("not requested within its time to live; the next request loads it".into());
         }
+        // New replicas first: the old ones go only once enough others answer.
         self.add(model, &policy);
         self.let_go(model, &policy);
         self.remove_surplus(model, &policy);
@@ -167,13 +183,15 @@ impl<'a> Planning<'a> {
         }
         if !self.has_place(model, &policy) {
             // Better where memory was short, or the engine was killed with it, than nowhere.
-            self.sites.values_mut().for_each(|site| {
+            for site in self.sites.values_mut() {
                 site.homeless.insert(&model.name);
-            });
+            }
             self.add(model, &policy);
         }
-        let is_somewhere = !self.holders(&model.name).is_empty();
-        (!is_somewhere).then(|| self.why_nowhere(model, &policy))
+        if self.holders(&model.name).is_empty() {
+            return Some(self.why_nowhere(model, &policy));
+        }
+        None
     }
 
     /// Whether a node holds it. An unfinished copy on demand does not count: requests must not wait minutes for it.
@@ -197,8 +215,7 @@ impl<'a> Planning<'a> {
 
     /// Adds missing replicas, on the best nodes first.
     fn add(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
-        let pins: Vec<NodeId> = policy.pins.iter().copied().collect();
-        for id in pins {
+        for &id in &policy.pins {
             if self.can_load(id, model, policy) {
                 self.load(id, model, "pinned here".into());
             }
@@ -216,6 +233,7 @@ impl<'a> Planning<'a> {
         }
     }
 
+    /// Adds replicas until `count` of them stay.
     fn fill(&mut self, model: &'a ModelRecord, policy: &ModelPolicy, count: usize) {
         let mut missing = count.saturating_sub(self.staying(model, policy).len());
         if missing == 0 {
@@ -229,9 +247,9 @@ impl<'a> Planning<'a> {
             let pools = self.pools(model, policy, None);
             let best = left
                 .iter()
-                .filter_map(|id| Some((score(self.sites.get(id)?, model, pools.as_deref()).points, *id)))
-                .max_by_key(|(points, id)| (*points, std::cmp::Reverse(*id)));
-            let Some((_, id)) = best else {
+                .filter_map(|id| self.sites.get(id))
+                .max_by_key(|site| preference(site, model, pools.as_deref()));
+            let Some(id) = best.map(|site| site.id) else {
                 return;
             };
             left.retain(|candidate| *candidate != id);
@@ -251,40 +269,62 @@ impl<'a> Planning<'a> {
     /// unless its last copy is still being saved.
     fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let staying = self.staying(model, policy);
-        let answering = self.answering(&staying, model);
-        let enough = match policy.replicas {
-            Replicas::Everywhere => answering > 0,
-            Replicas::Count(count) => answering >= (count as usize).min(staying.len()) && answering > 0,
-        } || policy.replicas == Replicas::Count(0);
+        let is_replaced = self.enough_answer(&staying, model, policy);
         for id in self.holders(&model.name) {
-            let Some(site) = self.sites.get(&id).filter(|_| !staying.contains(&id)) else {
-                continue;
-            };
-            // What runs there may finish until the deadline; new work goes elsewhere already.
-            let busy = site.node.busy.contains(&model.name);
-            let is_wanted = policy.replicas != Replicas::Count(0);
-            let is_needed = busy || (is_wanted && site.is_kv_source());
-            let why = match site.availability {
-                // No other node can answer before the copy has arrived.
-                Availability::Draining { .. }
-                    if site.node.serves && self.being_saved.contains(&model.name) && is_wanted =>
-                {
-                    continue;
-                }
-                Availability::Draining { until_s } if self.now_s >= until_s || (enough && !is_needed) => {
-                    "the node is drained".to_owned()
-                }
-                Availability::Draining { .. } => continue,
-                _ if enough && site.has_failed(model) => "it could not be loaded here".to_owned(),
-                _ if enough && site.quarantines(&model.name) => Rejected::Quarantined.to_string(),
-                // Batch is held and throttled there: running requests may finish.
-                _ if busy && site.relocates(&model.name, policy) => continue,
-                _ if enough && site.relocates(&model.name, policy) => Rejected::Relocated.to_string(),
-                _ if enough => Rejected::OtherPool(site.record.role).to_string(),
-                _ => continue,
-            };
-            self.unload(id, &model.name, why);
+            if !staying.contains(&id)
+                && let Some(site) = self.sites.get(&id)
+                && let Some(why) = self.why_leaves_now(site, model, policy, is_replaced)
+            {
+                self.unload(id, &model.name, why);
+            }
         }
+    }
+
+    /// Whether so many of the staying replicas answer that the others may go.
+    fn enough_answer(&self, staying: &[NodeId], model: &ModelRecord, policy: &ModelPolicy) -> bool {
+        let answering = self.answering(staying, model);
+        match policy.replicas {
+            Replicas::Count(0) => true,
+            Replicas::Count(count) => answering > 0 && answering >= staying.len().min(count as usize),
+            Replicas::Everywhere => answering > 0,
+        }
+    }
+
+    /// Why a replica that cannot stay goes in this plan; `None` while it has to wait. `is_replaced` says whether enough
+    /// others answer.
+    fn why_leaves_now(
+        &self,
+        site: &Site<'a>,
+        model: &ModelRecord,
+        policy: &ModelPolicy,
+        is_replaced: bool,
+    ) -> Option<String> {
+        let is_busy = site.node.busy.contains(&model.name);
+        if let Availability::Draining { until_s } = site.availability {
+            let is_wanted = policy.replicas != Replicas::Count(0);
+            // No other node can answer before the copy has arrived.
+            if is_wanted && site.node.serves && self.being_saved.contains(&model.name) {
+                return None;
+            }
+            // What runs there may finish until the deadline; new work goes elsewhere already.
+            let is_needed = is_busy || (is_wanted && site.is_kv_source());
+            let is_due = self.now_s >= until_s || (is_replaced && !is_needed);
+            return is_due.then(|| "the node is drained".to_owned());
+        }
+        if !is_replaced {
+            return None;
+        }
+        if site.has_failed(model) {
+            return Some("it could not be loaded here".to_owned());
+        }
+        if site.quarantines(&model.name) {
+            return Some(Rejected::Quarantined.to_string());
+        }
+        if site.relocates(&model.name, policy) {
+            // Batch is held and throttled there: running requests may finish.
+            return (!is_busy).then(|| Rejected::Relocated.to_string());
+        }
+        Some(Rejected::OtherPool(site.record.role).to_string())
     }
 
     /// Removes the worst surplus replicas, while enough others answer.
@@ -295,14 +335,7 @@ impl<'a> Planning<'a> {
         let count = (count as usize).max(policy.pins.len());
         let mut staying = self.staying(model, policy);
         while staying.len() > count {
-            let removable = staying.iter().filter(|id| !policy.pins.contains(id));
-            let worst = removable
-                .filter_map(|id| {
-                    let pools = self.pools(model, policy, Some(*id));
-                    Some((score(self.sites.get(id)?, model, pools.as_deref()).points, *id))
-                })
-                .min_by_key(|(points, id)| (*points, std::cmp::Reverse(*id)));
-            let Some((_, id)) = worst else {
+            let Some(id) = self.worst_replica(&staying, model, policy) else {
                 return;
             };
             staying.retain(|stays| *stays != id);
@@ -316,6 +349,16 @@ impl<'a> Planning<'a> {
         }
     }
 
+    /// The least preferred of these replicas that is not pinned.
+    fn worst_replica(&self, ids: &[NodeId], model: &ModelRecord, policy: &ModelPolicy) -> Option<NodeId> {
+        let removable = ids.iter().filter(|id| !policy.pins.contains(id));
+        let worst = removable.filter_map(|id| self.sites.get(id)).min_by_key(|site| {
+            let pools = self.pools(model, policy, Some(site.id));
+            preference(site, model, pools.as_deref())
+        });
+        worst.map(|site| site.id)
+    }
+
     /// Connected nodes that hold a model.
     fn holders(&self, model: &ModelName) -> Vec<NodeId> {
         let sites = self.sites.values();
@@ -324,18 +367,8 @@ impl<'a> Planning<'a> {
 
     /// Of those, the ones that may go on holding it.
     fn staying(&self, model: &ModelRecord, policy: &ModelPolicy) -> Vec<NodeId> {
-        let stays = |id: &NodeId| {
-            self.sites.get(id).is_some_and(|site| {
-                let welcome = policy.is_in_pool(site.record.role) || policy.pins.contains(id);
-                let leaves = site.availability.is_draining()
-                    || site.quarantines(&model.name)
-                    || site.relocates(&model.name, policy);
-                // Where it cannot be loaded it does not count, unless it is to be everywhere.
-                let failed = site.has_failed(model);
-                welcome && !leaves && !(failed && policy.replicas != Replicas::Everywhere)
-            })
-        };
-        self.holders(&model.name).into_iter().filter(stays).collect()
+        let holders = self.sites.values().filter(|site| site.holds.contains(&model.name));
+        holders.filter(|site| may_stay(site, model, policy)).map(|site| site.id).collect()
     }
 
     /// How many of these answer for a model already.
@@ -367,51 +400,57 @@ impl<'a> Planning<'a> {
         if policy.replicas == Replicas::Count(0) {
             return "its policy asks for no replica".into();
         }
-        let absent = self
-            .state
-            .plan
-            .nodes
-            .iter()
-            .find(|(id, target)| !self.sites.contains_key(id) && target.models.contains_key(&model.name));
-        if let Some(node) = absent.and_then(|(id, _)| self.state.nodes.get(id)) {
+        if let Some(node) = self.offline_holder(&model.name) {
             return format!("it is on {}, which is offline", node.name);
         }
-        let rejections = self.sites.values().filter_map(|site| {
-            let rejected = site.could_take(model, policy).err()?;
-            Some((rejection::rank(&rejected), site, rejected))
-        });
-        match rejections.max_by_key(|(rank, site, _)| (*rank, std::cmp::Reverse(site.id))) {
-            None | Some((_, _, Rejected::NotStored | Rejected::NotCopied)) => {
+        // The node that came closest to taking it explains most.
+        let rejections =
+            self.sites.values().filter_map(|site| Some((site, site.could_take(model, policy).err()?)));
+        match rejections.max_by_key(|(site, rejected)| (rejection::rank(rejected), Reverse(site.id))) {
+            None | Some((_, Rejected::NotStored | Rejected::NotCopied)) => {
                 "no connected node stores it".into()
             }
-            Some((_, site, rejected)) => format!("{}: {rejected}", site.record.name),
+            Some((site, rejected)) => format!("{}: {rejected}", site.record.name),
         }
+    }
+
+    /// A disconnected node that has a model in its target.
+    fn offline_holder(&self, model: &ModelName) -> Option<&'a NodeRecord> {
+        let mut targets = self.state.plan.nodes.iter();
+        let (id, _) =
+            targets.find(|(id, target)| !self.sites.contains_key(id) && target.models.contains_key(model))?;
+        self.state.nodes.get(id)
     }
 
     /// Returns whether the plan had a move left.
     fn load(&mut self, node: NodeId, model: &'a ModelRecord, reason: String) -> bool {
-        let done = self.change(node, &model.name, true, reason);
-        if let Some(site) = self.sites.get_mut(&node).filter(|_| done) {
+        if !self.record_move(Move { model: model.name.clone(), node, load: true, reason }) {
+            return false;
+        }
+        if let Some(site) = self.sites.get_mut(&node) {
             site.take(model);
         }
-        done
+        true
     }
 
     /// The counterpart of [`Planning::load`], with the same result.
     fn unload(&mut self, node: NodeId, model: &ModelName, reason: String) -> bool {
-        let done = self.change(node, model, false, reason);
-        let record = self.state.catalogue.get(model);
-        if let (Some(site), Some(record)) = (self.sites.get_mut(&node).filter(|_| done), record) {
+        if !self.record_move(Move { model: model.clone(), node, load: false, reason }) {
+            return false;
+        }
+        if let Some(site) = self.sites.get_mut(&node)
+            && let Some(record) = self.state.catalogue.get(model)
+        {
             site.give_up(record);
         }
-        done
+        true
     }
 
-    fn change(&mut self, node: NodeId, model: &ModelName, load: bool, reason: String) -> bool {
+    fn record_move(&mut self, next: Move) -> bool {
         if self.moves.len() >= MAX_MOVES_PER_PLAN {
             return false;
         }
-        self.moves.push(Move { model: model.clone(), node, load, reason });
+        self.moves.push(next);
         true
     }
 
@@ -420,12 +459,27 @@ impl<'a> Planning<'a> {
         let present = &self.state.plan;
         let ids = self.sites.keys().copied();
         let welcome: Vec<NodeId> = ids.filter(|id| !present.nodes.contains_key(id)).collect();
-        (!self.moves.is_empty() || !welcome.is_empty()).then_some(PlanStep {
-            parent: present.id,
-            moves: self.moves,
-            welcome,
-        })
+        if self.moves.is_empty() && welcome.is_empty() {
+            return None;
+        }
+        Some(PlanStep { parent: present.id, moves: self.moves, welcome })
     }
+}
+
+/// Whether a node may go on holding a model.
+fn may_stay(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> bool {
+    let is_welcome = policy.is_in_pool(site.record.role) || policy.pins.contains(&site.id);
+    let leaves = site.availability.is_draining()
+        || site.quarantines(&model.name)
+        || site.relocates(&model.name, policy);
+    // Where it cannot be loaded it does not count, unless it is to be everywhere.
+    let is_useless = site.has_failed(model) && policy.replicas != Replicas::Everywhere;
+    is_welcome && !leaves && !is_useless
+}
+
+/// Orders the nodes for a model: the greater is better. Among equal scores the lower id wins.
+fn preference(site: &Site<'_>, model: &ModelRecord, pools: Option<&[MachineRole]>) -> (i64, Reverse<NodeId>) {
+    (score(site, model, pools).points, Reverse(site.id))
 }
 
 /// The kinds of machine among these that hold a model.

@@ -3,7 +3,7 @@
 //! A model gets two replicas on such machines, and one more on each that would otherwise hold no chat model in demand.
 //! Only models that are not in demand make way, so two models never displace each other.
 
-use pomona_common::{ModelRecord, NodeId};
+use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use crate::planner::fit::Site;
 use crate::planner::rejection::Rejected;
@@ -40,6 +40,7 @@ impl<'a> Planning<'a> {
         }
         let mut has_added = false;
         while let Some((id, victims)) = self.next_replica(model, &policy, goal) {
+            // The unloads and the load go into one plan, or none of them.
             if self.moves.len() + victims.len() >= MAX_MOVES_PER_PLAN {
                 break;
             }
@@ -70,6 +71,7 @@ impl<'a> Planning<'a> {
                 CopyGoal::IdleMachines => !site.serves_demand(),
             })
             .filter_map(|site| Some((site, self.room_for(site, model, policy)?)));
+        // The fewest unloads first, then the best score.
         let best = candidates
             .min_by_key(|(site, victims)| (victims.len(), -score(site, model, None).points, site.id));
         best.map(|(site, victims)| (site.id, victims))
@@ -96,16 +98,21 @@ impl<'a> Planning<'a> {
                 Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoMemoryNow { .. },
             ) if !site.serves_demand() => {
                 let names = self.victims(site, model)?;
-                let has_count = |name| self.state.placement.policy(name).replicas != Replicas::Everywhere;
-                let are_free = names.iter().all(|name| {
-                    let is_in_demand = self.state.placement.is_in_demand(name, self.now_s);
-                    !has_count(name) && !is_in_demand && site.node.loaded.contains(name)
-                });
-                let victims = names.iter().filter_map(|name| self.state.catalogue.get(name));
-                are_free.then(|| victims.collect())
+                if !names.iter().all(|name| self.gives_way_to_copy(site, name)) {
+                    return None;
+                }
+                Some(names.iter().filter_map(|name| self.state.catalogue.get(name)).collect())
             }
             Err(_) => None,
         }
+    }
+
+    /// Whether a model is loaded on a node although neither a replica count nor demand asks for it.
+    fn gives_way_to_copy(&self, site: &Site<'a>, model: &ModelName) -> bool {
+        let placement = &self.state.placement;
+        placement.policy(model).replicas == Replicas::Everywhere
+            && !placement.is_in_demand(model, self.now_s)
+            && site.node.loaded.contains(model)
     }
 
     /// Ends the retries of failed copies that only demand had asked for.

@@ -21,25 +21,33 @@ impl<'a> Planning<'a> {
             return;
         }
         // Recorded demand does not say whose it is, and a laptop's models give way only to its own requests.
-        let mut coordinators = self.state.coordinators.values();
-        let has_others =
-            self.state.nodes.len() > 1 || coordinators.len() > 1 || coordinators.any(|record| !record.laptop);
+        let spares_laptops = self.has_several_machines();
         let places = self.sites.values().filter(|site| {
-            site.may_take(model, policy).is_ok() && !(has_others && site.record.role == MachineRole::Laptop)
+            site.may_take(model, policy).is_ok()
+                && !(spares_laptops && site.record.role == MachineRole::Laptop)
         });
         let best = places
-            .filter_map(|site| {
-                let victims = self.victims(site, model)?;
-                let newest = victims.iter().map(|name| self.state.placement.used_s(name)).max();
-                Some((newest, victims.len(), site.id, victims))
-            })
-            .min();
-        let Some((_, _, id, victims)) = best else {
+            .filter_map(|site| Some((site.id, self.victims(site, model)?)))
+            .min_by_key(|(id, victims)| (self.latest_use_s(victims), victims.len(), *id));
+        let Some((id, victims)) = best else {
             return;
         };
         if self.moves.len() + victims.len() < MAX_MOVES_PER_PLAN {
             self.replace(id, victims, model);
         }
+    }
+
+    /// Whether the cluster may be more than one laptop.
+    fn has_several_machines(&self) -> bool {
+        let coordinators = &self.state.coordinators;
+        self.state.nodes.len() > 1
+            || coordinators.len() > 1
+            || coordinators.values().any(|record| !record.laptop)
+    }
+
+    /// When any of these models was last in use, in seconds since 1970.
+    pub(super) fn latest_use_s(&self, models: &[ModelName]) -> Option<u64> {
+        models.iter().map(|name| self.state.placement.used_s(name)).max()
     }
 
     pub(super) fn replace(&mut self, id: NodeId, victims: Vec<ModelName>, model: &'a ModelRecord) {
@@ -66,6 +74,7 @@ impl<'a> Planning<'a> {
             })
             .map(|name| (placement.used_s(name), *name))
             .collect();
+        // The least recently used go first, and only as many as are needed.
         held.sort_unstable();
         let mut victims: Vec<&ModelRecord> = Vec::new();
         for (_, name) in held {

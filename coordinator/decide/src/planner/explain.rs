@@ -1,8 +1,9 @@
 //! Why a model is where it is, and why not elsewhere.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use crate::planner::fit::{Site, sites};
 use crate::planner::inventory::Inventory;
@@ -67,41 +68,49 @@ pub fn explain(
     let record = state.catalogue.get(model)?;
     let policy = state.placement.policy(model);
     let sites = sites(state, inventory, now_s);
-    let held = |id: &NodeId| {
-        let target = state.plan.nodes.get(id)?;
-        target.models.get(model).cloned()
-    };
-    let points = |site: &Site<'_>| {
-        let others = sites.values().filter(|other| other.id != site.id);
-        let pools = policy.spread.then(|| pools_of(others, model));
-        score(site, record, pools.as_deref())
-    };
-    let nodes = state
-        .nodes
-        .iter()
-        .map(|(id, node)| {
-            let verdict = match (held(id), sites.get(id)) {
-                (Some(reason), site) => Verdict::Holds {
-                    reason,
-                    loaded: site.map(|site| site.node.loaded.contains(model)),
-                    score: site.map(&points),
-                },
-                (None, None) if !node.approved => Verdict::Cannot(Rejected::Unapproved),
-                (None, None) => Verdict::Cannot(Rejected::Away),
-                (None, Some(site)) => match site.could_take(record, &policy) {
-                    Ok(()) => Verdict::Could(points(site)),
-                    Err(Rejected::NotCopied) if site.takes_copies() => {
-                        Verdict::Cannot(match site.could_copy(record, &policy) {
-                            Err(rejected) => rejected,
-                            Ok(()) if state.placement.is_in_demand(model, now_s) => Rejected::CopyNotDue,
-                            Ok(()) => Rejected::NotInDemand,
-                        })
-                    }
-                    Err(rejected) => Verdict::Cannot(rejected),
-                },
-            };
-            (*id, verdict)
-        })
-        .collect();
+    let mut nodes = Vec::new();
+    for (id, node) in &state.nodes {
+        let site = sites.get(id);
+        let reason = state.plan.nodes.get(id).and_then(|target| target.models.get(model));
+        let verdict = match (reason, site) {
+            (Some(reason), site) => Verdict::Holds {
+                reason: reason.clone(),
+                loaded: site.map(|site| site.node.loaded.contains(model)),
+                score: site.map(|site| score_among(site, &sites, record, &policy)),
+            },
+            (None, None) if !node.approved => Verdict::Cannot(Rejected::Unapproved),
+            (None, None) => Verdict::Cannot(Rejected::Away),
+            (None, Some(site)) => match site.could_take(record, &policy) {
+                Ok(()) => Verdict::Could(score_among(site, &sites, record, &policy)),
+                Err(Rejected::NotCopied) if site.takes_copies() => {
+                    let is_in_demand = state.placement.is_in_demand(model, now_s);
+                    Verdict::Cannot(why_no_copy(site, record, &policy, is_in_demand))
+                }
+                Err(rejected) => Verdict::Cannot(rejected),
+            },
+        };
+        nodes.push((*id, verdict));
+    }
     Some(Explanation { used_s: state.placement.used_s(model), policy, nodes })
+}
+
+/// A node's score for a model, given the replicas on all other nodes.
+fn score_among(
+    site: &Site<'_>,
+    sites: &BTreeMap<NodeId, Site<'_>>,
+    model: &ModelRecord,
+    policy: &ModelPolicy,
+) -> Score {
+    let others = sites.values().filter(|other| other.id != site.id);
+    let pools = policy.spread.then(|| pools_of(others, &model.name));
+    score(site, model, pools.as_deref())
+}
+
+/// Why a node that takes copies on demand has none of a model.
+fn why_no_copy(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy, is_in_demand: bool) -> Rejected {
+    match site.could_copy(model, policy) {
+        Err(rejected) => rejected,
+        Ok(()) if is_in_demand => Rejected::CopyNotDue,
+        Ok(()) => Rejected::NotInDemand,
+    }
 }

@@ -61,20 +61,8 @@ impl<'a> Site<'a> {
         offered: Rc<BTreeSet<&'a str>>,
         now_s: u64,
     ) -> Self {
-        // A next version that the catalogue has is about to replace the current one.
-        let newest = |current: &'a ModelRecord| {
-            let next = node.versions.get(&current.name).and_then(|versions| versions.next.as_ref());
-            let listed = state.catalogue.get(&current.name);
-            match (next, listed) {
-                (Some(next), Some(listed))
-                    if next.record.digests == listed.digests && !has_failed_test(node, &current.name) =>
-                {
-                    &next.record
-                }
-                _ => current,
-            }
-        };
-        let mut stored: Vec<&ModelRecord> = node.stored.iter().map(newest).collect();
+        let mut stored: Vec<&ModelRecord> =
+            node.stored.iter().map(|current| version_to_load(state, node, current)).collect();
         stored.sort_by(|a, b| a.name.cmp(&b.name));
         Self {
             id,
@@ -99,6 +87,10 @@ impl<'a> Site<'a> {
     pub(crate) fn need(&self, model: &ModelRecord) -> u64 {
         let model = self.stored(model).unwrap_or(model);
         if self.node.dequantizes { model.dequantized_bytes } else { model.weight_bytes }
+    }
+
+    pub(crate) fn need_of_all(&self, models: &[&ModelRecord]) -> u64 {
+        models.iter().map(|model| self.need(model)).fold(0, u64::saturating_add)
     }
 
     pub(crate) fn take(&mut self, model: &'a ModelRecord) {
@@ -234,6 +226,11 @@ impl<'a> Site<'a> {
         found.ok().map(|at| self.stored[at])
     }
 
+    /// Whether it stores a model with the same digests.
+    pub(crate) fn stores_same(&self, model: &ModelRecord) -> bool {
+        self.stored(model).is_some_and(|own| own.digests == model.digests)
+    }
+
     /// Whether it could be given a model that it does not hold.
     pub(crate) fn could_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_take(model, policy)?;
@@ -244,10 +241,10 @@ impl<'a> Site<'a> {
             fit => fit?,
         }
         let is_wanted = is_requested || policy.copies_to(self.id);
-        match is_wanted || !self.shortens_context(model) {
-            true => Ok(()),
-            false => Err(Rejected::ShortensContext),
+        if !is_wanted && self.shortens_context(model) {
+            return Err(Rejected::ShortensContext);
         }
+        Ok(())
     }
 
     /// Whether next turns elsewhere may need its KV, which a rented Mac has only in memory. An operator's drain does not
@@ -302,10 +299,10 @@ impl<'a> Site<'a> {
         let reserve = model.weight_bytes.saturating_mul(DEMAND_RESERVE_MODELS);
         self.fits_on_disk(model, reserve.min(MAX_DEMAND_RESERVE_BYTES))?;
         self.fits(model, &[])?;
-        match self.serves_demand() && self.shortens_context(model) {
-            true => Err(Rejected::CrowdsContext),
-            false => Ok(()),
+        if self.serves_demand() && self.shortens_context(model) {
+            return Err(Rejected::CrowdsContext);
         }
+        Ok(())
     }
 
     /// Whether it could keep a model's weights on disk, beside `reserved` bytes that it copies outside the plan.
@@ -317,7 +314,8 @@ impl<'a> Site<'a> {
             return Err(Rejected::Private);
         }
         // A policy without rented machines may be there to keep the weights off them.
-        let (role, policy) = (self.record.role, self.state.placement.policy(&model.name));
+        let role = self.record.role;
+        let policy = self.state.placement.policy(&model.name);
         if role == MachineRole::Rented && !policy.is_in_pool(role) && !policy.pins.contains(&self.id) {
             return Err(Rejected::OtherPool(role));
         }
@@ -352,11 +350,13 @@ impl<'a> Site<'a> {
 
     /// Whether a further model would leave one that it holds less context than an agent needs.
     fn shortens_context(&self, model: &ModelRecord) -> bool {
-        let (need, node) = (self.need(model), self.node);
+        let need = self.need(model);
+        let node = self.node;
         let Some(total) = node.memory_total.filter(|_| node.has_automatic_budget && need > 0) else {
             return false;
         };
         let left = MemoryBudget::for_machine(total, node.gpu(), self.planned.saturating_add(need)).kv;
+        // Small encoders load anyway: they take little of the budget.
         if !model.task().is_chat() {
             let encoders = self.held().filter(|held| !held.task().is_chat());
             let bytes = encoders.map(|held| self.need(held)).fold(need, u64::saturating_add);
@@ -428,8 +428,9 @@ impl<'a> Site<'a> {
             return Ok(());
         }
         // What is not loaded yet frees what is `coming` for it.
-        let freed = victims.iter().fold(0u64, |freed, victim| freed.saturating_add(self.need(victim)));
+        let freed = self.need_of_all(victims);
         let is_loaded = self.node.loaded.contains(&model.name);
+        // First whether it could ever fit beside the rest of the plan.
         match self.room_after(freed) {
             None if !is_loaded => return Err(Rejected::UnknownMemory),
             Some(room) if need > room => return Err(self.too_large(need, room)),
@@ -437,6 +438,7 @@ impl<'a> Site<'a> {
             _ if is_loaded && !self.is_promised(freed) => return Ok(()),
             _ => {}
         }
+        // Then whether other programs leave it the memory now.
         if let Some(pressure) = self.node.pressure.filter(|pressure| *pressure > PRESSURE_MAX) {
             return Err(Rejected::Pressure(pressure));
         }
@@ -448,6 +450,22 @@ impl<'a> Site<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// The stored version of a model that counts: a next one that the catalogue has is about to replace the current one.
+fn version_to_load<'a>(
+    state: &ClusterState,
+    node: &'a NodeInventory,
+    current: &'a ModelRecord,
+) -> &'a ModelRecord {
+    if let Some(next) = node.versions.get(&current.name).and_then(|versions| versions.next.as_ref())
+        && let Some(listed) = state.catalogue.get(&current.name)
+        && next.record.digests == listed.digests
+        && !has_failed_test(node, &current.name)
+    {
+        return &next.record;
+    }
+    current
 }
 
 fn has_failed_test(node: &NodeInventory, model: &ModelName) -> bool {

@@ -98,14 +98,15 @@ impl NodeInventory {
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
-        let models = report.engine.as_ref().map(|engine| &engine.models);
-        let names =
-            |wanted: fn(&pomona_common::machine::report::LoadedModel) -> bool| -> BTreeSet<ModelName> {
-                let models = models.into_iter().flatten();
-                models.filter(|(_, loaded)| wanted(loaded)).map(|(name, _)| name.clone()).collect()
-            };
-        let runs_on =
-            |backend: &str| report.engine.as_ref().is_some_and(|engine| engine.build.backend == backend);
+        let backend = report.engine.as_ref().map(|engine| engine.build.backend.as_str());
+        let mut loaded = BTreeSet::new();
+        let mut busy = BTreeSet::new();
+        for (name, model) in report.engine.iter().flat_map(|engine| &engine.models) {
+            loaded.insert(name.clone());
+            if model.running > 0 || model.waiting > 0 {
+                busy.insert(name.clone());
+            }
+        }
         let works = [activity.indexing, activity.video, activity.capture];
         Self {
             stored: store.stored,
@@ -121,15 +122,15 @@ impl NodeInventory {
             kv_budget: report.kv_budget_bytes,
             has_automatic_budget: false,
             gpu_limit: None,
-            has_dedicated_gpu: runs_on("cuda"),
+            has_dedicated_gpu: backend == Some("cuda"),
             lacks_engine: report.kv_budget_bytes == 0,
             lacks_encoders: false,
             lacks_yes_no: false,
             lacks_turns: false,
-            lent: runs_on(ADOPTED_BACKEND),
+            lent: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
-            loaded: names(|_| true),
-            busy: names(|loaded| loaded.running > 0 || loaded.waiting > 0),
+            loaded,
+            busy,
             has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
             joules_per_token,
@@ -142,10 +143,8 @@ impl NodeInventory {
     }
 
     pub(crate) fn gpu(&self) -> Option<GpuLimit> {
-        self.gpu_limit.map(|bytes| match self.has_dedicated_gpu {
-            true => GpuLimit::Dedicated(bytes),
-            false => GpuLimit::Unified(bytes),
-        })
+        let bytes = self.gpu_limit?;
+        Some(if self.has_dedicated_gpu { GpuLimit::Dedicated(bytes) } else { GpuLimit::Unified(bytes) })
     }
 
     /// Adds what nodes report since protocol 18. Cached prefixes count as available, because a load evicts them.
@@ -154,7 +153,8 @@ impl NodeInventory {
         let Some(total) = self.memory_total.filter(|_| !self.lacks_engine) else {
             return;
         };
-        (self.has_automatic_budget, self.gpu_limit) = (capacity.is_automatic, capacity.gpu_limit);
+        self.has_automatic_budget = capacity.is_automatic;
+        self.gpu_limit = capacity.gpu_limit;
         if capacity.is_automatic {
             self.kv_budget = kv_floor(total);
         }

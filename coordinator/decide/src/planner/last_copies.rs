@@ -11,6 +11,7 @@ use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 use crate::planner::fit::{Site, sites};
 use crate::planner::inventory::{Inventory, NodeInventory};
 use crate::planner::rejection::rank;
+use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
 /// Time before a lease's drain at which copies start, in seconds, on top of their expected duration.
@@ -75,13 +76,11 @@ fn only_planned_on(
     inventory: &Inventory,
     nodes: impl IntoIterator<Item = NodeId>,
 ) -> Vec<LastCopy> {
-    let is_stored = |model: &ModelRecord| {
-        let mut stored = inventory.values().flat_map(|other| &other.stored);
-        stored.any(|own| own.name == model.name && own.digests == model.digests)
-    };
     let mut copies = BTreeMap::new();
     for node in nodes {
-        for model in planned(state, node).filter(|model| !model.digests.is_adopted() && !is_stored(model)) {
+        for model in planned(state, node)
+            .filter(|model| !model.digests.is_adopted() && !is_stored_anywhere(inventory, model))
+        {
             let copy = copies.entry(&model.name).or_insert_with(|| LastCopy {
                 model: model.name.clone(),
                 bytes: model.weight_bytes,
@@ -95,6 +94,12 @@ fn only_planned_on(
     copies.into_values().collect()
 }
 
+fn is_stored_anywhere(inventory: &Inventory, model: &ModelRecord) -> bool {
+    let mut stored = inventory.values().flat_map(|node| &node.stored);
+    stored.any(|own| own.name == model.name && own.digests == model.digests)
+}
+
+/// Whether a node is drained, or its lease ends so soon that the copies of its models have to start.
 pub(super) fn is_departing<'a>(
     state: &ClusterState,
     id: NodeId,
@@ -109,6 +114,7 @@ pub(super) fn is_departing<'a>(
     lease_ends_soon || state.availability(id, now_s).is_draining()
 }
 
+/// The last copies on connected nodes. `also` counts as departing too.
 fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s: u64) -> Vec<LastCopy> {
     let departs = |id: NodeId, node: &NodeInventory| {
         Some(id) == also || is_departing(state, id, node.stored.iter(), now_s)
@@ -123,10 +129,10 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     let mut copies = Vec::new();
     // Other programs' servers keep their own weights.
     for model in state.catalogue.values().filter(|model| !model.digests.is_adopted()) {
-        let stores = |site: &&&Site<'_>| site.stored(model).is_some_and(|own| own.digests == model.digests);
-        let sources: Vec<NodeId> = departing.iter().filter(stores).map(|site| site.id).collect();
-        let is_safe = |site: &&Site<'_>| stores(&site) && !site.is_barred_from(model);
-        if sources.is_empty() || remaining.iter().any(is_safe) {
+        let sources: Vec<NodeId> =
+            departing.iter().filter(|site| site.stores_same(model)).map(|site| site.id).collect();
+        let is_safe = remaining.iter().any(|site| site.stores_same(model) && !site.is_barred_from(model));
+        if sources.is_empty() || is_safe {
             continue;
         }
         let (destinations, blocked) = choose(state, &remaining, model, &mut assigned);
@@ -150,12 +156,17 @@ fn choose(
     assigned: &mut BTreeMap<NodeId, u64>,
 ) -> (Vec<NodeId>, Option<String>) {
     let policy = state.placement.policy(&model.name);
-    let verdict = |site: &Site<'_>| site.could_store(model, assigned.get(&site.id).copied().unwrap_or(0));
-    let mut candidates: Vec<&Site<'_>> = remaining.to_vec();
-    candidates.retain(|site| verdict(site).is_ok());
+    let mut candidates = Vec::new();
+    let mut rejections = Vec::new();
+    for &site in remaining {
+        let queued = assigned.get(&site.id).copied().unwrap_or(0);
+        match site.could_store(model, queued) {
+            Ok(()) => candidates.push((Suitability::of(site, model, &policy, queued), site)),
+            Err(rejected) => rejections.push((site, rejected)),
+        }
+    }
     if candidates.is_empty() {
-        let rejections = remaining.iter().filter_map(|site| Some((site, verdict(site).err()?)));
-        let why = match rejections.max_by_key(|(_, rejected)| rank(rejected)) {
+        let why = match rejections.iter().max_by_key(|(_, rejected)| rank(rejected)) {
             Some((site, rejected)) => {
                 format!("no other node can store it ({}: {rejected})", site.record.name)
             }
@@ -163,26 +174,50 @@ fn choose(
         };
         return (Vec::new(), Some(why));
     }
-    let has_failed = |site: &Site<'_>| site.node.failed.contains(&model.name);
-    candidates.sort_by_key(|site| {
-        // A withdrawn order deletes the partial copy and clears the failure, so orders that have begun stay.
-        let has_begun = site.holds.contains(&model.name) || site.node.copying.as_ref() == Some(&model.name);
-        let could_run = site.could_ever_run(model) && policy.is_in_pool(site.record.role);
-        let is_laptop = site.record.role == MachineRole::Laptop;
-        let is_full = site.room().is_none_or(|room| room < site.need(model));
-        // A node copies one model at a time, and many leases may end at once.
-        let queued = assigned.get(&site.id).copied().unwrap_or(0);
-        let order = (!could_run, is_laptop, is_full, site.record.role, queued, site.id);
-        (!has_failed(site), !has_begun, order)
-    });
-    let failed = candidates.iter().filter(|site| has_failed(site)).count();
-    candidates.truncate((failed + 1).min(MAX_DESTINATIONS));
-    for site in candidates.iter().filter(|site| !site.holds.contains(&model.name)) {
+    // The nodes that have failed keep retrying, and the best other one joins them.
+    candidates.sort_by_key(|(suitability, _)| *suitability);
+    let failed = candidates.iter().filter(|(suitability, _)| !suitability.has_not_failed).count();
+    let count = (failed + 1).min(MAX_DESTINATIONS);
+    let chosen: Vec<&Site<'_>> = candidates.into_iter().take(count).map(|(_, site)| site).collect();
+    for site in chosen.iter().filter(|site| !site.holds.contains(&model.name)) {
         let bytes = assigned.entry(site.id).or_default();
         *bytes = bytes.saturating_add(model.weight_bytes);
     }
-    let blocked = candidates.last().filter(|site| has_failed(site)).map(|site| {
+    let blocked = chosen.last().filter(|site| site.node.failed.contains(&model.name)).map(|site| {
         format!("the copy to {} failed and is retried; that node's log says why", site.record.name)
     });
-    (candidates.iter().map(|site| site.id).collect(), blocked)
+    (chosen.iter().map(|site| site.id).collect(), blocked)
+}
+
+/// Orders the destinations of a last copy, field by field: the least comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Suitability {
+    /// A withdrawn order deletes the partial copy and clears the failure, so orders that have failed or begun stay.
+    has_not_failed: bool,
+    has_not_begun: bool,
+    could_not_run: bool,
+    is_laptop: bool,
+    is_full: bool,
+    role: MachineRole,
+    /// Bytes of its other last copies: a node copies one model at a time, and many leases may end at once.
+    queued: u64,
+    id: NodeId,
+}
+
+impl Suitability {
+    fn of(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy, queued: u64) -> Self {
+        let role = site.record.role;
+        let has_begun = site.holds.contains(&model.name) || site.node.copying.as_ref() == Some(&model.name);
+        let could_run = site.could_ever_run(model) && policy.is_in_pool(role);
+        Self {
+            has_not_failed: !site.node.failed.contains(&model.name),
+            has_not_begun: !has_begun,
+            could_not_run: !could_run,
+            is_laptop: role == MachineRole::Laptop,
+            is_full: site.room().is_none_or(|room| room < site.need(model)),
+            role,
+            queued,
+            id: site.id,
+        }
+    }
 }

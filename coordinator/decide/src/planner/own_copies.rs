@@ -26,16 +26,16 @@ pub fn admit_own_copy(
         return Ok(());
     }
     policy_allows_copy(state, node, &model.name)?;
-    let has_source =
-        sites.values().any(|other| other.stored(model).is_some_and(|own| own.digests == model.digests));
+    let has_source = sites.values().any(|other| other.stores_same(model));
     if !has_source || model.digests.is_adopted() {
         return Err(Rejected::NotStored);
     }
     site.could_store(model, reserved)?;
-    match site.could_ever_run(model) {
-        true => Ok(()),
-        false => site.fits(model, &[]),
+    if site.could_ever_run(model) {
+        return Ok(());
     }
+    // This names what the node lacks.
+    site.fits(model, &[])
 }
 
 /// The checks that hold for as long as a copy runs: an operator may change the policy meanwhile.
@@ -46,8 +46,8 @@ pub fn policy_allows_copy(state: &ClusterState, node: NodeId, model: &ModelName)
         return Err(Rejected::Private);
     }
     let policy = state.placement.policy(model);
-    match policy.is_in_pool(role) || policy.pins.contains(&node) {
-        true => Ok(()),
-        false => Err(Rejected::OtherPool(role)),
+    if !policy.is_in_pool(role) && !policy.pins.contains(&node) {
+        return Err(Rejected::OtherPool(role));
     }
+    Ok(())
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use pomona_common::{ModelName, ModelRecord, NodeId, limits};
 
-use crate::planner::inventory::Inventory;
+use crate::planner::inventory::{Inventory, NodeInventory};
 use crate::planner::last_copies::is_departing;
 use crate::planner::own_copies::policy_allows_copy;
 use crate::planner::rejection::Rejected;
@@ -70,40 +70,58 @@ pub fn spare_copy(
     let own = inventory.get(&node).ok_or(Kept::Unknown)?;
     let record = own.stored.iter().find(|record| record.name == *model);
     let record = record.ok_or(Kept::Unknown)?;
-    let target = state.plan.nodes.get(&node);
-    let is_recent = |entry: &AuditEntry| now_s < entry.record.at_s.saturating_add(CLAIM_TTL_S);
+    if record.digests.is_adopted() {
+        return Err(Kept::Adopted);
+    }
+    if own.loaded.contains(model) {
+        return Err(Kept::Loaded);
+    }
+    if state.placement.policy(model).pins.contains(&node) {
+        return Err(Kept::Pinned);
+    }
+    if state.is_planned_on(model, node) {
+        return Err(Kept::Planned);
+    }
     let log = &state.audit.latest;
-    let reasons = [
-        (record.digests.is_adopted(), Kept::Adopted),
-        (own.loaded.contains(model), Kept::Loaded),
-        (state.placement.policy(model).pins.contains(&node), Kept::Pinned),
-        (target.is_some_and(|target| target.models.contains_key(model)), Kept::Planned),
-        (log.len() >= limits::AUDIT_KEPT && log.front().is_some_and(is_recent), Kept::ClaimsLost),
-    ];
-    if let Some((_, kept)) = reasons.into_iter().find(|(applies, _)| *applies) {
-        return Err(kept);
+    if log.len() >= limits::AUDIT_KEPT && log.front().is_some_and(|oldest| is_recent(oldest, now_s)) {
+        return Err(Kept::ClaimsLost);
     }
-    let is_same = |other: &ModelRecord| other.name == *model && other.digests == record.digests;
-    let has_claimed = |id: NodeId| {
-        log.iter().any(|entry| entry.number < claim && is_recent(entry) && is_claim(entry, id, model))
-    };
-    let holders = inventory.iter().filter(|(id, other)| {
-        let is_barred =
-            matches!(policy_allows_copy(state, **id, model), Err(Rejected::Private | Rejected::Unapproved));
-        **id != node
-            && other.stored.iter().any(is_same)
-            // Its files may be damaged.
-            && !other.failed.contains(model)
-            && !other.report_age.is_late()
-            && !is_barred
-            && !is_departing(state, **id, other.stored.iter(), now_s)
-            && !has_claimed(**id)
-    });
-    let holders: BTreeSet<NodeId> = holders.map(|(id, _)| *id).collect();
-    match holders.is_empty() {
-        true => Err(Kept::LastCopy),
-        false => Ok(holders),
+    let earlier = log.iter().filter(|entry| entry.number < claim && is_recent(entry, now_s));
+    let mut holders = BTreeSet::new();
+    for (&id, other) in inventory {
+        if id != node
+            && is_reliable_holder(state, id, other, record, now_s)
+            && !earlier.clone().any(|entry| is_claim(entry, id, model))
+        {
+            holders.insert(id);
+        }
     }
+    if holders.is_empty() {
+        return Err(Kept::LastCopy);
+    }
+    Ok(holders)
+}
+
+/// Whether a node has a sound copy of a model, may keep it, and stays in the cluster.
+fn is_reliable_holder(
+    state: &ClusterState,
+    id: NodeId,
+    node: &NodeInventory,
+    model: &ModelRecord,
+    now_s: u64,
+) -> bool {
+    let is_barred =
+        matches!(policy_allows_copy(state, id, &model.name), Err(Rejected::Private | Rejected::Unapproved));
+    node.stored.iter().any(|own| own.name == model.name && own.digests == model.digests)
+        // Its files may be damaged.
+        && !node.failed.contains(&model.name)
+        && !node.report_age.is_late()
+        && !is_barred
+        && !is_departing(state, id, node.stored.iter(), now_s)
+}
+
+fn is_recent(entry: &AuditEntry, now_s: u64) -> bool {
+    now_s < entry.record.at_s.saturating_add(CLAIM_TTL_S)
 }
 
 fn is_claim(entry: &AuditEntry, node: NodeId, model: &ModelName) -> bool {

@@ -22,6 +22,15 @@ pub enum Switch {
     Refused(String),
 }
 
+/// What a switch on a node takes from the users of the models that leave. Compared field by field.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Disruption {
+    is_busy: bool,
+    latest_use_s: Option<u64>,
+    models: usize,
+    node: NodeId,
+}
+
 /// Makes room for a request that came to an endpoint of the machine `own`. `None` if its model has a place, gets one
 /// from the next plan, or fits nowhere.
 pub fn switch(
@@ -39,18 +48,22 @@ pub fn switch(
         let site = planning.sites.get(&id)?;
         match planning.giving_way(site, model, request, own) {
             Ok(victims) => {
-                let is_busy = victims.iter().any(|victim| site.node.busy.contains(&victim.name));
-                let used_s = victims.iter().map(|victim| state.placement.used_s(&victim.name));
-                places.push(((is_busy, used_s.max(), victims.len(), id), victims));
+                let victims: Vec<ModelName> = victims.iter().map(|victim| victim.name.clone()).collect();
+                let disruption = Disruption {
+                    is_busy: victims.iter().any(|victim| site.node.busy.contains(victim)),
+                    latest_use_s: planning.latest_use_s(&victims),
+                    models: victims.len(),
+                    node: id,
+                };
+                places.push((disruption, victims));
             }
             Err(why) => refusal = refusal.or(why),
         }
     }
-    let Some(((.., id), victims)) = places.into_iter().min_by_key(|(rank, _)| *rank) else {
+    let Some((least, victims)) = places.into_iter().min_by_key(|(disruption, _)| *disruption) else {
         return refusal.map(Switch::Refused);
     };
-    let names = victims.into_iter().map(|victim| victim.name.clone());
-    planning.replace(id, names.collect(), model);
+    planning.replace(least.node, victims, model);
     planning.step().map(Switch::Step)
 }
 
@@ -82,19 +95,25 @@ impl<'a> Planning<'a> {
             return Vec::new();
         }
         let list = self.state.fallback(request.class);
-        let is_usable = |site: &&Site<'a>| {
-            site.stored(model).is_some()
+        let mut usable = Vec::new();
+        for site in self.sites.values() {
+            if site.stored(model).is_some()
                 && site.may_take(model, &policy).is_ok()
                 && site.could_ever_run(model)
                 && !request.hints.excluded.contains(&site.id)
                 && self.state.rank(&list, (&model.name, &request.pools), site.id).is_some()
-        };
-        let usable = self.sites.values().filter(is_usable).map(|site| site.id).collect();
-        let has_room = self.sites.values_mut().any(|site| {
+            {
+                usable.push(site.id);
+            }
+        }
+        // The next plan gives a model without a place any node that has room, even one that it had to leave.
+        for site in self.sites.values_mut() {
             site.homeless.insert(&model.name);
-            site.stored(model).is_some() && site.could_take(model, &policy).is_ok()
-        });
-        if has_room { Vec::new() } else { usable }
+            if site.stored(model).is_some() && site.could_take(model, &policy).is_ok() {
+                return Vec::new();
+            }
+        }
+        usable
     }
 
     /// The models that a node gives up for the request, or why it does not, if other models are the reason.
@@ -107,6 +126,7 @@ impl<'a> Planning<'a> {
     ) -> Result<Vec<&'a ModelRecord>, Option<String>> {
         let placement = &self.state.placement;
         let mut held = self.records(site.holds.iter().copied());
+        // Other models are not the reason if it fits beside all of them, or not even without them.
         if self.fits_instead(site, model, &[]) || !self.fits_instead(site, model, &held) {
             return Err(None);
         }
@@ -118,26 +138,37 @@ impl<'a> Planning<'a> {
         // Those that are least likely to be missed come last.
         held.sort_by_key(|other| (site.node.busy.contains(&other.name), placement.used_s(&other.name)));
         held.reverse();
-        let reason_to_stay = |other: &ModelRecord| self.reason_to_stay(site, &other.name, request);
-        let (staying, mut victims): (Vec<_>, Vec<_>) =
-            held.into_iter().partition(|other| reason_to_stay(other).is_some());
+        let (staying, victims): (Vec<_>, Vec<_>) =
+            held.into_iter().partition(|other| self.reason_to_stay(site, &other.name, request).is_some());
         if !self.fits_instead(site, model, &victims) {
             let largest = staying.into_iter().max_by_key(|other| site.need(other));
-            return Err(largest.and_then(|other| {
-                let (name, why) = (&other.name, reason_to_stay(other)?);
+            return Err(largest.and_then(|ModelRecord { name, .. }| {
+                let why = self.reason_to_stay(site, name, request)?;
                 Some(format!("`{name}` {why} on {node}, until `pomona stop {name}` unloads it there"))
             }));
         }
+        let victims = self.spare_unneeded(site, model, victims);
+        // The load needs a move too.
+        if victims.len() >= MAX_MOVES_PER_PLAN {
+            return Err(None);
+        }
+        Ok(victims)
+    }
+
+    /// Drops each victim in turn if the model fits without its memory.
+    fn spare_unneeded(
+        &self,
+        site: &Site<'a>,
+        model: &ModelRecord,
+        mut victims: Vec<&'a ModelRecord>,
+    ) -> Vec<&'a ModelRecord> {
         for spared in victims.clone() {
             let others = Vec::from_iter(victims.iter().copied().filter(|other| other.name != spared.name));
             if self.fits_instead(site, model, &others) {
                 victims = others;
             }
         }
-        match victims.len() < MAX_MOVES_PER_PLAN {
-            true => Ok(victims),
-            false => Err(None),
-        }
+        victims
     }
 
     fn reason_to_stay(&self, site: &Site<'a>, held: &ModelName, request: &Request) -> Option<&'static str> {
@@ -155,18 +186,19 @@ impl<'a> Planning<'a> {
 
     /// Whether a model fits once the victims are unloaded, and all others that the plan has taken off the node.
     fn fits_instead(&self, site: &Site<'a>, model: &ModelRecord, victims: &[&ModelRecord]) -> bool {
-        let bytes = |models: &[&ModelRecord]| {
-            let needs = models.iter().map(|model| site.need(model));
-            needs.fold(0, u64::saturating_add)
-        };
-        let (need, freed) = (site.need(model), bytes(victims));
-        let staying = bytes(&self.records(site.holds.iter().copied())).saturating_sub(freed);
-        let loaded = bytes(&self.records(site.node.loaded.iter()));
-        let is_available = |available: u64| {
-            need.saturating_add(staying).saturating_add(RESERVE_NOW_BYTES) <= available.saturating_add(loaded)
-        };
-        site.room().is_some_and(|room| need <= room.saturating_add(freed))
-            && (site.may_compress_for(model) || site.node.memory_available.is_none_or(is_available))
+        let need = site.need(model);
+        let freed = site.need_of_all(victims);
+        if site.room().is_none_or(|room| need > room.saturating_add(freed)) {
+            return false;
+        }
+        if site.may_compress_for(model) {
+            return true;
+        }
+        // What is loaded now counts as available, and what stays is taken from that again.
+        let staying = site.need_of_all(&self.records(site.holds.iter().copied())).saturating_sub(freed);
+        let loaded = site.need_of_all(&self.records(site.node.loaded.iter()));
+        let needed = need.saturating_add(staying).saturating_add(RESERVE_NOW_BYTES);
+        site.node.memory_available.is_none_or(|available| needed <= available.saturating_add(loaded))
     }
 
     fn records<'n>(&self, names: impl Iterator<Item = &'n ModelName>) -> Vec<&'a ModelRecord> {
