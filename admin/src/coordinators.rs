@@ -20,7 +20,7 @@ pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route];
 pub struct Retirement {
     #[serde(flatten)]
     pub removal: Removal,
-    /// Only if a coordinator removed itself. Released ones hand nothing over.
+    /// Only if a coordinator removed itself. Those up to 0.4.0 hand nothing over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,
 }

@@ -75,7 +75,7 @@ impl AdminError {
         )
     }
 
-    /// Reads a failed response. Released coordinators send no code, and no body for an unknown route.
+    /// Reads a failed response. Coordinators up to 0.2.0 send no code, and no body for an unknown route.
     pub fn from_response(status: StatusCode, body: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct Sent {

@@ -67,7 +67,7 @@ pub struct TermsChange {
     pub private: Option<bool>,
     /// By `NAME`, or `MODEL:NAME`; null removes a limit.
     pub limits: BTreeMap<String, Option<u64>>,
-    /// Accepts a missing model whose name is close to an existing one. Released coordinators refuse the field.
+    /// Accepts a missing model whose name is close to an existing one. Coordinators up to 0.2.0 refuse the field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_missing_models: bool,
 }

@@ -58,10 +58,10 @@ pub struct TokenRequest {
     /// Empty to keep the machine's own name.
     pub name: String,
     pub lease: Option<LeaseTerms>,
-    /// Makes the machine this operator's. Released coordinators refuse the field.
+    /// Makes the machine this operator's. Coordinators up to 0.2.0 refuse the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operator: Option<String>,
-    /// How many nodes it admits; one by default. Released coordinators refuse the field.
+    /// How many nodes it admits; one by default. Coordinators up to 0.3.0 refuse the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
 }

@@ -1,5 +1,7 @@
 //! The one state of a node that the CLI and the page show, and its reason. Pure.
 
+mod reason;
+
 use std::fmt;
 
 use pomona_common::machine::report::NodeReport;
@@ -7,9 +9,10 @@ use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
 
+pub use self::reason::Reason;
 use crate::shell_word;
 
-/// Begins the reason in [`NodeReport::blocked`], after a model's name. Released coordinators show it as a failed load.
+/// Begins the reason in [`NodeReport::blocked`], after a model's name. Coordinators up to 0.4.0 show it as a failed load.
 pub const ENGINE_CRASHES: &str = "the engine keeps crashing";
 
 /// State of a node. Where several apply, the first in this order is shown.
@@ -112,7 +115,7 @@ impl Stalled {
     }
 }
 
-/// Inputs of [`node_state`]. Every released coordinator sends them in its status, but for `stopped`.
+/// Inputs of [`node_state`]. Coordinators of every version send them in their status, but up to 0.4.0 not `stopped`.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
     pub name: &'a str,
@@ -130,7 +133,7 @@ pub struct NodeFacts<'a> {
 }
 
 /// The state of a node, and its reason as a clause.
-pub fn node_state(facts: NodeFacts<'_>) -> (NodeState, String) {
+pub fn node_state(facts: NodeFacts<'_>) -> (NodeState, Reason) {
     disconnected(facts)
         .or_else(|| crashing(facts))
         .or_else(|| restricted(facts))
@@ -143,92 +146,100 @@ pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
     why.starts_with(ENGINE_CRASHES).then_some(why)
 }
 
-fn crashing(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
+fn crashing(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
     let crashes = engine_crashes(facts.report?)?;
-    Some((NodeState::Crashing, format!("{crashes}: run `pomona doctor` there")))
+    Some((NodeState::Crashing, Reason::with_remedy(crashes, "run `pomona doctor` there")))
 }
 
-fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
-    const STOPPED: &str = "Pomona or the machine was shut down: run `pomona up` there, or `pomona up --service` if it has a service";
+fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
     if !facts.approved {
-        let reason = format!("it awaits approval: `pomona node approve {}`", shell_word(facts.name));
-        return Some((NodeState::Unapproved, reason));
+        let remedy = format!("`pomona node approve {}`", shell_word(facts.name));
+        return Some((NodeState::Unapproved, Reason::with_remedy("it awaits approval", remedy)));
     }
-    let (state, reason) = match facts.presence {
+    let stopped = Reason::with_remedy(
+        "Pomona or the machine was shut down",
+        "run `pomona up` there, or `pomona up --service` if it has a service",
+    );
+    Some(match facts.presence {
         Presence::Here => return None,
-        Presence::Suspected => (NodeState::Suspected, "its report is late, so it gets no new requests"),
-        Presence::Away if facts.stopped => (NodeState::Away, STOPPED),
-        Presence::Lost if facts.stopped => (NodeState::Lost, STOPPED),
-        Presence::Away | Presence::Lost if facts.planned.is_none() => {
-            (NodeState::NotStarted, "it has joined but never connected: run `pomona node` there")
+        Presence::Suspected => {
+            (NodeState::Suspected, Reason::new("its report is late, so it gets no new requests"))
         }
-        Presence::Away => (NodeState::Away, "it is asleep or unreachable"),
-        Presence::Lost => {
-            (NodeState::Lost, "it is not connected to this coordinator: run `pomona doctor` there")
-        }
-    };
-    Some((state, reason.to_owned()))
+        Presence::Away if facts.stopped => (NodeState::Away, stopped),
+        Presence::Lost if facts.stopped => (NodeState::Lost, stopped),
+        Presence::Away | Presence::Lost if facts.planned.is_none() => (
+            NodeState::NotStarted,
+            Reason::with_remedy("it has joined but never connected", "run `pomona node` there"),
+        ),
+        Presence::Away => (NodeState::Away, Reason::new("it is asleep or unreachable")),
+        Presence::Lost => (
+            NodeState::Lost,
+            Reason::with_remedy("it is not connected to this coordinator", "run `pomona doctor` there"),
+        ),
+    })
 }
 
-fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, String)> {
+fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
     if facts.lease.is_some_and(|lease| lease.evicting) {
-        let reason = "it deletes its models and credentials, and leaves the cluster";
-        return Some((NodeState::Leaving, reason.to_owned()));
+        let reason = Reason::new("it deletes its models and credentials, and leaves the cluster");
+        return Some((NodeState::Leaving, reason));
     }
     if let Some(stalled) = facts.stalled {
         let Stalled { reason, next, .. } = stalled;
         let reason = format!("{} been paused: {reason}; {next}", stalled.subject());
-        return Some((NodeState::Stalled, reason));
+        return Some((NodeState::Stalled, Reason::new(reason)));
     }
     if facts.availability.is_draining() {
         return Some(match loaded_models(facts) {
-            0 => (NodeState::Drained, "it has no model, and takes none".to_owned()),
-            _ => (NodeState::Draining, "its models move to other nodes".to_owned()),
+            0 => (NodeState::Drained, Reason::new("it has no model, and takes none")),
+            _ => (NodeState::Draining, Reason::new("its models move to other nodes")),
         });
     }
     if let Some(shed) = facts.shed.filter(|shed| shed.shedding.shed_level > ShedLevel::Normal) {
         let reason = format!("it sheds batch work ({}): {}", shed.shedding.shed_level, shed.reason);
-        return Some((NodeState::Shedding, reason));
+        return Some((NodeState::Shedding, Reason::new(reason)));
     }
     if facts.availability == Availability::Cordoned {
-        let reason = format!(
-            "it gets no new models, and still answers for its own: `pomona node uncordon {}` ends that",
-            shell_word(facts.name)
+        let reason = Reason::with_remedy(
+            "it gets no new models, and still answers for its own",
+            format!("`pomona node uncordon {}` ends that", shell_word(facts.name)),
         );
         return Some((NodeState::Cordoned, reason));
     }
     let (watts, budget) = (facts.report?.machine.power.value()?.get(), facts.power_budget?.get());
     (watts > budget).then(|| {
         let reason = format!("it draws {watts:.0} W, over its power budget of {budget:.0} W");
-        (NodeState::Hot, reason)
+        (NodeState::Hot, Reason::new(reason))
     })
 }
 
-fn serving(facts: NodeFacts<'_>) -> (NodeState, String) {
+fn serving(facts: NodeFacts<'_>) -> (NodeState, Reason) {
     let Some(report) = facts.report else {
-        return (NodeState::Preparing, "its first report is pending".to_owned());
+        return (NodeState::Preparing, Reason::new("its first report is pending"));
     };
     if let Some(blocked) = &report.blocked {
-        return (NodeState::Degraded, format!("it failed to load {blocked}"));
+        // The node's error may end with a remedy.
+        let reason = Reason::parse(NodeState::Degraded, &format!("it failed to load {blocked}"));
+        return (NodeState::Degraded, reason);
     }
     if let Some(model) = report.failed.first() {
         let model =
             model.next_version_of().map_or(model.to_string(), |model| format!("the new version of {model}"));
-        let reason = format!("it failed to copy {model}: `pomona logs` there says why");
+        let reason =
+            Reason::with_remedy(format!("it failed to copy {model}"), "`pomona logs` there says why");
         return (NodeState::Degraded, reason);
     }
     let mut classes = report.engine.iter().flat_map(|engine| engine.classes.values());
     match (loaded_models(facts), facts.planned.unwrap_or(0)) {
         (0, 0) => {
-            let reason = format!(
-                "no model is placed on it: `pomona model place MODEL --pin {}` places one",
-                shell_word(facts.name)
-            );
-            (NodeState::Empty, reason)
+            let remedy = format!("`pomona model place MODEL --pin {}` places one", shell_word(facts.name));
+            (NodeState::Empty, Reason::with_remedy("no model is placed on it", remedy))
         }
-        (0, _) => (NodeState::Preparing, "it copies or loads its first model".to_owned()),
-        _ if classes.any(|class| class.running > 0) => (NodeState::Working, "it answers requests".to_owned()),
-        _ => (NodeState::Idle, "it is ready for requests".to_owned()),
+        (0, _) => (NodeState::Preparing, Reason::new("it copies or loads its first model")),
+        _ if classes.any(|class| class.running > 0) => {
+            (NodeState::Working, Reason::new("it answers requests"))
+        }
+        _ => (NodeState::Idle, Reason::new("it is ready for requests")),
     }
 }
 
@@ -326,7 +337,7 @@ mod tests {
         assert_eq!(node_state(facts).0, Preparing);
         facts.planned = Some(0);
         let (state, reason) = node_state(facts);
-        assert!(state == Empty && reason.contains("--pin mini-9"), "{reason}");
+        assert!(state == Empty && reason.to_string().contains("--pin mini-9"), "{reason}");
         facts.availability = Availability::Draining { until_s: 9 };
         assert_eq!(node_state(facts).0, Drained);
     }
@@ -336,9 +347,9 @@ mod tests {
         let mut report = report(0);
         report.failed.push("large".parse().unwrap());
         let (state, reason) = node_state(facts(&report));
-        assert!(state == NodeState::Degraded && reason.contains("copy large"), "{reason}");
+        assert!(state == NodeState::Degraded && reason.to_string().contains("copy large"), "{reason}");
         report.blocked = Some("large: bad weights".into());
-        assert_eq!(node_state(facts(&report)).1, "it failed to load large: bad weights");
+        assert_eq!(node_state(facts(&report)).1.to_string(), "it failed to load large: bad weights");
     }
 
     #[test]
@@ -348,21 +359,21 @@ mod tests {
             ..NodeReport::default()
         };
         let mut facts = facts(&report);
-        let reason = "the engine keeps crashing (3 times): run `pomona doctor` there";
+        let reason = Reason::with_remedy("the engine keeps crashing (3 times)", "run `pomona doctor` there");
         for availability in [Availability::Open, Availability::Cordoned] {
             facts.availability = availability;
-            assert_eq!(node_state(facts), (NodeState::Crashing, reason.to_owned()));
+            assert_eq!(node_state(facts), (NodeState::Crashing, reason.clone()));
         }
     }
 
     #[test]
-    fn a_stopped_node_keeps_its_released_state_and_gets_its_own_reason() {
+    fn a_stopped_node_keeps_its_state_of_0_4_0_and_gets_its_own_reason() {
         let report = report(0);
-        for (presence, released) in [(Presence::Lost, Lost), (Presence::Away, Away)] {
+        for (presence, expected) in [(Presence::Lost, Lost), (Presence::Away, Away)] {
             let mut facts = facts(&report);
             (facts.presence, facts.stopped) = (presence, true);
             let (state, reason) = node_state(facts);
-            assert!(state == released && reason.contains("`pomona up`"), "{reason}");
+            assert!(state == expected && reason.to_string().contains("`pomona up`"), "{reason}");
         }
     }
 

@@ -85,7 +85,7 @@ pub struct NodeOverview {
     pub version: Option<String>,
     pub address: Option<IpAddr>,
     pub report: Option<Readings>,
-    /// Released coordinators send none.
+    /// Coordinators up to 0.2.0 send none.
     pub state: Option<NodeState>,
     pub state_reason: Option<String>,
 }

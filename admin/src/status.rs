@@ -15,7 +15,7 @@ use pomona_decide::{Availability, Lease, Presence, ShedRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinators::CoordinatorStatus;
-use crate::node_state::{NodeFacts, NodeState, Stalled, node_state};
+use crate::node_state::{NodeFacts, NodeState, Reason, Stalled, node_state};
 use crate::placement::LastCopy;
 use crate::readiness::UnavailableModel;
 use crate::{Access, Endpoint, Route};
@@ -50,7 +50,7 @@ pub struct Status {
     pub last_copies: Vec<LastCopy>,
     /// Whether this view has only the caller's own node: a rented machine's, or one without a coordinator.
     pub restricted: bool,
-    /// `None` in a restricted view, and from released coordinators.
+    /// `None` in a restricted view, and from coordinators up to 0.3.0.
     pub team: Option<TeamEndpoint>,
     /// Models that refused a long input within a day, and do not cut such inputs.
     pub length_refusals: LengthRefusals,
@@ -136,7 +136,7 @@ pub struct NodeStatus {
     pub model_speeds: ModelSpeeds,
     /// Its power budget.
     pub comfort_watts: Option<Watts>,
-    /// Released coordinators send none: read it with [`NodeStatus::state`].
+    /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
     pub state: Option<NodeState>,
     pub state_reason: Option<String>,
 }
@@ -262,13 +262,24 @@ impl NodeStatus {
     }
 
     pub fn state_reason(&self) -> String {
-        self.state_reason.clone().unwrap_or_else(|| node_state(self.facts()).1)
+        self.state_reason.clone().unwrap_or_else(|| node_state(self.facts()).1.to_string())
+    }
+
+    /// [`NodeStatus::state_reason`] in its parts.
+    pub(crate) fn reason(&self) -> Reason {
+        let (_, derived) = node_state(self.facts());
+        match &self.state_reason {
+            // The coordinator knows more than the facts, or is of another version.
+            Some(sent) if *sent != derived.to_string() => Reason::parse(self.state(), sent),
+            _ => derived,
+        }
     }
 
     /// Sets the state and its reason from the other fields.
     pub fn derive_state(&mut self) {
         let (state, reason) = node_state(self.facts());
-        (self.state, self.state_reason) = (Some(state), Some(reason));
+        self.state = Some(state);
+        self.state_reason = Some(reason.to_string());
     }
 
     pub fn engine(&self) -> Option<&EngineReport> {

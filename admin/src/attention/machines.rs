@@ -6,7 +6,7 @@ use pomona_decide::gates::Ticket;
 
 use super::Severity::{Bad, Warn};
 use super::{Item, Severity};
-use crate::node_state::NodeState;
+use crate::node_state::{NodeState, Reason};
 use crate::shell_word;
 use crate::status::{NodeStatus, Status};
 
@@ -39,20 +39,16 @@ pub(super) fn of_node(node: &NodeStatus, now_s: u64) -> impl Iterator<Item = Ite
 
 /// States that pass by themselves, or that an operator has chosen, are no problem.
 pub fn of_state(node: &NodeStatus) -> Option<Item> {
-    let (name, state, reason) = (&node.name, node.state_name(), node.state_reason());
+    let name = &node.name;
+    let Reason { cause, remedy } = node.reason();
+    let problem = format!("{name} is {}: {cause}", node.state_name());
     match node.state() {
         kind @ (NodeState::Unapproved | NodeState::NotStarted | NodeState::Lost | NodeState::Crashing) => {
-            // These reasons end with their remedy.
-            let (cause, remedy) = reason.split_once(": ")?;
             let is_missed = kind == NodeState::Lost && !node.availability.is_draining();
             let severity = if is_missed || kind == NodeState::Crashing { Bad } else { Warn };
-            Some(Item::new(severity, format!("{name} is {state}: {cause}"), remedy))
+            Some(Item::new(severity, problem, remedy?))
         }
-        NodeState::Degraded => {
-            let cause = reason.split(": `pomona").next()?;
-            let remedy = format!("see `pomona logs` on {name}");
-            Some(Item::new(Warn, format!("{name} is {state}: {cause}"), remedy))
-        }
+        NodeState::Degraded => Some(Item::new(Warn, problem, format!("see `pomona logs` on {name}"))),
         NodeState::Stalled => {
             let stalled = node.stalled.as_ref().filter(|stalled| !stalled.is_moving())?;
             let problem = format!("{name}: {} been paused: {}", stalled.subject(), stalled.reason);

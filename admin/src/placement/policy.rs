@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_keep_the_released_json() {
+    fn changes_keep_the_json_of_0_3_0() {
         for sent in [
             json!({ "replicas": 2, "keep": 3600, "pools": ["rack"], "pins": ["mini"], "spread": true }),
             json!({ "replicas": "everywhere", "keep": "always" }),
