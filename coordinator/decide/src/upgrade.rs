@@ -8,7 +8,7 @@ use crate::records::operators::Operators;
 use crate::sets::Sets;
 use crate::state::ClusterState;
 
-/// Stored version of the first release, which every coordinator reads.
+/// Stored version of 0.1.0, which every coordinator reads.
 const FIRST_RELEASED: u8 = 12;
 
 impl Command {

@@ -153,7 +153,7 @@ mod tests {
     }
 
     /// The bytes that versions up to 0.3.0 take for the state.
-    fn released_view(db: &Database) -> Vec<u8> {
+    fn view_of_0_3_0(db: &Database) -> Vec<u8> {
         let values = db.begin_read().unwrap().open_table(STATE).unwrap();
         let state = values.get("applied").unwrap().unwrap();
         state.value().to_vec()
@@ -178,12 +178,12 @@ mod tests {
         let db = database();
         for _ in 0..2 {
             write(&db, |transaction| put_whole(transaction, &[17, 1])).unwrap();
-            assert_eq!(released_view(&db), [17, 1]);
+            assert_eq!(view_of_0_3_0(&db), [17, 1]);
             assert!(!is_journalled(&db).unwrap());
             assert!(read(&db).unwrap().entries.is_empty());
             for index in 1..=8 {
                 commit(&db, index);
-                assert_eq!(released_view(&db), [VERSION]);
+                assert_eq!(view_of_0_3_0(&db), [VERSION]);
             }
             assert_eq!(read(&db).unwrap().entries.len(), 7);
         }

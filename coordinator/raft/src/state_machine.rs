@@ -44,7 +44,7 @@ const ADDED: Added<'static> = &[
     (20, &[0]),
 ];
 
-/// Encodes a state in the oldest released version that can hold its contents.
+/// Encodes a state in the oldest stored version that can hold its contents, and at least in that of 0.1.0.
 ///
 /// # Errors
 /// The state cannot be encoded.
@@ -328,9 +328,9 @@ mod tests {
         Ok(())
     }
 
-    /// The golden bytes were written by the released commit 4c73439, which has to go on reading this state.
+    /// The golden bytes were written by version 0.2.0, which has to go on reading this state.
     #[test]
-    fn a_released_state_opens_and_keeps_its_bytes() -> std::io::Result<()> {
+    fn a_state_of_0_2_0_opens_and_keeps_its_bytes() -> std::io::Result<()> {
         let golden = bytes(include_str!("../golden/snapshot-12.hex"));
         let state = decode_state(&golden)?;
         assert_eq!(state.nodes[&NodeId::from_bits(7)].name, "mini");
@@ -340,7 +340,7 @@ mod tests {
         Ok(())
     }
 
-    /// Released bytes: they must decode for ever.
+    /// Version 0.1.0 wrote such bytes, so they must decode for ever.
     #[test]
     fn states_of_version_4_still_decode() -> std::io::Result<()> {
         let state: ClusterState = decode_grown(&bytes(include_str!("../golden/snapshot-4.hex")), ADDED)?;

@@ -28,7 +28,7 @@ impl ClusterState {
         let beside = self.nodes.iter().filter(|(id, record)| {
             record.role != MachineRole::Rented && self.coordinator_beside(**id) == Some(number)
         });
-        // Released versions did not record which nodes removed coordinators left behind.
+        // Versions up to 0.3.0 did not record which nodes removed coordinators left behind.
         let best = beside.min_by_key(|(_, record)| (record.name != *name, record.joined_s));
         best.map(|(id, _)| *id)
     }

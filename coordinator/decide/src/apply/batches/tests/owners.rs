@@ -133,7 +133,7 @@ fn refused_retirement_changes_nothing() {
 
 /// Older coordinators replay the same entry.
 #[test]
-fn released_removal_still_deletes_and_needs_no_new_version() {
+fn removal_of_0_3_0_still_deletes_and_needs_no_new_version() {
     let mut state = two_machines();
     done(&mut state, &Command::RemoveCoordinator(2));
     assert_eq!(Vec::from_iter(state.batches.jobs.keys()), [&JOB]);
