@@ -47,10 +47,13 @@ use self::staging::{Staging, check_disk, is_resumable};
 pub use self::wheel::{Index, Wheel};
 use crate::store::{next_folder, record, unpack_folder};
 
+/// Begins [`PullError::Unreachable`] in every version.
+const UNREACHABLE: &str = "cannot reach";
+
 /// Why a model is not pulled.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    #[error("cannot reach {server} ({problem}): {advice}, and pull again")]
+    #[error("{UNREACHABLE} {server} ({problem}): {advice}, and pull again")]
     Unreachable { server: String, problem: String, advice: &'static str },
     /// What has arrived stays on the disk.
     #[error(
@@ -109,6 +112,11 @@ pub struct Progress {
 }
 
 impl PullError {
+    /// Whether the error of another node, which arrives as text, is [`PullError::Unreachable`].
+    pub fn means_unreachable(message: &str) -> bool {
+        message.starts_with(UNREACHABLE)
+    }
+
     fn at(url: &str, problem: impl Into<String>) -> Self {
         Self::Server { url: without_secrets(url), problem: problem.into() }
     }

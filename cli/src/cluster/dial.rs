@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use pomona_admin::dials::{self as api, Dial};
 use pomona_admin::{ErrorCode, PING};
 use pomona_cluster_config::Config;
-use pomona_common::{HostPort, REVOKED};
+use pomona_common::{HostPort, NodeRefusal};
 use pomona_link::dial_back::DEFAULT_PORT;
 use pomona_link::join::Joined;
 use pomona_link::{JoinToken, LinkError};
@@ -98,8 +98,9 @@ pub(crate) fn is_node_accepted(config: &Config) -> Option<bool> {
             return Some(true);
         };
         let is_running = admin::is_running(config);
+        let is_revoked = NodeRefusal::in_message(&error.to_string()) == Some(NodeRefusal::Revoked);
         // A revoked rented node deletes its membership, and ends.
-        if error.to_string().starts_with(REVOKED) || !admin::is_member(config) {
+        if is_revoked || !admin::is_member(config) {
             return Some(false);
         }
         if !is_running || Instant::now() >= deadline {

@@ -19,7 +19,7 @@ use pomona_cluster_config::{Config, EngineKind, TlsSource};
 use pomona_common::{ClusterId, limits};
 use pomona_discovery::{Discovery, MDNS_GROUP};
 use pomona_link::https::{Certificates, local_name};
-use pomona_link::{Authority, probe_send};
+use pomona_link::{Authority, LinkError, probe_send};
 use pomona_node::engine_check::{self, Outcome, Record};
 use pomona_node::reach::ClusterMembership;
 use pomona_store::links::DanglingLink;
@@ -30,7 +30,7 @@ use crate::host::settings::running_config;
 use crate::host::start::Setup;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
-use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port};
+use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, Unreached};
 use findings::{Level, findings};
 
 /// Coordinators of a LAN answer within a second; some are slow.
@@ -170,11 +170,16 @@ fn cluster_status(config: &Config) -> Option<Result<Status, String>> {
 }
 
 /// An address, with its round trip or why it is not reached.
-type Probe = (SocketAddr, Result<Duration, String>);
+type Probe = (SocketAddr, Result<Duration, Unreached>);
 
 /// By such a clock, this machine cannot judge its own certificate.
 fn has_wrong_clock((_, reached): &Probe) -> bool {
-    reached.as_ref().is_err_and(|why| why.contains(pomona_link::CLOCKS_DIFFER))
+    reached.as_ref().is_err_and(|unreached| unreached.clocks_differ)
+}
+
+fn unreached(error: anyhow::Error) -> Unreached {
+    let clocks_differ = matches!(error.downcast_ref(), Some(LinkError::ClocksDiffer(_)));
+    Unreached { why: error.to_string(), clocks_differ }
 }
 
 /// Probes all addresses, and tells whether every coordinator answers at one of them.
@@ -184,9 +189,12 @@ fn reach(membership: &ClusterMembership) -> (Vec<Probe>, bool) {
         Ok(runtime.block_on(membership.identify(address))?)
     };
     let answers: Vec<_> = thread::scope(|scope| {
-        let probes = Vec::from_iter(membership.coordinators.iter().map(|&address| {
-            scope.spawn(move || (address, dial(address).map_err(|error| error.to_string())))
-        }));
+        let probes = Vec::from_iter(
+            membership
+                .coordinators
+                .iter()
+                .map(|&address| scope.spawn(move || (address, dial(address).map_err(unreached)))),
+        );
         probes.into_iter().map(result).collect()
     });
     let reached = BTreeSet::from_iter(answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.0));

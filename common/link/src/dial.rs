@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use pomona_common::{NodeId, limits};
 
-use crate::error::{CLOCKS_DIFFER, LinkError};
+use crate::error::LinkError;
 use crate::identity::{Identity, Role};
 use crate::purpose::Purpose;
 use crate::send_probe::probe_send;
@@ -65,7 +65,7 @@ pub(crate) async fn connect(
         .map_err(|_| explain_timeout(address))?
         .map_err(|error| match error {
             quinn::ConnectionError::TimedOut => explain_timeout(address),
-            error if is_about_validity(&error) => failed(CLOCKS_DIFFER.to_owned()),
+            error if is_about_validity(&error) => LinkError::ClocksDiffer(address),
             error => failed(error.to_string()),
         })
 }

@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 
-/// The reason of [`LinkError::Connect`] when a certificate is not valid at this time.
+/// The reason in the message of [`LinkError::ClocksDiffer`].
 pub const CLOCKS_DIFFER: &str = "its clock and this machine's differ by more than 15 minutes";
+/// Begins the error of a join that has reached a coordinator.
+const REFUSES: &str = "the coordinator refuses";
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -33,6 +35,9 @@ pub enum LinkError {
     /// The session was refused.
     #[error("no session with {address}: {reason}")]
     Connect { address: std::net::SocketAddr, reason: String },
+    /// One side finds the other's certificate not valid at this time.
+    #[error("no session with {0}: {CLOCKS_DIFFER}")]
+    ClocksDiffer(std::net::SocketAddr),
     /// No session in time, because the system refuses the datagrams.
     #[error(transparent)]
     Send(#[from] crate::SendError),
@@ -46,10 +51,10 @@ pub enum LinkError {
     #[error("this token cannot be used: {0}")]
     Token(String),
     /// The coordinator refuses a join.
-    #[error("the coordinator refuses: {0}")]
+    #[error("{REFUSES}: {0}")]
     Refused(String),
     /// The cluster refuses this node's id and key for good.
-    #[error("the coordinator refuses: {}", pomona_common::REVOKED)]
+    #[error("{REFUSES}: {}", pomona_common::REVOKED)]
     Revoked,
     /// A frame cannot be read or written.
     #[error("bad frame")]
@@ -63,6 +68,11 @@ impl LinkError {
             pomona_common::REVOKED => Self::Revoked,
             _ => Self::Refused(why),
         }
+    }
+
+    /// Whether what another process has printed holds a [`LinkError::Refused`] or [`LinkError::Revoked`].
+    pub fn means_refused(message: &str) -> bool {
+        message.contains(REFUSES)
     }
 }
 

@@ -9,6 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use pomona_common::policy::plan::Plan;
+use pomona_common::protocol::join::UNAPPROVED;
 use pomona_common::{
     Aliases, Class, ClusterId, Fallbacks, HostPort, KeyPrint, KnobSet, MachineRole, ModelDigests, ModelName,
     ModelRecord, NodeId, REVOKED, SamplingOverrides, ShedLevel, Shedding, Slo, SloSet, TokenId,
@@ -221,7 +222,7 @@ impl ClusterState {
         if record.key.is_some_and(|bound| bound != key) {
             return Some("this node joined with another key");
         }
-        (!record.approved).then_some("this node awaits approval by an operator: `pomona node approve`")
+        (!record.approved).then_some(UNAPPROVED)
     }
 
     /// The keys that a node may know: rented machines get not even their hashes.

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::{HostPort, ModelName, ModelRecord};
 use pomona_link::dial_back::Caller;
-use pomona_link::{
-    CLOCKS_DIFFER, Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source,
-};
+use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source};
 use pomona_node_decide::Reachable;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -153,7 +151,7 @@ impl Coordinators {
         let known = self.known_addresses();
         let mut addresses = self.0.wrong_clocks.lock();
         addresses.retain(|other| *other != address && known.contains(other));
-        if matches!(error, Some(LinkError::Connect { reason, .. }) if reason == CLOCKS_DIFFER) {
+        if matches!(error, Some(LinkError::ClocksDiffer(_))) {
             addresses.insert(address);
         }
     }

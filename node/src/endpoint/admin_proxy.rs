@@ -16,6 +16,7 @@ use pomona_admin::status::OWN_STATUS;
 use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
 use pomona_common::limits;
 use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
+use pomona_common::protocol::join::REVOKED;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_dispatch::AcceptedCall;
 use pomona_link::{CLOCKS_DIFFER, Session};
@@ -119,7 +120,9 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
         }
     }
     if coordinators.is_revoked() && misses.is_empty() {
-        let why = "this node was revoked, so this machine is no longer in the cluster: run `pomona token create` on an operator's machine, and the line that it prints here";
+        let why = format!(
+            "{REVOKED}, so this machine is no longer in the cluster: run `pomona token create` on an operator's machine, and the line that it prints here"
+        );
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
     if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {

@@ -56,9 +56,11 @@ pub async fn join_when_dialled(
                 return Ok((joined, address));
             }
             // Anyone may dial a public port, but only the token's cluster passes the handshake.
-            Err(error @ NodeError::Link(LinkError::NoAnswer(_) | LinkError::Connect { .. })) => {
-                failure = error
-            }
+            Err(
+                error @ NodeError::Link(
+                    LinkError::NoAnswer(_) | LinkError::Connect { .. } | LinkError::ClocksDiffer(_),
+                ),
+            ) => failure = error,
             Err(error) => return Err(error),
         }
     }

@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use pomona_admin::membership::{self as api, CreatedToken, TokenRequest};
 use pomona_admin::status::NodeStatus;
 use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
+use pomona_link::LinkError;
 
 use super::checks::Sudo;
 use super::{Machine, interrupt};
@@ -19,8 +20,6 @@ use crate::terminal::tables;
 const TOKEN_LIFE_S: u64 = 300;
 /// Each coordinator that does not answer costs a timeout.
 const MAX_DIRECT_ATTEMPTS: usize = 3;
-/// Part of the error of a join that has reached a coordinator.
-const REFUSAL: &str = "the coordinator refuses";
 
 /// The changes that this run has begun.
 #[derive(Default)]
@@ -79,7 +78,7 @@ fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyh
         tables::inform(&format!("Joining at {coordinator}."));
         match remote.join(&token.token, &["--coordinator", &coordinator.to_string()])? {
             Ok(node) => return Ok(node),
-            Err(reason) if reason.contains(REFUSAL) => bail!("{name} cannot join: {reason}"),
+            Err(reason) if LinkError::means_refused(&reason) => bail!("{name} cannot join: {reason}"),
             Err(reason) => failure = reason,
         }
     }
@@ -94,7 +93,9 @@ fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyh
     match remote.join(&token.token, &[&option])? {
         Ok(node) => Ok(node),
         // The same error on both paths has nothing to do with the network.
-        Err(reason) if reason.contains(REFUSAL) || reason == failure => bail!("{name} cannot join: {reason}"),
+        Err(reason) if LinkError::means_refused(&reason) || reason == failure => {
+            bail!("{name} cannot join: {reason}")
+        }
         Err(reason) => {
             tracing::debug!(reason, "no join by dial-back");
             let port = address.port();

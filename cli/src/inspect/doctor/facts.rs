@@ -15,6 +15,13 @@ use crate::host::start::Setup;
 pub(super) const NODE_PORT: &str = "node's HTTP port";
 pub(super) const COORDINATOR_PORT: &str = "coordinator's HTTP port";
 
+/// Why a coordinator's address gives no session.
+#[derive(Debug, Clone)]
+pub(super) struct Unreached {
+    pub(super) why: String,
+    pub(super) clocks_differ: bool,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     pub(super) macos: bool,
@@ -50,7 +57,7 @@ pub(super) struct Facts {
     /// Why its membership cannot be read, if so.
     pub(super) damaged: Option<String>,
     /// Coordinators that it knows, with the round trip or why they are not reached.
-    pub(super) coordinators: Vec<(SocketAddr, Result<Duration, String>)>,
+    pub(super) coordinators: Vec<(SocketAddr, Result<Duration, Unreached>)>,
     /// Whether every coordinator answers at one of those addresses.
     pub(super) reaches_all: bool,
     /// Where its node waits for coordinators to dial. Such a machine probes none.

@@ -12,7 +12,7 @@ use pomona_admin::models::{
 use pomona_cluster_config::Config;
 use pomona_common::protocol::store::HubToken;
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{Hit, Progress};
+use pomona_node::pull::{Hit, Progress, PullError};
 use serde_json::json;
 
 use super::remote::{describe, wait_for_catalogue};
@@ -21,9 +21,6 @@ use crate::client::admin;
 use crate::host::settings::running_config;
 use crate::models::{fleet, hub_search};
 use crate::terminal::tables;
-
-/// The start of the error of a node without access to the hub.
-const UNREACHABLE: &str = "cannot reach ";
 
 /// The other node that a cancellation has to stop.
 type Downloader = Arc<Mutex<Option<String>>>;
@@ -66,7 +63,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
             let stage = follow(config, &pull);
             *downloader.lock() = None;
             match stage? {
-                Stage::Failed { reason } if reason.starts_with(UNREACHABLE) => {}
+                Stage::Failed { reason } if PullError::means_unreachable(&reason) => {}
                 stage => return outcome(&node, &stage),
             }
         }

@@ -5,10 +5,9 @@ use std::time::Duration;
 use pomona_admin::attention::{Item, clocks, cluster as rules};
 use pomona_admin::coordinators::CoordinatorStatus;
 use pomona_admin::status::Status;
-use pomona_link::CLOCKS_DIFFER;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
-use crate::inspect::doctor::facts::Facts;
+use crate::inspect::doctor::facts::{Facts, Unreached};
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -34,14 +33,14 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
             Ok(round_trip) => {
                 good(what, format!("{address} in {:.1} ms", round_trip.as_secs_f64() * 1e3))
             }
-            Err(why) if why.contains(CLOCKS_DIFFER) => {
+            Err(Unreached { why, clocks_differ: true }) => {
                 let level = if reachable > 0 { Level::Warning } else { Level::Bad };
                 finding(level, "clock", why.clone(), clocks::SET_CLOCK)
             }
             Err(_) if facts.reaches_all || reaches_all_listed(facts) => {
                 good(what, format!("{address} does not answer, but other addresses reach every coordinator"))
             }
-            Err(why) => {
+            Err(Unreached { why, .. }) => {
                 // The node works as long as another one is reachable.
                 let level = if reachable > 0 { Level::Warning } else { Level::Bad };
                 let advice = if facts.macos {
@@ -80,7 +79,7 @@ fn reaches_all_listed(facts: &Facts) -> bool {
 /// Whether a clock keeps this machine from every coordinator that answers.
 pub(super) fn clocks_differ(facts: &Facts) -> bool {
     let failures = || facts.coordinators.iter().map(|(_, reached)| reached.as_ref().err());
-    failures().all(|why| why.is_some()) && failures().flatten().any(|why| why.contains(CLOCKS_DIFFER))
+    failures().all(|why| why.is_some()) && failures().flatten().any(|why| why.clocks_differ)
 }
 
 /// The coordinators' router passes only the node's own port, so its session is the only evidence.

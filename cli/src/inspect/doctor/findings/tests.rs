@@ -11,7 +11,7 @@ use pomona_common::{MachineRole, NodeId};
 use super::cluster::models;
 use super::*;
 use crate::host::start::{Part, Setup};
-use crate::inspect::doctor::facts::Certificate;
+use crate::inspect::doctor::facts::{Certificate, Unreached};
 use crate::inspect::doctor::model_settings;
 use crate::inspect::status::fixtures::{model, node};
 
@@ -38,6 +38,10 @@ fn worst(facts: &Facts) -> Vec<(Level, &'static str)> {
     assert!(found.iter().all(|one| (one.level == Level::Good) == one.advice.is_none()));
     let bad = found.iter().filter(|one| one.level != Level::Good);
     bad.map(|one| (one.level, one.what)).collect()
+}
+
+fn no_session(why: &str) -> Result<Duration, Unreached> {
+    Err(Unreached { why: why.to_owned(), clocks_differ: false })
 }
 
 #[test]
@@ -102,7 +106,7 @@ fn machine_troubles() -> [(Facts, Level, &'static str); 6] {
 }
 
 fn cluster_troubles() -> [(Facts, Level, &'static str); 6] {
-    let unreached = (([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()));
+    let unreached = (([10, 0, 0, 2], 7712).into(), no_session("no answer"));
     [
         (Facts { expired: true, ..healthy() }, Level::Warning, "place in the cluster"),
         (Facts { damaged: Some("x".into()), ..healthy() }, Level::Bad, "place in the cluster"),
@@ -240,7 +244,7 @@ fn only_a_reachable_coordinator_is_to_be_restarted() {
     let mut facts = Facts { status: Some(Err("no coordinator responds".into())), ..healthy() };
     let advises_restart = |facts: &Facts| format!("{:?}", findings(facts)).contains("restart it");
     assert!(advises_restart(&facts));
-    facts.coordinators[0].1 = Err("timed out".into());
+    facts.coordinators[0].1 = no_session("timed out");
     assert!(!advises_restart(&facts));
 }
 
@@ -251,7 +255,7 @@ fn a_refused_node_gets_one_verdict_and_no_advice_about_the_network() {
         ("it must be approved again: `pomona node approve`", "awaits approval"),
     ] {
         let mut probed = healthy();
-        probed.coordinators[0].1 = Err(why.into());
+        probed.coordinators[0].1 = no_session(why);
         let dialled = Facts {
             dial_back: Some(([0, 0, 0, 0], 7713).into()),
             status: Some(Err(why.into())),
@@ -303,7 +307,7 @@ fn blocked_last_copy_is_broken_only_on_a_rented_node() {
 fn a_silent_address_is_no_warning_while_every_coordinator_is_reached() {
     let mut facts = healthy();
     facts.reaches_all = true;
-    facts.coordinators.push((([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned())));
+    facts.coordinators.push((([10, 0, 0, 2], 7712).into(), no_session("no answer")));
     assert_eq!(worst(&facts), []);
 }
 
@@ -313,7 +317,7 @@ fn a_former_coordinators_address_is_no_warning() {
     let successor = facts.coordinators[0].clone();
     let listed = CoordinatorStatus { this: true, address: Some(successor.0), ..CoordinatorStatus::default() };
     facts.status = Some(Ok(Status { coordinators: vec![listed], ..with_leader() }));
-    facts.coordinators = vec![(([10, 0, 0, 2], 7712).into(), Err("no answer".to_owned()))];
+    facts.coordinators = vec![(([10, 0, 0, 2], 7712).into(), no_session("no answer"))];
     assert_eq!(coordinators(&facts)[0].level, Level::Bad);
     facts.is_coordinator = true;
     assert_eq!(coordinators(&facts)[0].level, Level::Good);
