@@ -22,9 +22,9 @@ use crate::cluster::instructions::Instructed;
 use crate::cluster::keys::Keys;
 use crate::cluster::neighbours::Neighbours;
 use crate::endpoint::admin_proxy;
-use crate::endpoint::backend::NodeBackend;
+use crate::endpoint::backend::{ModelCaches, NodeBackend};
 use crate::endpoint::batch_proxy::BatchProxy;
-use crate::endpoint::ingress::Ingress;
+use crate::endpoint::ingress::{Ingress, IngressParts};
 use crate::kv::disk_cache::Keeper;
 use crate::kv::fetcher::KvFetcher;
 use crate::kv::sockets::KvSockets;
@@ -159,17 +159,17 @@ impl Services {
         let reporter =
             Reporter::start(config, &supervisor, fetcher, ingress_stats.clone(), tasks, stop.clone());
         let coordinators = state.coordinators(config)?;
-        let offload = Offload::new(config);
-        let engine = (supervisor.clone(), instructed.watch(), offload);
         let standby = Standby::start(config, (id, keys.clone()), coordinators.clone(), tasks, stop.clone());
-        let ingress = Ingress::new(
-            id,
-            store.clone(),
-            engine,
-            (coordinators.clone(), standby),
-            keys.clone(),
-            config.timeouts,
-        );
+        let parts = IngressParts {
+            store: store.clone(),
+            supervisor: supervisor.clone(),
+            instructions: instructed.watch(),
+            offload: Offload::new(config),
+            coordinators: coordinators.clone(),
+            standby,
+            keys: keys.clone(),
+        };
+        let ingress = Ingress::new(id, parts, config.timeouts);
         Ok(Self {
             supervisor,
             lease,
@@ -190,15 +190,19 @@ impl Services {
 
     /// Builds the backend of the node's own `/v1`.
     pub(crate) fn backend(&self, usage: UsageLog) -> NodeBackend {
-        NodeBackend::new(
-            self.state.id,
-            self.name.clone(),
-            self.store.clone(),
-            self.supervisor.clone(),
-            (self.ingress.clone(), BatchProxy::new(self.coordinators.clone(), self.keys.clone())),
-            self.reporter.clone(),
-            (self.ingress_stats.clone(), self.keys.access().clone(), usage),
-        )
+        NodeBackend {
+            id: self.state.id,
+            name: self.name.clone(),
+            store: self.store.clone(),
+            supervisor: self.supervisor.clone(),
+            ingress: self.ingress.clone(),
+            batches: BatchProxy::new(self.coordinators.clone(), self.keys.clone()),
+            reporter: self.reporter.clone(),
+            ingress_stats: self.ingress_stats.clone(),
+            access: self.keys.access().clone(),
+            usage,
+            caches: ModelCaches::default(),
+        }
     }
 
     /// Resumes the saved instructions and starts the sessions with coordinators. A node without a cluster loads the

@@ -33,10 +33,10 @@ pub enum IngressTarget {
     Coordinator(u64),
 }
 
-/// What this node has of the model.
+/// The state of a request's model on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocalModel {
-    /// The engine answers for it.
+    /// Loaded, and nothing speaks against an answer here.
     Loaded,
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
     Late,
@@ -67,6 +67,12 @@ pub struct Attempt {
     pub why: &'static str,
 }
 
+impl Attempt {
+    fn here(why: &'static str) -> Self {
+        Self { target: IngressTarget::Here, seek: Seek::Any, why }
+    }
+}
+
 /// When the engine here is asked, beside the coordinators, and why.
 enum Turn {
     First(&'static str),
@@ -80,40 +86,39 @@ enum Turn {
 /// goes first, ties by number.
 pub fn attempts(
     class: Class,
-    (here, shed_level): (LocalModel, ShedLevel),
+    here: LocalModel,
+    shed_level: ShedLevel,
     list: &Fallback,
     coordinators: &[Reachable],
     avoid: &[IngressTarget],
 ) -> Vec<Attempt> {
-    let mut nearest: Vec<&Reachable> = coordinators.iter().collect();
+    let mut nearest = coordinators.to_vec();
     // Half a millisecond is noise.
     nearest.sort_by_key(|reachable| (reachable.rtt_us / 500, reachable.number));
-    let through = |seek, why| {
-        let ask = move |reachable: &&Reachable| Attempt {
-            target: IngressTarget::Coordinator(reachable.number),
-            seek,
-            why,
-        };
-        nearest.iter().map(ask)
-    };
-    let here_for = |why| Attempt { target: IngressTarget::Here, seek: Seek::Any, why };
-    let elsewhere = through(Seek::Any, "elsewhere in the cluster");
-    let mut order: Vec<Attempt> = match turn(class, (here, shed_level), list.local()) {
-        Turn::First(why) => [here_for(why)].into_iter().chain(elsewhere).collect(),
+
+    let mut order = through_each(&nearest, Seek::Any, "elsewhere in the cluster");
+    match turn(class, here, shed_level, list.local()) {
+        Turn::First(why) => order.insert(0, Attempt::here(why)),
         Turn::Second(why) => {
-            let sooner = through(Seek::Better, "starts at once on another node");
-            sooner.chain([here_for(why)]).chain(elsewhere).collect()
+            let sooner = through_each(&nearest, Seek::Better, "starts at once on another node");
+            order = [sooner, vec![Attempt::here(why)], order].concat();
         }
-        Turn::Last(why) => elsewhere.chain([here_for(why)]).collect(),
-        Turn::Never => elsewhere.collect(),
-    };
+        Turn::Last(why) => order.push(Attempt::here(why)),
+        Turn::Never => {}
+    }
     // Stable: the order within both parts stays.
-    order.sort_by_key(|ask| avoid.contains(&ask.target));
+    order.sort_by_key(|attempt| avoid.contains(&attempt.target));
     order
 }
 
-/// Implements the table in the module's documentation.
-fn turn(class: Class, (here, shed_level): (LocalModel, ShedLevel), local: Option<bool>) -> Turn {
+fn through_each(coordinators: &[Reachable], seek: Seek, why: &'static str) -> Vec<Attempt> {
+    let targets = coordinators.iter().map(|coordinator| IngressTarget::Coordinator(coordinator.number));
+    targets.map(|target| Attempt { target, seek, why }).collect()
+}
+
+/// Implements the table in the module's documentation. `local` says whether this machine is first in the class's list,
+/// and is `None` if it is not in it.
+fn turn(class: Class, here: LocalModel, shed_level: ShedLevel, local: Option<bool>) -> Turn {
     let is_shedding = shed_level.sheds(class);
     match (here, local) {
         (LocalModel::Absent, _) | (_, None) => Turn::Never,
@@ -135,7 +140,7 @@ mod tests {
     fn asks(class: Class, here: LocalModel, shed_level: ShedLevel, avoid: &[IngressTarget]) -> Vec<Attempt> {
         let at = |number, rtt_us| Reachable { number, rtt_us };
         let three = [at(1, 9_000), at(2, 300), at(3, 100)];
-        attempts(class, (here, shed_level), &Fallback::of(class), &three, avoid)
+        attempts(class, here, shed_level, &Fallback::of(class), &three, avoid)
     }
 
     fn places(
@@ -182,7 +187,7 @@ mod tests {
             }) {
                 let found = places(class, here, shed_level, refused);
                 assert_eq!(found, *wanted, "{row}: {class}, {shed_level}");
-                let alone = attempts(class, (here, shed_level), &Fallback::of(class), &[], refused);
+                let alone = attempts(class, here, shed_level, &Fallback::of(class), &[], refused);
                 let is_there = usize::from(here != Absent);
                 assert_eq!(alone.len(), is_there, "{row}: {class}");
             }
@@ -210,8 +215,14 @@ mod tests {
             places(Class::Interactive, LocalModel::Loaded, ShedLevel::Normal, &failed),
             [Coordinator(3), Coordinator(1), Engine, Coordinator(2)]
         );
-        let well = (LocalModel::Loaded, ShedLevel::Normal);
-        let alone = attempts(Class::Interactive, well, &Fallback::of(Class::Interactive), &[], &[Engine]);
+        let alone = attempts(
+            Class::Interactive,
+            LocalModel::Loaded,
+            ShedLevel::Normal,
+            &Fallback::of(Class::Interactive),
+            &[],
+            &[Engine],
+        );
         assert_eq!(alone.len(), 1, "the engine here is all there is");
     }
 
@@ -225,7 +236,7 @@ mod tests {
             ("rack, local", ShedLevel::Normal, vec![cluster, here]),
             ("rack, pause", ShedLevel::Normal, vec![cluster]),
         ] {
-            let order = attempts(Class::Batch, (LocalModel::Loaded, shed_level), &list.parse()?, &at, &[]);
+            let order = attempts(Class::Batch, LocalModel::Loaded, shed_level, &list.parse()?, &at, &[]);
             let order: Vec<IngressTarget> = order.into_iter().map(|ask| ask.target).collect();
             assert_eq!(order, wanted, "{list}, {shed_level}");
         }

@@ -12,6 +12,7 @@ use pomona_api::{
 };
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{
     Aliases, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo, TextRequest,
@@ -25,46 +26,39 @@ use crate::store::Store;
 use crate::supervisor::Supervisor;
 
 pub(crate) struct NodeBackend {
-    id: NodeId,
-    name: String,
-    store: Store,
-    supervisor: Supervisor,
-    ingress: Ingress,
-    batches: BatchProxy,
-    reporter: Reporter,
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) store: Store,
+    pub(crate) supervisor: Supervisor,
+    pub(crate) ingress: Ingress,
+    pub(crate) batches: BatchProxy,
+    pub(crate) reporter: Reporter,
+    pub(crate) ingress_stats: Arc<IngressStats>,
+    pub(crate) access: Access,
+    pub(crate) usage: UsageLog,
+    pub(crate) caches: ModelCaches,
+}
+
+#[derive(Default)]
+pub(crate) struct ModelCaches {
     texts: TextCache,
-    /// Settings of models that are stored elsewhere.
-    fetched_sampling: SamplingCache,
-    fetched_visions: VisionCache,
-    ingress_stats: Arc<IngressStats>,
-    access: Access,
-    usage: UsageLog,
+    /// Settings of models that are stored elsewhere. The store keeps those of its own.
+    sampling: SamplingCache,
+    visions: VisionCache,
 }
 
 impl NodeBackend {
-    pub(crate) fn new(
-        id: NodeId,
-        name: String,
-        store: Store,
-        supervisor: Supervisor,
-        (ingress, batches): (Ingress, BatchProxy),
-        reporter: Reporter,
-        (ingress_stats, access, usage): (Arc<IngressStats>, Access, UsageLog),
-    ) -> Self {
-        Self {
-            id,
-            name,
-            store,
-            supervisor,
-            ingress,
-            batches,
-            reporter,
-            texts: TextCache::default(),
-            fetched_sampling: SamplingCache::default(),
-            fetched_visions: VisionCache::default(),
-            ingress_stats,
-            access,
-            usage,
+    /// Reads a model's tokenizer and template from the store, or fetches them.
+    async fn load_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
+        if !self.is_stored(model) {
+            return self.ingress.fetch_text(&model.name).await;
+        }
+        let store = self.store.clone();
+        let name = model.name.clone();
+        match tokio::task::spawn_blocking(move || store.text(&name)).await {
+            Ok(Ok(bundle)) => Ok(bundle),
+            Ok(Err(error)) => Err(Failure::Internal { detail: error.to_string() }),
+            Err(error) => Err(Failure::Internal { detail: error.to_string() }),
         }
     }
 
@@ -118,19 +112,7 @@ impl Backend for NodeBackend {
     }
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
-        let (store, ingress, name) = (self.store.clone(), self.ingress.clone(), model.name.clone());
-        let here = self.is_stored(model);
-        let load = || async move {
-            if !here {
-                return ingress.fetch_text(&name).await;
-            }
-            let internal = |detail: String| Failure::Internal { detail };
-            tokio::task::spawn_blocking(move || store.text(&name))
-                .await
-                .map_err(|error| internal(error.to_string()))?
-                .map_err(|error| internal(error.to_string()))
-        };
-        self.texts.get(model, load).await
+        self.caches.texts.get(model, || self.load_text(model)).await
     }
 
     fn truncates(&self, model: &ModelName) -> bool {
@@ -140,7 +122,7 @@ impl Backend for NodeBackend {
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
         let own = match self.store.settings(model) {
             Some(stored) => stored.sampling,
-            None => self.fetched_sampling.get(model, self.ingress.fetch_sampling(&model.name)).await,
+            None => self.caches.sampling.get(model, self.ingress.fetch_sampling(&model.name)).await,
         };
         self.ingress.sampling_overrides(&model.name).or(own.unwrap_or_default())
     }
@@ -149,12 +131,12 @@ impl Backend for NodeBackend {
         if let Some(stored) = self.store.settings(model) {
             return stored.vision.ok_or_else(|| Failure::vision_unknown(&model.name));
         }
-        if let Some(known) = self.fetched_visions.known(model) {
+        if let Some(known) = self.caches.visions.known(model) {
             return Ok(known);
         }
         // Failures are not remembered: the cache would lose their reason.
         let vision = self.ingress.fetch_vision(&model.name).await?;
-        let kept = self.fetched_visions.get(model, std::future::ready(Some(vision))).await;
+        let kept = self.caches.visions.get(model, std::future::ready(Some(vision))).await;
         kept.ok_or_else(|| Failure::vision_unknown(&model.name))
     }
 

@@ -1,26 +1,30 @@
 //! Answers requests to the node's own endpoint: from the local engine, or from any other node through a coordinator,
 //! with failover between them.
+//!
+//! [`Ingress::generate`] hands a request to `pomona_dispatch`, which holds it while all targets are full and fails its
+//! answer over. Whenever that needs a target, it calls back into [`Targets::select`], which `selection` implements.
 
 mod alone;
 mod fetches;
 mod kv_sources;
 mod models;
 mod refusals;
+mod selection;
 mod unload;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::GenerationStream;
+use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::control::SPEEDS_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
-    SamplingDefaults, SamplingOverrides, Seek, ShedLevel, Slo, SloSet, TextRequest, Truncation,
+    SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
-use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
-use pomona_node_decide::offload::{LocalEngine, Location, is_unmarked};
+use pomona_dispatch::{GrantedStream, Targets, Waiting, soonest_retry};
+use pomona_node_decide::offload::{LocalEngine, is_unmarked};
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -33,20 +37,6 @@ use crate::machine::offload::{EntryGuard, Offload};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 use kv_sources::KvSources;
-use refusals::Refusals;
-
-/// Rounds through the coordinators for one request, while they restart in turn.
-const COORDINATOR_ROUNDS: usize = 3;
-/// Timeout of a coordinator, which asks up to three nodes first. Lost connections are noticed sooner.
-const GRANT_TIMEOUT: Duration = Duration::from_secs(16);
-
-/// Time that other nodes have to start a request that would be late here, before it starts here anyway. Its delay is
-/// longer.
-const FASTER_NODE_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The same for a request that leaves a busy node. An agent's prompt is hundreds of kilobytes, and travels twice. One
-/// whose images take longer starts here, and moves while it runs.
-const OFFLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -65,15 +55,20 @@ pub(crate) struct Ingress {
     pub(crate) timeouts: ProgressTimeouts,
 }
 
+/// The parts of the node that an ingress works with.
+pub(crate) struct IngressParts {
+    pub(crate) store: Store,
+    pub(crate) supervisor: Supervisor,
+    pub(crate) instructions: watch::Receiver<Instructions>,
+    pub(crate) offload: Offload,
+    pub(crate) coordinators: Coordinators,
+    pub(crate) standby: Standby,
+    pub(crate) keys: Keys,
+}
+
 impl Ingress {
-    pub(crate) fn new(
-        id: NodeId,
-        store: Store,
-        (supervisor, instructions, offload): (Supervisor, watch::Receiver<Instructions>, Offload),
-        (coordinators, standby): (Coordinators, Standby),
-        keys: Keys,
-        timeouts: ProgressTimeouts,
-    ) -> Self {
+    pub(crate) fn new(id: NodeId, parts: IngressParts, timeouts: ProgressTimeouts) -> Self {
+        let IngressParts { store, supervisor, instructions, offload, coordinators, standby, keys } = parts;
         Self {
             id,
             store,
@@ -97,18 +92,19 @@ impl Ingress {
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
         let list = self.list(request.class);
-        let clouds = text.map(|ask| || self.spill(ask));
+        let clouds = text.map(|text| || self.spill(text));
         self.waiting.generate(self, &request, &list, clouds).await
     }
 
     /// Spills a request to a cloud; the coordinators know which clouds are allowed.
-    async fn spill(&self, ask: &TextRequest) -> Result<GenerationStream, Failure> {
-        let (mut reason, mut full): (Option<String>, Option<Failure>) = (None, None);
+    async fn spill(&self, text: &TextRequest) -> Result<GenerationStream, Failure> {
+        let mut first_reason: Option<String> = None;
+        let mut full: Option<Failure> = None;
         for coordinator in self.coordinators.reachable() {
             let Some(session) = self.coordinators.session(coordinator.number) else {
                 continue;
             };
-            let why = match pomona_dispatch::request_from_cloud(&session, ask).await {
+            let why = match pomona_dispatch::request_from_cloud(&session, text).await {
                 Err(Failure::NoCloud { detail, asked: false }) => detail,
                 // The coordinator may have asked a cloud before it was lost or timed out.
                 Err(Failure::NodeLost) => {
@@ -118,16 +114,19 @@ impl Ingress {
                 answered @ (Ok(_) | Err(Failure::NoCloud { .. })) => return answered,
                 // Each coordinator counts only its own requests: another one may have capacity.
                 Err(failure @ Failure::Overloaded { .. }) => {
-                    full = Some(full.map_or(failure.clone(), |before| soonest_retry(before, failure)));
+                    full = Some(match full {
+                        Some(before) => soonest_retry(before, failure),
+                        None => failure,
+                    });
                     continue;
                 }
                 Err(other) => other.to_string(),
             };
             // Other coordinators may be configured differently.
-            reason.get_or_insert(why);
+            first_reason.get_or_insert(why);
         }
         Err(full.unwrap_or_else(|| Failure::NoCloud {
-            detail: reason.unwrap_or_else(|| "no coordinator is reachable".to_owned()),
+            detail: first_reason.unwrap_or_else(|| "no coordinator is reachable".to_owned()),
             asked: false,
         }))
     }
@@ -167,8 +166,7 @@ impl Ingress {
     }
 
     fn attempts(&self, class: Class, here: LocalModel, avoid: &[IngressTarget]) -> Vec<Attempt> {
-        let state = (here, self.shed_level());
-        attempts(class, state, &self.list(class), &self.coordinators.reachable(), avoid)
+        attempts(class, here, self.shed_level(), &self.list(class), &self.coordinators.reachable(), avoid)
     }
 
     /// The targets of a class, in order.
@@ -181,56 +179,37 @@ impl Ingress {
         SloSet::in_force(self.instructions.borrow().agreed.slos.as_ref(), class)
     }
 
+    /// How well this node's engine could answer a request, apart from its load.
     fn here(&self, request: &Request) -> LocalModel {
         let is_allowed = self.keys.is_in(&request.pools) && !request.hints.excluded.contains(&self.id);
         if self.check_digests(request).is_err() || !is_allowed {
             return LocalModel::Absent;
         }
+        let model = &request.model;
         let view = self.supervisor.view();
         let view = view.borrow();
-        if view.loaded.contains(&request.model) {
-            let context = view.capacity.context(&request.model);
-            drop(view);
-            if ContextFit::of(request, context).is_poor()
-                && self.coordinators.context(&request.model) > context
-            {
-                return LocalModel::Small;
-            }
-            let slo = self.slo(request.class);
-            // A resumed answer continues wherever that is soonest, so only new ones count as late.
-            let is_new = request.resume.is_empty();
-            match is_new && self.supervisor.is_late(request, Duration::ZERO, &slo) {
-                true => LocalModel::Late,
-                false => LocalModel::Loaded,
-            }
-        } else if view.wanted.contains(&request.model) {
-            LocalModel::Expected
-        } else {
-            LocalModel::Absent
+        if !view.loaded.contains(model) {
+            return if view.wanted.contains(model) { LocalModel::Expected } else { LocalModel::Absent };
         }
+        let context = view.capacity.context(model);
+        drop(view);
+        if ContextFit::of(request, context).is_poor() && self.coordinators.context(model) > context {
+            return LocalModel::Small;
+        }
+        // A resumed answer continues wherever that is soonest, so only new ones count as late.
+        let is_new = request.resume.is_empty();
+        if is_new && self.supervisor.is_late(request, Duration::ZERO, &self.slo(request.class)) {
+            return LocalModel::Late;
+        }
+        LocalModel::Loaded
     }
 
     /// Registers a request with the offload rules, which may find this node too busy for it.
     fn register(&self, request: &Request) -> (EntryGuard, LocalModel) {
         let here = self.here(request);
         let report = self.supervisor.view().borrow().report.clone();
-        let kv_bytes_per_token = {
-            let models = self.store.models();
-            let models = models.borrow();
-            let record = models.iter().find(|record| record.name == request.model);
-            record.map_or(0, |record| record.kv_bytes_per_token)
-        };
-        let speed = self.supervisor.model_speed(&request.model);
-        // Hashing a long prompt takes time, and only these requests get an estimate.
-        let is_estimated = speed.is_some() && is_unmarked(request);
-        let stored_tokens = is_estimated.then(|| self.kv_sources.tokens_at(request, self.id));
-        let engine = report.as_deref().map(|report| LocalEngine {
-            report,
-            context: self.supervisor.context(&request.model),
-            kv_bytes_per_token,
-            speed,
-            stored_tokens: stored_tokens.unwrap_or(0),
-        });
+        let engine = report.as_deref().map(|report| self.local_engine(request, report));
+        // The rules decide only on new requests that could start here; all others are just counted.
         let could_start = matches!(here, LocalModel::Loaded | LocalModel::Late);
         if !could_start || request.seek.is_optional() {
             return (self.offload.track(request, engine), here);
@@ -242,128 +221,39 @@ impl Ingress {
         (entry, if is_busy { LocalModel::Busy } else { here })
     }
 
-    /// Asks the targets until one grants; `None` if none does.
-    async fn ask_in_order(
-        &self,
-        request: &Request,
-        (entry, here): (&EntryGuard, LocalModel),
-        avoid: &[IngressTarget],
-        refusals: &mut Refusals,
-    ) -> Result<Option<(IngressTarget, GrantedStream)>, Failure> {
-        let attempts = self.attempts(request.class, here, avoid);
-        let is_wanted = |ask: &Attempt| request.seek == Seek::Any || !avoid.contains(&ask.target);
-        for Attempt { target, seek, why } in attempts.into_iter().filter(is_wanted) {
-            // While the current target keeps generating, only look for a better one.
-            let (seek, is_try) = match request.seek {
-                Seek::Any => (seek, seek == Seek::Better),
-                optional => (optional, false),
-            };
-            if refusals.rules_out(target, seek) {
-                continue;
-            }
-            tracing::debug!(?target, why, "asked");
-            entry.locate(match target {
-                IngressTarget::Here => Location::Local,
-                IngressTarget::Coordinator(_) => Location::Pending,
-            });
-            let try_timeout = is_try.then_some(match here {
-                LocalModel::Busy => OFFLOAD_TIMEOUT,
-                _ => FASTER_NODE_TIMEOUT,
-            });
-            let mut attempt = Request { seek, ..request.clone() };
-            if seek == Seek::Better {
-                attempt.hints.finish_within_ms = self.finish_within_ms(request, entry);
-            }
-            let Some(asked) = self.ask(target, attempt, try_timeout).await else {
-                continue;
-            };
-            match asked {
-                // No node is better than this one, which generates it or will.
-                Ok(granted) if seek.is_optional() && granted.node == self.id => refusals.note_search(seek),
-                // A released coordinator is not told where the request has failed.
-                Ok(granted) if request.hints.excluded.contains(&granted.node) => {}
-                // The answer stays here until the switch.
-                Ok(granted) if request.task.is_warm_up() => return Ok(Some((target, granted))),
-                Ok(granted) => {
-                    self.kv_sources.note(request, granted.node);
-                    entry.locate(match granted.node {
-                        node if node == self.id => Location::Local,
-                        node => Location::Remote(node),
-                    });
-                    return Ok(Some((target, granted)));
-                }
-                Err(failure) if fails_everywhere(&failure) => return Err(failure),
-                Err(_) if is_try => refusals.note_search(seek),
-                Err(failure) => refusals.note(target, seek, failure),
-            }
+    /// This node's engine as the offload rules see it for one request.
+    fn local_engine<'a>(&self, request: &Request, report: &'a EngineReport) -> LocalEngine<'a> {
+        let stored = self.store.models().borrow().clone();
+        let record = stored.iter().find(|record| record.name == request.model);
+        let speed = self.supervisor.model_speed(&request.model);
+        // Hashing a long prompt takes time, and only these requests get an estimate.
+        let is_estimated = speed.is_some() && is_unmarked(request);
+        LocalEngine {
+            report,
+            context: self.supervisor.context(&request.model),
+            kv_bytes_per_token: record.map_or(0, |record| record.kv_bytes_per_token),
+            speed,
+            stored_tokens: if is_estimated { self.kv_sources.tokens_at(request, self.id) } else { 0 },
         }
-        Ok(None)
-    }
-
-    /// The owner's bound on a request's time elsewhere. None holds on a drained node, nor for a prompt that is late.
-    fn finish_within_ms(&self, request: &Request, entry: &EntryGuard) -> Option<u32> {
-        let within = entry.finish_within_ms()?;
-        let is_drained = self.instructions.borrow().is_draining;
-        (!is_drained && self.here(request) != LocalModel::Late).then_some(within)
-    }
-
-    /// Asks one target; `None` if its session has ended, or it is too old for the request's bound. `try_timeout` bounds a
-    /// try that delays the answer here.
-    async fn ask(
-        &self,
-        target: IngressTarget,
-        mut request: Request,
-        try_timeout: Option<Duration>,
-    ) -> Option<Result<GrantedStream, Failure>> {
-        let node = (target == IngressTarget::Here).then_some(self.id);
-        request.hints.kv_source = self.kv_sources.best(&request, node);
-        Some(match target {
-            IngressTarget::Here => {
-                let model = request.model.clone();
-                let answer = self.generate_here(request).await;
-                let answer = answer.map_err(|failure| match failure.update_for_images() {
-                    Some(_) => Failure::too_old_for_images(&model, &["this machine".to_owned()]),
-                    None => failure,
-                });
-                answer.map(|answer| GrantedStream::here(self.id, answer.events, answer.stop_handle))
-            }
-            IngressTarget::Coordinator(number) => {
-                let session = self.coordinators.session(number)?;
-                if request.hints.finish_within_ms.is_some() {
-                    if session.version() < SPEEDS_SINCE {
-                        return None;
-                    }
-                    let source = request.hints.kv_source;
-                    request.hints.kv_source_tokens =
-                        source.map(|node| self.kv_sources.tokens_at(&request, node));
-                }
-                match try_timeout {
-                    Some(timeout) => pomona_dispatch::ask_within(&session, self.id, request, timeout).await,
-                    None => pomona_dispatch::ask(&session, self.id, request, GRANT_TIMEOUT).await,
-                }
-            }
-        })
     }
 
     /// Explains why no target could be asked.
     fn not_answered(&self, request: &Request) -> Failure {
         let Request { model, class, pools, .. } = request;
-        let list = self.list(*class);
-        let detail = if self.coordinators.any() {
+        if self.coordinators.any() {
             return self.not_in_reach(model);
-        } else if !self.keys.is_in(pools) {
-            "this machine is not in the pools of the request or its API key, and no coordinator is reachable"
-                .to_owned()
+        }
+        let list = self.list(*class);
+        let why = if !self.keys.is_in(pools) {
+            "this machine is not in the pools of the request or its API key".to_owned()
         } else if self.here(request) != LocalModel::Absent && list.local().is_none() {
-            format!(
-                "this machine is not a target of {class} requests ({list}), and no coordinator is reachable"
-            )
+            format!("this machine is not a target of {class} requests ({list})")
         } else if self.check_digests(request).is_ok() {
-            "it is not placed on this node, and no coordinator is reachable".to_owned()
+            "it is not placed on this node".to_owned()
         } else {
             return self.not_in_reach(model);
         };
-        not_loaded(model, &detail)
+        not_loaded(model, &format!("{why}, and no coordinator is reachable"))
     }
 
     fn not_in_reach(&self, model: &ModelName) -> Failure {
@@ -383,35 +273,7 @@ impl Targets for Ingress {
         request: &Request,
         avoid: &[IngressTarget],
     ) -> Result<(IngressTarget, GrantedStream), Failure> {
-        let mut refusals = Refusals::default();
-        let is_search = request.seek.is_optional() && request.seek.node().is_none();
-        if is_search && !self.offload.wait_for_shorter(request).await {
-            return Err(self.not_answered(request));
-        }
-        self.load_if_alone(request).await?;
-        let (entry, here) = self.register(request);
-        for _ in 0..COORDINATOR_ROUNDS {
-            let sessions = self.coordinators.session_ids();
-            let asked = self.ask_in_order(request, (&entry, here), avoid, &mut refusals);
-            if let Some((target, granted)) = asked.await? {
-                return Ok((target, granted.holding(entry)));
-            }
-            // A dead coordinator takes seconds to time out, and another may be back by then.
-            let mut now = self.coordinators.session_ids().into_iter();
-            if !refusals.are_only_losses() || now.all(|id| sessions.contains(&id)) {
-                break;
-            }
-        }
-        if refusals.lack_verdict() && self.load_without_plan(request).await? {
-            refusals = Refusals::default();
-            refusals.note_search(Seek::Any);
-            let asked = self.ask_in_order(request, (&entry, LocalModel::Expected), avoid, &mut refusals);
-            if let Some((target, granted)) = asked.await? {
-                return Ok((target, granted.holding(entry)));
-            }
-        }
-        entry.locate(Location::Pending);
-        Err(refusals.into_failure().unwrap_or_else(|| self.not_answered(request)))
+        selection::select(self, request, avoid).await
     }
 
     fn tries_others(target: IngressTarget) -> bool {

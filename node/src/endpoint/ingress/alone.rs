@@ -12,11 +12,11 @@ impl Ingress {
         if !is_unplanned || !self.may_load_for(request) {
             return Ok(());
         }
-        let verdict = self.supervisor.load_alone(model.clone()).await;
-        verdict.map_err(|why| match self.coordinators.any() {
-            true => not_loaded(model, why),
-            false => not_loaded(model, &format!("{why}, and no coordinator is reachable")),
-        })
+        match self.supervisor.load_alone(model.clone()).await {
+            Ok(()) => Ok(()),
+            Err(why) if self.coordinators.any() => Err(not_loaded(model, why)),
+            Err(why) => Err(not_loaded(model, &format!("{why}, and no coordinator is reachable"))),
+        }
     }
 
     /// Loads the model after no coordinator could decide on the request. Returns whether the engine is worth asking.

@@ -30,7 +30,8 @@ impl Ingress {
     }
 
     pub(crate) async fn fetch_vision(&self, model: &ModelName) -> VisionAnswer {
-        let (mut peers, mut too_old) = (Vec::new(), None);
+        let mut peers = Vec::new();
+        let mut too_old = None;
         for (number, session) in self.nearest_coordinators() {
             match pomona_dispatch::fetch_vision(&session, model).await {
                 Some(Ok(vision)) => return Ok(vision),

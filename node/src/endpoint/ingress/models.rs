@@ -79,9 +79,9 @@ impl Ingress {
         let next = versions.next.iter().filter(|_| has_passed);
         let is_stored =
             next.chain(&versions.current).any(|version| version.record.digests.loads_like(digests));
-        match is_stored || self.supervisor.view().borrow().has_loaded(model, digests) {
-            true => Ok(()),
-            false => Err(not_loaded(model, "this node stores another version of it")),
+        if !is_stored && !self.supervisor.view().borrow().has_loaded(model, digests) {
+            return Err(not_loaded(model, "this node stores another version of it"));
         }
+        Ok(())
     }
 }

@@ -48,7 +48,7 @@ impl View<'_> {
         let reachable: Vec<Reachable> =
             self.reachable.iter().map(|number| Reachable { number: *number, rtt_us: 0 }).collect();
         let list = Fallback::of(request.class);
-        attempts(request.class, (here, self.shed_level), &list, &reachable, avoid)
+        attempts(request.class, here, self.shed_level, &list, &reachable, avoid)
     }
 }
 
