@@ -47,14 +47,11 @@ pub(crate) async fn start<T: Targets>(
         Ok(grant) => grant,
         Err(failure) => {
             let deadline = began + MODEL_TIMEOUT;
-            let may_wait = matches!(failure, Failure::ModelNotLoaded { .. })
-                && !is_unplanned(&failure)
-                && request.seek == Seek::Any
-                && Instant::now() < deadline;
-            return Err(match may_wait && targets.expects_model(request).await {
-                true => Refused::RetryUntil(deadline),
-                false => Refused::Final(failure),
-            });
+            let is_worth_waiting = may_be_loaded_soon(request, &failure) && Instant::now() < deadline;
+            if is_worth_waiting && targets.expects_model(request).await {
+                return Err(Refused::RetryUntil(deadline));
+            }
+            return Err(Refused::Final(failure));
         }
     };
     let node = stream.node;
@@ -69,6 +66,11 @@ pub(crate) async fn start<T: Targets>(
     #[expect(clippy::disallowed_methods, reason = "ends with either end of the stream")]
     tokio::spawn(forwarder.run(targets.clone(), stop_signal).in_current_span());
     Ok(GenerationStream { source: AnswerSource::Node(node), events, stop_handle })
+}
+
+/// Whether a new request was refused only for a model that a plan could still load.
+fn may_be_loaded_soon(request: &Request, failure: &Failure) -> bool {
+    matches!(failure, Failure::ModelNotLoaded { .. }) && !is_unplanned(failure) && request.seek == Seek::Any
 }
 
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
@@ -94,6 +96,7 @@ impl<T: Targets> Forwarder<T> {
                 // Events come before a search's result.
                 biased;
                 () = self.client.closed() => return,
+                // After a stop string the answer stays where it is, until its accounting has come.
                 () = stop_signal.stopped() => {
                     is_stopped = true;
                     search = None;
@@ -106,6 +109,7 @@ impl<T: Targets> Forwarder<T> {
                     not_before = Instant::now() + self.on_found(targets, found);
                     continue;
                 }
+                // The target is late, sheds work or is drained: look for a better one while it goes on.
                 reason = should_migrate(targets, &self.failover, asked, not_before), if search.is_none() && !is_stopped => {
                     migration = reason;
                     let request = self.handover.next_request(self.failover.rest());
@@ -130,18 +134,28 @@ impl<T: Targets> Forwarder<T> {
                 Next::Move if is_stopped => return,
                 Next::Move => {
                     search = None;
-                    let found = tokio::select! {
-                        found = find_replacement(targets, &self.failover) => found,
-                        () = self.client.closed() => return,
-                    };
-                    match found {
-                        Ok(grant) => self.switch_to(targets, grant),
-                        Err(failure) => {
-                            let _ = self.client.try_send(GenerationEvent::Failed(failure));
-                            return;
-                        }
+                    if !self.fail_over(targets).await {
+                        return;
                     }
                 }
+            }
+        }
+    }
+
+    /// Continues on another target after the current one is lost. Returns false if the answer is over.
+    async fn fail_over(&mut self, targets: &T) -> bool {
+        let found = tokio::select! {
+            found = find_replacement(targets, &self.failover) => found,
+            () = self.client.closed() => return false,
+        };
+        match found {
+            Ok(grant) => {
+                self.switch_to(targets, grant);
+                true
+            }
+            Err(failure) => {
+                let _ = self.client.try_send(GenerationEvent::Failed(failure));
+                false
             }
         }
     }
@@ -169,6 +183,7 @@ impl<T: Targets> Forwarder<T> {
 
     fn on_event(&mut self, targets: &T, event: Option<GenerationEvent>) -> Next {
         match event {
+            // A coordinator has moved the answer to another of its nodes.
             Some(GenerationEvent::GrantedBy(node)) if T::tries_others(self.failover.target()) => {
                 let from = std::mem::replace(&mut self.stream.node, node);
                 targets.moved(self.failover.rest(), from, node);
@@ -213,27 +228,27 @@ impl<T: Targets> Forwarder<T> {
         self.stream = stream;
     }
 
+    /// Tells the targets and the client that the answer has ended.
     fn finish(mut self, targets: &T, last: GenerationEvent) {
-        if let GenerationEvent::Finished { accounting, .. } = &last
-            && self.failover.is_whole(accounting)
-        {
-            targets.ended(self.failover.rest(), accounting);
-        }
-        if matches!(last, GenerationEvent::Finished { .. }) {
+        let mut reuse = None;
+        if let GenerationEvent::Finished { accounting, .. } = &last {
+            if self.failover.is_whole(accounting) {
+                targets.ended(self.failover.rest(), accounting);
+            }
             targets.answered(self.failover.rest(), self.stream.node);
+            reuse = self.failover.reuse(accounting);
         }
-        // The last event gets the last free slot.
-        if let Some(cycle_tokens) = self.failover.cycle_tokens().filter(|_| self.client.capacity() > 1) {
-            let _ = self.client.try_send(GenerationEvent::Looped { cycle_tokens });
-        }
-        if let GenerationEvent::Finished { accounting, .. } = &last
-            && let Some(reuse) = self.failover.reuse(accounting)
-            && self.client.capacity() > 1
-        {
-            let _ = self.client.try_send(GenerationEvent::Reuse(reuse));
-        }
-        if let Some(energy) = self.failover.energy().filter(|_| self.client.capacity() > 1) {
-            let _ = self.client.try_send(GenerationEvent::Energy(energy));
+        // These were held back, because only those of the last target count.
+        let details = [
+            self.failover.cycle_tokens().map(|cycle_tokens| GenerationEvent::Looped { cycle_tokens }),
+            reuse.map(GenerationEvent::Reuse),
+            self.failover.energy().map(GenerationEvent::Energy),
+        ];
+        for event in details.into_iter().flatten() {
+            // The last event gets the last free slot.
+            if self.client.capacity() > 1 {
+                let _ = self.client.try_send(event);
+            }
         }
         // Fails when the client is gone as well.
         let _ = self.client.try_send(last);

@@ -164,6 +164,7 @@ pub async fn request_from_node(
     request_grant(session, node, request, timeout + in_flight, busy).await
 }
 
+/// Sends a request on a new stream. `silent` is the failure if the peer neither grants nor refuses it in time.
 async fn request_grant(
     session: &Session,
     node: NodeId,
@@ -179,11 +180,13 @@ async fn request_grant(
     let frame = frame.map_err(WireError::into_failure)?;
     let (mut send, mut receive) = session.open().await.map_err(lost)?;
     send.send_owned(frame).await.map_err(lost)?;
-    let answer = receive.expect::<GenerationEvent>(timeout).await;
-    let node = match answer.map_err(|error| match error {
-        LinkError::Deadline(_) => silent,
-        error => lost(error),
-    })? {
+    // The first event is the grant or the refusal.
+    let first = match receive.expect::<GenerationEvent>(timeout).await {
+        Ok(event) => event,
+        Err(LinkError::Deadline(_)) => return Err(silent),
+        Err(error) => return Err(lost(error)),
+    };
+    let node = match first {
         GenerationEvent::Granted => node,
         GenerationEvent::GrantedBy(node) => node,
         GenerationEvent::Failed(failure) => return Err(failure),

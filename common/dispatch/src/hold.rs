@@ -42,12 +42,13 @@ impl Waiting {
     {
         let began = Instant::now();
         let machines = || start(targets, request, began);
-        self.hold_or_spill((request.class, list), machines, clouds).await
+        self.hold_or_spill(request.class, list, machines, clouds).await
     }
 
     async fn hold_or_spill<M, C>(
         &self,
-        (class, list): (Class, &Fallback),
+        class: Class,
+        list: &Fallback,
         machines: impl Fn() -> M,
         clouds: Result<impl Fn() -> C, &'static str>,
     ) -> Result<GenerationStream, Failure>
@@ -55,32 +56,15 @@ impl Waiting {
         M: Future<Output = Result<GenerationStream, Refused>>,
         C: Future<Output = Result<GenerationStream, Failure>>,
     {
-        // Clouds that got the request are not asked again: each time may cost money.
-        let cloud_refusal: OnceLock<String> = OnceLock::new();
+        let has_clouds = list.clouds().next().is_some();
+        let clouds = Clouds { ask: clouds, refusal: OnceLock::new() };
         let attempt = || async {
-            let failure = match machines().await {
-                Err(Refused::Final(failure)) if failure.may_spill() && list.clouds().next().is_some() => {
-                    failure
+            match machines().await {
+                Err(Refused::Final(failure)) if failure.may_spill() && has_clouds => {
+                    clouds.ask_after(failure).await.map_err(Refused::Final)
                 }
-                answered => return answered,
-            };
-            let why = match (&clouds, cloud_refusal.get()) {
-                (Err(why), _) => (*why).to_owned(),
-                (Ok(_), Some(why)) => why.clone(),
-                (Ok(clouds), None) => match clouds().await {
-                    Err(Failure::NoCloud { detail, asked }) => {
-                        if asked {
-                            let _ = cloud_refusal.set(detail.clone());
-                        }
-                        detail
-                    }
-                    Err(Failure::Overloaded { detail, retry_after_s }) => {
-                        return Err(Refused::Final(failure.and_full_clouds(&detail, retry_after_s)));
-                    }
-                    answered => return answered.map_err(Refused::Final),
-                },
-            };
-            Err(Refused::Final(failure.and_no_cloud(&why)))
+                answered => answered,
+            }
         };
         self.hold(class, list.hold(), attempt).await
     }
@@ -109,6 +93,41 @@ impl Waiting {
     }
 }
 
+/// The clouds of one request's list.
+struct Clouds<F> {
+    /// Asks them, or says why none may be asked.
+    ask: Result<F, &'static str>,
+    /// The reason of clouds that got the request. They are not asked again: each time may cost money.
+    refusal: OnceLock<String>,
+}
+
+impl<F, C> Clouds<F>
+where
+    F: Fn() -> C,
+    C: Future<Output = Result<GenerationStream, Failure>>,
+{
+    /// Asks the clouds after the machines' failure. If they refuse too, their reason is added to it.
+    async fn ask_after(&self, failure: Failure) -> Result<GenerationStream, Failure> {
+        let ask = match (&self.ask, self.refusal.get()) {
+            (Err(why), _) => return Err(failure.and_no_cloud(why)),
+            (Ok(_), Some(why)) => return Err(failure.and_no_cloud(why)),
+            (Ok(ask), None) => ask,
+        };
+        match ask().await {
+            Err(Failure::NoCloud { detail, asked }) => {
+                if asked {
+                    let _ = self.refusal.set(detail.clone());
+                }
+                Err(failure.and_no_cloud(&detail))
+            }
+            Err(Failure::Overloaded { detail, retry_after_s }) => {
+                Err(failure.and_full_clouds(&detail, retry_after_s))
+            }
+            answered => answered,
+        }
+    }
+}
+
 /// State of one request between its attempts.
 struct Held<'a> {
     slots: &'a Semaphore,
@@ -119,6 +138,7 @@ struct Held<'a> {
 }
 
 impl Held<'_> {
+    /// Turns a final refusal for lack of capacity into a retry, while the request may be held.
     fn on_refusal(&mut self, refused: Refused) -> Refused {
         let overloaded = match (refused, &self.overloaded) {
             (Refused::Final(failure @ Failure::Overloaded { .. }), _) => failure,
@@ -126,6 +146,7 @@ impl Held<'_> {
             (Refused::Final(failure), Some(earlier)) if !fails_everywhere(&failure) => earlier.clone(),
             (refused, _) => return refused,
         };
+        // A request keeps its slot between attempts. Without one it is refused at once.
         self.permit = self.permit.take().or_else(|| self.slots.try_acquire().ok());
         if self.permit.is_none() {
             return Refused::Final(overloaded);
@@ -213,7 +234,7 @@ mod tests {
                 Err(no_cloud(asked))
             };
             let machines = || async { Err(Refused::Final(full(7))) };
-            let outcome = waiting.hold_or_spill((Class::Batch, &list), machines, Ok(cloud)).await;
+            let outcome = waiting.hold_or_spill(Class::Batch, &list, machines, Ok(cloud)).await;
             let said = outcome.err().map(|failure| failure.to_string()).unwrap_or_default();
             assert_eq!(said.contains("cloud fallback also failed: HTTP 401"), times.end > 1, "{said}");
             assert!(times.contains(&count.get()), "{list}: {}", count.get());
@@ -231,7 +252,7 @@ mod tests {
             Err(full(1))
         };
         let machines = || async { Err(Refused::Final(too_old.clone())) };
-        let outcome = waiting.hold_or_spill((Class::Interactive, &list), machines, Ok(cloud)).await;
+        let outcome = waiting.hold_or_spill(Class::Interactive, &list, machines, Ok(cloud)).await;
         assert_eq!((outcome.err().as_ref(), asked.get()), (Some(&too_old), 0));
     }
 
@@ -249,7 +270,7 @@ mod tests {
             (full(7), 7),
         ] {
             let machines = || async { Err(Refused::Final(machines.clone())) };
-            let outcome = waiting.hold_or_spill((Class::Batch, &list), machines, Ok(cloud)).await;
+            let outcome = waiting.hold_or_spill(Class::Batch, &list, machines, Ok(cloud)).await;
             let Err(Failure::Overloaded { detail, retry_after_s }) = outcome else {
                 return Err("it is at capacity".into());
             };

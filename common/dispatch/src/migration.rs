@@ -114,9 +114,10 @@ async fn recovers<T: Targets>(targets: &T, target: T::Target, rest: &Request) {
 async fn find_better<T: Targets>(targets: &T, request: Request, current: T::Target) -> Found<T> {
     // People wait for other classes, and little is left to do at a warmed node.
     let is_limited = request.class == Class::Batch && request.seek.node().is_none();
-    let Ok(_permit) = is_limited.then(|| targets.migrations().try_acquire()).transpose() else {
+    let permit = if is_limited { targets.migrations().try_acquire().ok() } else { None };
+    if is_limited && permit.is_none() {
         return Found::Nothing;
-    };
+    }
     let Ok((target, stream)) = targets.select(&request, &[current]).await else {
         return Found::Nothing;
     };

@@ -62,6 +62,7 @@ pub async fn serve(
     tokio::task::yield_now().await;
     let mut next = stream.events.try_recv().ok();
     loop {
+        // Everything that waits goes out in one write.
         let mut last = false;
         while let Some(event) = next.take() {
             last = matches!(event, GenerationEvent::Finished { .. } | GenerationEvent::Failed(_));
@@ -83,6 +84,7 @@ pub async fn serve(
         next = tokio::select! {
             event = stream.events.recv() => event,
             () = send.given_up() => return Ok(()),
+            // The peer sends nothing after its request: the end of its direction asks for a stop.
             more = receive.next::<GenerationEvent>(), if !stream.stop_handle.is_stopped() => match more {
                 Ok(None) => {
                     stream.stop_handle.stop();
