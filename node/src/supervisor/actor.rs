@@ -9,7 +9,7 @@ use std::time::Duration;
 use pomona_api::StopSignal;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
-use pomona_common::{ModelName, Request};
+use pomona_common::{Failure, ModelName, Request};
 use pomona_node_decide::turns::Target;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -208,28 +208,19 @@ impl Actor {
         is_set
     }
 
+    /// Refuses a request at once, or makes it a sequence. That goes to the engine, or is parked until its model is loaded.
     fn start_sequence(
         &mut self,
         mut request: Request,
         events: mpsc::Sender<GenerationEvent>,
         stop_signal: StopSignal,
     ) {
+        // A planned model that this node had given up returns with its first request.
         if self.models.on_request(&request.model) {
             self.reconcile();
             self.publish();
         }
-        let context = self.status.capacity().context(&request.model);
-        // Without an engine the answer is not known yet.
-        let has_disk_cache = self.engine.process().is_none_or(|engine| self.settings.has_disk_cache(engine));
-        let refusal = self
-            .models
-            .refusal(&request.model)
-            .or_else(|| self.engine.process()?.refusal(&request))
-            .or_else(|| Sequences::refusal_of_copy(&request, has_disk_cache))
-            .or_else(|| ContextFit::of(&request, context).refusal())
-            .or_else(|| self.settings.refusal(&request, &self.shared.machine))
-            .or_else(|| self.sequences.refusal(request.class));
-        if let Some(refusal) = refusal {
+        if let Some(refusal) = self.refusal(&request) {
             let _ = events.try_send(GenerationEvent::Failed(refusal));
             return;
         }
@@ -237,6 +228,21 @@ impl Actor {
         let sequence = self.sequences.add(request, events, stop_signal);
         self.kills.on_server_work();
         self.sequences.submit(sequence, &mut self.models, self.engine.process());
+    }
+
+    /// The first reason for which this node does not take a request.
+    fn refusal(&self, request: &Request) -> Option<Failure> {
+        let engine = self.engine.process();
+        let context = self.status.capacity().context(&request.model);
+        // Without an engine the answer is not known yet.
+        let has_disk_cache = engine.is_none_or(|engine| self.settings.has_disk_cache(engine));
+        self.models
+            .refusal(&request.model)
+            .or_else(|| engine?.refusal(request))
+            .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
+            .or_else(|| ContextFit::of(request, context).refusal())
+            .or_else(|| self.settings.refusal(request, &self.shared.machine))
+            .or_else(|| self.sequences.refusal(request.class))
     }
 
     fn on_demand(&mut self, demand: Demand) {

@@ -10,7 +10,6 @@ use pomona_api::StopSignal;
 use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
 use pomona_node_decide::turns::Activity;
 use tokio::sync::mpsc;
@@ -158,22 +157,11 @@ impl Sequences {
         if let Some(engine) = engine
             && let Some(model) = models.use_version_for(&active.request)
         {
-            if may_fetch
-                && engine.supports_reuse()
-                && let Some(kv) = KvRequest::of(&active.request)
-                && kv.source != self.node
-                && let Some((command, guard)) = self.kv_sockets.fetch(sequence, kv)
-                && engine.send(command)
-            {
-                active.kv_fetch = Some(guard);
+            // Before the start, so that the engine waits for this KV instead of computing it.
+            if may_fetch {
+                active.fetch_kv(sequence, self.node, &mut self.kv_sockets, engine);
             }
-            if engine.supports_stages()
-                && let Some((command, guard)) =
-                    self.kv_sockets.fetch_stages(sequence, &active.request, self.node)
-                && engine.send(command)
-            {
-                active.stage_fetch = Some(guard);
-            }
+            active.fetch_stages(sequence, self.node, &mut self.kv_sockets, engine);
             let request = Box::new(Request { model, ..active.request.clone() });
             if engine.send(EngineCommand::Start { sequence, request }) {
                 tracing::debug!(sequence, "submitted to the engine");
@@ -181,6 +169,7 @@ impl Sequences {
                 return;
             }
         }
+        // The node grants a parked sequence itself, because its sender waits only briefly for a verdict.
         if active.is_auxiliary() {
             self.fail_without_model(sequence, "the engine cannot take it now");
         } else {

@@ -40,10 +40,10 @@ impl Actor {
             EngineEvent::Loaded { model } => self.on_loaded(&model),
             EngineEvent::LoadFailed { model, reason } => {
                 // An adopted server may go away at any time.
-                match self.models.loaded().contains(&model) && self.engine.program() != EngineProgram::Adopted
-                {
-                    true => self.on_spoiled(model, &reason),
-                    false => self.on_load_failed(model, reason),
+                if self.models.loaded().contains(&model) && self.engine.program() != EngineProgram::Adopted {
+                    self.on_spoiled(model, &reason);
+                } else {
+                    self.on_load_failed(model, reason);
                 }
                 self.publish();
             }
@@ -181,6 +181,7 @@ impl Actor {
             self.engine.on_answer();
         }
         let engine = self.engine.process();
+        // The client does not learn of a failure that another attempt avoids.
         if self.sequences.retry_after(sequence, &event, &mut self.models, engine) {
             return;
         }

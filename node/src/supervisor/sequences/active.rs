@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Energy, Request, Task, limits};
+use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::{Energy, NodeId, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use tracing::Span;
+
+use crate::kv::sockets::KvSockets;
+use crate::supervisor::process::EngineProcess;
 
 pub(super) struct Active {
     pub(super) request: Request,
@@ -94,6 +98,40 @@ impl Active {
     /// Parks it, or restarts its wait.
     pub(super) fn park(&mut self) {
         self.parked = Some(Instant::now());
+    }
+
+    /// Has the engine fetch its KV, if its request names another node than `own` as the source.
+    pub(super) fn fetch_kv(
+        &mut self,
+        sequence: u64,
+        own: NodeId,
+        sockets: &mut KvSockets,
+        engine: &EngineProcess,
+    ) {
+        if engine.supports_reuse()
+            && let Some(kv) = KvRequest::of(&self.request)
+            && kv.source != own
+            && let Some((command, guard)) = sockets.fetch(sequence, kv)
+            && engine.send(command)
+        {
+            self.kv_fetch = Some(guard);
+        }
+    }
+
+    /// Connects the engine to the stages of its shared prefill, if it has any.
+    pub(super) fn fetch_stages(
+        &mut self,
+        sequence: u64,
+        own: NodeId,
+        sockets: &mut KvSockets,
+        engine: &EngineProcess,
+    ) {
+        if engine.supports_stages()
+            && let Some((command, guard)) = sockets.fetch_stages(sequence, &self.request, own)
+            && engine.send(command)
+        {
+            self.stage_fetch = Some(guard);
+        }
     }
 
     pub(super) fn mark_submitted(&mut self) {
