@@ -10,10 +10,7 @@ use crate::supervisor::EngineView;
 
 /// Keeps a Mac awake while its engine works, until the stop.
 pub(crate) async fn keep_awake(view: watch::Receiver<EngineView>, stopped: CancellationToken) {
-    tokio::select! {
-        () = pomona_clocks::keep_awake(|| works(&view.borrow())) => {}
-        () = stopped.cancelled() => {}
-    }
+    stopped.run_until_cancelled(pomona_clocks::keep_awake(|| works(&view.borrow()))).await;
 }
 
 fn works(view: &EngineView) -> bool {

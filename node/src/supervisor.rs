@@ -151,10 +151,7 @@ impl Supervisor {
                 let search = last_run::find_kill(run, setup.folder.clone(), messages.downgrade());
                 let stopped = stopped.clone();
                 tasks.spawn(async move {
-                    tokio::select! {
-                        () = search => {}
-                        () = stopped.cancelled() => {}
-                    }
+                    stopped.run_until_cancelled(search).await;
                 });
             }
         }

@@ -227,9 +227,9 @@ impl Instructed {
         loop {
             let lease_end = self.received().trial.map(|(_, end)| end);
             let next_poll = Instant::now() + CONTACT_POLL_INTERVAL.min(TRIAL_LEASE);
-            tokio::select! {
-                () = tokio::time::sleep_until(lease_end.unwrap_or(next_poll)) => {}
-                () = stopped.cancelled() => return,
+            let wait = tokio::time::sleep_until(lease_end.unwrap_or(next_poll));
+            if stopped.run_until_cancelled(wait).await.is_none() {
+                return;
             }
             let mut received = self.received();
             if received.trial.take_if(|(_, end)| *end <= Instant::now()).is_some() {

@@ -87,9 +87,8 @@ impl Reporter {
                     progress,
                     length_refusals: ingress_stats.length_refusals(),
                 }));
-                tokio::select! {
-                    () = tokio::time::sleep(interval) => {}
-                    () = stopped.cancelled() => return,
+                if stopped.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
+                    return;
                 }
             }
         });

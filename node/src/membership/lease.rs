@@ -148,9 +148,8 @@ impl Lease {
         working: CancellationToken,
         stopped: CancellationToken,
     ) {
-        tokio::select! {
-            () = self.ended() => {}
-            () = stopped.cancelled() => return,
+        if stopped.run_until_cancelled(self.ended()).await.is_none() {
+            return;
         }
         tracing::info!("the lease is ending: removing all cluster data from this machine");
         {
@@ -167,9 +166,8 @@ impl Lease {
                 break;
             };
             tracing::error!(%error, "failed to remove some cluster data");
-            tokio::select! {
-                () = tokio::time::sleep(DELETE_RETRY_DELAY) => {}
-                () = stopped.cancelled() => return,
+            if stopped.run_until_cancelled(tokio::time::sleep(DELETE_RETRY_DELAY)).await.is_none() {
+                return;
             }
         }
         self.0.gone.send_replace(true);

@@ -26,11 +26,7 @@ pub(crate) async fn watch(
     stopped: CancellationToken,
 ) {
     let _lasting = EndOnPanic;
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(PATH_POLL_INTERVAL) => {}
-            () = stopped.cancelled() => return,
-        }
+    while stopped.run_until_cancelled(tokio::time::sleep(PATH_POLL_INTERVAL)).await.is_some() {
         while let Some((peer, addresses)) = coordinators.paths_due() {
             if addresses.len() < 2 {
                 continue;

@@ -81,11 +81,7 @@ impl Sharing {
 async fn renew(endpoint: Arc<Endpoint>, id: NodeId, credentials: Arc<Credentials>, stop: CancellationToken) {
     let mut shown = String::new();
     let mut issued = pomona_clocks::wall();
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(CERTIFICATE_POLL_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
+    while stop.run_until_cancelled(tokio::time::sleep(CERTIFICATE_POLL_INTERVAL)).await.is_some() {
         let now = pomona_clocks::wall();
         let is_young = now.duration_since(issued).is_ok_and(|age| age < CERTIFICATE_LIFE / 2);
         if credentials.are_fresh() && is_young {

@@ -85,10 +85,7 @@ impl Fetcher {
         };
         let progress = work.progress.subscribe();
         tasks.spawn(async move {
-            tokio::select! {
-                () = work.run(receiver) => {}
-                () = stop.cancelled() => {}
-            }
+            stop.run_until_cancelled(work.run(receiver)).await;
         });
         Self { orders, failed, progress }
     }

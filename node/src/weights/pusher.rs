@@ -34,10 +34,7 @@ impl WeightsPusher {
         let (asked, receiver) = mpsc::channel(MAX_COORDINATORS);
         let work = Arc::new(PushWorker { id, credentials, server });
         tasks.spawn(async move {
-            tokio::select! {
-                () = work.run(receiver) => {}
-                () = stop.cancelled() => {}
-            }
+            stop.run_until_cancelled(work.run(receiver)).await;
         });
         Self { asked }
     }
