@@ -71,7 +71,7 @@ impl Credentials {
             let stored = self.coordinators().unwrap_or_default();
             let given = GivenAddresses::in_state(state);
             given.adopt(&stored, &addresses)?;
-            // A released version reads only this list, for example after an update that went back.
+            // A version before 0.4.0 reads only this list, for example after an update that went back.
             for address in given.read().unwrap_or_default().iter().filter_map(HostPort::socket_addr) {
                 if stored.contains(&address) && !addresses.contains(&address) {
                     addresses.push(address);

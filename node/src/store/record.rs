@@ -20,7 +20,7 @@ use crate::engines::adopted::Adopted;
 pub(super) const RECORD: &str = "pomona.json";
 pub(super) const MANIFEST: &str = "pomona.manifest";
 
-/// Released programs read only the record's fields.
+/// Versions before 0.4.0 read only the record's fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct RecordFile {
     #[serde(flatten)]
@@ -65,7 +65,7 @@ impl RecordFile {
         if let Some(recorded) = &self.stamps {
             return recorded == now;
         }
-        // Released programs kept no stamps, and hashing every model again would delay an update by minutes.
+        // Versions before 0.4.0 kept no stamps, and hashing every model again would delay an update by minutes.
         let written = fs::metadata(folder.join(RECORD)).map(|meta| (meta.mtime(), meta.mtime_nsec()));
         written.is_ok_and(|written| now.values().all(|stamp| stamp.changed <= written))
     }
@@ -343,13 +343,12 @@ pub(super) mod tests {
 
     #[test]
     fn a_replaced_file_of_the_same_size_and_time_changes_the_digest() {
-        for (is_in_place, is_released_record) in [(true, false), (false, false), (true, true), (false, true)]
-        {
+        for (is_in_place, is_unstamped) in [(true, false), (false, false), (true, true), (false, true)] {
             let folder = tempfile::tempdir().unwrap();
             let folder = folder.path();
             write_tiny_model(folder);
             let before = version(folder, "m".parse().unwrap()).unwrap().record;
-            if is_released_record {
+            if is_unstamped {
                 fs::write(folder.join(RECORD), serde_json::to_vec(&before).unwrap()).unwrap();
             }
             assert!(has_files_of(folder, &before));
@@ -362,17 +361,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_released_record_is_trusted_and_a_touched_file_keeps_the_history() {
+    fn a_record_of_0_3_0_is_trusted_and_a_touched_file_keeps_the_history() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         write_tiny_model(folder);
         let hashed = version(folder, "m".parse().unwrap()).unwrap();
         let name = hashed.record.name.clone();
-        let mut released = hashed.record.clone();
-        released.digests.weights = "not hashed again".into();
-        fs::write(folder.join(RECORD), serde_json::to_vec(&released).unwrap()).unwrap();
+        let mut unstamped = hashed.record.clone();
+        unstamped.digests.weights = "not hashed again".into();
+        fs::write(folder.join(RECORD), serde_json::to_vec(&unstamped).unwrap()).unwrap();
         let adopted = version(folder, name.clone()).unwrap();
-        assert_eq!((&adopted.record, &adopted.files), (&released, &hashed.files));
+        assert_eq!((&adopted.record, &adopted.files), (&unstamped, &hashed.files));
 
         set_history(folder, adopted, 7, vec![ModelDigests::default()]).unwrap();
         replace_weights(folder, true);

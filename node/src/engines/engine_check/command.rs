@@ -93,7 +93,7 @@ pub struct EngineInfo {
     pub mlx_library: Option<PathBuf>,
     /// Bytes that the GPU can work with.
     pub gpu_limit: Option<u64>,
-    /// Version of the protocol whose commands it knows; 0 from released engines.
+    /// Version of the protocol whose commands it knows; 0 from engines before 0.3.0.
     pub protocol: u16,
 }
 
