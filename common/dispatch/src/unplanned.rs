@@ -7,7 +7,7 @@ const NO_MAJORITY: &str = "the coordinators have no majority to place it";
 
 /// The refusal of a request whose model needs a plan that cannot be committed.
 pub fn unplanned(model: &ModelName) -> Failure {
-    Failure::ModelNotLoaded { model: model.to_string(), detail: NO_MAJORITY.to_owned() }
+    Failure::not_loaded(model, NO_MAJORITY)
 }
 
 pub fn is_unplanned(failure: &Failure) -> bool {

@@ -103,11 +103,11 @@ fn build() -> EngineBuild {
 }
 
 fn tokens_only() -> Failure {
-    Failure::Internal { detail: "this engine accepts only token ids".into() }
+    Failure::internal("this engine accepts only token ids")
 }
 
 fn no_kv() -> Failure {
-    Failure::Internal { detail: "this engine has no KV".into() }
+    Failure::internal("this engine has no KV")
 }
 
 /// Token `i` of the answer to a prompt: small ids, which every tokenizer has.
@@ -241,8 +241,7 @@ impl Echo {
         let ended: Vec<u64> = of_it.map(|(sequence, _)| *sequence).collect();
         for sequence in ended {
             self.running.remove(&sequence);
-            let failure =
-                Failure::ModelNotLoaded { model: model.to_string(), detail: "it was unloaded".into() };
+            let failure = Failure::not_loaded(&model, "it was unloaded");
             self.send_event(sequence, GenerationEvent::Failed(failure))?;
         }
         self.send(&EngineEvent::Unloaded(model))

@@ -165,7 +165,7 @@ impl Models {
         } else {
             "it is not placed on this node"
         };
-        Some(Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() })
+        Some(Failure::not_loaded(model, detail))
     }
 
     pub(super) fn name_in_engine(&self, model: &ModelName) -> ModelName {

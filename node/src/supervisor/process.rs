@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::control::{PROTOCOL, SPEEDS_SINCE, STAGES_SINCE};
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent, TUNING_SINCE};
-use pomona_common::protocol::generation::{GenerationEvent, REUSE_SINCE};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol_versions::{PROTOCOL, REUSE_SINCE, SPEEDS_SINCE, STAGES_SINCE, TUNING_SINCE};
 use pomona_common::{Failure, Request};
 use pomona_wire::WireError;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader};
@@ -219,7 +219,7 @@ async fn write_commands(
 fn failure_of(error: WireError) -> Failure {
     match error {
         WireError::Refused { failure, .. } => *failure,
-        other => Failure::Internal { detail: format!("the request cannot be sent to the engine: {other}") },
+        other => Failure::internal(format!("the request cannot be sent to the engine: {other}")),
     }
 }
 
@@ -243,7 +243,7 @@ async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::protocol::control::VISION_SINCE;
+    use pomona_common::protocol_versions::VISION_SINCE;
     use pomona_common::request::PromptImage;
     use pomona_wire::Message;
 

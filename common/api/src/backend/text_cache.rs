@@ -102,10 +102,10 @@ fn check(model: &ModelRecord, bundle: &TextBundle) -> Result<(), Failure> {
         return Ok(());
     }
     // Nodes have other files for a moment while the model is updated.
-    Err(Failure::ModelNotLoaded {
-        model: model.name.to_string(),
-        detail: "a node's tokenizer or chat template does not match the catalogue's digest".to_owned(),
-    })
+    Err(Failure::not_loaded(
+        &model.name,
+        "a node's tokenizer or chat template does not match the catalogue's digest",
+    ))
 }
 
 #[cfg(test)]

@@ -429,7 +429,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
-    Failure::Internal { detail: crate::http::error::MALFORMED_CALL.into() }
+    Failure::internal(crate::http::error::MALFORMED_CALL)
 }
 
 async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {

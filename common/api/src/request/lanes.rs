@@ -97,7 +97,7 @@ impl Lanes {
             let _permit = permit;
             work()
         });
-        done.await.map_err(|error| Failure::Internal { detail: error.to_string() })
+        done.await.map_err(|error| Failure::internal(error.to_string()))
     }
 }
 

@@ -34,9 +34,8 @@ impl Outcome {
 
 impl Writer {
     pub(super) fn write(self, request: RequestId, outcome: Outcome) -> Result<Vec<u8>, Failure> {
-        let lacks = |what: &str| Failure::Internal {
-            detail: format!("the response of the adopted server has no {what}"),
-        };
+        let lacks =
+            |what: &str| Failure::internal(format!("the response of the adopted server has no {what}"));
         match (self, outcome) {
             (Writer::Vectors(form), Outcome::Encoded { rows, summary }) => {
                 form.write(0, &rows, Some(&summary))

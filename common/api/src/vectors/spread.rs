@@ -145,9 +145,8 @@ impl<'a, B: Backend> Spread<'a, B> {
                 GenerationEvent::Finished { accounting, .. } => {
                     let vectors = vectors.filter(|vectors| vectors.width == self.width);
                     let vectors = vectors.filter(|vectors| vectors.is_valid_for(&part.encoding));
-                    let vectors = vectors.ok_or_else(|| Failure::Internal {
-                        detail: "the engine returned no valid vectors".to_owned(),
-                    })?;
+                    let vectors =
+                        vectors.ok_or_else(|| Failure::internal("the engine returned no valid vectors"))?;
                     return Ok(FinishedPart { number, vectors, accounting, energy });
                 }
                 _ => {}

@@ -24,5 +24,5 @@ impl Summary {
 }
 
 pub(super) fn unwritable(error: serde_json::Error) -> Failure {
-    Failure::Internal { detail: error.to_string() }
+    Failure::internal(error.to_string())
 }

@@ -193,7 +193,7 @@ async fn run((node, grant): StageGrant, mut stop: watch::Receiver<bool>) -> Stag
                 let has_worked = step_share_ms.is_finite() && step_share_ms > 0.0;
                 let cost = has_worked.then_some(Cost { step_share_ms, energy });
                 let failure = (reason == FinishReason::Cancelled)
-                    .then(|| Failure::Internal { detail: "the engine gave the stage up".to_owned() });
+                    .then(|| Failure::internal("the engine gave the stage up"));
                 return end(cost, failure);
             }
             Some(_) => {}

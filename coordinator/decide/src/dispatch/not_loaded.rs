@@ -26,7 +26,7 @@ impl Cluster<'_> {
         } else {
             return None;
         };
-        Some(Failure::ModelNotLoaded { model: model.to_string(), detail })
+        Some(Failure::not_loaded(model, detail))
     }
 
     /// The refusal of a request whose permitted nodes are all blind. The endpoint then answers without the images.
@@ -56,5 +56,5 @@ pub fn not_loaded(
         None if is_any_connected => "a node is loading it",
         None => "no node is connected",
     };
-    Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() }
+    Failure::not_loaded(model, detail)
 }

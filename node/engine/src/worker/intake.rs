@@ -30,10 +30,7 @@ pub(crate) fn accept(
         None => None,
     };
     let Some(vocab) = models.vocab(&request.model) else {
-        return Err(Failure::ModelNotLoaded {
-            model: request.model.to_string(),
-            detail: "it is not loaded in this engine".into(),
-        });
+        return Err(Failure::not_loaded(&request.model, "it is not loaded in this engine"));
     };
     let encoded = check_task(&request, models.encoder_config(&request.model))?;
     let images = SequenceImages::of(&request, models.lane(&request.model))?;

@@ -23,10 +23,7 @@ pub(crate) fn accept(
     now: Duration,
 ) -> Result<Sequence, Failure> {
     let Some(lane) = models.lane(&request.model) else {
-        return Err(Failure::ModelNotLoaded {
-            model: request.model.to_string(),
-            detail: "it is not loaded in this engine".into(),
-        });
+        return Err(Failure::not_loaded(&request.model, "it is not loaded in this engine"));
     };
     let layers = stage.layers();
     let is_in_model = lane.staging().is_some_and(|all| stage.end_layer <= all.layers);

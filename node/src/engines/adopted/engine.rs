@@ -127,10 +127,8 @@ pub async fn run(timeouts: ProgressTimeouts) -> Result<(), WireError> {
 
 impl Adapter {
     async fn refuse_tokens(&mut self, sequence: u64, request: Request) -> Result<(), WireError> {
-        let failure = Failure::ModelNotLoaded {
-            model: request.model.to_string(),
-            detail: "this node uses an adopted server, which accepts only text".into(),
-        };
+        let failure =
+            Failure::not_loaded(&request.model, "this node uses an adopted server, which accepts only text");
         self.send_event(sequence, GenerationEvent::Failed(failure)).await
     }
 
@@ -241,10 +239,7 @@ impl Adapter {
         let server = self.servers.get(&request.model);
         let slo = *self.slos.class(request.class);
         let failure = if server.is_none_or(|server| !server.is_up) {
-            Failure::ModelNotLoaded {
-                model: request.model.to_string(),
-                detail: "its server does not answer".into(),
-            }
+            Failure::not_loaded(&request.model, "its server does not answer")
         } else if self.queue.ahead_of(&request) >= slo.queue {
             Failure::Overloaded {
                 detail: "the queue for the server is full".into(),
@@ -446,7 +441,7 @@ impl Adapter {
         }
         ended.extend(running);
         for sequence in ended {
-            let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() };
+            let failure = Failure::not_loaded(model, detail);
             self.send_event(sequence, GenerationEvent::Failed(failure)).await?;
         }
         Ok(())

@@ -284,6 +284,6 @@ fn failure(error: &UpstreamError, job: &Job) -> Failure {
         UpstreamError::Refused { status: 400 | 413 | 422, .. } | UpstreamError::Filtered => {
             Failure::invalid("", InvalidCode::InvalidValue, text)
         }
-        _ => Failure::ModelNotLoaded { model: job.request.model.to_string(), detail: text },
+        _ => Failure::not_loaded(&job.request.model, text),
     }
 }
