@@ -1,8 +1,8 @@
 //! Requests with named fields, as they come from a peer.
 
-use pomona_common::protocol::control::PROTOCOL;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::request::stage::Stage;
 use pomona_common::{EncoderInput, Encoding, Hints, NodeId, Request, Seek, Task, TextPrompt, TextRequest};
 use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, encode_for};

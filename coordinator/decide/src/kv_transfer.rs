@@ -3,7 +3,8 @@
 use std::fmt;
 
 use pomona_common::NodeId;
-use pomona_common::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvRequest};
+use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::protocol_versions::KV_TRANSFERS_SINCE;
 
 use crate::state::ClusterState;
 

@@ -2,7 +2,7 @@
 //! sees. A turn that may not be copied never leaves the machine.
 
 use pomona_cluster_config::Config;
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::{MachineRole, NodeId, Request, Task};
 use pomona_routing::standby::{has_private_key, refuses_copy};
 use tokio::sync::mpsc;

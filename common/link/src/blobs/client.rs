@@ -2,8 +2,9 @@
 
 use std::fs::File;
 
-use pomona_common::protocol::blobs::{BLOBS_SINCE, BlobRequest, StoredBlob};
+use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::BLOBS_SINCE;
 use pomona_common::{BlobRef, limits};
 
 use super::error::{BlobError, TransferError};

@@ -1,7 +1,7 @@
 //! Chooses the node from which a target may fetch a request's KV.
 
-use pomona_common::protocol::control::STAGES_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Pools, Request, Seek};
 use pomona_routing::{Rendezvous, ReportAge};

@@ -1,7 +1,7 @@
 //! Chooses the rack machine that gets the standby copy of a turn.
 
 use pomona_common::machine::conditions::Supply;
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Request};
 use pomona_routing::standby::{NoCopy, Turn, has_private_key, refuses_copy};

@@ -13,8 +13,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
-use pomona_common::protocol::control::PROTOCOL;
-use pomona_common::protocol::kv_permit::KV_TRANSFERS_SINCE;
+use pomona_common::protocol_versions::{KV_TRANSFERS_SINCE, PROTOCOL};
 use pomona_common::{
     Class, Failure, Fallbacks, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, Pools, Request,
     Seek, ShedLevel, Task,

@@ -1,7 +1,7 @@
 //! The requests that may be shared, the replicas that may take part, and what they are sent.
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::request::stage::{SharedPrefill, Stage};
 use pomona_common::{Class, Hints, Line, MachineRole, NodeId, Request, Task};

@@ -93,7 +93,7 @@ impl Features {
 mod tests {
     use std::collections::BTreeMap;
 
-    use pomona_common::protocol::control::PROTOCOL;
+    use pomona_common::protocol_versions::PROTOCOL;
 
     use super::*;
 

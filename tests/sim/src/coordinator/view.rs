@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
 use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, Search};

@@ -1,6 +1,6 @@
 use pomona_common::machine::conditions::Supply;
 use pomona_common::policy::key::{KeyHash, KeyRecord};
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::unit::Reading;
 use pomona_common::{ClassReason, KeyId};
 use pomona_routing::standby::{NoCopy, Turn};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
-use pomona_common::protocol::control::STAGES_SINCE;
+use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::PromptImage;
 use pomona_common::{Class, Line, MachineRole, ModelDigests, ModelRecord, Pools, Request, ShedLevel, Task};
 use pomona_routing::ReportAge;
