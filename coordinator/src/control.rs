@@ -172,12 +172,12 @@ fn unsent(
     let needs_keys = is_member && backend.access().is_required();
     // First, so that a rented node's endpoint closes before it learns the catalogue.
     let mut updates = Vec::from_iter(sent.keys_required(state, id, needs_keys));
-    let report = connected.report().filter(|_| is_member);
-    if let Some((_, report)) = &report {
+    let report = connected.snapshot().report.clone().filter(|_| is_member);
+    if let Some(report) = &report {
         sent.recall_to_plan(state, report.reached_generation);
     }
     updates.extend(sent.updates(state, id, number));
-    updates.extend(report.and_then(|(_, report)| sent.comfort(state, id, &report.machine.chip)));
+    updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
@@ -192,40 +192,44 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
             sessions.changed.notify_one();
         }
         NodeMessage::Versions(model, versions) => {
-            connected.set_versions(model, *versions);
+            connected.snapshot_mut().set_versions(model, *versions);
             sessions.changed.notify_one();
         }
         // Handled in `exchange_messages`.
         NodeMessage::Renew { .. } | NodeMessage::Evicted => {}
         NodeMessage::Woke { slept_ms } => {
             tracing::info!(node = %id, name = connected.name, seconds = slept_ms / 1000, "node woke");
-            connected.set_slept(slept_ms);
+            connected.snapshot_mut().slept_ms = Some(slept_ms);
         }
         NodeMessage::Serves { port } => {
-            connected.set_serves(port);
+            connected.snapshot_mut().weights_port = (port > 0).then_some(port);
             sessions.changed.notify_one();
         }
         NodeMessage::Room { free_bytes } => {
-            connected.set_disk_free(free_bytes);
+            connected.snapshot_mut().disk_free = Some(free_bytes);
             sessions.changed.notify_one();
         }
-        NodeMessage::GateCounters(gate_counters) => connected.set_gate_counters(*gate_counters),
+        NodeMessage::GateCounters(gate_counters) => {
+            connected.snapshot_mut().set_gate_counters(*gate_counters)
+        }
         NodeMessage::Capacity(capacity) => {
-            if connected.set_capacity(*capacity) {
+            let has_other_contexts = connected.snapshot_mut().set_capacity(*capacity);
+            if has_other_contexts {
                 sessions.update_contexts();
             }
         }
-        NodeMessage::EngineProtocol(protocol) => connected.set_engine_protocol(protocol),
-        NodeMessage::Speeds(speeds) => connected.set_speeds(speeds),
-        NodeMessage::ModelSpeeds(speeds) => connected.set_model_speeds(speeds),
-        NodeMessage::Progress(progress) => connected.set_progress(progress),
-        NodeMessage::KillCauses(causes) => connected.set_kill_causes(causes),
-        NodeMessage::Configured(knobs) => connected.set_configured(*knobs),
-        NodeMessage::Spent(batch) => connected.set_spent(batch),
+        NodeMessage::EngineProtocol(protocol) => connected.snapshot_mut().engine_protocol = Some(protocol),
+        NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
+        NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
+        NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
+        NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
+        NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),
+        NodeMessage::Spent(batch) => connected.snapshot_mut().set_spent(batch),
         NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, id),
         NodeMessage::Report(mut report) => {
             sessions.collector.ingest(id, &mut report);
-            if connected.set_report(*report) {
+            let is_first = connected.snapshot_mut().set_report(*report);
+            if is_first {
                 sessions.changed.notify_one();
             }
         }

@@ -202,7 +202,8 @@ impl Dispatcher {
         let needs_version = state.needs_stored_version(request);
         let mut nodes = Vec::new();
         for (id, connected) in self.sessions.all() {
-            let report = connected.report().map(|(_, report)| report);
+            let reported = connected.snapshot();
+            let report = reported.report.clone();
             let engine = report.as_ref().and_then(|report| report.engine.as_ref());
             let is_loaded = engine.is_some_and(|engine| engine.models.contains_key(model));
             // No decision needs the other nodes, and a report's age locks the node's connection.
@@ -213,10 +214,10 @@ impl Dispatcher {
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
                     just_ended: connected.just_ended(),
-                    context: connected.capacity().and_then(|capacity| capacity.context(model)),
-                    speed: connected.model_speed(model),
+                    context: reported.capacity.as_ref().and_then(|capacity| capacity.context(model)),
+                    speed: reported.model_speeds.get(model).copied(),
                     protocol: connected.protocol(),
-                    is_outdated: needs_version && connected.lacks_version(model, &request.digests),
+                    is_outdated: needs_version && reported.lacks_version(model, &request.digests),
                     is_blind: !request.images.is_empty() && connected.is_blind(),
                 });
             }

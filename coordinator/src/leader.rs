@@ -85,13 +85,13 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         if !is_known && !admit(replica, *id, connected, now_s).await? {
             continue;
         }
-        for record in connected.stored() {
+        for record in &connected.snapshot().stored {
             let is_new = !replica.known().catalogue.contains_key(&record.name);
-            if is_new && model_updates::taken_name(&replica.known(), *id, &record).is_none() {
-                commit(replica, Command::AddModel(record)).await?;
+            if is_new && model_updates::taken_name(&replica.known(), *id, record).is_none() {
+                commit(replica, Command::AddModel(record.clone())).await?;
             }
         }
-        let Some((_, report)) = connected.report() else {
+        let Some(report) = connected.snapshot().report.clone() else {
             continue;
         };
         let (instance, total) = (connected.instance, report.engine_kills);
@@ -200,8 +200,10 @@ async fn charge(replica: &Replica, sessions: &Sessions, now_s: u64) -> Result<()
         .into_iter()
         .filter(|(node, _)| state.keys_for(*node).is_some())
         .filter_map(|(node, connected)| {
-            let (since, batch) = connected.spent()?;
-            let (age, report) = connected.report()?;
+            let snapshot = connected.snapshot();
+            let (since, batch) = snapshot.spent.clone()?;
+            let report = snapshot.report.as_ref()?;
+            let age = snapshot.age()?;
             let ingress = IngressId::Node(node);
             let is_new = !state.keys.has_counted(ingress, &batch);
             is_new.then(|| (since, ingress, batch.dated(report.wall_ms, age, now_s)))
@@ -245,18 +247,16 @@ async fn shed_work(
 
 /// Engine kills by model, of nodes that report more than are counted.
 fn new_kills(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Command> {
-    let nodes = sessions.all().into_iter();
-    let reported =
-        nodes.filter_map(|(node, connected)| Some((node, connected.instance, connected.gate_counters()?)));
-    reported
-        .filter(|(node, instance, gate_counters)| !are_counted(state, *node, *instance, &gate_counters.kills))
-        .map(|(node, instance, gate_counters)| Command::CountKills {
-            node,
-            instance,
-            totals: gate_counters.kills.clone(),
-            now_s,
-        })
-        .collect()
+    let mut commands = Vec::new();
+    for (node, connected) in sessions.all() {
+        let instance = connected.instance;
+        if let Some(counters) = &connected.snapshot().gate_counters
+            && !are_counted(state, node, instance, &counters.kills)
+        {
+            commands.push(Command::CountKills { node, instance, totals: counters.kills.clone(), now_s });
+        }
+    }
+    commands
 }
 
 fn log_step(step: &Command) {

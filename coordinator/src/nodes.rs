@@ -7,3 +7,4 @@ pub(crate) mod inventory;
 pub(crate) mod model_updates;
 pub(crate) mod rented;
 pub(crate) mod sessions;
+pub(crate) mod snapshot;

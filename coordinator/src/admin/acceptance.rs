@@ -61,7 +61,7 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
     let model = found.ok_or_else(|| not_found(unknown_name("model", model, known)))?;
     let mut nodes = BTreeMap::new();
     for (id, connected) in admin.backend.sessions.all() {
-        if let Some((_, report)) = connected.report()
+        if let Some(report) = connected.snapshot().report.clone()
             && let Some(record) = state.nodes.get(&id)
             && report.engine.as_ref().is_some_and(|engine| engine.models.contains_key(&model.name))
         {

@@ -102,7 +102,7 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Gates, Admi
                 name: name(&state, node),
                 model: model.clone(),
                 at_s,
-                latest: connected.and_then(|connected| connected.kill_causes().remove(model)),
+                latest: connected.and_then(|connected| connected.snapshot().kill_causes.get(model).cloned()),
             }
         });
     Ok(Gates {

@@ -66,7 +66,7 @@ fn before(admin: &Admin, state: &ClusterState) -> Vec<KnobSet> {
     }
     let mut before: Vec<KnobSet> = Vec::new();
     let nodes = admin.backend.sessions.all().into_values();
-    for configured in nodes.filter_map(|connected| connected.configured()) {
+    for configured in nodes.filter_map(|connected| connected.snapshot().configured.clone()) {
         // Configured knobs were not agreed on, so their version means nothing.
         let configured = KnobSet { version: 0, ..configured };
         if !before.contains(&configured) {

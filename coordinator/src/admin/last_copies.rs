@@ -56,8 +56,8 @@ async fn holdings(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Nod
     let state = admin.backend.replica.known();
     let name = name_of(&state, node);
     let connected = admin.backend.sessions.get(node);
-    let report = connected.and_then(|connected| connected.report());
-    let engine = report.as_ref().and_then(|(_, report)| report.engine.as_ref());
+    let report = connected.and_then(|connected| connected.snapshot().report.clone());
+    let engine = report.as_ref().and_then(|report| report.engine.as_ref());
     let loaded = engine.into_iter().flat_map(|engine| engine.models.keys());
     let target = state.plan.nodes.get(&node).into_iter();
     let models: BTreeSet<_> = target.flat_map(|target| target.models.keys()).chain(loaded).collect();

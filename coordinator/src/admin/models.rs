@@ -40,9 +40,11 @@ async fn stored(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<S
     let state = admin.backend.replica.known();
     let connected = admin.backend.sessions.get(id);
     let connected = connected.ok_or_else(|| conflict(format!("{} is not connected", state.node_name(id))))?;
-    let described =
-        |record: ModelRecord| StoredModel { taken_name: taken_name(&state, id, &record), model: record.name };
-    Ok(connected.stored().into_iter().map(described).collect())
+    let described = |record: &ModelRecord| StoredModel {
+        taken_name: taken_name(&state, id, record),
+        model: record.name.clone(),
+    };
+    Ok(connected.snapshot().stored.iter().map(described).collect())
 }
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has
@@ -60,7 +62,7 @@ pub(super) async fn call_store(node: &Connected, request: StoreRequest) -> Resul
 
 fn holders(admin: &Admin, model: &ModelName) -> Nodes {
     let mut nodes = admin.backend.sessions.all();
-    nodes.retain(|_, node| node.stored().iter().any(|record| record.name == *model));
+    nodes.retain(|_, node| node.snapshot().stored_as(model).is_some());
     nodes
 }
 
@@ -147,8 +149,7 @@ async fn checked_nodes(
     let checks = nodes.values().map(|node| call_store(node, StoreRequest::PullState(model.clone())));
     let replies = join_all(checks).await;
     for ((id, node), reply) in nodes.iter().zip(replies) {
-        let mut stored = node.stored().into_iter();
-        if stored.any(|record| record.name == *model && record.digests.is_adopted()) {
+        if node.snapshot().stored.iter().any(|record| record.name == *model && record.digests.is_adopted()) {
             return Err(refused(
                 *id,
                 "serves it from an adopted server",

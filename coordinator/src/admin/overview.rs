@@ -32,7 +32,7 @@ async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overvie
     let (backend, now_s) = (&admin.backend, wall_s());
     let state = backend.replica.known();
     let nodes = status::nodes(&state, &backend.sessions, now_s).into_iter().map(|node| {
-        let progress = backend.sessions.get(node.id).map(|connected| connected.progress());
+        let progress = backend.sessions.get(node.id).map(|connected| connected.snapshot().progress.clone());
         NodeOverview::new(node, progress)
     });
     let former = state.revoked.iter().filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
@@ -54,8 +54,8 @@ async fn flows(admin: &Admin) -> Vec<Flow> {
     // Without the counts of a slow or older peer, its answers would pass for local ones.
     if of_peers.iter().all(Option::is_some) {
         for (id, connected) in admin.backend.sessions.all() {
-            let report = connected.report().filter(|_| connected.is_alive());
-            let engine = report.as_ref().and_then(|(_, report)| report.engine.as_ref());
+            let report = connected.snapshot().report.clone().filter(|_| connected.is_alive());
+            let engine = report.as_ref().and_then(|report| report.engine.as_ref());
             for (class, load) in engine.into_iter().flat_map(|engine| &engine.classes) {
                 reported.insert((id, *class), load.running.saturating_add(load.waiting));
             }

@@ -38,7 +38,7 @@ async fn copy(
         rejected => conflict(format!("{model} is not copied to {node}: {rejected}")),
     };
     let connected = admin.backend.sessions.get(id);
-    let Some(connected) = connected.filter(|connected| connected.report().is_some()) else {
+    let Some(connected) = connected.filter(|connected| connected.snapshot().report.is_some()) else {
         let stage = blocked("its node is not connected");
         return Ok(NodeProgress { node, stage });
     };
@@ -51,7 +51,7 @@ async fn copy(
         let nodes = inventory(&admin.backend.sessions);
         admit_own_copy(&state, &nodes, (id, record), reserved, wall_s()).map_err(refused)?;
     }
-    let stage = if connected.stores(record) {
+    let stage = if connected.snapshot().stores(record) {
         stored_stage(&admin, &state, id, &model).await
     } else if request.dry_run {
         let total = record.weight_bytes;
@@ -72,20 +72,18 @@ fn blocked(reason: impl ToString) -> Stage {
 }
 
 fn copy_stage(admin: &Admin, node: &Connected, record: &ModelRecord) -> Stage {
-    let running = node.progress().into_iter().find(|one| one.model == record.name);
-    if let Some(running) = running {
-        let (done, total) = (running.done, running.total);
-        return Stage::Copying { done, total };
+    let snapshot = node.snapshot();
+    if let Some(running) = snapshot.progress_of(&record.name) {
+        return Stage::Copying { done: running.done, total: running.total };
     }
     let nodes = admin.backend.sessions.all();
-    if !nodes.values().any(|other| other.stores(record) && other.gives_through()) {
+    if !nodes.values().any(|other| other.snapshot().stores(record) && other.gives_through()) {
         return blocked("no connected machine supplies it");
     }
-    let report = node.report().map(|(_, report)| report);
-    match report.is_some_and(|report| report.failed.contains(&record.name)) {
-        true => blocked("the copy failed: see `pomona logs` there"),
-        false => Stage::Copying { done: 0, total: 0 },
+    if snapshot.has_failed(&record.name) {
+        return blocked("the copy failed: see `pomona logs` there");
     }
+    Stage::Copying { done: 0, total: 0 }
 }
 
 async fn stored_stage(admin: &Admin, state: &ClusterState, node: NodeId, model: &ModelName) -> Stage {

@@ -27,8 +27,8 @@ pub(super) fn routes() -> Routes {
 async fn list(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<SpareCopy>, AdminError> {
     let (id, connected) = reporting(&admin, &node).await?;
     let (state, nodes) = (admin.backend.replica.known(), inventory(&admin.backend.sessions));
-    let stored = connected.stored();
-    let spare = stored.iter().filter_map(|record| {
+    let snapshot = connected.snapshot();
+    let spare = snapshot.stored.iter().filter_map(|record| {
         let holders = spare_copy(&state, &nodes, (id, &record.name), UNCLAIMED, wall_s()).ok()?;
         Some(described(&admin, record, &holders))
     });
@@ -39,7 +39,7 @@ async fn prune(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<
     let model: ModelName = name.parse().map_err(bad_request)?;
     let (id, connected) = reporting(&admin, &node).await?;
     let kept = |kept: Kept| conflict(kept.reason());
-    let record = connected.stored().into_iter().find(|record| record.name == model);
+    let record = connected.snapshot().stored_as(&model).cloned();
     let record = record.ok_or_else(|| kept(Kept::Unknown))?;
     let (before, nodes) = (admin.backend.replica.known(), inventory(&admin.backend.sessions));
     // A needless claim would keep others from pruning.
@@ -73,7 +73,7 @@ async fn prune(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<
 async fn reporting(admin: &Admin, node: &str) -> Result<(NodeId, Arc<Connected>), AdminError> {
     let id = find(admin, node).await?;
     let connected = admin.backend.sessions.get(id);
-    match connected.filter(|connected| connected.report().is_some()) {
+    match connected.filter(|connected| connected.snapshot().report.is_some()) {
         Some(connected) => Ok((id, connected)),
         None => Err(unavailable(format!(
             "{} is not connected, so nothing was deleted: try again when `pomona nodes` shows it",

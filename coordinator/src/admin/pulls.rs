@@ -142,7 +142,7 @@ async fn download(admin: &AdminCaller, node: &Candidate, request: PullRequest) -
 async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
     let id = pull.downloader?;
     let node = admin.backend.sessions.get(id)?;
-    let record = node.stored().into_iter().find(|record| record.name == pull.model)?;
+    let record = node.snapshot().stored_as(&pull.model)?.clone();
     taken_name(&admin.backend.replica.known(), id, &record)?;
     let state = call_store(&node, StoreRequest::PullState(pull.model.clone())).await;
     if matches!(state, Ok(StoreReply::Done)) {
@@ -195,7 +195,7 @@ async fn unpin(admin: &AdminCaller, model: &ModelName, added: &BTreeSet<NodeId>)
     };
     let mut policy = state.placement.policy(model);
     for (id, node) in state.nodes.iter().filter(|(id, _)| added.contains(id)) {
-        let has_arrived = admin.backend.sessions.get(*id).is_some_and(|node| node.stores(record));
+        let has_arrived = admin.backend.sessions.get(*id).is_some_and(|node| node.snapshot().stores(record));
         if !has_arrived || policy.replicas == Replicas::Everywhere && policy.is_in_pool(node.role) {
             policy.pins.remove(id);
         }

@@ -18,6 +18,7 @@ use pomona_decide::{
 
 use super::{Admin, AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::coordinators::address::reachable;
+use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{inventory, signals};
 use crate::nodes::sessions::Sessions;
 
@@ -102,10 +103,10 @@ fn node(
 ) -> NodeStatus {
     let connected = sessions.get(id);
     let connected = connected.as_deref();
-    let (report_age, report) = connected.and_then(|connected| connected.report()).unzip();
-    let chip = report.as_ref().map(|report| &report.machine.chip);
+    let snapshot = connected.map(Connected::snapshot).unwrap_or_default();
+    let chip = snapshot.report.as_ref().map(|report| &report.machine.chip);
     let comfort_watts = chip.and_then(|chip| state.comfort(id, chip));
-    let speed = |model: &ModelName| Some((model.clone(), connected?.model_speed(model)?));
+    let speed = |model: &ModelName| Some((model.clone(), *snapshot.model_speeds.get(model)?));
     let mut node = NodeStatus {
         id,
         name: record.name.clone(),
@@ -118,9 +119,9 @@ fn node(
         stopped: connected.is_none() && sessions.was_stopped(id),
         connected_s: connected.map(|connected| connected.since.elapsed().as_secs()),
         version: connected.map(|connected| connected.version.clone()),
-        report_age_ms: report_age.map(|age| age.as_millis() as u64),
-        report,
-        capacity: connected.and_then(|connected| connected.capacity()),
+        report_age_ms: snapshot.age().map(|age| age.as_millis() as u64),
+        report: snapshot.report.clone(),
+        capacity: snapshot.capacity.clone(),
         target: state.plan.nodes.get(&id).cloned(),
         kills_s: record.kills_s.clone(),
         availability: state.availability(id, now_s),
@@ -129,13 +130,13 @@ fn node(
         round_trip_ms: connected.map(|connected| connected.session.round_trip().as_secs_f64() * 1e3),
         address: connected.map(|connected| connected.session.remote_address()),
         dial_address: state.dials.get(&DialTarget::Node(id)).cloned(),
-        disk_free_bytes: connected.and_then(|connected| connected.disk_free()),
-        slept_ms: connected.and_then(|connected| connected.slept_ms()),
+        disk_free_bytes: snapshot.disk_free,
+        slept_ms: snapshot.slept_ms,
         lease: state.leases.of_nodes.get(&id).copied(),
         shed: state.offload.shed.get(&id).cloned(),
         stalled: standing(id, signals, state, now_s).map(Into::into),
-        stalled_s: connected.and_then(|connected| Some(connected.stands_for()?.as_secs())),
-        speeds: connected.and_then(|connected| connected.speeds()),
+        stalled_s: snapshot.stands_for().map(|time| time.as_secs()),
+        speeds: snapshot.speeds,
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
         comfort_watts,
         state: None,

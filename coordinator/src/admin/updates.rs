@@ -36,7 +36,7 @@ async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Upd
 }
 
 fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) -> Stage {
-    let reported = admin.backend.sessions.get(node).map(|node| node.progress());
+    let reported = admin.backend.sessions.get(node).map(|node| node.snapshot().progress.clone());
     let copy = reported.into_iter().flatten().find(|one| one.is_copy && one.model == *model);
     let (done, total) = copy.map_or((0, 0), |copy| (copy.done, copy.total));
     match holder {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
 use pomona_decide::planner::policy_allows_copy;
+use pomona_decide::updates::VersionCopy;
 use pomona_decide::{ClusterState, Lease, Sets};
 
 use crate::nodes::connected::Connected;
@@ -58,8 +59,44 @@ pub(crate) struct SentState {
 struct SentOrder {
     /// Kept for the cancellation, by when the catalogue may have lost the model.
     record: ModelRecord,
-    /// The nodes to fetch from, and whether it is relayed through here.
-    sources: (Vec<SocketAddr>, bool),
+    sources: Sources,
+}
+
+/// Where a node can fetch a model.
+#[derive(Default, PartialEq)]
+struct Sources {
+    /// Nodes that it can dial.
+    direct: Vec<SocketAddr>,
+    /// Whether this coordinator can relay the weights.
+    is_relayed: bool,
+}
+
+impl Sources {
+    /// `update` is the order, if `record` is a next version.
+    fn find(
+        state: &ClusterState,
+        sessions: &Sessions,
+        node: NodeId,
+        address: SocketAddr,
+        record: &ModelRecord,
+        update: Option<&VersionCopy>,
+    ) -> Self {
+        let mut sources = Self::default();
+        for (id, other) in sessions.all() {
+            let has_it = match update {
+                Some(copy) => copy.sources.contains(&id),
+                None => other.snapshot().stores(record),
+            };
+            if id == node || !has_it {
+                continue;
+            }
+            if may_dial(state, node, id) {
+                sources.direct.extend(other.gives_at(address));
+            }
+            sources.is_relayed |= other.gives_through();
+        }
+        sources
+    }
 }
 
 /// Returns the current set, unless it is the version `sent` that the node has.
@@ -277,7 +314,7 @@ impl SentState {
         connected: &Connected,
         sessions: &Sessions,
     ) -> Vec<CoordinatorMessage> {
-        let (stored, removed) = (connected.stored(), connected.removed());
+        let snapshot = connected.snapshot();
         let target = state.plan.nodes.get(&node).into_iter();
         let last_copies = sessions.last_copy_orders.of(node, state, || inventory(sessions));
         let (requested, forbidden): (Vec<ModelName>, Vec<ModelName>) =
@@ -290,10 +327,10 @@ impl SentState {
         let mut missing: Vec<&ModelRecord> = target
             .flat_map(|target| target.models.keys())
             // The next plan drops a deleted model, but a copy that has begun is not interrupted.
-            .filter(|name| !removed.contains(*name) || state.placement.policy(name).copies_to(node))
+            .filter(|name| !snapshot.removed.contains(*name) || state.placement.policy(name).copies_to(node))
             .chain(&last_copies)
             .chain(&requested)
-            .filter(|name| stored.iter().all(|own| own.name != **name))
+            .filter(|name| snapshot.stored_as(name).is_none())
             .filter_map(|name| state.catalogue.get(name))
             .collect();
         let updates = sessions.version_orders.of(node, state, || inventory(sessions));
@@ -304,32 +341,22 @@ impl SentState {
         let requester = connected.session.remote_address();
         for record in missing {
             let update = updates.iter().find(|copy| copy.record.name == record.name);
-            let mut holders = sessions.all();
-            holders.retain(|id, other| match update {
-                Some(copy) => *id != node && copy.sources.contains(id),
-                None => *id != node && other.stores(record),
-            });
-            let sources: Vec<SocketAddr> = holders
-                .iter()
-                .filter(|(id, _)| may_dial(state, node, **id))
-                .filter_map(|(_, other)| other.gives_at(requester))
-                .collect();
-            let through = holders.values().any(|other| other.gives_through());
-            let has = (sources, through);
-            let is_nothing = has.0.is_empty() && !through;
+            let sources = Sources::find(state, sessions, node, requester, record, update);
+            let has_no_source = sources.direct.is_empty() && !sources.is_relayed;
             let sent = self.orders.get(&record.name);
-            if is_nothing || sent.is_some_and(|sent| sent.sources == has && sent.record == *record) {
+            if has_no_source || sent.is_some_and(|sent| sent.sources == sources && sent.record == *record) {
                 continue;
             }
-            if !has.0.is_empty() {
-                let (record, sources) = (record.clone(), has.0.clone());
-                fetch_orders.push(CoordinatorMessage::Fetch { record, sources });
+            if !sources.direct.is_empty() {
+                fetch_orders.push(CoordinatorMessage::Fetch {
+                    record: record.clone(),
+                    sources: sources.direct.clone(),
+                });
             }
-            if through {
+            if sources.is_relayed {
                 fetch_orders.push(CoordinatorMessage::Through(record.clone()));
             }
-            let (record, sources) = (record.clone(), has);
-            self.orders.insert(record.name.clone(), SentOrder { record, sources });
+            self.orders.insert(record.name.clone(), SentOrder { record: record.clone(), sources });
         }
         fetch_orders
     }
@@ -339,10 +366,11 @@ impl SentState {
         let mut cancellations = Vec::new();
         self.orders.retain(|name, sent| {
             let is_missing = missing.iter().any(|record| record.name == *name);
-            cancellations.extend(
-                (!is_missing)
-                    .then(|| CoordinatorMessage::Fetch { record: sent.record.clone(), sources: Vec::new() }),
-            );
+            if !is_missing {
+                // An order without sources cancels the earlier one.
+                cancellations
+                    .push(CoordinatorMessage::Fetch { record: sent.record.clone(), sources: Vec::new() });
+            }
             is_missing
         });
         cancellations
@@ -392,7 +420,8 @@ mod tests {
             created_s: 0,
         };
         let mut sent = SentState::default();
-        let order = SentOrder { record: record.clone(), sources: (Vec::new(), true) };
+        let order =
+            SentOrder { record: record.clone(), sources: Sources { direct: Vec::new(), is_relayed: true } };
         sent.orders.insert(record.name.clone(), order);
         assert!(sent.cancel_orders_except(&[&record]).is_empty());
         assert!(matches!(

@@ -39,7 +39,7 @@ impl Dispatcher {
         let ingress = self.ingress.and_then(|node| self.sessions.get(node));
         let needs_plan = !request.seek.is_optional()
             && !self.is_expected(model)
-            && ingress.is_some_and(|node| node.find(model, &request.digests).is_some());
+            && ingress.is_some_and(|node| node.snapshot().find(model, &request.digests).is_some());
         if !needs_plan {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl Dispatcher {
         let (state, model) = (self.replica.known(), &request.model);
         // A node that is still copying the model is no place for a request.
         let has_place = self.sessions.all().iter().any(|(id, node)| {
-            state.is_planned_on(model, *id) && node.find(model, &request.digests).is_some()
+            state.is_planned_on(model, *id) && node.snapshot().find(model, &request.digests).is_some()
         });
         if has_place {
             return None;

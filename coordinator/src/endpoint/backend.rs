@@ -139,7 +139,7 @@ impl CoordinatorBackend {
         let latest = state.versions.get(&model.name).map(|history| &history.files);
         let mut holders = Vec::new();
         for connected in self.sessions.all().into_values() {
-            match connected.find(&model.name, &model.digests) {
+            match connected.snapshot().find(&model.name, &model.digests) {
                 Some((name, files)) if Some(&files) == latest => holders.insert(0, (connected, name)),
                 Some((name, _)) => holders.push((connected, name)),
                 None => {}
@@ -154,7 +154,7 @@ impl CoordinatorBackend {
         state.stops.iter().any(|(model, nodes)| {
             let mut connected = nodes.keys().filter_map(|id| self.sessions.get(*id));
             let record = state.catalogue.get(model);
-            record.is_some_and(|record| connected.any(|node| node.stores(record)))
+            record.is_some_and(|record| connected.any(|node| node.snapshot().stores(record)))
         })
     }
 
@@ -307,19 +307,19 @@ impl Backend for CoordinatorBackend {
             .all()
             .into_iter()
             .filter_map(|(node, connected)| {
-                let (age, report) = connected.report()?;
+                let snapshot = connected.snapshot();
                 // A session has only the host name; tokens and `node rename` set the one that commands accept.
                 let record = state.nodes.get(&node);
                 let name = record.map_or(&connected.name, |record| &record.name).clone();
                 Some(Reported {
                     node,
                     name,
-                    age,
-                    report,
+                    age: snapshot.age()?,
+                    report: snapshot.report.clone()?,
                     shed_level: state.shedding(node).shed_level,
-                    stalled_for: connected.stands_for(),
+                    stalled_for: snapshot.stands_for(),
                     gates: Some(state.gates.stages(node)),
-                    capacity: connected.capacity().and_then(|capacity| capacity.engine.clone()),
+                    capacity: snapshot.capacity.as_ref().and_then(|capacity| capacity.engine.clone()),
                 })
             })
             .collect()
@@ -335,7 +335,7 @@ impl Backend for CoordinatorBackend {
         if nodes.is_empty() {
             failing.push("no node is connected".to_owned());
         } else if self.loaded().is_empty() {
-            let blocked = nodes.values().find_map(|node| node.report()?.1.blocked.clone());
+            let blocked = nodes.values().find_map(|node| node.snapshot().report.as_ref()?.blocked.clone());
             let unloaded = (!self.has_stopped_copy()).then(|| "no model is loaded yet".to_owned());
             failing.extend(blocked.or(unloaded));
         }

@@ -7,50 +7,56 @@ use pomona_common::request::encoding::{ENCODINGS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
 
+use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
 
 /// Inventory of the nodes that have reported. Before that, nothing is known about their memory.
 pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
-    let nodes = sessions.all();
-    nodes
-        .iter()
-        .filter_map(|(id, connected)| {
-            let (_, report) = connected.report()?;
-            let joules = sessions.collector.joules_per_token(*id);
-            let store =
-                StoreInventory { stored: connected.stored(), serves: true, disk_free: connected.disk_free() };
-            let mut node = NodeInventory::of(&report, connected.report_age(), store, joules);
-            node.lacks_encoders = connected.session.version() < ENCODINGS_SINCE;
-            node.versions = connected.versions();
-            node.lacks_yes_no = connected.session.version() < YES_NO_SINCE;
-            node.lacks_turns = connected.session.version() < TURNS_SINCE;
-            node.removed = connected.removed();
-            node.copy_on_demand = sessions.copy_on_demand;
-            let copy = connected.progress().into_iter().find(|progress| progress.is_copy);
-            node.copying = copy.map(|progress| progress.model);
-            if let Some(capacity) = connected.capacity() {
-                node.apply_capacity(&capacity);
-            }
-            Some((*id, node))
-        })
-        .collect()
+    let nodes = sessions.all().into_iter();
+    nodes.filter_map(|(id, connected)| Some((id, node_inventory(sessions, id, &connected)?))).collect()
+}
+
+fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Option<NodeInventory> {
+    let snapshot = connected.snapshot();
+    let report = snapshot.report.as_ref()?;
+    let protocol = connected.session.version();
+    let store =
+        StoreInventory { stored: snapshot.stored.clone(), serves: true, disk_free: snapshot.disk_free };
+    let copy = snapshot.progress.iter().find(|progress| progress.is_copy);
+    let mut node = NodeInventory {
+        versions: snapshot.versions.clone(),
+        removed: snapshot.removed.clone(),
+        copying: copy.map(|progress| progress.model.clone()),
+        copy_on_demand: sessions.copy_on_demand,
+        lacks_encoders: protocol < ENCODINGS_SINCE,
+        lacks_yes_no: protocol < YES_NO_SINCE,
+        lacks_turns: protocol < TURNS_SINCE,
+        ..NodeInventory::of(report, connected.report_age(), store, sessions.collector.joules_per_token(id))
+    };
+    if let Some(capacity) = &snapshot.capacity {
+        node.apply_capacity(capacity);
+    }
+    Some(node)
 }
 
 /// Signals for the ladder from the nodes that have reported.
 pub(crate) fn signals(sessions: &Sessions) -> BTreeMap<NodeId, NodeSignals> {
     let nodes = sessions.all().into_iter();
-    nodes
-        .filter_map(|(id, connected)| {
-            let (_, report) = connected.report()?;
-            let mut signals = NodeSignals::of(&report, connected.gate_counters(), connected.report_age());
-            if let Some(capacity) = connected.capacity() {
-                signals.discount_cache(&report, &capacity);
-            }
-            signals.speeds = connected.speeds();
-            signals.kill_causes = connected.kill_causes();
-            Some((id, signals))
-        })
-        .collect()
+    nodes.filter_map(|(id, connected)| Some((id, node_signals(&connected)?))).collect()
+}
+
+fn node_signals(connected: &Connected) -> Option<NodeSignals> {
+    let snapshot = connected.snapshot();
+    let report = snapshot.report.as_ref()?;
+    let mut signals = NodeSignals {
+        speeds: snapshot.speeds,
+        kill_causes: snapshot.kill_causes.clone(),
+        ..NodeSignals::of(report, snapshot.gate_counters.clone(), connected.report_age())
+    };
+    if let Some(capacity) = &snapshot.capacity {
+        signals.discount_cache(report, capacity);
+    }
+    Some(signals)
 }
 
 /// Tracks from the nodes' reports which models are in use.
@@ -84,7 +90,7 @@ impl Usage {
         let mut tokens = BTreeMap::new();
         let known = std::mem::take(&mut self.reporting);
         for (id, connected) in sessions.all() {
-            let Some((_, report)) = connected.report() else {
+            let Some(report) = connected.snapshot().report.clone() else {
                 continue;
             };
             self.reporting.insert(id);

@@ -73,7 +73,7 @@ impl Sessions {
         // Held throughout, so that an older result cannot replace a newer one.
         let mut contexts = self.contexts.lock();
         let mut largest = BTreeMap::new();
-        for capacity in self.all().values().filter_map(|node| node.capacity()) {
+        for capacity in self.all().values().filter_map(|node| node.snapshot().capacity.clone()) {
             for (model, context) in capacity.engine.iter().flat_map(|engine| &engine.contexts) {
                 let known = largest.entry(model.clone()).or_insert(*context);
                 *known = (*known).max(*context);

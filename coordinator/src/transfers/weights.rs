@@ -298,7 +298,7 @@ impl WeightsRelay {
         nodes.retain(|id, node| {
             let has_it = match update {
                 Some(copy) => copy.sources.contains(id),
-                None => state.catalogue.get(model).is_some_and(|record| node.stores(record)),
+                None => state.catalogue.get(model).is_some_and(|record| node.snapshot().stores(record)),
             };
             has_it && *id != asker && node.gives_through()
         });

@@ -16,7 +16,7 @@ use crate::nodes::inventory::inventory;
 pub(super) fn is_offered(admin: &Admin, model: &ModelName) -> bool {
     let (state, nodes) = (admin.backend.replica.known(), admin.backend.sessions.all());
     let record = state.catalogue.get(model);
-    record.is_some_and(|record| nodes.values().any(|node| node.stores(record)))
+    record.is_some_and(|record| nodes.values().any(|node| node.snapshot().stores(record)))
 }
 
 /// Lists only the downloader until the cluster has the model.
@@ -58,7 +58,7 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
         |own: &ModelRecord| own.name == *model && listed.is_some_and(|listed| listed.digests != own.digests);
     let reason = match call_store(node, StoreRequest::PullState(model.clone())).await {
         Ok(StoreReply::Pulling { file, done, total }) => return Stage::Downloading { file, done, total },
-        Ok(StoreReply::Done) if node.stored().iter().any(differs) => format!(
+        Ok(StoreReply::Done) if node.snapshot().stored.iter().any(differs) => format!(
             "the hub has a newer version than the catalogue: pull {model} without --node and --pool to update it"
         ),
         Ok(StoreReply::Done) => return blocked("downloaded, and not in the catalogue yet"),
@@ -72,10 +72,10 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
 }
 
 fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stage {
-    let is_stored = node.stores(record);
-    let running = node.progress().into_iter().find(|one| one.model == record.name);
-    let report = node.report().map(|(_, report)| report);
-    let has_failed = report.is_some_and(|report| report.failed.contains(&record.name));
+    let snapshot = node.snapshot();
+    let is_stored = snapshot.stores(record);
+    let running = snapshot.progress_of(&record.name);
+    let has_failed = snapshot.has_failed(&record.name);
     let reason = match verdict {
         Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
         Verdict::Holds { .. } if running.is_some() || !has_failed => {

@@ -63,7 +63,7 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             problem,
             download,
             is_outdated: connected.as_ref().is_some_and(|node| node.session.version() < STORE_REQUESTS_SINCE),
-            disk_free: connected.and_then(|node| node.disk_free()).unwrap_or(0),
+            disk_free: connected.and_then(|node| node.snapshot().disk_free).unwrap_or(0),
         }
     });
     join_all(all).await

@@ -74,7 +74,7 @@ impl Members {
             let Some(connected) = sessions.get(node) else {
                 continue;
             };
-            let capacity = connected.capacity();
+            let capacity = connected.snapshot().capacity.clone();
             if capacity.is_none() && connected.since.elapsed() < CAPACITY_TIMEOUT {
                 continue;
             }

@@ -42,7 +42,7 @@ fn capacities(state: &ClusterState, sessions: &Sessions, destination: &Destinati
     let nodes = sessions.all().into_iter().filter_map(|(id, connected)| {
         let model = destination.model.as_ref()?;
         state.rank(&list, (model, &destination.pools), id)?;
-        let (_, report) = connected.report()?;
+        let report = connected.snapshot().report.clone()?;
         let engine = report.engine.as_ref();
         let engine = engine.filter(|engine| engine.models.contains_key(model))?;
         let is_closed = state.shedding(id).shed_level.sheds(Class::Batch)

@@ -26,7 +26,7 @@ pub(crate) async fn delete(replica: Replica, sessions: Arc<Sessions>, node: Arc<
     loop {
         let due = deletable(&replica.known(), |holder, record| {
             let session = sessions.get(holder);
-            session.is_some_and(|session| session.is_alive() && session.stores(record))
+            session.is_some_and(|session| session.is_alive() && session.snapshot().stores(record))
         });
         cleared.retain(|model| due.contains(model));
         let mut pause = POLL_INTERVAL;
@@ -71,8 +71,7 @@ pub(super) fn deletable(
 }
 
 fn stores_files(node: &Connected, model: &ModelName) -> bool {
-    let stored = node.stored();
-    stored.iter().any(|own| own.name == *model && !own.digests.is_adopted())
+    node.snapshot().stored.iter().any(|own| own.name == *model && !own.digests.is_adopted())
 }
 
 async fn remove(node: &Connected, model: &ModelName) -> Result<(), String> {

@@ -41,7 +41,7 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
     let (port, sessions) = (Port::open(), Sessions::default());
     let (source, at_source) = port.control(SOURCE).await;
     let (_target, at_target) = port.control(TARGET).await;
-    at_source.set_serves(7713);
+    at_source.snapshot_mut().weights_port = Some(7713);
     let _source_guard = sessions.register(SOURCE, at_source).unwrap();
     let _target_guard = sessions.register(TARGET, at_target.clone()).unwrap();
     let (announce, mut announced) = tokio::sync::mpsc::channel(8);

@@ -1,0 +1,169 @@
+//! What a node has reported in its session. A node's program may be old or not trusted, so values with no bound of
+//! their own come in through setters that limit them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use pomona_common::machine::capacity::NodeCapacity;
+use pomona_common::machine::gate_counters::{GateCounters, Speeds};
+use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
+use pomona_common::machine::report::{ModelProgress, NodeReport};
+use pomona_common::machine::speed::ModelSpeeds;
+use pomona_common::model_versions::{ModelVersions, TestLoad};
+use pomona_common::policy::spending::Batch;
+use pomona_common::{KnobSet, ModelDigests, ModelName, ModelRecord, limits};
+
+const MAX_PROGRESS_ENTRIES: usize = 16;
+
+/// The latest message of each kind. `None` is what the node has not reported.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) stored: Vec<ModelRecord>,
+    pub(crate) versions: BTreeMap<ModelName, ModelVersions>,
+    /// Models that left its store during this session.
+    pub(crate) removed: BTreeSet<ModelName>,
+    pub(crate) report: Option<Arc<NodeReport>>,
+    reported_at: Option<Instant>,
+    /// Start of the present pause of its batch work.
+    stands_since: Option<Instant>,
+    pub(crate) gate_counters: Option<Arc<GateCounters>>,
+    pub(crate) speeds: Option<Speeds>,
+    /// Empty for nodes and engines before protocol 26.
+    pub(crate) model_speeds: ModelSpeeds,
+    /// `None` for nodes before protocol 18.
+    pub(crate) capacity: Option<Arc<NodeCapacity>>,
+    /// `None` before its first report, and for nodes before protocol 25.
+    pub(crate) engine_protocol: Option<u16>,
+    /// Copies and loads, as of the latest report.
+    pub(crate) progress: Vec<ModelProgress>,
+    /// Cause of the latest kill of its engine, by model.
+    pub(crate) kill_causes: BTreeMap<ModelName, String>,
+    /// Knobs of its configuration.
+    pub(crate) configured: Option<KnobSet>,
+    /// Port on which it serves weights.
+    pub(crate) weights_port: Option<u16>,
+    /// Free bytes of the disk with its store.
+    pub(crate) disk_free: Option<u64>,
+    /// Latest usage of API keys at its endpoint, and when it was reported.
+    pub(crate) spent: Option<(Instant, Batch)>,
+    /// Time that its machine slept, if that is why this session began.
+    pub(crate) slept_ms: Option<u64>,
+}
+
+impl Snapshot {
+    /// Time since the last report.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        Some(self.reported_at?.elapsed())
+    }
+
+    /// Time for which its batch work has been paused.
+    pub(crate) fn stands_for(&self) -> Option<Duration> {
+        Some(self.stands_since?.elapsed())
+    }
+
+    /// The record that it stores under a name, in whichever version.
+    pub(crate) fn stored_as(&self, model: &ModelName) -> Option<&ModelRecord> {
+        self.stored.iter().find(|own| own.name == *model)
+    }
+
+    /// Whether it stores this model with the same digests.
+    pub(crate) fn stores(&self, record: &ModelRecord) -> bool {
+        self.stored.iter().any(|own| own.name == record.name && own.digests == record.digests)
+    }
+
+    /// The name under which it has a version of a model, and the digest of that version's files.
+    pub(crate) fn find(&self, model: &ModelName, digests: &ModelDigests) -> Option<(ModelName, String)> {
+        let Some(versions) = self.versions.get(model) else {
+            let is_stored = self.stored.iter().any(|own| own.name == *model && own.digests == *digests);
+            return is_stored.then(|| (model.clone(), String::new()));
+        };
+        let slots = [(&versions.current, model.clone()), (&versions.next, model.next_version())];
+        slots.into_iter().find_map(|(version, name)| {
+            let version = version.as_ref().filter(|version| version.record.digests == *digests)?;
+            Some((name, version.files.clone()))
+        })
+    }
+
+    /// Whether it can answer only from other versions of a model. A next version counts once its test load has passed.
+    pub(crate) fn lacks_version(&self, model: &ModelName, digests: &ModelDigests) -> bool {
+        let versions = self.versions.get(model);
+        let is_next_usable = versions.is_some_and(|versions| versions.test_load == Some(TestLoad::Passed));
+        let has_version = self.find(model, digests).is_some_and(|(name, _)| name == *model || is_next_usable);
+        self.stored_as(model).is_some() && !has_version
+    }
+
+    /// Its running copy or load of a model.
+    pub(crate) fn progress_of(&self, model: &ModelName) -> Option<&ModelProgress> {
+        self.progress.iter().find(|progress| progress.model == *model)
+    }
+
+    /// Whether its last report names a model as one that it could not copy or load.
+    pub(crate) fn has_failed(&self, model: &ModelName) -> bool {
+        self.report.as_ref().is_some_and(|report| report.failed.contains(model))
+    }
+
+    pub(super) fn set_stored(&mut self, mut models: Vec<ModelRecord>) {
+        models.truncate(limits::MODELS);
+        models.retain(ModelRecord::is_plausible);
+        let before = std::mem::replace(&mut self.stored, models).into_iter().map(|record| record.name);
+        let known = before.chain(std::mem::take(&mut self.removed));
+        self.removed = known.filter(|name| self.stored_as(name).is_none()).take(limits::MODELS).collect();
+    }
+
+    pub(crate) fn set_versions(&mut self, model: ModelName, versions: ModelVersions) {
+        self.versions.remove(&model);
+        let is_its_own = versions.iter().all(|version| version.record.name == model);
+        if versions != ModelVersions::default()
+            && is_its_own
+            && versions.is_plausible()
+            && self.versions.len() < limits::MODELS
+        {
+            self.versions.insert(model, versions);
+        }
+    }
+
+    /// Returns whether it is the first report of this session.
+    pub(crate) fn set_report(&mut self, report: NodeReport) -> bool {
+        let now = Instant::now();
+        let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
+        self.stands_since = stands.then(|| self.stands_since.unwrap_or(now));
+        self.progress.clear();
+        self.reported_at = Some(now);
+        self.report.replace(Arc::new(report)).is_none()
+    }
+
+    /// Returns whether a usable context has changed.
+    pub(crate) fn set_capacity(&mut self, mut capacity: NodeCapacity) -> bool {
+        keep_plausible_capacity(&mut capacity);
+        let before = self.capacity.as_ref().and_then(|before| before.engine.as_ref());
+        let has_changed =
+            before.map(|engine| &engine.contexts) != capacity.engine.as_ref().map(|engine| &engine.contexts);
+        self.capacity = Some(Arc::new(capacity));
+        has_changed
+    }
+
+    pub(crate) fn set_gate_counters(&mut self, mut gate_counters: GateCounters) {
+        gate_counters.keep_plausible();
+        self.gate_counters = Some(Arc::new(gate_counters));
+    }
+
+    pub(crate) fn set_model_speeds(&mut self, speeds: ModelSpeeds) {
+        self.model_speeds = speeds.into_iter().take(limits::MODELS).collect();
+    }
+
+    pub(crate) fn set_progress(&mut self, mut progress: Vec<ModelProgress>) {
+        progress.truncate(MAX_PROGRESS_ENTRIES);
+        self.progress = progress;
+    }
+
+    pub(crate) fn set_kill_causes(&mut self, mut causes: BTreeMap<ModelName, String>) {
+        keep_short(&mut causes);
+        self.kill_causes = causes;
+    }
+
+    pub(crate) fn set_spent(&mut self, mut batch: Batch) {
+        batch.spent.truncate(limits::BATCH_ENTRIES);
+        self.spent = Some((Instant::now(), batch));
+    }
+}
