@@ -81,8 +81,19 @@ pub struct Coordinator {
     socket: PathBuf,
 }
 
+/// Drops `task` at the stop. For tasks that may end at any await; the others watch the token themselves.
+fn until_stop<F: Future<Output = ()>>(
+    stop: &CancellationToken,
+    task: F,
+) -> impl Future<Output = ()> + use<F> {
+    let stop = stop.clone();
+    async move {
+        stop.run_until_cancelled(task).await;
+    }
+}
+
 /// Lets a coordinator that was restored from a copy take part again once it has caught up.
-async fn catch_up(replica: Replica, stop: CancellationToken) {
+async fn catch_up(replica: Replica) {
     if replica.is_restored() {
         tracing::warn!(
             "this coordinator was restored from a copy: it neither votes nor leads until it has caught up with the others"
@@ -105,7 +116,6 @@ async fn catch_up(replica: Replica, stop: CancellationToken) {
     tokio::select! {
         () = caught_up => tracing::info!("this coordinator has caught up, and takes part again"),
         () = waits => {}
-        () = stop.cancelled() => {}
     }
 }
 
@@ -203,7 +213,7 @@ impl Coordinator {
         let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
         let access = access.with_origins(&config.origins).with_metrics_keys(config.metrics_keys.as_deref());
         keys::learn(&access, replica);
-        tasks.spawn(keys::follow(replica.clone(), access.clone(), stop.clone()));
+        tasks.spawn(until_stop(stop, keys::follow(replica.clone(), access.clone())));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
         let usage = config.state.join(USAGE_FOLDER);
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
@@ -220,11 +230,11 @@ impl Coordinator {
     /// Starts the tasks that find the other coordinators, and keep this one among them.
     fn start_membership(&mut self, config: &Config, peers: &Peers, announcement: Announcement) {
         let (replica, stop, tasks) = (&self.replica, &self.stop, &mut self.tasks);
-        tasks.spawn(peers.clone().run(replica.clone(), stop.clone()));
+        tasks.spawn(until_stop(stop, peers.clone().run(replica.clone())));
         let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
         tasks.spawn(peers.clone().follow_given(given, configured, stop.clone()));
         if replica.is_catching_up() {
-            tasks.spawn(catch_up(replica.clone(), stop.clone()));
+            tasks.spawn(until_stop(stop, catch_up(replica.clone())));
         }
         tasks.spawn(stopped_writing::run(replica.clone(), stop.clone()));
         tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
@@ -237,15 +247,11 @@ impl Coordinator {
     fn start_link_upkeep(&mut self, authority: &Arc<Authority>, sessions: &Arc<Sessions>, peers: &Peers) {
         let (endpoint, replica, stop) = (&self.endpoint, &self.replica, &self.stop);
         let tasks = &mut self.tasks;
-        tasks.spawn(certificate::keep_current(
-            endpoint.clone(),
-            authority.clone(),
-            replica.number(),
-            stop.clone(),
-        ));
-        let all = (sessions.clone(), peers.clone());
-        tasks.spawn(wake::watch(endpoint.clone(), authority.clone(), all, stop.clone()));
-        tasks.spawn(dial_back::run(endpoint.clone(), replica.clone(), sessions.clone(), stop.clone()));
+        let renewals = certificate::keep_current(endpoint.clone(), authority.clone(), replica.number());
+        tasks.spawn(until_stop(stop, renewals));
+        let wakes = wake::watch(endpoint.clone(), authority.clone(), sessions.clone(), peers.clone());
+        tasks.spawn(until_stop(stop, wakes));
+        tasks.spawn(until_stop(stop, dial_back::run(endpoint.clone(), replica.clone(), sessions.clone())));
     }
 
     fn spawn_tasks(
@@ -264,7 +270,7 @@ impl Coordinator {
         let tasks = &mut self.tasks;
         let blobs = Blobs::new(replica.clone(), peers.clone(), sessions.clone());
         tasks.spawn(blobs.clone().run(stop.clone()));
-        tasks.spawn(backend.dispatcher.clone().run_copies(stop.clone()));
+        tasks.spawn(until_stop(stop, backend.dispatcher.clone().run_copies()));
         batches::serve(&backend, &blobs, tasks, stop.clone());
         batches::run::start(&backend, &blobs, &peers, tasks, stop);
         let audit = Chain::changes(&config.state, authority.cluster());
@@ -284,7 +290,7 @@ impl Coordinator {
                 approve_manually: config.approve_manually,
             },
         };
-        tasks.spawn(reception.run(stop.clone()));
+        tasks.spawn(until_stop(stop, reception.run()));
         let literal_swap = config.literal_swap;
         let choices = GateOptions { literal_swap };
         tasks.spawn(leader::run(replica.clone(), sessions, choices, stop.clone()));

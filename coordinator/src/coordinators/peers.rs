@@ -151,8 +151,8 @@ impl Peers {
         Some(session.remote_address().ip())
     }
 
-    /// Keeps a session with every known coordinator until `stop` is cancelled.
-    pub(crate) async fn run(self, replica: Replica, stop: CancellationToken) {
+    /// Keeps a session with every known coordinator.
+    pub(crate) async fn run(self, replica: Replica) {
         let mut state = replica.state();
         let mut dials = JoinSet::new();
         loop {
@@ -177,7 +177,6 @@ impl Peers {
                 () = self.0.wake_dialer.notified() => {}
                 changed = state.changed() => if changed.is_err() { return },
                 _ = dials.join_next(), if !dials.is_empty() => {}
-                () = stop.cancelled() => return,
             }
         }
     }

@@ -14,7 +14,6 @@ use pomona_common::{
 use pomona_routing::PrefixHashes;
 use pomona_routing::standby::{CopyOutcome, CopyQueue, DueCopy, NoCopy, Turn, refuses_copy};
 use tokio::sync::{Notify, mpsc};
-use tokio_util::sync::CancellationToken;
 
 use super::Dispatcher;
 
@@ -54,8 +53,8 @@ impl Dispatcher {
         Ok(GenerationStream { source: AnswerSource::Node(source), events, stop_handle: stop_pair().0 })
     }
 
-    /// Runs the queued copies until the stop, which cancels them.
-    pub(crate) async fn run_copies(self, stop: CancellationToken) {
+    /// Runs the queued copies. Dropping it cancels them.
+    pub(crate) async fn run_copies(self) {
         let mut running = FuturesUnordered::new();
         loop {
             let next_due = {
@@ -67,7 +66,6 @@ impl Dispatcher {
             };
             let wait = next_due.unwrap_or_default().saturating_sub(self.began.elapsed());
             tokio::select! {
-                () = stop.cancelled() => return,
                 () = self.copies.added.notified() => {}
                 Some(()) = running.next() => {}
                 () = tokio::time::sleep(wait), if next_due.is_some() => {}

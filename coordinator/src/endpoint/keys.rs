@@ -17,17 +17,14 @@ const USAGE_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the last report of a coordinator that stops: a write through a far leader takes five round trips.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Updates the endpoint's keys from the replicated state until `stop` is cancelled.
-pub(crate) async fn follow(replica: Replica, access: Access, stop: CancellationToken) {
+/// Updates the endpoint's keys whenever the replicated state changes.
+pub(crate) async fn follow(replica: Replica, access: Access) {
     let mut state = replica.state();
     loop {
         state.mark_unchanged();
         learn(&access, &replica);
-        tokio::select! {
-            changed = state.changed() => if changed.is_err() {
-                return;
-            },
-            () = stop.cancelled() => return,
+        if state.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -10,7 +10,6 @@ use pomona_link::renew::Renewal;
 use pomona_link::{Authority, Endpoint, LinkError, Renewing, Role, Standing};
 use pomona_raft::Replica;
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use crate::membership::Admission;
 
@@ -20,18 +19,10 @@ const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Renews this coordinator's certificate by the wall clock: a timer would not count the time that the machine slept.
-pub(crate) async fn keep_current(
-    endpoint: Arc<Endpoint>,
-    authority: Arc<Authority>,
-    number: u64,
-    stop: CancellationToken,
-) {
+pub(crate) async fn keep_current(endpoint: Arc<Endpoint>, authority: Arc<Authority>, number: u64) {
     let mut renewed = pomona_clocks::wall();
     loop {
-        tokio::select! {
-            () = tokio::time::sleep(RENEWAL_CHECK_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
+        tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
         if !is_due(renewed) {
             continue;
         }

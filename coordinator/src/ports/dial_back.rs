@@ -10,7 +10,6 @@ use pomona_link::{Endpoint, Purpose};
 use pomona_raft::Replica;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use crate::nodes::sessions::Sessions;
 
@@ -21,12 +20,7 @@ const MAX_ADDRESSES: usize = 4;
 /// Interval between log lines about one machine that stays away.
 const LOG_INTERVAL: Duration = Duration::from_secs(300);
 
-pub(crate) async fn run(
-    endpoint: Arc<Endpoint>,
-    replica: Replica,
-    sessions: Arc<Sessions>,
-    stop: CancellationToken,
-) {
+pub(crate) async fn run(endpoint: Arc<Endpoint>, replica: Replica, sessions: Arc<Sessions>) {
     let mut dials = JoinSet::new();
     let mut dialling = BTreeSet::new();
     let mut logged: BTreeMap<HostPort, Instant> = BTreeMap::new();
@@ -56,10 +50,7 @@ pub(crate) async fn run(
                 });
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(DIAL_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
+        tokio::time::sleep(DIAL_INTERVAL).await;
     }
 }
 

@@ -6,7 +6,6 @@ use pomona_common::limits;
 use pomona_link::{Accepted, Endpoint, Purpose, Session};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use crate::control;
 use crate::coordinators::peers::Peers;
@@ -26,7 +25,7 @@ pub(crate) struct Reception {
 }
 
 impl Reception {
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub(crate) async fn run(self) {
         let this = Arc::new(self);
         let joins = Arc::new(Semaphore::new(limits::JOINS));
         let mut peers = JoinSet::new();
@@ -34,7 +33,6 @@ impl Reception {
             let incoming = tokio::select! {
                 incoming = this.endpoint.accept() => incoming,
                 _ = peers.join_next(), if !peers.is_empty() => continue,
-                () = stop.cancelled() => return,
             };
             let Some(incoming) = incoming else {
                 return;

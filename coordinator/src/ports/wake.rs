@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use pomona_clocks::SleepWatch;
 use pomona_link::{Authority, Endpoint};
-use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::peers::Peers;
 use crate::membership::certificate;
@@ -15,15 +14,12 @@ use crate::nodes::sessions::Sessions;
 pub(crate) async fn watch(
     endpoint: Arc<Endpoint>,
     authority: Arc<Authority>,
-    (sessions, peers): (Arc<Sessions>, Peers),
-    stop: CancellationToken,
+    sessions: Arc<Sessions>,
+    peers: Peers,
 ) {
     let mut watch = SleepWatch::default();
     loop {
-        let slept = tokio::select! {
-            slept = pomona_clocks::next_wake(&mut watch) => slept,
-            () = stop.cancelled() => return,
-        };
+        let slept = pomona_clocks::next_wake(&mut watch).await;
         tracing::info!(seconds = slept.as_secs(), "the machine slept");
         if let Err(error) = certificate::issue(&endpoint, &authority, peers.number()) {
             tracing::error!(%error, "failed to renew the certificate");
