@@ -4,3 +4,4 @@ pub(crate) mod admin;
 pub(crate) mod agreed;
 pub(crate) mod endpoint;
 pub(crate) mod nodes;
+pub(crate) mod pulls;

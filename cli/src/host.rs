@@ -1,9 +1,12 @@
-//! This machine as a host of Pomona: its settings, processes, services and log files.
+//! This machine as a host of Pomona: its identity, settings, processes, services and log files.
 
 pub(crate) mod log_rotation;
+pub(crate) mod machine;
+pub(crate) mod part;
 pub(crate) mod process;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod settings;
 pub(crate) mod start;
 pub(crate) mod store_node;
+pub(crate) mod wait;

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use parking_lot::Mutex;
 use pomona_admin::status::{OWN_STATUS, STATUS, Status};
 use pomona_admin::{AdminError, BlockingClient, Client, ClientError, Endpoint, ErrorCode, Events, Reply};
@@ -14,6 +13,8 @@ use pomona_cluster_config::Config;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::start::Setup;
 
 /// When a call last found the peer frozen. The command's next calls then fail at once, so their waits do not add up.
@@ -53,7 +54,7 @@ pub(crate) fn reply<Q: Serialize, R: DeserializeOwned, const N: usize>(
     );
     run(config, async |client| {
         // A change left in a frozen process's socket would be applied when it resumes, after the command has failed.
-        if endpoint.route.method != pomona_admin::Method::Get && has_coordinator(config) {
+        if endpoint.route.method != pomona_admin::Method::Get && Machine::of(config).has_coordinator() {
             client.ping().await?;
         }
         client.call(endpoint, parameters, body).await
@@ -73,7 +74,7 @@ pub(crate) fn events<Q: Serialize, E: DeserializeOwned, B, const N: usize>(
 
 /// Asks this machine's node about itself; `None` if it is frozen, revoked or of a version before 0.4.0.
 pub(crate) fn own_status(config: &Config) -> Option<Reply<Status>> {
-    let client = Client::new(config.state.join("admin.sock"), user(config));
+    let client = Client::new(Machine::of(config).admin_socket(), user(config));
     BlockingClient::new(client).ok()?.run(async |client| {
         let call = client.call(&OWN_STATUS, [], &());
         tokio::time::timeout(OWN_STATUS_TIMEOUT, call).await.ok()?.ok()
@@ -87,7 +88,7 @@ pub(crate) fn call_within<R: DeserializeOwned, const N: usize>(
     endpoint: &Endpoint<(), R, N>,
     parameters: [&dyn Display; N],
 ) -> Option<R> {
-    let client = Client::new(config.state.join("admin.sock"), user(config));
+    let client = Client::new(Machine::of(config).admin_socket(), user(config));
     BlockingClient::new(client).ok()?.run(async |client| {
         let call = client.call(endpoint, parameters, &());
         let reply = tokio::time::timeout(limit, call).await.ok()?.ok()?;
@@ -105,7 +106,7 @@ fn run<T>(config: &Config, call: impl AsyncFnOnce(&Client) -> Result<T, ClientEr
     if let Some((_, error)) = frozen.filter(|(found, _)| found.elapsed() < FROZEN_FOR) {
         return Err(error.into());
     }
-    let socket = config.state.join("admin.sock");
+    let socket = Machine::of(config).admin_socket();
     let client = Client::new(&socket, user(config));
     let began = Instant::now();
     let error = match BlockingClient::new(client)?.run(call) {
@@ -129,7 +130,7 @@ fn run<T>(config: &Config, call: impl AsyncFnOnce(&Client) -> Result<T, ClientEr
 }
 
 fn unresponsive(config: &Config) -> String {
-    let process = if has_coordinator(config) { "coordinator" } else { "node" };
+    let process = if Machine::of(config).has_coordinator() { Part::Coordinator } else { Part::Node };
     format!(
         "this machine's {process} does not respond: its process is stopped (Ctrl-Z, SIGSTOP) or hung. \
          Resume it with `fg` or `kill -CONT`, or restart it: {}",
@@ -138,14 +139,15 @@ fn unresponsive(config: &Config) -> String {
 }
 
 fn not_running(config: &Config) -> String {
+    let machine = Machine::of(config);
     let state = config.state.display();
     let setup = Setup::of(config);
     let start = setup.start_command();
-    if has_removed_coordinator(config) {
+    if machine.has_removed_coordinator() {
         format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy())
-    } else if has_coordinator(config) {
+    } else if machine.has_coordinator() {
         format!("this machine's coordinator does not run: `{start}` starts it (its state is in {state})")
-    } else if is_member(config) {
+    } else if machine.is_member() {
         format!("this machine's node does not run: `{start}` starts it")
     } else {
         format!(
@@ -154,32 +156,9 @@ fn not_running(config: &Config) -> String {
     }
 }
 
-/// Whether this machine has a coordinator, running or not.
-pub(crate) fn has_coordinator(config: &Config) -> bool {
-    config.state.join("cluster/ca.key").exists()
-}
-
-/// Whether the cluster goes on without this machine's coordinator, whose files are still in place.
-pub(crate) fn has_removed_coordinator(config: &Config) -> bool {
-    pomona_link::coordinator_credentials::is_marked_removed(&pomona_coordinator::authority_folder(config))
-}
-
-/// Whether this machine is a node, with the coordinators on other machines.
-pub(crate) fn is_member(config: &Config) -> bool {
-    !has_coordinator(config) && config.state.join("node/membership").exists()
-}
-
 /// Where this machine answers for the cluster: its coordinator, or its node.
 pub(crate) fn endpoint(config: &Config) -> SocketAddr {
-    match is_member(config) {
-        true => config.own_node_http(),
-        false => config.own_http(),
-    }
-}
-
-/// Whether the coordinator of this machine runs.
-pub(crate) fn is_running(config: &Config) -> bool {
-    std::os::unix::net::UnixStream::connect(config.state.join("admin.sock")).is_ok()
+    if Machine::of(config).is_member() { config.own_node_http() } else { config.own_http() }
 }
 
 /// Name of the user at the shell, also under sudo.
@@ -191,15 +170,6 @@ pub(crate) fn user(config: &Config) -> String {
         let owner = std::fs::metadata(&config.state).map(|state| std::os::unix::fs::MetadataExt::uid(&state));
         owner.map_or_else(|_| "unknown".to_owned(), |uid| format!("uid:{uid}"))
     })
-}
-
-/// The id of this machine's node.
-pub(crate) fn own_node(config: &Config) -> anyhow::Result<String> {
-    let folder = config.state.join("node");
-    let ids = ["membership/node", "id"].map(|name| std::fs::read_to_string(folder.join(name)).ok());
-    let id = ids.into_iter().flatten().next();
-    let id = id.context("no node runs on this machine: `pomona nodes` lists the cluster's nodes")?;
-    Ok(id.trim().to_owned())
 }
 
 /// The cluster's status.

@@ -4,19 +4,22 @@ pub(crate) mod batches;
 pub(crate) mod models;
 
 use std::fmt;
+use std::io::{self, BufRead};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pomona_cluster_config::{Config, STARTER_MODEL};
-use pomona_common::ModelTask;
+use pomona_common::{ModelTask, sse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ureq::http::{Response, StatusCode};
 use ureq::{Body, RequestBuilder};
 
 use crate::client::admin;
-use crate::host::settings::{Settings, running_config};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::settings::running_config;
 use crate::host::start::Setup;
 
 /// In the environment and not among the settings, which services are installed with.
@@ -33,7 +36,7 @@ pub(crate) struct Endpoint {
     base: String,
     key: Option<String>,
     /// The process that serves it.
-    server: &'static str,
+    server: Part,
     setup: Setup,
 }
 
@@ -120,9 +123,10 @@ impl Endpoint {
             agent: agent.build().into(),
             base: format!("http://{}/v1", keyless.unwrap_or_else(|| admin::endpoint(config))),
             key,
-            server: match keyless.is_some() || admin::is_member(config) {
-                true => "node",
-                false => "coordinator",
+            server: if keyless.is_some() || Machine::of(config).is_member() {
+                Part::Node
+            } else {
+                Part::Coordinator
             },
             setup: Setup::of(config),
         }
@@ -130,17 +134,13 @@ impl Endpoint {
 
     /// The endpoint with this machine's batch jobs: its node's, if its coordinator is stopped or was removed.
     pub(crate) fn for_batches(config: &Config) -> Self {
+        let machine = Machine::of(config);
         let endpoint = Self::new(config);
-        let has_both =
-            admin::has_coordinator(config) && Settings::of_running(&config.state, "node").is_some();
+        let has_both = machine.has_coordinator() && machine.runs(Part::Node);
         if !has_both || has_serving_coordinator(config) {
             return endpoint;
         }
-        Self {
-            base: format!("http://{}/v1", running_config(config, "node").own_node_http()),
-            server: "node",
-            ..endpoint
-        }
+        Self { base: format!("http://{}/v1", machine.http(Part::Node)), server: Part::Node, ..endpoint }
     }
 
     /// The endpoint of a cluster that does not know the user's key.
@@ -150,7 +150,7 @@ impl Endpoint {
 
     /// Whether a node serves it, which knows only its own loaded models.
     pub(crate) fn is_node(&self) -> bool {
-        self.server == "node"
+        self.server == Part::Node
     }
 
     /// Succeeds once a model answers.
@@ -273,11 +273,12 @@ impl Endpoint {
 
 /// The address of this machine's running node, if it needs no key while the coordinator beside it does.
 fn keyless_node(config: &Config) -> Option<SocketAddr> {
-    if !admin::has_coordinator(config) {
+    let machine = Machine::of(config);
+    if !machine.has_coordinator() {
         return None;
     }
-    Settings::of_running(&config.state, "node")?;
-    let [coordinator, node] = ["coordinator", "node"].map(|part| running_config(config, part));
+    machine.running(Part::Node)?;
+    let [coordinator, node] = [Part::Coordinator, Part::Node].map(|part| running_config(config, part));
     let is_better = coordinator.needs_keys(coordinator.coordinator_http) && !node.needs_keys(node.node_http);
     is_better.then(|| node.own_node_http())
 }
@@ -285,6 +286,13 @@ fn keyless_node(config: &Config) -> Option<SocketAddr> {
 fn has_serving_coordinator(config: &Config) -> bool {
     let listed = admin::call_within(config, QUERY_TIMEOUT, &pomona_admin::coordinators::LIST, []);
     listed.is_some_and(|coordinators| coordinators.iter().any(|one| one.this))
+}
+
+/// The data of each event of a streamed chat, up to its end mark.
+pub(crate) fn chat_events(stream: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
+    let events =
+        stream.lines().filter_map(|line| line.map(|line| sse::data(&line).map(str::to_owned)).transpose());
+    events.take_while(|event| !matches!(event.as_deref(), Ok("[DONE]")))
 }
 
 /// Prefers a loaded model, and then any other to the starter model.
@@ -305,6 +313,12 @@ mod tests {
         assert_eq!(default(&["b", STARTER_MODEL]), "b");
         assert_eq!(default(&[STARTER_MODEL]), STARTER_MODEL);
         assert_eq!(default(&[]), "a");
+    }
+
+    #[test]
+    fn chat_events_skip_heartbeats_and_end_at_the_mark() {
+        let stream = ": ping\n\ndata: 1\n\ndata: 2\n\ndata: [DONE]\n\ndata: 3\n\n";
+        assert_eq!(Vec::from_iter(chat_events(stream.as_bytes()).map(Result::unwrap)), ["1", "2"]);
     }
 
     #[test]

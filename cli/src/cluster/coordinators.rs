@@ -1,7 +1,7 @@
 //! The coordinators of the cluster.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
 use pomona_admin::attention::cluster::MEND_DISK;
@@ -14,10 +14,13 @@ use pomona_common::policy::spending::IngressId;
 use pomona_link::coordinator_credentials;
 
 use crate::arguments::CoordinatorCommand;
-use crate::client::admin::{self, is_running, user};
+use crate::client::admin::{self, user};
 use crate::cluster::{handover, job_losses, membership};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service;
 use crate::host::settings::running_config;
+use crate::host::wait::try_wait_until;
 use crate::inspect::voters::warnings;
 use crate::terminal::format::or_dash;
 use crate::terminal::prompt::confirmed;
@@ -39,9 +42,9 @@ pub(crate) fn run(
         }
         CoordinatorCommand::List => list(config, json),
         CoordinatorCommand::InstallService(options) => {
-            service::install((config, file), "coordinator", options)
+            service::install((config, file), Part::Coordinator, options)
         }
-        CoordinatorCommand::UninstallService => service::uninstall(config, "coordinator"),
+        CoordinatorCommand::UninstallService => service::uninstall(config, Part::Coordinator),
         CoordinatorCommand::Remove { number } => {
             remove(config, *number, false)?;
             tables::say(&format!(
@@ -102,7 +105,7 @@ fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
     let Retirement { removal, handover } = admin::call(config, &REMOVE, [&number], &())?;
     job_losses::report(&removal);
     if is_move || handover.is_some() {
-        for line in handover::lines(&running_config(config, "coordinator"), handover.as_ref()) {
+        for line in handover::lines(&running_config(config, Part::Coordinator), handover.as_ref()) {
             tables::say(&line);
         }
     }
@@ -119,7 +122,7 @@ fn note_closed_endpoint(config: &Config) {
 
 /// Makes this machine's coordinator the only one.
 fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
-    if is_running(config) {
+    if Machine::of(config).serves_admin() {
         bail!("stop this machine's coordinator first, and start it again afterwards");
     }
     if let Ok((own, state)) = pomona_coordinator::stored_state(config) {
@@ -150,7 +153,7 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
 /// Removes this machine's coordinator, if another one can take over.
 fn hand_over(config: &Config) -> anyhow::Result<()> {
     // On a node's machine, `this` is a remote coordinator.
-    if !admin::has_coordinator(config) {
+    if !Machine::of(config).has_coordinator() {
         bail!(
             "this machine has no coordinator to move: run this on the machine that has one, or use `pomona coordinator remove`"
         );
@@ -168,21 +171,16 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
     }
     let number = own.number;
     remove(config, number, true)?;
-    let deadline = Instant::now() + HANDOVER_TIMEOUT;
-    while Instant::now() < deadline {
-        if !admin::get(config, &STATUS)?.raft.member {
-            coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
-            let start = match service::is_installed(config, "coordinator") {
-                true => "pomona up --service",
-                false => "pomona up",
-            };
-            tables::say(&format!(
-                "The cluster goes on without coordinator {number}. Stop it here with `pomona down`; `{start}` then starts\n\
-                 this machine as a plain node."
-            ));
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(200));
+    let has_left = try_wait_until(HANDOVER_TIMEOUT, || Ok(!admin::get(config, &STATUS)?.raft.member))?;
+    if !has_left {
+        bail!("the others have not taken over within {HANDOVER_TIMEOUT:?}; see `pomona coordinator list`");
     }
-    bail!("the others have not taken over within {HANDOVER_TIMEOUT:?}; see `pomona coordinator list`")
+    coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
+    let is_service = service::is_installed(config, Part::Coordinator);
+    let start = if is_service { "pomona up --service" } else { "pomona up" };
+    tables::say(&format!(
+        "The cluster goes on without coordinator {number}. Stop it here with `pomona down`; `{start}` then starts\n\
+         this machine as a plain node."
+    ));
+    Ok(())
 }

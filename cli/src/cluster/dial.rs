@@ -15,6 +15,7 @@ use pomona_link::{JoinToken, LinkError};
 use pomona_node::NodeError;
 
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::terminal::tables;
 
 /// Ample for a coordinator's next dial, and longer than `admin` remembers a failed call.
@@ -78,7 +79,7 @@ pub(crate) fn join(
     tables::inform(&format!("Waiting for a coordinator to dial UDP port {port}."));
     let runtime = crate::host::runtime::current_thread()?;
     match runtime.block_on(pomona_node::join_when_dialled(config, token, listen, name)) {
-        Err(NodeError::Link(LinkError::Bind { .. })) if admin::is_running(config) => Err(anyhow!(
+        Err(NodeError::Link(LinkError::Bind { .. })) if Machine::of(config).serves_admin() => Err(anyhow!(
             "UDP port {port} is in use: stop this machine's node with `pomona down`, and run this line again"
         )),
         joined => Ok(joined?),
@@ -92,15 +93,16 @@ pub(crate) fn was_dialled(error: &anyhow::Error) -> bool {
 
 /// Whether the cluster accepts this machine's running node; `None` if it does not run, or has no session.
 pub(crate) fn is_node_accepted(config: &Config) -> Option<bool> {
+    let machine = Machine::of(config);
     let deadline = Instant::now() + SESSION_TIMEOUT;
     loop {
         let Err(error) = admin::get(config, &PING) else {
             return Some(true);
         };
-        let is_running = admin::is_running(config);
+        let is_running = machine.serves_admin();
         let is_revoked = NodeRefusal::in_message(&error.to_string()) == Some(NodeRefusal::Revoked);
         // A revoked rented node deletes its membership, and ends.
-        if is_revoked || !admin::is_member(config) {
+        if is_revoked || !machine.is_member() {
             return Some(false);
         }
         if !is_running || Instant::now() >= deadline {

@@ -7,6 +7,7 @@ use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
 
@@ -25,13 +26,13 @@ pub(crate) fn announce_of_node(config: &Config, node: &str) {
 
 /// Names the jobs of a cluster whose only coordinator is on this machine.
 pub(crate) fn announce_of_own_cluster(config: &Config, heading: &str) {
-    if admin::has_coordinator(config) {
+    if Machine::of(config).has_coordinator() {
         inform(heading, &of_own_cluster(config).unwrap_or_default());
     }
 }
 
 fn of_own_cluster(config: &Config) -> Option<BatchData> {
-    if !admin::is_running(config) {
+    if !Machine::of(config).serves_admin() {
         let (number, state) = pomona_coordinator::stored_state(config).ok()?;
         let is_alone = state.coordinators.keys().eq([&number]);
         return is_alone.then(|| BatchData::of(&state, |_| true));

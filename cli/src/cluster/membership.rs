@@ -8,10 +8,11 @@ use pomona_cluster_config::Config;
 use pomona_common::{HostPort, MachineRole};
 
 use crate::arguments::{CreateToken, TokenCommand};
-use crate::client::admin::{call, has_coordinator, reply};
+use crate::client::admin::{call, reply};
 use crate::cluster::lan::is_private;
 use crate::cluster::{dial, job_losses, last_copies, leases};
 use crate::configure::listen;
+use crate::host::machine::Machine;
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
 
@@ -100,7 +101,7 @@ fn explain_unknown_uses(error: anyhow::Error) -> anyhow::Error {
 fn agrees_to_listen(config: &Config, json: bool) -> bool {
     let question =
         "This coordinator listens on loopback, so no other machine can join. Listen on the network? [y/N] ";
-    !json && has_coordinator(config) && is_interactive() && confirmed(question).unwrap_or(false)
+    !json && Machine::of(config).has_coordinator() && is_interactive() && confirmed(question).unwrap_or(false)
 }
 
 fn is_interactive() -> bool {

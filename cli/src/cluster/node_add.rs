@@ -9,9 +9,9 @@ mod remote;
 mod ssh;
 
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use pomona_admin::dials::{DIAL_NODE, Dial};
 use pomona_admin::membership::LIST_TOKENS;
 use pomona_admin::status::{NodeStatus, Status};
@@ -26,14 +26,14 @@ use self::ssh::Ssh;
 use crate::arguments::{AddNode, DRAIN_MINUTES, parse_dial_address};
 use crate::client::admin;
 use crate::cluster::leases;
+use crate::host::wait::try_wait_for;
 use crate::terminal::{format, tables};
 
 /// Covers a node's start and several back-offs of a coordinator that dials it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
-const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A machine that has passed the checks.
-struct Machine<'a> {
+struct NewMachine<'a> {
     config: &'a Config,
     options: &'a AddNode,
     remote: Remote,
@@ -47,7 +47,7 @@ struct Machine<'a> {
 }
 
 pub(crate) fn run(config: &Config, options: &AddNode, json: bool) -> anyhow::Result<()> {
-    let machine = Machine::check(config, options)?;
+    let machine = NewMachine::check(config, options)?;
     let outcome = machine.deploy();
     machine.remote.clean();
     let (version, node) = outcome?;
@@ -80,7 +80,7 @@ pub(crate) fn run(config: &Config, options: &AddNode, json: bool) -> anyhow::Res
     Ok(())
 }
 
-impl<'a> Machine<'a> {
+impl<'a> NewMachine<'a> {
     /// Changes nothing, neither there nor in the cluster.
     fn check(config: &'a Config, options: &'a AddNode) -> anyhow::Result<Self> {
         checks::check_options(options)?;
@@ -182,25 +182,25 @@ impl<'a> Machine<'a> {
     }
 
     fn wait_until_connected(&self, id: NodeId) -> anyhow::Result<NodeStatus> {
-        let began = Instant::now();
-        loop {
+        let connected = try_wait_for(CONNECT_TIMEOUT, || {
             // A coordinator that was updated itself is away for a moment.
             let nodes = admin::status(self.config).unwrap_or_default().nodes;
-            let is_there = |node: &NodeStatus| node.id == id && node.connected && node.report.is_some();
-            if let Some(node) = nodes.into_iter().find(is_there) {
-                return Ok(node);
+            let node =
+                nodes.into_iter().find(|node| node.id == id && node.connected && node.report.is_some());
+            if node.is_none() {
+                interrupt::check()?;
             }
-            interrupt::check()?;
-            ensure!(
-                began.elapsed() < CONNECT_TIMEOUT,
+            anyhow::Ok(node)
+        })?;
+        connected.with_context(|| {
+            format!(
                 "the service on {} has not connected within {} s ({}): check its firewall; if coordinators \
                  dial it and its address has changed, give --address",
                 self.remote.name(),
                 CONNECT_TIMEOUT.as_secs(),
                 self.remote.end_of_log().as_deref().unwrap_or("it has no log")
-            );
-            std::thread::sleep(CONNECT_POLL_INTERVAL);
-        }
+            )
+        })
     }
 }
 

@@ -10,9 +10,11 @@ use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 
 use crate::arguments::NodeCommand;
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
 use crate::cluster::last_copies::{self, IfBlocked};
 use crate::cluster::{connect, dial, leases, membership, node_add};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service;
 use crate::inspect::nodes;
 use crate::terminal::tables;
@@ -23,7 +25,7 @@ pub(crate) fn run(
     command: &NodeCommand,
     json: bool,
 ) -> anyhow::Result<()> {
-    let or_own = |node: &Option<String>| node.clone().map_or_else(|| own_node(config), Ok);
+    let or_own = |node: &Option<String>| node.clone().map_or_else(|| Machine::of(config).node_id(), Ok);
     match command {
         NodeCommand::Add(options) => node_add::run(config, options, json),
         NodeCommand::Connect(options) => connect::run(config, options, json),
@@ -57,8 +59,8 @@ pub(crate) fn run(
             tables::say(&format!("{} has {budget}.", subject(node.as_deref())));
             Ok(())
         }
-        NodeCommand::InstallService(options) => service::install((config, file), "node", options),
-        NodeCommand::UninstallService => service::uninstall(config, "node"),
+        NodeCommand::InstallService(options) => service::install((config, file), Part::Node, options),
+        NodeCommand::UninstallService => service::uninstall(config, Part::Node),
         NodeCommand::Evict { node, yes } => leases::evict(config, node, *yes, json),
     }
 }

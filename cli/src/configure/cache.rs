@@ -5,6 +5,7 @@ use pomona_cluster_config::{Config, DiskCacheConfig};
 use pomona_node::disk_cache::{self, DiskCacheOff, Status};
 
 use crate::arguments::CacheCommand;
+use crate::host::part::Part;
 use crate::host::settings;
 use crate::terminal::{format, tables};
 
@@ -13,7 +14,7 @@ type Reason = (&'static str, &'static str);
 
 pub(crate) fn run(config: &Config, command: Option<&CacheCommand>, json: bool) -> anyhow::Result<()> {
     match command {
-        None | Some(CacheCommand::Show) => show(&settings::running_config(config, "node"), json),
+        None | Some(CacheCommand::Show) => show(&settings::running_config(config, Part::Node), json),
         Some(CacheCommand::Clear) => clear(config, json),
     }
 }

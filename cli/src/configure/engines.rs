@@ -15,11 +15,13 @@ use serde_json::{Value, json};
 
 use self::inspect::{Limits, SLOTS_MAX, candidates, inspect, limits};
 use crate::arguments::EngineCommand;
-use crate::host::settings::Settings;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyhow::Result<()> {
-    let node = config.state.join("node");
+    let machine = Machine::of(config);
+    let node = machine.node_folder();
     match command {
         EngineCommand::Detect => list_detected(config, json),
         EngineCommand::Adopt { url, model, name, slots, context, key_file, force } => {
@@ -69,7 +71,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 record["context_from"] = limits.context_from.into();
                 tables::print_json(&record);
             } else {
-                let has_running_node = Settings::of_running(&config.state, "node").is_some();
+                let has_running_node = machine.runs(Part::Node);
                 tables::say(&describe_adoption(&server.name, &adopted.url, has_running_node));
                 tables::say(&describe_limits(&limits, adopted.is_ollama));
             }
@@ -93,7 +95,7 @@ fn list_detected(config: &Config, json: bool) -> anyhow::Result<()> {
 
 /// Servers that run beside the node's GPU engine or beside an adopted server: probable program, and URL.
 pub(crate) fn not_adopted(config: &Config) -> Vec<(&'static str, String)> {
-    let lease = lease(&config.state.join("node")).ok().flatten();
+    let lease = lease(&Machine::of(config).node_folder()).ok().flatten();
     if lease.is_none() && config.engine != EngineKind::Mlx {
         return Vec::new();
     }

@@ -7,8 +7,10 @@ use pomona_admin::membership::{self as api, ListenRequest, Listener};
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
 use crate::arguments::Listen;
-use crate::client::admin::{call, has_coordinator, is_running};
-use crate::host::settings::{PARTS, Settings, running_config};
+use crate::client::admin::call;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::settings::running_config;
 use crate::terminal::tables;
 
 const NO_COORDINATOR: &str = "this machine has no coordinator, and nodes need no open port: run `pomona listen` on the coordinator's machine";
@@ -28,9 +30,9 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
     }
     let mut lines = Vec::new();
     let mut address = None;
-    if has_coordinator(config) {
+    if Machine::of(config).has_coordinator() {
         address = change(config, request)?;
-        lines.push(outcome(&running_config(config, "coordinator"), request, address));
+        lines.push(outcome(&running_config(config, Part::Coordinator), request, address));
     } else if options.no_tls {
         store_tls(config, false)?;
     } else {
@@ -39,7 +41,7 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
     if options.no_tls && (lines.is_empty() || config.tls.record(HttpEndpoint::Node).is_some()) {
         lines.push(NODE_RESTART.to_owned());
     }
-    let running = running_config(config, "coordinator");
+    let running = running_config(config, Part::Coordinator);
     let own_files = config.tls.configured().filter(|source| *source != TlsSource::Cluster);
     if options.tls && own_files.is_some() && own_files != running.tls.source_of(HttpEndpoint::Coordinator) {
         lines.push("Your own certificate is served after a restart.".to_owned());
@@ -56,14 +58,15 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
 
 /// Changes the running coordinator and returns the address to dial, or else stores the change for its next start.
 fn change(config: &Config, request: ListenRequest) -> anyhow::Result<Option<SocketAddr>> {
-    let running = Settings::of_running(&config.state, "coordinator");
+    let machine = Machine::of(config);
+    let running = machine.running(Part::Coordinator);
     if request.tls.is_some() && running.is_some_and(|settings| settings.text.is_none()) {
         bail!("the running coordinator is an older version, which cannot switch TLS: restart it first");
     }
     // Only a running coordinator knows whether /v1 has a key.
     let needs_keys = matches!(request.listener, Listener::Http) && request.network;
     let only_drops_tls = request.tls == Some(false) && !config.coordinator_http.ip().is_loopback();
-    if is_running(config) || (needs_keys && !only_drops_tls) {
+    if machine.serves_admin() || (needs_keys && !only_drops_tls) {
         return Ok(Some(call(config, &api::LISTEN, [], &request)?.address));
     }
     if !needs_keys {
@@ -88,9 +91,8 @@ fn refuse_configured_tls(config: &Config) -> anyhow::Result<()> {
             "TLS is configured: remove it first, with `pomona config unset tls` or by unsetting the POMONA_TLS_ variables"
         );
     }
-    for part in PARTS {
-        let next = Settings::of_running(&config.state, part)
-            .and_then(|settings| settings.next_config(&config.state));
+    for part in Part::ALL {
+        let next = Machine::of(config).running(part).and_then(|settings| settings.next_config(&config.state));
         if next.is_some_and(|next| next.tls.configured().is_some()) {
             bail!(
                 "the running {part} has TLS from its own variables or --config file: restart it without them first"
@@ -102,7 +104,7 @@ fn refuse_configured_tls(config: &Config) -> anyhow::Result<()> {
 
 /// Opens the QUIC port to the network, and returns the address to join at.
 pub(crate) fn open_quic(config: &Config) -> anyhow::Result<SocketAddr> {
-    if !has_coordinator(config) {
+    if !Machine::of(config).has_coordinator() {
         bail!(NO_COORDINATOR);
     }
     let request = ListenRequest { listener: Listener::Quic, network: true, tls: None };

@@ -13,13 +13,14 @@ use std::time::Duration;
 use pomona_common::lasting::EndOnPanic;
 
 use crate::arguments::Command;
+use crate::host::part::Part;
 
 /// Size above which the log is rotated. One earlier log is kept.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 const SIZE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file to which the service of a `node` or `coordinator` logs.
-pub(crate) fn log_path(state: &Path, part: &str) -> PathBuf {
+pub(crate) fn log_path(state: &Path, part: Part) -> PathBuf {
     state.join(format!("{part}.log"))
 }
 
@@ -34,8 +35,8 @@ impl LogRotation {
     /// service with a broken one logs that at every restart.
     pub(crate) fn start(command: &Command) -> Option<Self> {
         let part = match command {
-            Command::Node { command: None } => "node",
-            Command::Coordinator { command: None } => "coordinator",
+            Command::Node { command: None } => Part::Node,
+            Command::Coordinator { command: None } => Part::Coordinator,
             _ => return None,
         };
         let state = PathBuf::from(std::env::var_os("POMONA_STATE")?);
@@ -127,7 +128,7 @@ mod tests {
     fn rotation_moves_the_log_tail_to_one_backup_file() -> io::Result<()> {
         for appends in [true, false] {
             let state = tempfile::tempdir()?;
-            let (path, earlier) = (log_path(state.path(), "node"), state.path().join("node.log.1"));
+            let (path, earlier) = (log_path(state.path(), Part::Node), state.path().join("node.log.1"));
             let (log, mut writer) = open(&path, appends)?;
             writer.write_all(b"12345678")?;
             log.rotate(8)?;
@@ -146,7 +147,7 @@ mod tests {
     #[test]
     fn a_running_engine_writes_to_the_new_log() -> io::Result<()> {
         let state = tempfile::tempdir()?;
-        let path = log_path(state.path(), "node");
+        let path = log_path(state.path(), Part::Node);
         let (log, mut writer) = open(&path, true)?;
         let mut engine = std::process::Command::new("sh")
             .args(["-c", "read line; echo engine >&2"])
@@ -164,7 +165,7 @@ mod tests {
     #[test]
     fn the_log_stays_bounded_when_no_copy_can_be_written() -> io::Result<()> {
         let state = tempfile::tempdir()?;
-        let path = log_path(state.path(), "node");
+        let path = log_path(state.path(), Part::Node);
         let (log, mut writer) = open(&path, true)?;
         fs::create_dir(state.path().join("node.log.1"))?;
         writer.write_all(b"123456789")?;
@@ -176,7 +177,7 @@ mod tests {
     #[test]
     fn other_stderr_targets_are_not_rotated() -> io::Result<()> {
         let state = tempfile::tempdir()?;
-        let path = log_path(state.path(), "node");
+        let path = log_path(state.path(), Part::Node);
         fs::write(&path, "of the service")?;
         assert!(Log::open(&path, File::create(state.path().join("mine.txt"))?).is_none());
         Ok(())

@@ -10,14 +10,17 @@ mod systemd;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_common::durable;
 
 use crate::arguments::ServiceOptions;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
+use crate::host::wait::wait_until;
 use crate::terminal::tables;
 
 pub(crate) use systemd::unit;
@@ -27,12 +30,10 @@ const LAUNCHCTL_RETRIES: u32 = 12;
 const LAUNCHCTL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A process publishes its settings before it loads any model, so this is ample.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Service {
-    /// `node` or `coordinator`: the subcommand.
-    pub(crate) part: &'static str,
+    pub(crate) part: Part,
     program: PathBuf,
     /// Configuration file, if one was given.
     pub(crate) config: Option<PathBuf>,
@@ -64,7 +65,7 @@ impl Service {
         if let Some(config) = &self.config {
             arguments.extend(["--config".into(), config.to_string_lossy().into_owned()]);
         }
-        arguments.push(self.part.into());
+        arguments.push(self.part.name().into());
         arguments
     }
 }
@@ -77,7 +78,7 @@ fn commands(list: &[&[&str]], may_fail: bool) -> Vec<(Vec<String>, bool)> {
 /// Installs `pomona PART` as a service and starts it, or shows what that would do.
 pub(crate) fn install(
     (config, file): (&Config, Option<&Path>),
-    part: &'static str,
+    part: Part,
     options: &ServiceOptions,
 ) -> anyhow::Result<()> {
     let installation = service(config, file, part)?.installation();
@@ -93,28 +94,23 @@ pub(crate) fn install(
 }
 
 /// Installs and starts the service, and waits until it runs.
-pub(crate) fn start((config, file): (&Config, Option<&Path>), part: &'static str) -> anyhow::Result<()> {
+pub(crate) fn start((config, file): (&Config, Option<&Path>), part: Part) -> anyhow::Result<()> {
     let installed = apply(config, &with_earlier_settings(config, file, part)?.installation(), part)?;
-    let deadline = Instant::now() + START_TIMEOUT;
-    while Settings::of_running(&config.state, part).is_none() {
-        if Instant::now() > deadline {
-            bail!(
-                "the service is installed, but has not started within {START_TIMEOUT:?}; `pomona logs` says why"
-            );
-        }
-        std::thread::sleep(START_POLL_INTERVAL);
-    }
+    ensure!(
+        wait_until(START_TIMEOUT, || Machine::of(config).runs(part)),
+        "the service is installed, but has not started within {START_TIMEOUT:?}; `pomona logs` says why"
+    );
     tables::inform(&installed);
     Ok(())
 }
 
 /// Whether the service is installed for this state folder, and not for another one.
-pub(crate) fn is_installed(config: &Config, part: &str) -> bool {
+pub(crate) fn is_installed(config: &Config, part: Part) -> bool {
     installed_file(config, part).is_some()
 }
 
 /// The configuration file and variables of the installed service.
-pub(crate) fn settings(config: &Config, part: &str) -> Option<Settings> {
+pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
     let content = installed_file(config, part)?;
     let mut settings = match cfg!(target_os = "macos") {
         true => launchd::settings(&content),
@@ -124,7 +120,7 @@ pub(crate) fn settings(config: &Config, part: &str) -> Option<Settings> {
     Some(settings)
 }
 
-fn installed_file(config: &Config, part: &str) -> Option<String> {
+fn installed_file(config: &Config, part: Part) -> Option<String> {
     let state = absolute(&config.state);
     let state = state.to_string_lossy();
     let (path, entry) = match cfg!(target_os = "macos") {
@@ -135,7 +131,7 @@ fn installed_file(config: &Config, part: &str) -> Option<String> {
 }
 
 /// Writes and loads the service. Returns the message for the user.
-fn apply(config: &Config, installation: &Installation, part: &str) -> anyhow::Result<String> {
+fn apply(config: &Config, installation: &Installation, part: Part) -> anyhow::Result<String> {
     refuse_sudo()?;
     warn_of_logins();
     write(config, installation)?;
@@ -173,7 +169,7 @@ pub(crate) fn activate(installation: &Installation) -> anyhow::Result<()> {
 }
 
 /// Stops the service and removes it.
-pub(crate) fn uninstall(config: &Config, part: &'static str) -> anyhow::Result<()> {
+pub(crate) fn uninstall(config: &Config, part: Part) -> anyhow::Result<()> {
     let path = service(config, None, part)?.installation().path;
     if !path.exists() {
         bail!("`pomona {part}` is not installed as a service: there is no {}", path.display());
@@ -210,8 +206,8 @@ pub(crate) fn refuse_sudo() -> anyhow::Result<()> {
 }
 
 /// The service with this shell's settings over those of the running process.
-fn service(config: &Config, file: Option<&Path>, part: &'static str) -> anyhow::Result<Service> {
-    let running = Settings::of_running(&config.state, part).unwrap_or_default();
+fn service(config: &Config, file: Option<&Path>, part: Part) -> anyhow::Result<Service> {
+    let running = Machine::of(config).running(part).unwrap_or_default();
     with_settings(config, Settings::of_this_process(file).or(running), part)
 }
 
@@ -219,9 +215,9 @@ fn service(config: &Config, file: Option<&Path>, part: &'static str) -> anyhow::
 pub(crate) fn with_earlier_settings(
     config: &Config,
     file: Option<&Path>,
-    part: &'static str,
+    part: Part,
 ) -> anyhow::Result<Service> {
-    let running = Settings::of_running(&config.state, part).unwrap_or_default();
+    let running = Machine::of(config).running(part).unwrap_or_default();
     let earlier = running.or(settings(config, part).unwrap_or_default());
     with_settings(config, Settings::of_this_process(file).or(earlier), part)
 }
@@ -234,7 +230,7 @@ pub(crate) fn warn_of_logins() {
     }
 }
 
-fn with_settings(config: &Config, settings: Settings, part: &'static str) -> anyhow::Result<Service> {
+fn with_settings(config: &Config, settings: Settings, part: Part) -> anyhow::Result<Service> {
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let state = absolute(&config.state);
     // An empty variable removes the earlier one.
@@ -320,7 +316,7 @@ pub(crate) mod samples {
     /// A service with characters to escape.
     pub(super) fn awkward() -> Service {
         Service {
-            part: "node",
+            part: Part::Node,
             program: "/opt/pomona & co/pomona".into(),
             config: Some("/etc/pomona \"x\".toml".into()),
             state: "/home/ada/100%".into(),

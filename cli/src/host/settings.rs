@@ -10,10 +10,10 @@ use pomona_cluster_config::{Config, Environment, HttpEndpoint, TlsConfig, variab
 use pomona_common::durable;
 use serde::{Deserialize, Serialize};
 
+use crate::host::part::Part;
+
 /// The configuration file in the state folder.
 pub(crate) const FILE_NAME: &str = "config.toml";
-/// The parts of a machine, in the order in which they start.
-pub(crate) const PARTS: [&str; 2] = ["coordinator", "node"];
 /// Variables of other programs that say how to reach the hub and clouds.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE];
@@ -66,8 +66,8 @@ impl Settings {
         }
     }
 
-    /// Settings of the `coordinator` or `node` that runs on this state folder.
-    pub(crate) fn of_running(state: &Path, part: &str) -> Option<Self> {
+    /// Settings of the part that runs on this state folder.
+    pub(crate) fn of_running(state: &Path, part: Part) -> Option<Self> {
         let file = File::open(path(state, part)).ok()?;
         let is_running = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
         serde_json::from_reader(is_running.then_some(file)?).ok()
@@ -95,7 +95,7 @@ impl Settings {
         load(self.file.as_deref(), &self.variables).ok()
     }
 
-    pub(crate) fn publish(&self, state: &Path, part: &str) -> anyhow::Result<Published> {
+    pub(crate) fn publish(&self, state: &Path, part: Part) -> anyhow::Result<Published> {
         let path = path(state, part);
         let partial = path.with_extension("partial");
         let file = File::create(&partial)?;
@@ -134,14 +134,14 @@ pub(crate) fn network_variables(
 }
 
 /// The configuration of a running part, or the shell's if that part does not run.
-pub(crate) fn running_config(shell: &Config, part: &str) -> Config {
+pub(crate) fn running_config(shell: &Config, part: Part) -> Config {
     let config = Settings::of_running(&shell.state, part).and_then(|settings| {
         let mut config = Config::load(&settings.loaded_text().ok()?, &settings.variables).ok()?;
         // `pomona listen` may have turned TLS off since the start, which removes its record.
         config.state = shell.state.clone();
         config.recall_tls();
         let has_record = config.tls.record(HttpEndpoint::Coordinator).is_some();
-        if part == "coordinator" && settings.text.is_some() && !has_record {
+        if part == Part::Coordinator && settings.text.is_some() && !has_record {
             config.tls = TlsConfig::default();
         }
         Some(config)
@@ -191,7 +191,7 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-fn path(state: &Path, part: &str) -> PathBuf {
+fn path(state: &Path, part: Part) -> PathBuf {
     state.join(format!("running-{part}.json"))
 }
 

@@ -2,8 +2,9 @@
 
 use pomona_cluster_config::Config;
 
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service::{self, control};
-use crate::host::settings::Settings;
 
 const UP_SERVICE: &str = "pomona up --service";
 
@@ -12,27 +13,28 @@ const UP_SERVICE: &str = "pomona up --service";
 pub(crate) struct Setup {
     pub(crate) has_coordinator: bool,
     pub(crate) has_joined: bool,
-    pub(crate) coordinator: Part,
-    pub(crate) node: Part,
+    pub(crate) coordinator: PartState,
+    pub(crate) node: PartState,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Part {
+pub(crate) struct PartState {
     pub(crate) is_service: bool,
     pub(crate) is_running: bool,
 }
 
 impl Setup {
     pub(crate) fn of(config: &Config) -> Self {
-        let part = |name| Part {
-            is_service: service::is_installed(config, name),
-            is_running: Settings::of_running(&config.state, name).is_some(),
+        let machine = Machine::of(config);
+        let state_of = |part| PartState {
+            is_service: service::is_installed(config, part),
+            is_running: machine.runs(part),
         };
         Self {
-            has_coordinator: config.state.join("cluster/ca.key").exists(),
-            has_joined: config.state.join("node/membership").exists(),
-            coordinator: part("coordinator"),
-            node: part("node"),
+            has_coordinator: machine.has_coordinator(),
+            has_joined: machine.has_joined(),
+            coordinator: state_of(Part::Coordinator),
+            node: state_of(Part::Node),
         }
     }
 
@@ -43,7 +45,7 @@ impl Setup {
             _ if node.is_service => UP_SERVICE,
             // `up --service` would add a node.
             true if coordinator.is_service && !coordinator.is_running => {
-                return control::start_command("coordinator");
+                return control::start_command(Part::Coordinator);
             }
             true if coordinator.is_running => "pomona node",
             true if node.is_running => "pomona coordinator",
@@ -83,15 +85,15 @@ pub(crate) fn start_command(config: &Config) -> String {
 mod tests {
     use super::*;
 
-    const ABSENT: Part = Part { is_service: false, is_running: false };
-    const SERVICE: Part = Part { is_service: true, ..ABSENT };
-    const RUNNING: Part = Part { is_running: true, ..ABSENT };
+    const ABSENT: PartState = PartState { is_service: false, is_running: false };
+    const SERVICE: PartState = PartState { is_service: true, ..ABSENT };
+    const RUNNING: PartState = PartState { is_running: true, ..ABSENT };
 
-    fn founder(coordinator: Part, node: Part) -> Setup {
+    fn founder(coordinator: PartState, node: PartState) -> Setup {
         Setup { has_coordinator: true, has_joined: false, coordinator, node }
     }
 
-    fn member(node: Part) -> Setup {
+    fn member(node: PartState) -> Setup {
         Setup { has_joined: true, node, ..Setup::default() }
     }
 

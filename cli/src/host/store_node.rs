@@ -11,6 +11,8 @@ use pomona_common::durable;
 use pomona_link::Authority;
 use pomona_node::{Node, NodeError};
 
+use crate::host::machine::Machine;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Shows that the node's identity was made for a store node.
 pub(crate) const MARKER: &str = "node/store-only";
@@ -56,5 +58,5 @@ pub(crate) fn is_needed(config: &Config) -> bool {
 }
 
 pub(crate) fn has_models(config: &Config) -> bool {
-    fs::read_dir(config.state.join("node/models")).is_ok_and(|mut models| models.next().is_some())
+    fs::read_dir(Machine::of(config).models_folder()).is_ok_and(|mut models| models.next().is_some())
 }

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::arguments::{Chat, ChatOptions, Run};
 use crate::client::admin;
 use crate::client::endpoint::{Endpoint, default_model};
+use crate::host::wait::try_wait_until;
 use crate::models::store;
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
@@ -98,9 +99,8 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
         anyhow::bail!("{unknown} (OWNER/MODEL pulls one from the hub)");
     }
     let name = store::store(config, &run.model, None, progress)?.name;
-    store::wait_until(&format!("the endpoint does not list {name} yet: see `pomona status`"), || {
-        endpoint.has_model(name.as_str())
-    })?;
+    let is_listed = try_wait_until(store::CATALOGUE_TIMEOUT, || endpoint.has_model(name.as_str()))?;
+    anyhow::ensure!(is_listed, "the endpoint does not list {name} yet: see `pomona status`");
     endpoint.check_chat(name.as_str())?;
     converse(config, &endpoint, name.to_string(), &run.options, image_urls)
 }

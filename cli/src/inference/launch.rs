@@ -20,7 +20,8 @@ use crate::arguments::{Launch, Tool};
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
-use crate::models::{fleet, store};
+use crate::host::machine::Machine;
+use crate::models::fleet;
 use crate::terminal::tables;
 
 /// A node rescans its store every two seconds.
@@ -107,7 +108,7 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
     loaded.extend(status.loaded.iter().map(ToString::to_string));
     Ok(Facts {
         hardware: fleet::own_hardware(config, &status),
-        stored: pomona_node::store::scan(&store::folder(config)),
+        stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
     })
@@ -115,7 +116,7 @@ fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
 
 /// Right after a pull, waits until the node has found the model.
 fn list_models(config: &Config, endpoint: &Endpoint, facts: &Facts) -> anyhow::Result<Vec<ModelEntry>> {
-    let changed = std::fs::metadata(store::folder(config)).and_then(|folder| folder.modified());
+    let changed = std::fs::metadata(Machine::of(config).models_folder()).and_then(|folder| folder.modified());
     let is_recent =
         || changed.as_ref().is_ok_and(|at| at.elapsed().is_ok_and(|age| age < PULL_NOTICE_TIMEOUT));
     loop {

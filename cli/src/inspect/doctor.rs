@@ -25,6 +25,8 @@ use pomona_node::reach::ClusterMembership;
 use pomona_store::links::DanglingLink;
 
 use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service;
 use crate::host::settings::running_config;
 use crate::host::start::Setup;
@@ -38,11 +40,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the findings, and fails if one is broken.
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
-    let coordinator = running_config(config, "coordinator");
+    let coordinator = running_config(config, Part::Coordinator);
     let running = Config {
         quic: coordinator.quic,
         coordinator_http: coordinator.coordinator_http,
-        ..running_config(&coordinator, "node")
+        ..running_config(&coordinator, Part::Node)
     };
     let found = findings(&facts(&running));
     if json {
@@ -68,6 +70,7 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
 }
 
 fn facts(config: &Config) -> Facts {
+    let machine = Machine::of(config);
     let metadata = std::fs::metadata(&config.state).ok();
     let is_coordinator = pomona_coordinator::authority_folder(config).join("ca.key").exists();
     let (belonging, damaged) = match pomona_node::reach::belonging(config) {
@@ -100,13 +103,13 @@ fn facts(config: &Config) -> Facts {
         selftest: selftest(config),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
-        dangling_links: DanglingLink::in_store(&crate::models::store::folder(config)),
+        dangling_links: DanglingLink::in_store(&machine.models_folder()),
         version_problems: model_versions::all(config, known_status),
         servers: crate::configure::engines::not_adopted(config),
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
-        has_removed_coordinator: admin::has_removed_coordinator(config),
+        has_removed_coordinator: machine.has_removed_coordinator(),
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),
@@ -131,7 +134,7 @@ fn facts(config: &Config) -> Facts {
 fn certificate(config: &Config, source: TlsSource<'_>) -> Result<Certificate, String> {
     let read = match source {
         TlsSource::Files { certificate, key } => Certificates::read(certificate, key),
-        TlsSource::Cluster if admin::has_coordinator(config) => {
+        TlsSource::Cluster if Machine::of(config).has_coordinator() => {
             let hosts = Vec::from_iter(local_name(&pomona_node::default_name(config)));
             return Ok(Certificate { hosts, left: None });
         }
@@ -151,19 +154,20 @@ fn result<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 
 /// The cluster's status, and this machine's node in it. Away from the cluster, the node is asked about itself.
 fn statuses(config: &Config) -> (Option<Result<Status, String>>, Option<NodeStatus>) {
+    let machine = Machine::of(config);
     let (status, alone) = thread::scope(|scope| {
-        let alone = scope.spawn(|| admin::is_member(config).then(|| admin::own_status(config)));
+        let alone = scope.spawn(|| machine.is_member().then(|| admin::own_status(config)));
         (cluster_status(config), result(alone).flatten())
     });
-    let id = admin::own_node(config).ok().and_then(|id| id.parse().ok());
+    let id = machine.node_id().ok().and_then(|id| id.parse().ok());
     let known = status.iter().flatten().chain(alone.iter().map(|reply| &reply.value));
     let own = known.take(1).find_map(|status| status.node(id?)).cloned();
     (status, own)
 }
 
-/// `None` if nothing runs here, or if a released coordinator refuses a rented machine.
+/// `None` if nothing runs here, or if a coordinator before 0.3.0 refuses a rented machine.
 fn cluster_status(config: &Config) -> Option<Result<Status, String>> {
-    match admin::is_running(config).then(|| admin::status(config))? {
+    match Machine::of(config).serves_admin().then(|| admin::status(config))? {
         Err(error) if admin::code(&error) == Some(ErrorCode::Forbidden) => None,
         status => Some(status.map_err(|error| format!("{error:#}"))),
     }
@@ -222,7 +226,7 @@ fn engine(config: &Config) -> Option<Result<String, String>> {
 /// The result of the node's short self-test, if it is of the installed build.
 fn selftest(config: &Config) -> Option<Outcome> {
     let program = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx)?;
-    let record = Record::read(&config.state.join("node"))?;
+    let record = Record::read(&Machine::of(config).node_folder())?;
     record.is_current(&program).then_some(record.outcome)
 }
 

@@ -9,6 +9,8 @@ use pomona_cluster_config::Config;
 
 use crate::arguments::Logs;
 use crate::host::log_rotation::log_path;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service;
 use crate::host::settings::Settings;
 
@@ -32,17 +34,13 @@ struct Traces {
 }
 
 impl Traces {
-    fn of(config: &Config, part: &str) -> Self {
+    fn of(config: &Config, part: Part) -> Self {
         let file = log_path(&config.state, part);
         let service = service::is_installed(config, part).then(|| match cfg!(target_os = "macos") {
             true => Source::File(file.clone()),
             false => Source::Journal(service::unit(part)),
         });
-        Self {
-            running: Settings::of_running(&config.state, part),
-            service,
-            leftover: file.exists().then_some(file),
-        }
+        Self { running: Machine::of(config).running(part), service, leftover: file.exists().then_some(file) }
     }
 
     /// A running process comes before a service that it may have replaced.
@@ -57,8 +55,8 @@ impl Traces {
 }
 
 pub(crate) fn run(config: &Config, options: &Logs) -> anyhow::Result<()> {
-    let mut parts = vec!["node", "coordinator"];
-    parts.retain(|part| options.part.as_deref().is_none_or(|given| given == *part));
+    let mut parts = vec![Part::Node, Part::Coordinator];
+    parts.retain(|part| options.part.as_deref().is_none_or(|given| given == part.name()));
     let mut traces = Vec::from_iter(parts.into_iter().map(|part| Traces::of(config, part)));
     traces.sort_by_key(|traces| traces.running.is_none());
     let source = traces.into_iter().find_map(Traces::source).context(

@@ -6,19 +6,17 @@ use anyhow::Context;
 use pomona_cluster_config::Config;
 
 use crate::client::admin;
-use crate::host::settings::{Settings, running_config};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::start::start_command;
 use crate::terminal::tables;
 
 pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Result<()> {
-    let runs = |part| Settings::of_running(&config.state, part).is_some();
-    let address = if runs("coordinator") {
-        running_config(config, "coordinator").own_http()
-    } else if runs("node") {
-        running_config(config, "node").own_node_http()
-    } else {
+    let machine = Machine::of(config);
+    let Some(part) = Part::ALL.into_iter().find(|part| machine.runs(*part)) else {
         anyhow::bail!("Pomona does not run on this machine: `{}` starts it", start_command(config));
     };
+    let address = machine.http(part);
     let secret = pomona_api::invite_operator(&config.state, &admin::user(config))
         .context("cannot write to the state folder")?;
     let link = format!("http://{address}/#secret={secret}");

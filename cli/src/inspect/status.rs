@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::host::start::Setup;
 use crate::inspect::{urls, voters};
 use crate::terminal::format::{gib, or_dash};
@@ -40,7 +41,7 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
     for item in clocks::wrong(&view.status) {
         tables::say(&format!("warning: {}: {}", item.problem, item.remedy));
     }
-    if admin::has_removed_coordinator(config) {
+    if Machine::of(config).has_removed_coordinator() {
         let remedy = Setup::of(config).removed_coordinator_remedy();
         tables::say(&format!("warning: this machine's coordinator was removed: {remedy}"));
     }

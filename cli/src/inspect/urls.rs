@@ -4,7 +4,9 @@ use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
 use crate::client::admin;
-use crate::host::settings::{Settings, running_config};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::settings::running_config;
 use crate::host::start::start_command;
 
 /// The lines `This Mac: …` and `The team: …`. Works in any process on this state folder.
@@ -14,15 +16,15 @@ pub(crate) fn endpoints(config: &Config) -> String {
 
 /// As [`endpoints`], with a status that is at hand; `None` if no coordinator responds.
 pub(crate) fn endpoint_lines(config: &Config, status: Option<&Status>) -> String {
-    let team = team_line(status, admin::has_coordinator(config));
+    let team = team_line(status, Machine::of(config).has_coordinator());
     format!("{}\n{team}", this_mac_line(config))
 }
 
 /// Base URL of this machine's node; `None` on a machine that runs only a coordinator.
 pub(crate) fn node_url(config: &Config) -> Option<String> {
-    let runs = |part| Settings::of_running(&config.state, part).is_some();
-    let has_node = runs("node") || !runs("coordinator");
-    has_node.then(|| format!("{}/v1", node_origin(&running_config(config, "node"))))
+    let machine = Machine::of(config);
+    let has_node = machine.runs(Part::Node) || !machine.runs(Part::Coordinator);
+    has_node.then(|| format!("{}/v1", node_origin(&running_config(config, Part::Node))))
 }
 
 /// Scheme and address of the node with this configuration, for clients on its machine.

@@ -12,6 +12,7 @@ use pomona_common::{Class, MachineRole, NodeId, ShedLevel, Watts};
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use serde::{Deserialize, Serialize};
 
+use crate::host::machine::Machine;
 use crate::inspect::status::View;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
@@ -47,7 +48,7 @@ struct Unmarked {
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
     let view = View::fetch(config)?;
     let status = &view.status;
-    let folder = config.state.join("node");
+    let folder = Machine::of(config).node_folder();
     let read_id = |name| std::fs::read_to_string(folder.join(name)).ok()?.trim().parse::<NodeId>().ok();
     let id = ["membership/node", "id"].into_iter().find_map(read_id);
     let id = id.context("this machine has no node: `pomona nodes` lists the machines that do the work")?;

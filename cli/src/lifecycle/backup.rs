@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
-use crate::client::admin::{call, has_coordinator, is_running};
-use crate::host::settings::Settings;
+use crate::client::admin::call;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::store_node;
 use crate::terminal::tables;
 
@@ -24,16 +25,18 @@ const MANIFEST: &str = "backup.json";
 const FORMAT_VERSION: u64 = 1;
 /// Folders below the state folder that make a coordinator. Blobs are not among them: they hold prompts and answers.
 const FOLDERS: [&str; 2] = ["cluster", "coordinator"];
-/// The identity of this machine's node, to which its name, role and pins belong. Released versions neither write nor
-/// read these entries.
+/// The identity of this machine's node, to which its name, role and pins belong. Versions before 0.3.0 neither
+/// write nor read these entries.
 const NODE_FILES: [&str; 4] = ["node/id", "node/join.key", store_node::MARKER, MEMBERSHIP];
 const MEMBERSHIP: &str = "node/membership";
 /// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
 const FIND_NODE_MARKER: &str = "coordinator/find-node";
 /// Databases that a running coordinator writes to; it hands out copies.
 pub(crate) const DATABASES: [&str; 2] = ["coordinator/log.redb", "coordinator/state.redb"];
+/// Files without which a coordinator cannot start.
+const REQUIRED_FILES: [&str; 3] = ["cluster/ca.key", "cluster/number", "coordinator/log.redb"];
 /// Far more than logs and journals of years.
-const MOST_BYTES: u64 = 16 << 30;
+const MAX_UNPACKED_BYTES: u64 = 16 << 30;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,15 +52,16 @@ struct Manifest {
 }
 
 pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Result<()> {
+    let machine = Machine::of(config);
     let state = &config.state;
-    if !has_coordinator(config) {
+    if !machine.has_coordinator() {
         bail!("no coordinator runs on this machine: back up one that `pomona coordinator list` shows");
     }
     if file.exists() {
         bail!("{} exists already: give another name", file.display());
     }
     let copies = state.join("coordinator/copy");
-    let databases = if is_running(config) {
+    let databases = if machine.serves_admin() {
         call(config, &pomona_admin::backup::COPY, [], &())?;
         copies.clone()
     } else {
@@ -143,29 +147,44 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Makes this machine the coordinator of a backup. Nothing changes unless all of the file can be used.
 pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Result<()> {
-    let state = &config.state;
+    let (mut archive, manifest) = open(file)?;
+    refuse_occupied(config, &manifest.cluster)?;
+
+    // The folder lies in the state folder, so that renames can move its files into place.
+    let unpacked = config.state.join("restore.partial");
+    let _ = fs::remove_dir_all(&unpacked);
+    let prepared = unpack(&mut archive, &unpacked).and_then(|()| renew_membership(&unpacked));
+    if let Err(error) = prepared {
+        let _ = fs::remove_dir_all(&unpacked);
+        return Err(error.context(format!("{} is damaged; nothing was changed", file.display())));
+    }
+    move_into_place(&unpacked, &config.state)?;
+
+    if json {
+        tables::print_json(&manifest);
+    } else {
+        report_restored(config, &manifest);
+    }
+    Ok(())
+}
+
+/// Opens a backup that this version can read.
+fn open(file: &Path) -> anyhow::Result<(ZipArchive<File>, Manifest)> {
     let shown = file.display();
     let archive = File::open(file).with_context(|| format!("cannot read {shown}"))?;
     let mut archive =
         ZipArchive::new(archive).map_err(|_| anyhow::anyhow!("{shown} is not a backup, or is truncated"))?;
-    let manifest = manifest(&mut archive).with_context(|| format!("{shown} is not a Pomona backup"))?;
+    let manifest = read_manifest(&mut archive).with_context(|| format!("{shown} is not a Pomona backup"))?;
     if manifest.format != FORMAT_VERSION || manifest.stored > u64::from(pomona_coordinator::STORED) {
         let version = &manifest.version;
         bail!("{shown} was made by Pomona {version}, which is newer than this one: update first");
     }
-    refuse_occupied(config, &manifest.cluster)?;
-    let partial = state.join("restore.partial");
-    let _ = fs::remove_dir_all(&partial);
-    if let Err(error) = unpack(&mut archive, &partial).and_then(|()| renew_membership(&partial)) {
-        let _ = fs::remove_dir_all(&partial);
-        return Err(error.context(format!("{shown} is damaged; nothing was changed")));
-    }
-    move_into_place(&partial, state)?;
-    if json {
-        tables::print_json(&manifest);
-        return Ok(());
-    }
+    Ok((archive, manifest))
+}
+
+fn report_restored(config: &Config, manifest: &Manifest) {
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
          It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
@@ -176,14 +195,13 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     if restored != *config {
         tables::say("It listens on the network, as it did before; see `pomona listen --help`.");
     }
-    Ok(())
 }
 
+/// A restore replaces nothing: the machine must be in no cluster, and run no node.
 fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
     let state = &config.state;
-    for (path, what) in
-        [("cluster/cluster", "has cluster"), ("node/membership/cluster", "belongs to cluster")]
-    {
+    let memberships = [("cluster/cluster", "has cluster"), ("node/membership/cluster", "belongs to cluster")];
+    for (path, what) in memberships {
         if let Ok(own) = fs::read_to_string(state.join(path)) {
             let own = own.trim();
             bail!(
@@ -195,7 +213,7 @@ fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
     if FOLDERS.iter().any(|folder| state.join(folder).exists()) {
         bail!("this machine already has partial cluster state: move {} away first", state.display());
     }
-    if Settings::of_running(state, "node").is_some() {
+    if Machine::of(config).runs(Part::Node) {
         bail!("a node is running on this machine: stop it with `pomona down` first");
     }
     Ok(())
@@ -215,10 +233,11 @@ fn renew_membership(unpacked: &Path) -> anyhow::Result<()> {
 
 fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
     let node = state.join("node");
-    if ![unpacked, state].iter().any(|root| root.join("node/id").exists()) {
+    let has_node_id = unpacked.join("node/id").exists() || state.join("node/id").exists();
+    if !has_node_id {
         fs::write(unpacked.join(FIND_NODE_MARKER), "")?;
     }
-    // No sync lies between the renames, so that a power cut hardly ever does.
+    // Syncs come before and after the renames only, so that a power cut hardly ever falls between two of them.
     durable::sync_tree(unpacked)?;
     for name in NODE_FILES.into_iter().filter(|name| unpacked.join(name).exists()) {
         fs::create_dir_all(&node)?;
@@ -236,13 +255,15 @@ fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
 
 /// At the first start after a restore without a node id, gives this machine's node the id that it had.
 pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: bool) -> io::Result<()> {
-    let (marker, id_file) = (config.state.join(FIND_NODE_MARKER), config.state.join("node/id"));
+    let marker = config.state.join(FIND_NODE_MARKER);
     if !marker.exists() {
         return Ok(());
     }
+    let node_folder = Machine::of(config).node_folder();
+    let id_file = node_folder.join("id");
     match former.filter(|_| !id_file.exists()) {
         Some(node) => {
-            fs::create_dir_all(config.state.join("node"))?;
+            fs::create_dir_all(&node_folder)?;
             if !starts_node {
                 // Otherwise the id would mean that a real node offers this machine's models.
                 durable::write(&config.state.join(store_node::MARKER), "")?;
@@ -257,20 +278,18 @@ pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: 
     fs::remove_file(marker)
 }
 
-fn manifest(archive: &mut ZipArchive<File>) -> anyhow::Result<Manifest> {
+fn read_manifest(archive: &mut ZipArchive<File>) -> anyhow::Result<Manifest> {
     let mut text = String::new();
     archive.by_name(MANIFEST)?.take(64 * 1024).read_to_string(&mut text)?;
     Ok(serde_json::from_str(&text)?)
 }
 
 fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
-    let mut room = MOST_BYTES;
+    let mut room = MAX_UNPACKED_BYTES;
     for i in 0..archive.len() {
         let mut entry = archive.by_index(i)?;
         let name = PathBuf::from(entry.name()?.into_owned());
-        let is_plain = name.components().all(|part| matches!(part, Component::Normal(_)));
-        let is_known = FOLDERS.iter().chain(&NODE_FILES).any(|folder| name.starts_with(folder));
-        if !is_plain || !is_known || entry.is_dir() {
+        if entry.is_dir() || !is_restored(&name) {
             continue;
         }
         let path = to.join(&name);
@@ -284,12 +303,18 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
             bail!("it is larger than any backup");
         }
     }
-    for needed in ["cluster/ca.key", "cluster/number", "coordinator/log.redb"] {
+    for needed in REQUIRED_FILES {
         if !to.join(needed).exists() {
             bail!("{needed} is missing");
         }
     }
     Ok(())
+}
+
+/// Whether an entry is one that a backup has. Other names could write anywhere, also outside the state folder.
+fn is_restored(name: &Path) -> bool {
+    let is_plain = name.components().all(|part| matches!(part, Component::Normal(_)));
+    is_plain && FOLDERS.iter().chain(&NODE_FILES).any(|known| name.starts_with(known))
 }
 
 #[cfg(test)]

@@ -9,18 +9,19 @@ use pomona_coordinator::authority_folder;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
-use crate::client::admin;
-use crate::host::settings::Settings;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::terminal::tables;
 
 /// Whether a coordinator or a node runs, and so uses the coordinator's files.
 pub(crate) fn is_in_use(config: &Config) -> bool {
-    admin::is_running(config) || Settings::of_running(&config.state, "node").is_some()
+    let machine = Machine::of(config);
+    machine.serves_admin() || machine.runs(Part::Node)
 }
 
 /// Gives the node a membership, and moves the files of a removed coordinator aside. Does nothing on other machines.
 pub(crate) fn become_node(config: &Config) -> anyhow::Result<()> {
-    if !admin::has_removed_coordinator(config) {
+    if !Machine::of(config).has_removed_coordinator() {
         return Ok(());
     }
     ensure!(

@@ -20,7 +20,9 @@ use serde_json::json;
 
 use crate::arguments::Join;
 use crate::cluster::dial;
-use crate::host::settings::{self, Process, Settings};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::settings::{self, Process};
 use crate::host::{process, service};
 use crate::lifecycle::former_coordinator;
 use crate::lifecycle::run::{self, Parts};
@@ -104,7 +106,7 @@ fn start(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let part = if parts == Parts::Node { "node" } else { "coordinator" };
+    let part = if parts == Parts::Node { Part::Node } else { Part::Coordinator };
     // Without the engine, a service would fail at every start and report that only in its log.
     if parts == Parts::Node && config.engine == EngineKind::Mlx && pomona_node::engine_path(config).is_none()
     {
@@ -117,7 +119,7 @@ fn start(
         let (config, requested, progress) = (config.clone(), options.pull.clone(), progress.clone());
         move || offer::bring(&config, &requested, !json, &progress)
     });
-    let is_running = Settings::of_running(&config.state, part).is_some();
+    let is_running = Machine::of(config).runs(part);
     if is_running && !is_stale && (options.start || service::is_installed(config, part)) {
         tables::inform(&format!("`pomona {part}` runs already."));
         return bring.map_or(Ok(()), |bring| bring());

@@ -9,10 +9,12 @@ use pomona_cluster_config::Config;
 use pomona_node::reach::{ClusterMembership, belonging};
 
 use crate::arguments::Leave;
-use crate::client::admin::{call, has_coordinator};
+use crate::client::admin::call;
 use crate::cluster::job_losses;
 use crate::cluster::last_copies::{IfBlocked, holdings, wait_until_empty};
 use crate::cluster::node_commands::drain;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::{process, service};
 use crate::lifecycle::join::is_accepted;
 use crate::terminal::prompt::confirmed;
@@ -23,7 +25,7 @@ const PROMPT_FAILURE: Duration = Duration::from_secs(2);
 const UNINSTALL_DRAIN: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
-    if has_coordinator(config) {
+    if Machine::of(config).has_coordinator() {
         bail!(
             "this machine has a coordinator, which the cluster depends on; nothing was changed. `pomona node drain NAME` \
              empties its node, `pomona coordinator move` hands the cluster to other coordinators, and `pomona down` stops it"
@@ -42,10 +44,10 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
         empty(config, &node, options)?;
         revoke(config, &own)?;
     }
-    process::stop(config, "node")?;
+    process::stop(config, Part::Node)?;
     // First, so that a failure here leaves a command that can be repeated.
-    if service::is_installed(config, "node") {
-        service::uninstall(config, "node")?;
+    if service::is_installed(config, Part::Node) {
+        service::uninstall(config, Part::Node)?;
     }
     pomona_node::leave_cluster(config)?;
     tables::say("This machine has left the cluster.");

@@ -16,7 +16,8 @@ use pomona_link::Authority;
 use pomona_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::admin::{has_coordinator, is_member};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::process::stop;
 use crate::host::settings::{Published, Settings};
 use crate::host::{service, store_node};
@@ -70,7 +71,7 @@ async fn run_parts(
     // An installed coordinator may be starting at this moment.
     if parts != Parts::Coordinator
         && !former_coordinator::is_in_use(config)
-        && !service::is_installed(config, "coordinator")
+        && !service::is_installed(config, Part::Coordinator)
     {
         former_coordinator::become_node(config)?;
     }
@@ -138,7 +139,7 @@ async fn shut_down(mut coordinator: Option<Coordinator>, mut node: Option<Node>)
 /// Lets the dashboard of this machine's coordinator point tools at the node.
 fn show_node_to_page(config: &Config) {
     let (origin, needs_key) = (urls::node_origin(config), config.needs_keys(config.node_http));
-    if has_coordinator(config)
+    if Machine::of(config).has_coordinator()
         && let Err(error) = pomona_api::publish_own_node(&config.state, &origin, needs_key)
     {
         tracing::debug!(%error, "the coordinator's dashboard will not show this node's endpoint");
@@ -147,7 +148,7 @@ fn show_node_to_page(config: &Config) {
 
 /// Stops whatever runs on this state folder.
 pub(crate) fn down(config: &Config) -> anyhow::Result<()> {
-    let stopped = [stop(config, "node")?, stop(config, "coordinator")?];
+    let stopped = [stop(config, Part::Node)?, stop(config, Part::Coordinator)?];
     tables::say(match stopped.contains(&true) {
         true => "Pomona has stopped on this machine.",
         false => "Pomona is not running on this machine.",
@@ -171,7 +172,7 @@ fn open_authority(config: &Config, parts: Parts) -> anyhow::Result<Option<Arc<Au
 /// Whether this machine has joined a cluster as a node, and not as a coordinator.
 fn is_plain_node(config: &Config) -> bool {
     let number = pomona_coordinator::authority_folder(config).join("number");
-    is_member(config) && !number.exists()
+    Machine::of(config).is_member() && !number.exists()
 }
 
 fn refuse_member(config: &Config) -> anyhow::Result<()> {
@@ -210,15 +211,15 @@ async fn start(
 }
 
 fn publish_settings(config: &Config, file: Option<&Path>, parts: Parts) -> Vec<Published> {
-    let names: &[&str] = match parts {
-        Parts::Both => &["coordinator", "node"],
-        Parts::Coordinator => &["coordinator"],
-        Parts::Node => &["node"],
+    let running: &[Part] = match parts {
+        Parts::Both => &[Part::Coordinator, Part::Node],
+        Parts::Coordinator => &[Part::Coordinator],
+        Parts::Node => &[Part::Node],
     };
     let settings = Settings::of_this_process(file);
     let warn = |error: &anyhow::Error| tracing::warn!(%error, "cannot publish the settings: `pomona doctor`, `logs` and `down` will not find this process");
-    let publish = |name: &&str| settings.publish(&config.state, name).inspect_err(warn).ok();
-    names.iter().filter_map(publish).collect()
+    let publish = |part: &Part| settings.publish(&config.state, *part).inspect_err(warn).ok();
+    running.iter().filter_map(publish).collect()
 }
 
 /// Runs a store node beside a coordinator while it is needed; never returns.

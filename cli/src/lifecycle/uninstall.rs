@@ -4,8 +4,9 @@ use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
 
 use crate::arguments::Uninstall;
-use crate::client::admin::{has_coordinator, is_member, own_node};
 use crate::cluster::job_losses;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::process;
 use crate::host::service::control::{self, Installed};
 use crate::lifecycle::leave;
@@ -15,6 +16,7 @@ use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::Result<()> {
+    let machine = Machine::of(config);
     let installation = match &options.prefix {
         Some(prefix) => Some(Installation::given(prefix)?),
         None => Installation::of_this_program(),
@@ -26,7 +28,7 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
         service.has_state(&config.state)
             || (installation.is_some() && Installation::of_program(&service.program) == installation)
     });
-    let node = own_node(config).ok().filter(|_| is_member(config));
+    let node = machine.node_id().ok().filter(|_| machine.is_member());
     match &node {
         Some(node) => job_losses::announce_of_node(config, node),
         None => job_losses::announce_of_own_cluster(
@@ -42,8 +44,8 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
     for service in &services {
         control::remove(service.part)?;
     }
-    process::stop(config, "node")?;
-    process::stop(config, "coordinator")?;
+    process::stop(config, Part::Node)?;
+    process::stop(config, Part::Coordinator)?;
     if node.is_some() {
         pomona_node::leave_cluster(config)?;
     }
@@ -60,9 +62,10 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
 }
 
 fn question(config: &Config) -> &'static str {
-    if is_member(config) {
+    let machine = Machine::of(config);
+    if machine.is_member() {
         "Leave the cluster, and remove Pomona? Joining again needs a new token, and a rented machine deletes its models. [y/N] "
-    } else if has_coordinator(config) {
+    } else if machine.has_coordinator() {
         "Stop this machine's coordinator, and remove Pomona? A cluster without other coordinators stops too. [y/N] "
     } else {
         "Remove Pomona from this machine? [y/N] "
@@ -87,6 +90,7 @@ fn report(
     has_left: bool,
     json: bool,
 ) {
+    let machine = Machine::of(config);
     let state = config.state.to_string_lossy();
     let prefix = installation.map(|installation| installation.prefix.to_string_lossy());
     let still_listed = node.filter(|_| !has_left);
@@ -96,7 +100,7 @@ fn report(
             "state": state,
             "left": has_left,
             "still_listed": still_listed,
-            "coordinator": has_coordinator(config),
+            "coordinator": machine.has_coordinator(),
         }));
         return;
     }
@@ -106,7 +110,7 @@ fn report(
         tables::say(&format!(
             "The cluster still lists this machine: an operator runs `pomona node remove {node}`."
         ));
-    } else if has_coordinator(config) {
+    } else if machine.has_coordinator() {
         tables::say(
             "This machine has a coordinator, so it has not left its cluster. If there are other coordinators, \
              run `pomona coordinator remove` on one.",

@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 
 use crate::client::admin;
-use crate::host::service::{self, START_POLL_INTERVAL, START_TIMEOUT, Service};
-use crate::host::settings::{self, PARTS, Settings, running_config};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::service::{self, START_TIMEOUT, Service};
+use crate::host::settings::{self, running_config};
+use crate::host::wait::wait_until;
 use crate::host::{process, store_node};
 use crate::inspect::urls;
 use crate::lifecycle::former_coordinator;
@@ -28,16 +31,17 @@ pub(crate) fn run(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
+    let machine = Machine::of(config);
     service::refuse_sudo()?;
-    if admin::has_removed_coordinator(config) && service::is_installed(config, "coordinator") {
-        service::uninstall(config, "coordinator")?;
+    if machine.has_removed_coordinator() && service::is_installed(config, Part::Coordinator) {
+        service::uninstall(config, Part::Coordinator)?;
     }
     former_coordinator::become_node(config)?;
-    let is_member = admin::is_member(config);
+    let is_member = machine.is_member();
     // The coordinator starts first: it creates the authority that the node uses.
-    let parts: &[&'static str] = if is_member { &["node"] } else { &PARTS };
+    let parts: &[Part] = if is_member { &[Part::Node] } else { &Part::ALL };
     let mut installations = Vec::new();
-    for part in parts {
+    for &part in parts {
         let service = service::with_earlier_settings(config, file, part)?;
         check(config, &service)?;
         installations.push(service.installation());
@@ -47,20 +51,20 @@ pub(crate) fn run(
     for installation in &installations {
         service::write(config, installation)?;
     }
-    for part in parts.iter().rev() {
+    for &part in parts.iter().rev() {
         stop(config, part)?;
     }
-    for (part, installation) in parts.iter().zip(&installations) {
+    for (&part, installation) in parts.iter().zip(&installations) {
         service::activate(installation)?;
         wait_until_it_answers(config, part)?;
     }
-    let mut running = running_config(config, "node");
+    let mut running = running_config(config, Part::Node);
     if !is_member {
         if running.engine == EngineKind::Mlx {
             tables::aside(json, || first_model::ensure(&running, progress));
         }
         wait_for_catalogue(config);
-        let coordinator = running_config(config, "coordinator");
+        let coordinator = running_config(config, Part::Coordinator);
         running.coordinator_http = coordinator.coordinator_http;
         running.quic = coordinator.quic;
     }
@@ -91,15 +95,15 @@ fn check(config: &Config, service: &Service) -> anyhow::Result<()> {
     let own = settings::load(service.config.as_deref(), &variables).with_context(|| {
         format!("the {part} would not start with its earlier settings; `pomona down` and `pomona {part} uninstall-service` drop them")
     })?;
-    if part == "node" && own.engine == EngineKind::Mlx && pomona_node::engine_path(&own).is_none() {
+    if part == Part::Node && own.engine == EngineKind::Mlx && pomona_node::engine_path(&own).is_none() {
         return Err(pomona_node::NodeError::NoEngine.into());
     }
     Ok(())
 }
 
-fn stop(config: &Config, part: &str) -> anyhow::Result<()> {
+fn stop(config: &Config, part: Part) -> anyhow::Result<()> {
     // Older versions publish no process id. If one runs as the service, the service manager replaces it.
-    let is_older = Settings::of_running(&config.state, part).is_some_and(|running| running.pid.is_none());
+    let is_older = Machine::of(config).running(part).is_some_and(|running| running.pid.is_none());
     if is_older && service::is_installed(config, part) {
         return Ok(());
     }
@@ -109,27 +113,21 @@ fn stop(config: &Config, part: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn wait_until_it_answers(config: &Config, part: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + START_TIMEOUT;
-    loop {
-        if Settings::of_running(&config.state, part).is_some_and(|running| running.pid.is_some()) {
-            let running = running_config(config, part);
-            let address = match part {
-                "node" => running.own_node_http(),
-                _ => running.own_http(),
-            };
-            // Port 0 leaves the choice to the system, so there is no address to ask.
-            if address.port() == 0 || answers(address).unwrap_or(false) {
-                return Ok(());
-            }
-        }
-        if Instant::now() > deadline {
-            bail!(
-                "the {part}'s service is installed, but does not answer after {START_TIMEOUT:?}: `pomona logs` says why; then run this command again"
-            );
-        }
-        std::thread::sleep(START_POLL_INTERVAL);
+fn wait_until_it_answers(config: &Config, part: Part) -> anyhow::Result<()> {
+    ensure!(
+        wait_until(START_TIMEOUT, || is_up(Machine::of(config), part)),
+        "the {part}'s service is installed, but does not answer after {START_TIMEOUT:?}: `pomona logs` says why; then run this command again"
+    );
+    Ok(())
+}
+
+fn is_up(machine: Machine<'_>, part: Part) -> bool {
+    if machine.pid(part).is_none() {
+        return false;
     }
+    let address = machine.http(part);
+    // Port 0 leaves the choice to the system, so there is no address to ask.
+    address.port() == 0 || answers(address).unwrap_or(false)
 }
 
 fn answers(address: SocketAddr) -> std::io::Result<bool> {
@@ -144,12 +142,8 @@ fn answers(address: SocketAddr) -> std::io::Result<bool> {
 /// Waits so that a request right after this command finds its model.
 fn wait_for_catalogue(config: &Config) {
     let has_models = store_node::has_models(config);
-    let is_listed = || {
+    wait_until(CATALOGUE_TIMEOUT, || {
         admin::status(config)
             .is_ok_and(|status| !status.nodes.is_empty() && (!has_models || !status.models.is_empty()))
-    };
-    let deadline = Instant::now() + CATALOGUE_TIMEOUT;
-    while !is_listed() && Instant::now() < deadline {
-        std::thread::sleep(START_POLL_INTERVAL);
-    }
+    });
 }

@@ -21,7 +21,9 @@ use pomona_cluster_config::Config;
 use pomona_common::durable;
 
 use crate::arguments::Update;
-use crate::client::admin::{self, has_coordinator};
+use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::service;
 use crate::host::service::control::{self, Installed};
 use crate::host::settings::absolute;
@@ -50,24 +52,24 @@ pub(crate) fn run(
     let installation = find(config, options.prefix.as_deref(), &services)?;
     let services = own_services(config, &installation, &services)?;
     let _lock = installation.lock()?;
-    let machine = Machine { config, installation: &installation };
+    let updater = Updater { config, installation: &installation };
     private_node::remove_leftover(config, &installation)?;
-    let stuck = machine.resume()?;
-    let prepared = machine.prepare(package, services, stuck, options.yes);
+    let stuck = updater.resume()?;
+    let prepared = updater.prepare(package, services, stuck, options.yes);
     if !matches!(prepared, Ok(Some(_))) {
         journal::tidy_work(&installation);
     }
     let Some(mut journal) = prepared? else {
-        machine.report(None, json);
+        updater.report(None, json);
         return Ok(());
     };
     // Before the drain, which unloads the models. Kept programs have answered already.
     let test = AnswerTest::plan(config, file, &journal.processes).filter(|_| journal.kept.is_none());
-    if let Err(error) = machine.replace(&mut journal, options.within, test.as_ref()) {
-        return Err(machine.undo(&journal, &format!("the update failed ({error:#})")));
+    if let Err(error) = updater.replace(&mut journal, options.within, test.as_ref()) {
+        return Err(updater.undo(&journal, &format!("the update failed ({error:#})")));
     }
-    machine.finish(&mut journal)?;
-    machine.report(Some(&journal), json);
+    updater.finish(&mut journal)?;
+    updater.report(Some(&journal), json);
     Ok(())
 }
 
@@ -90,13 +92,13 @@ fn own_services(
     config: &Config,
     installation: &Installation,
     services: &[Installed],
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Vec<Part>> {
     let mut parts = Vec::new();
     for service in services {
         let (part, program) = (service.part, service.program.display());
         let has_program = Installation::of_program(&service.program).as_ref() == Some(installation);
         match (has_program, service.has_state(&config.state)) {
-            (true, true) => parts.push(part.to_owned()),
+            (true, true) => parts.push(part),
             (true, false) => bail!(
                 "the service `pomona {part}` has another state folder than {}: run this as its user, with its POMONA_STATE",
                 config.state.display()
@@ -111,12 +113,12 @@ fn own_services(
     Ok(parts)
 }
 
-struct Machine<'a> {
+struct Updater<'a> {
     config: &'a Config,
     installation: &'a Installation,
 }
 
-impl Machine<'_> {
+impl Updater<'_> {
     /// Finishes or undoes an update that was killed. Returns the journal of one that is stuck.
     fn resume(&self) -> anyhow::Result<Option<Journal>> {
         let Some(mut journal) = Journal::read(self.installation)? else {
@@ -154,7 +156,7 @@ impl Machine<'_> {
     fn prepare(
         &self,
         package: &Path,
-        services: Vec<String>,
+        services: Vec<Part>,
         stuck: Option<Journal>,
         yes: bool,
     ) -> anyhow::Result<Option<Journal>> {
@@ -193,7 +195,7 @@ impl Machine<'_> {
         self.require_majority(status.as_ref())?;
         let mut processes = Processes::find(config, services, status.as_ref())?;
         let stuck = stuck.unwrap_or_default();
-        let has_node = processes.has("node");
+        let has_node = processes.has(Part::Node);
         processes.include(stuck.processes);
         let drain = match stuck.drain {
             None if has_node => Drain::plan(config, status.as_ref()),
@@ -217,7 +219,7 @@ impl Machine<'_> {
                 package::stored_version(&self.installation.staged()),
             )
         };
-        if has_coordinator(self.config) && is_downgrade() {
+        if Machine::of(self.config).has_coordinator() && is_downgrade() {
             bail!(
                 "this package ({to}) is too old for the state that the installed version stores, so nothing was \
                  changed: to go back, install it with install.sh, and restore a backup that it made{}",
@@ -228,7 +230,7 @@ impl Machine<'_> {
     }
 
     fn require_majority(&self, status: Option<&Status>) -> anyhow::Result<()> {
-        let status = status.filter(|_| has_coordinator(self.config));
+        let status = status.filter(|_| Machine::of(self.config).has_coordinator());
         let Some(down) = status.and_then(|status| decide::missing_for_majority(&status.coordinators)) else {
             return Ok(());
         };

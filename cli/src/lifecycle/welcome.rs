@@ -1,6 +1,6 @@
 //! The end of `pomona up`'s start: the first model, then the URLs and what to type next.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
@@ -10,6 +10,7 @@ use pomona_common::machine::capacity::{GpuLimit, NodeCapacity};
 
 use crate::client::admin;
 use crate::host::store_node;
+use crate::host::wait::{wait_for, wait_until};
 use crate::inspect::urls::{endpoint_lines, endpoints, node_origin};
 use crate::models::advice::{self, MAX_FIRST_WAIT, Recommendation};
 use crate::models::first_model;
@@ -23,7 +24,6 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest wait of a joined node for a coordinator, which knows the team's URL.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn has_loaded(node: &NodeStatus) -> bool {
     // Adopted servers and older nodes have no capacity.
@@ -71,28 +71,20 @@ pub(crate) fn start(config: &Config, node: NodeId, progress: &Progress) {
 pub(crate) fn start_joined(config: &Config) {
     let config = config.clone();
     std::thread::spawn(move || {
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let mut status = admin::status(&config).ok();
-        while status.is_none() && Instant::now() < deadline {
-            std::thread::sleep(POLL_INTERVAL);
-            status = admin::status(&config).ok();
-        }
+        let status = wait_for(CONNECT_TIMEOUT, || admin::status(&config).ok());
         tables::say(&endpoint_lines(&config, status.as_ref()));
     });
 }
 
 /// The status once this node has reported its capacity, and a loaded model if one is expected; else the latest.
 fn settled_status(config: &Config, node: NodeId, expects_load: bool) -> Status {
-    let deadline = Instant::now() + if expects_load { LOAD_TIMEOUT } else { CAPACITY_TIMEOUT };
-    loop {
-        let status = admin::status(config).unwrap_or_default();
-        let is_settled =
-            capacity(&status, node).is_some_and(|capacity| !expects_load || holds_model(capacity));
-        if is_settled || Instant::now() >= deadline {
-            return status;
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let limit = if expects_load { LOAD_TIMEOUT } else { CAPACITY_TIMEOUT };
+    let mut status = Status::default();
+    wait_until(limit, || {
+        status = admin::status(config).unwrap_or_default();
+        capacity(&status, node).is_some_and(|capacity| !expects_load || holds_model(capacity))
+    });
+    status
 }
 
 fn device(config: &Config, capacity: Option<&NodeCapacity>) -> Device {

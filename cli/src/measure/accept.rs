@@ -19,6 +19,8 @@ use pomona_report::ticket;
 use crate::arguments::{Accept, Format, Output};
 use crate::client::endpoint::Endpoint;
 use crate::client::{admin, agreed};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings;
 use crate::measure::documents;
 use crate::terminal::progress::Progress;
@@ -45,7 +47,7 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
         tokens: accept.tokens,
         is_isolated: accept.isolated,
     };
-    let server = if admin::is_member(config) { "node" } else { "coordinator" };
+    let server = if Machine::of(config).is_member() { Part::Node } else { Part::Coordinator };
     let endpoint = Endpoint::new(&settings::running_config(config, server));
     // A missing API key must fail here, before the run has a ticket.
     endpoint.models()?;

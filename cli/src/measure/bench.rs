@@ -28,8 +28,10 @@ use pomona_probe::Probe;
 use pomona_store::ModelFolder;
 
 use crate::arguments::Bench;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::runtime;
-use crate::host::settings::{self, Settings};
+use crate::host::settings;
 use crate::models::store;
 use crate::terminal::{format, tables};
 use client::Server;
@@ -44,8 +46,8 @@ use variants::Trials;
 const EVENT_QUEUE_CAPACITY: usize = 16;
 
 pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result<()> {
-    let config = Config { engine: EngineKind::Mlx, ..settings::running_config(shell, "node") };
-    let store = config.state.join("node/models");
+    let config = Config { engine: EngineKind::Mlx, ..settings::running_config(shell, Part::Node) };
+    let store = Machine::of(&config).models_folder();
     let model = choose_model(pomona_node::store::scan(&store), options.model.as_deref())?;
     let other = other_server(options, &model)?;
 
@@ -151,7 +153,7 @@ fn check_memory(
     needed: u64,
     available: Option<u64>,
 ) -> anyhow::Result<()> {
-    let has_node = Settings::of_running(&config.state, "node").is_some();
+    let has_node = Machine::of(config).runs(Part::Node);
     if available.is_none_or(|available| available < needed) {
         let available =
             available.map_or_else(|| "an unknown amount".into(), |bytes| format::gib(bytes as f64));

@@ -7,6 +7,7 @@ use pomona_common::ModelName;
 use pomona_node::pull::{Hub, Retries};
 
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::host::store_node;
 use crate::models::store;
 use crate::terminal::progress::Progress;
@@ -30,7 +31,7 @@ pub(crate) fn ensure(config: &Config, progress: &Progress) -> bool {
 fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Result<()> {
     let status = admin::status(config)?;
     let is_alone = status.coordinators.len() == 1;
-    let store = config.state.join("node/models");
+    let store = Machine::of(config).models_folder();
     let is_unfinished = pomona_node::store::partial_folder(&store, model).exists();
     let has_none = status.models.is_empty() && (is_unfinished || !store_node::has_models(config));
     if is_alone && has_none {

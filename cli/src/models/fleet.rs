@@ -13,7 +13,7 @@ use pomona_decide::Availability;
 
 use super::fit::{Hardware, MIN_AGENT_TOKENS, MacSpeed, fit};
 use super::shape::Shape;
-use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::terminal::format;
 
 /// Machines on which a model has the same context and speed.
@@ -67,7 +67,7 @@ pub(crate) fn hardware_of(node: &NodeStatus) -> Option<Hardware> {
 
 /// This machine as the planner sees it, or by its sensors and settings while its node is in no status.
 pub(crate) fn own_hardware(config: &Config, status: &Status) -> Option<Hardware> {
-    let id = admin::own_node(config).ok().and_then(|id| id.parse().ok());
+    let id = Machine::of(config).node_id().ok().and_then(|id| id.parse().ok());
     let reported = id.and_then(|id| status.node(id)).and_then(hardware_of);
     reported.or_else(|| probed_hardware(config, None))
 }

@@ -15,6 +15,7 @@ use super::fleet::{self, Group, Member};
 use super::{hub_search, store};
 use crate::arguments::Purpose;
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::host::runtime;
 use crate::terminal::tables;
 
@@ -34,7 +35,7 @@ pub(crate) fn run(
         "a search has at most {MAX_QUERY_CHARS} characters: give a few words of the model's name"
     );
     let status: Status = admin::call_within(config, STATUS_TIMEOUT, &STATUS, []).unwrap_or_default();
-    let mut groups = fleet::of_cluster(&status, admin::own_node(config).ok().as_deref());
+    let mut groups = fleet::of_cluster(&status, Machine::of(config).node_id().ok().as_deref());
     let is_cluster = !groups.is_empty();
     if !is_cluster {
         groups.extend(this_machine(config));

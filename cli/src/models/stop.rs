@@ -14,6 +14,7 @@ use super::untagged;
 use crate::arguments::Stop;
 use crate::client::admin;
 use crate::client::nodes::find_node;
+use crate::host::machine::Machine;
 use crate::terminal::tables;
 
 /// Longest wait for the unload. The stop holds beyond it.
@@ -75,7 +76,7 @@ fn chosen_nodes(config: &Config, options: &Stop, status: &Status) -> anyhow::Res
     }
     if options.nodes.is_empty() {
         // A coordinator may have no node.
-        let own = admin::own_node(config).unwrap_or_default();
+        let own = Machine::of(config).node_id().unwrap_or_default();
         return Ok(ids.filter(|id| id.to_string() == own).collect());
     }
     options.nodes.iter().map(|text| Ok(find_node(&status.nodes, text)?.id)).collect()

@@ -11,9 +11,9 @@ mod show;
 mod update;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 use pomona_admin::status::STATUS;
 use pomona_admin::{misspelling_of, unknown_name};
@@ -33,17 +33,19 @@ use super::fleet;
 use crate::arguments::PullArguments;
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
-use crate::host::process::has_running_node;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::wait::wait_until;
+use crate::host::{start, store_node};
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
 /// A frozen cluster must not hold up a download.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a stored model to reach the catalogue: a scan of the store, and perhaps the start of a node.
-const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CATALOGUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Short, because a coordinator without a quorum lists no new model.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
-const CATALOGUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 enum Source {
     /// A file or folder on this machine.
@@ -131,7 +133,7 @@ pub(crate) fn pull(
 
 /// Gives a running node time to find a new model, so that a script's next request gets no 404.
 fn await_listing(config: &Config, name: &ModelName) {
-    if !has_running_node(config) {
+    if !Machine::of(config).runs_in_any_version(Part::Node) {
         return;
     }
     // The node's endpoint, and the coordinator's where one runs beside it.
@@ -141,7 +143,7 @@ fn await_listing(config: &Config, name: &ModelName) {
         let listed = endpoint.models();
         listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
     };
-    let _ = wait_within(LISTING_TIMEOUT, "", || Ok(!endpoints.iter().any(lacks_it)));
+    wait_until(LISTING_TIMEOUT, || !endpoints.iter().any(lacks_it));
 }
 
 /// Pulls a model to this machine.
@@ -185,26 +187,8 @@ pub(crate) fn default_name(source: &str) -> Option<ModelName> {
     known_name(source).or_else(|| HubSource::parse(source, &hub().endpoint).ok()?.default_name())
 }
 
-/// Polls until a new model is known, or fails with `late`.
-pub(crate) fn wait_until(late: &str, is_known: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
-    wait_within(CATALOGUE_TIMEOUT, late, is_known)
-}
-
-fn wait_within(
-    timeout: Duration,
-    late: &str,
-    mut is_known: impl FnMut() -> anyhow::Result<bool>,
-) -> anyhow::Result<()> {
-    let began = Instant::now();
-    while !is_known()? {
-        ensure!(began.elapsed() < timeout, "{late}");
-        std::thread::sleep(CATALOGUE_POLL_INTERVAL);
-    }
-    Ok(())
-}
-
-pub(crate) fn folder(config: &Config) -> PathBuf {
-    config.state.join("node").join("models")
+fn folder(config: &Config) -> PathBuf {
+    Machine::of(config).models_folder()
 }
 
 /// Pulls a snapshot of the hub, after a warning if it is too large to run here.
@@ -261,24 +245,24 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
         tables::print_json(&serde_json::to_value(record)?);
     } else {
         let size = format::gib(record.weight_bytes as f64);
-        let next = match has_running_node(config) {
-            _ if update::is_pending(config, record) => {
-                "the old version serves until this one has loaded, and in a cluster until an operator's machine offers it"
-            }
-            true => "the node of this machine loads it by itself",
-            false
-                if crate::client::admin::is_running(config) && crate::host::store_node::is_needed(config) =>
-            {
-                "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"
-            }
-            false => &format!(
-                "no node runs on this machine: `{}` loads it",
-                crate::host::start::start_command(config)
-            ),
-        };
-        tables::say(&format!("{} is stored ({size}); {next}", record.name));
+        tables::say(&format!("{} is stored ({size}); {}", record.name, next_step(config, record)));
     }
     Ok(())
+}
+
+/// Says what will load a model that was just stored.
+fn next_step(config: &Config, record: &ModelRecord) -> String {
+    let machine = Machine::of(config);
+    let step = if update::is_pending(config, record) {
+        "the old version serves until this one has loaded, and in a cluster until an operator's machine offers it"
+    } else if machine.runs_in_any_version(Part::Node) {
+        "the node of this machine loads it by itself"
+    } else if machine.serves_admin() && store_node::is_needed(config) {
+        "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"
+    } else {
+        return format!("no node runs on this machine: `{}` loads it", start::start_command(config));
+    };
+    step.to_owned()
 }
 
 pub(crate) fn puller(config: &Config) -> anyhow::Result<Puller> {

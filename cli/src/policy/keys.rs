@@ -12,6 +12,7 @@ use pomona_common::{Class, MachineRole, ModelName, limits};
 use crate::arguments::keys::{KeyCommand, KeyOptions};
 use crate::client::{admin, agreed};
 use crate::cluster::job_losses;
+use crate::host::machine::Machine;
 use crate::host::start::start_command;
 use crate::terminal::format::{counted, until};
 use crate::terminal::tables;
@@ -64,8 +65,9 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
 }
 
 fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
+    let machine = Machine::of(config);
     ensure!(
-        !admin::has_coordinator(config) || admin::is_running(config),
+        !machine.has_coordinator() || machine.serves_admin(),
         "cannot create a key: this machine's coordinator does not run. Start it with `{}`, and repeat this \
          command in another terminal",
         start_command(config)

@@ -6,11 +6,12 @@ use std::path::Path;
 use pomona_tests::root;
 
 /// Each with the files in the folder of its name.
-const SOURCES: [&str; 9] = [
+const SOURCES: [&str; 10] = [
     "admin/src/attention.rs",
     "admin/src/node_state.rs",
     "admin/src/readiness.rs",
     "cli/src/client/admin.rs",
+    "cli/src/host/machine.rs",
     "cli/src/inspect/doctor/findings.rs",
     "cli/src/inspect/status.rs",
     "cli/src/inspect/urls.rs",

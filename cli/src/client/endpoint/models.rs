@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Endpoint, QUERY_TIMEOUT};
-use crate::host::settings::{Settings, running_config};
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 
 /// An entry of `/v1/models`.
 #[derive(Debug, Deserialize)]
@@ -35,11 +36,10 @@ struct Shown {
 impl Endpoint {
     /// The endpoint of this machine's running node, or of a coordinator that runs without one.
     pub(crate) fn for_tools(config: &Config) -> (Self, SocketAddr) {
-        let runs = |part: &str| Settings::of_running(&config.state, part).is_some();
-        let (part, address) = match runs("coordinator") && !runs("node") {
-            true => ("coordinator", running_config(config, "coordinator").own_http()),
-            false => ("node", running_config(config, "node").own_node_http()),
-        };
+        let machine = Machine::of(config);
+        let is_only_coordinator = machine.runs(Part::Coordinator) && !machine.runs(Part::Node);
+        let part = if is_only_coordinator { Part::Coordinator } else { Part::Node };
+        let address = machine.http(part);
         let mut endpoint = Self::new(config);
         endpoint.base = format!("http://{address}/v1");
         endpoint.server = part;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
-use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, Stage};
+use pomona_admin::models::{self as api, Pull, PullRequest, Stage};
 use pomona_admin::placement::{PLAN, PlannedModel};
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
@@ -13,6 +13,7 @@ use pomona_decide::Replicas;
 
 use super::interrupt::{self, Interrupted};
 use crate::client::admin;
+use crate::client::pulls::{self, follow_pull};
 use crate::models::fleet;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
@@ -96,32 +97,31 @@ fn start(config: &Config, model: &PlannedModel, node: &NodeStatus) -> anyhow::Re
 
 /// The inner error is the reason why the model does not answer.
 fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
-    let (bar, began) = (Progress::default().bytes(), Instant::now());
-    let mut watch = PullWatch::default();
-    loop {
-        interrupt::check()?;
-        let nodes = admin::call(config, &api::PULL_PROGRESS, [], pull)?;
-        let has_ended = watch.has_ended(&nodes);
-        match nodes.into_iter().next().map(|node| node.stage) {
-            None => bail!("the node has left the cluster"),
-            Some(Stage::Ready) => return Ok(Ok(())),
-            Some(
-                Stage::Downloading { done, total, .. }
-                | Stage::Copying { done, total }
-                | Stage::Loading { done, total },
-            ) => {
+    let bar = Progress::default().bytes();
+    let began = Instant::now();
+    let last = follow_pull(
+        || {
+            interrupt::check()?;
+            admin::call(config, &api::PULL_PROGRESS, [], pull)
+        },
+        |nodes| {
+            if let Some((done, total)) = nodes.first().and_then(|node| pulls::bytes(&node.stage)) {
                 bar.set_length(total.max(done));
                 bar.set_position(done);
             }
-            Some(Stage::Stored { reason } | Stage::Blocked { reason } | Stage::Failed { reason })
-                if has_ended =>
-            {
-                return Ok(Err(reason));
-            }
-            Some(Stage::Stored { .. } | Stage::Blocked { .. } | Stage::Failed { .. }) => {}
+            ensure!(began.elapsed() < WAIT_TIMEOUT, "the copy of {} continues", pull.model);
+            Ok(())
+        },
+    )?;
+    match last.into_iter().next().map(|node| node.stage) {
+        None => bail!("the node has left the cluster"),
+        Some(Stage::Ready) => Ok(Ok(())),
+        Some(Stage::Stored { reason } | Stage::Blocked { reason } | Stage::Failed { reason }) => {
+            Ok(Err(reason))
         }
-        ensure!(began.elapsed() < WAIT_TIMEOUT, "the copy of {} continues", pull.model);
-        std::thread::sleep(PULL_POLL_INTERVAL);
+        Some(Stage::Downloading { .. } | Stage::Copying { .. } | Stage::Loading { .. }) => {
+            bail!("the copy of {} continues", pull.model)
+        }
     }
 }
 

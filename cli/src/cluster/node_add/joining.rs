@@ -9,11 +9,12 @@ use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
 use pomona_link::LinkError;
 
 use super::checks::Sudo;
-use super::{Machine, interrupt};
+use super::{NewMachine, interrupt};
 use crate::arguments::{DRAIN_MINUTES, parse_dial_address};
-use crate::client::admin::{call, has_coordinator};
+use crate::client::admin::call;
 use crate::cluster::{dial, leases};
 use crate::configure::listen;
+use crate::host::machine::Machine;
 use crate::terminal::tables;
 
 /// The token is created after the copy, and only has to last for the attempts to join.
@@ -30,7 +31,7 @@ struct Changes {
     has_service: bool,
 }
 
-pub(super) fn add(machine: &Machine<'_>, version: &str) -> anyhow::Result<NodeStatus> {
+pub(super) fn add(machine: &NewMachine<'_>, version: &str) -> anyhow::Result<NodeStatus> {
     let mut changes = Changes::default();
     apply(machine, version, &mut changes).map_err(|error| match undo(machine, &changes) {
         Ok(()) => error,
@@ -38,7 +39,7 @@ pub(super) fn add(machine: &Machine<'_>, version: &str) -> anyhow::Result<NodeSt
     })
 }
 
-fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow::Result<NodeStatus> {
+fn apply(machine: &NewMachine<'_>, version: &str, changes: &mut Changes) -> anyhow::Result<NodeStatus> {
     let (config, options) = (machine.config, machine.options);
     let address = parse_dial_address(options.address.as_deref().unwrap_or(&machine.host))?;
     let request = TokenRequest {
@@ -50,7 +51,8 @@ fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow:
     };
     let mut token = call(config, &api::CREATE_TOKEN, [], &request)?;
     changes.token = Some(token.details.id);
-    if token.coordinator.ip().is_loopback() && !is_loopback(&address) && has_coordinator(config) {
+    if token.coordinator.ip().is_loopback() && !is_loopback(&address) && Machine::of(config).has_coordinator()
+    {
         token.coordinator = listen::open_quic(config)?;
     }
     let node = join(machine, &token, &address)?;
@@ -69,7 +71,7 @@ fn apply(machine: &Machine<'_>, version: &str, changes: &mut Changes) -> anyhow:
 }
 
 /// `address` is where coordinators dial the machine if it reaches none of them.
-fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyhow::Result<NodeId> {
+fn join(machine: &NewMachine<'_>, token: &CreatedToken, address: &HostPort) -> anyhow::Result<NodeId> {
     let (remote, name) = (&machine.remote, machine.remote.name());
     let others = machine.status.coordinators.iter().filter(|one| one.connected && !one.this);
     let others = others.filter_map(|one| one.address);
@@ -108,7 +110,7 @@ fn join(machine: &Machine<'_>, token: &CreatedToken, address: &HostPort) -> anyh
 }
 
 /// The error says what is left, and how to remove it.
-fn undo(machine: &Machine<'_>, changes: &Changes) -> anyhow::Result<()> {
+fn undo(machine: &NewMachine<'_>, changes: &Changes) -> anyhow::Result<()> {
     let Some(token) = changes.token else {
         return Ok(());
     };

@@ -13,10 +13,11 @@ use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Sett
 use pomona_common::durable;
 use serde_json::{Value, json};
 
-use super::no_effect::{self, Machine};
+use super::no_effect::{self, MachineFacts};
 use super::{Shell, next_start, show};
+use crate::host::part::Part;
 use crate::host::service;
-use crate::host::settings::{self, PARTS, Settings};
+use crate::host::settings::{self, Settings};
 use crate::terminal::tables;
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +27,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 struct Consumer {
     /// As in "the node's service".
     name: String,
-    part: &'static str,
+    part: Part,
     is_service: bool,
     reads_this_file: bool,
     settings: Settings,
@@ -120,15 +121,15 @@ fn validate(
 
 /// What would stop the parts that read this file, or without any, those of this shell's `pomona up`.
 fn obstacles(shell: &Shell<'_>, text: &str, consumers: &[Consumer]) -> Vec<String> {
-    let mut readers: Vec<(&str, &dyn Environment)> = Vec::new();
+    let mut readers: Vec<(Part, &dyn Environment)> = Vec::new();
     for consumer in consumers.iter().filter(|consumer| consumer.reads_this_file) {
         readers.push((consumer.part, &consumer.settings.variables));
     }
     if readers.is_empty() {
-        readers.extend(PARTS.map(|part| (part, shell.environment)));
+        readers.extend(Part::ALL.map(|part| (part, shell.environment)));
     }
     let running =
-        PARTS.map(|part| next_start::addresses(part, &settings::running_config(&shell.config, part)));
+        Part::ALL.map(|part| next_start::addresses(part, &settings::running_config(&shell.config, part)));
     let own_ports = Vec::from_iter(running.as_flattened().iter().map(|(_, address)| address.port()));
     let mut found = BTreeSet::new();
     for (part, environment) in readers {
@@ -142,7 +143,7 @@ fn obstacles(shell: &Shell<'_>, text: &str, consumers: &[Consumer]) -> Vec<Strin
 /// For each part its service, or else its running process.
 fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
     let state = &shell.config.state;
-    let consumer = |part: &'static str| {
+    let consumer = |part: Part| {
         let service = service::settings(&shell.config, part);
         let is_service = service.is_some();
         let settings = service.or_else(|| Settings::of_running(state, part))?;
@@ -159,7 +160,7 @@ fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
             settings,
         })
     };
-    PARTS.into_iter().filter_map(consumer).collect()
+    Part::ALL.into_iter().filter_map(consumer).collect()
 }
 
 fn report(
@@ -220,7 +221,7 @@ fn report(
 
 fn no_effect_notes(shell: &Shell<'_>, keys: &[String], consumers: &[Consumer]) -> Vec<String> {
     let parts = Vec::from_iter(consumers.iter().map(|consumer| consumer.part));
-    let machine = Machine::read(&shell.config, &parts);
+    let machine = MachineFacts::read(&shell.config, &parts);
     Vec::from_iter(keys.iter().filter_map(|key| no_effect::note(key, &shell.config, &machine)))
 }
 
@@ -301,7 +302,7 @@ mod tests {
     fn a_variable_or_another_file_of_a_service_is_named() {
         let service = |reads_this_file| Consumer {
             name: "the node's service".to_owned(),
-            part: "node",
+            part: Part::Node,
             is_service: true,
             reads_this_file,
             settings: Settings {

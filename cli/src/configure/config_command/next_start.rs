@@ -6,10 +6,11 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use pomona_cluster_config::{Config, EngineKind, TlsSource};
 use pomona_link::https::Certificates;
 
-use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 
 /// Why `part` would not start with the settings that differ from `before`. Pomona itself holds `own_ports` now.
-pub(super) fn problems(part: &str, (before, after): (&Config, &Config), own_ports: &[u16]) -> Vec<String> {
+pub(super) fn problems(part: Part, (before, after): (&Config, &Config), own_ports: &[u16]) -> Vec<String> {
     let mut problems = Vec::new();
     let changed = addresses(part, after).into_iter().zip(addresses(part, before));
     for ((key, address), _) in changed.filter(|(new, old)| new != old) {
@@ -30,7 +31,7 @@ pub(super) fn problems(part: &str, (before, after): (&Config, &Config), own_port
     }
     let lacks_engine =
         |config: &Config| config.engine == EngineKind::Mlx && pomona_node::engine_path(config).is_none();
-    if part == "node" && lacks_engine(after) && !lacks_engine(before) {
+    if part == Part::Node && lacks_engine(after) && !lacks_engine(before) {
         problems.push(match &after.engine_program {
             Some(path) => format!("engine.program: {} does not exist", path.display()),
             None => "engine.kind: pomona-engine is not beside this program".to_owned(),
@@ -41,13 +42,14 @@ pub(super) fn problems(part: &str, (before, after): (&Config, &Config), own_port
 
 /// A node that has run without a cluster. On a new machine, `pomona up` founds one.
 fn is_lone_node(config: &Config) -> bool {
-    admin::own_node(config).is_ok() && !admin::has_coordinator(config) && !admin::is_member(config)
+    let machine = Machine::of(config);
+    machine.node_id().is_ok() && !machine.has_coordinator() && !machine.is_member()
 }
 
-pub(super) fn addresses(part: &str, config: &Config) -> [(&'static str, SocketAddr); 2] {
+pub(super) fn addresses(part: Part, config: &Config) -> [(&'static str, SocketAddr); 2] {
     match part {
-        "node" => [("http.node", config.node_http), ("quic.node", config.node_quic)],
-        _ => [("http.coordinator", config.coordinator_http), ("quic.listen", config.quic)],
+        Part::Node => [("http.node", config.node_http), ("quic.node", config.node_quic)],
+        Part::Coordinator => [("http.coordinator", config.coordinator_http), ("quic.listen", config.quic)],
     }
 }
 
@@ -79,11 +81,11 @@ mod tests {
         let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());
         let echo = |line: &str| format!("engine.kind = 'echo'\n{line}");
         for (part, file, key) in [
-            ("node", echo(&format!("http.node = '{tcp}'")), "http.node"),
-            ("coordinator", echo(&format!("quic.listen = '{udp}'")), "quic.listen"),
-            ("coordinator", echo("tls = { certificate = '/none/a', key = '/none/b' }"), "/none/a"),
-            ("node", echo("tls.issuer = 'cluster'"), "no cluster"),
-            ("node", "engine.program = '/none/engine'".to_owned(), "engine.program"),
+            (Part::Node, echo(&format!("http.node = '{tcp}'")), "http.node"),
+            (Part::Coordinator, echo(&format!("quic.listen = '{udp}'")), "quic.listen"),
+            (Part::Coordinator, echo("tls = { certificate = '/none/a', key = '/none/b' }"), "/none/a"),
+            (Part::Node, echo("tls.issuer = 'cluster'"), "no cluster"),
+            (Part::Node, "engine.program = '/none/engine'".to_owned(), "engine.program"),
         ] {
             let after = load(&file);
             let found = problems(part, (&before, &after), &[]);
@@ -91,7 +93,7 @@ mod tests {
             assert!(problems(part, (&after, &after), &[]).is_empty(), "{file}");
         }
         let taken = load(&echo(&format!("http.node = '{tcp}'")));
-        assert!(problems("node", (&before, &taken), &[tcp.port()]).is_empty());
-        assert!(problems("coordinator", (&before, &taken), &[]).is_empty());
+        assert!(problems(Part::Node, (&before, &taken), &[tcp.port()]).is_empty());
+        assert!(problems(Part::Coordinator, (&before, &taken), &[]).is_empty());
     }
 }

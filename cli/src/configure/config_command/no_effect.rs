@@ -8,6 +8,8 @@ use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{MachineRole, ModelName};
 
 use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings::apply_stored;
 
 /// The setting is saved already, so a slow coordinator is not waited for.
@@ -22,7 +24,7 @@ const OF_LAPTOP: [&str; 4] =
 
 /// What the cluster and this machine's state decide in the file's place.
 #[derive(Debug, Default)]
-pub(super) struct Machine {
+pub(super) struct MachineFacts {
     /// Its id, once a cluster has recorded its name.
     node: Option<String>,
     /// That name, if a coordinator responds.
@@ -37,12 +39,13 @@ pub(super) struct Machine {
     is_opened: (bool, bool),
 }
 
-impl Machine {
+impl MachineFacts {
     /// `parts` are those that run here, or have a service.
-    pub(super) fn read(config: &Config, parts: &[&str]) -> Self {
-        let is_plain_node = admin::is_member(config);
-        let node = admin::own_node(config).ok();
-        let node = node.filter(|_| is_plain_node || admin::has_coordinator(config));
+    pub(super) fn read(config: &Config, parts: &[Part]) -> Self {
+        let machine = Machine::of(config);
+        let is_plain_node = machine.is_member();
+        let node = machine.node_id().ok();
+        let node = node.filter(|_| is_plain_node || machine.has_coordinator());
         let status: Option<Status> = admin::call_within(config, QUERY_TIMEOUT, &STATUS, []);
         let mut nodes = status.iter().flat_map(|status| &status.nodes);
         let own = nodes.find(|one| Some(one.id.to_string()) == node);
@@ -57,7 +60,7 @@ impl Machine {
             catalogue: whole.map(|status| status.models.iter().map(|one| one.record.name.clone()).collect()),
             node,
             is_plain_node,
-            is_plain_coordinator: parts == ["coordinator"],
+            is_plain_coordinator: parts == [Part::Coordinator],
             has_agreed_knobs: knobs.is_some_and(|knobs| knobs.agreed),
             has_agreed_slos: slos.is_some_and(|slos| !slos.history.is_empty()),
             is_opened: (stored.coordinator_http != config.coordinator_http, stored.quic != config.quic),
@@ -66,14 +69,14 @@ impl Machine {
 }
 
 /// `config` has the saved value of `key`.
-pub(super) fn note(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+pub(super) fn note(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
     let why = of_other_machine(key, machine)
         .or_else(|| of_cluster(key, config, machine))
         .or_else(|| of_other_setting(key, config, machine))?;
     Some(format!("{key} does not take effect as set: {why}."))
 }
 
-fn of_other_machine(key: &str, machine: &Machine) -> Option<String> {
+fn of_other_machine(key: &str, machine: &MachineFacts) -> Option<String> {
     let is_among = |keys: &[&str]| keys.iter().any(|start| key.starts_with(start));
     let why = if machine.is_plain_node && is_among(&OF_COORDINATOR) {
         "only coordinators read it, so set it on their machines"
@@ -87,7 +90,7 @@ fn of_other_machine(key: &str, machine: &Machine) -> Option<String> {
     Some(why.to_owned())
 }
 
-fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+fn of_cluster(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
     if key == "node.name" {
         let (node, name) = (machine.node.as_ref()?, pomona_node::default_name(config));
         let quoted = shell_quoted(&name);
@@ -106,7 +109,7 @@ fn of_cluster(key: &str, config: &Config, machine: &Machine) -> Option<String> {
     })
 }
 
-fn of_other_setting(key: &str, config: &Config, machine: &Machine) -> Option<String> {
+fn of_other_setting(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
     let is_of_engine = ["engine.", "models.", "disk_cache."].iter().any(|start| key.starts_with(start));
     let why = match key {
         "http.coordinator" if machine.is_opened.0 => {
@@ -138,13 +141,13 @@ mod tests {
 
     use super::*;
 
-    fn said(file: &str, key: &str, machine: &Machine) -> String {
+    fn said(file: &str, key: &str, machine: &MachineFacts) -> String {
         note(key, &Config::load(file, &BTreeMap::new()).unwrap(), machine).unwrap_or_default()
     }
 
     #[test]
     fn setting_that_does_not_act_says_why() {
-        let rack = Machine {
+        let rack = MachineFacts {
             node: Some("7".to_owned()),
             name: Some("mini".to_owned()),
             role: Some(MachineRole::Rack),
@@ -152,10 +155,10 @@ mod tests {
             is_plain_node: true,
             has_agreed_knobs: true,
             has_agreed_slos: true,
-            ..Machine::default()
+            ..MachineFacts::default()
         };
         let coordinator =
-            Machine { is_plain_coordinator: true, is_opened: (true, true), ..Machine::default() };
+            MachineFacts { is_plain_coordinator: true, is_opened: (true, true), ..MachineFacts::default() };
         for (machine, file, key, why) in [
             (&rack, "node.name = 'a b'", "node.name", "`pomona node rename 7 'a b'`"),
             (&rack, "", "security.approve", "only coordinators"),
@@ -170,7 +173,7 @@ mod tests {
             (&coordinator, "", "http.coordinator", "--http --off"),
         ] {
             assert!(said(file, key, machine).contains(why), "{key}");
-            assert_eq!(said(file, key, &Machine::default()), "", "{key}");
+            assert_eq!(said(file, key, &MachineFacts::default()), "", "{key}");
         }
         for (file, key) in [
             ("node.name = 'mini'", "node.name"),

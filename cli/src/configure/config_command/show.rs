@@ -10,7 +10,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Shell;
-use crate::host::settings::{PARTS, Settings};
+use crate::host::part::Part;
+use crate::host::settings::Settings;
 use crate::terminal::tables;
 
 #[derive(Debug, Serialize)]
@@ -20,12 +21,12 @@ struct Row {
     source: &'static str,
     variable: Option<&'static str>,
     /// Values of the running parts that differ.
-    running: BTreeMap<&'static str, Value>,
+    running: BTreeMap<Part, Value>,
 }
 
 pub(super) fn run(shell: &Shell<'_>, json: bool) -> anyhow::Result<()> {
     let state = &shell.config.state;
-    let running = PARTS.into_iter().filter_map(|part| {
+    let running = Part::ALL.into_iter().filter_map(|part| {
         let settings = Settings::of_running(state, part)?;
         Some((part, of_process(state, &settings)?))
     });
@@ -92,7 +93,7 @@ pub(super) fn value_of(settings: &[Setting], key: &str) -> Value {
     found.map_or(Value::Null, |setting| setting.value.clone())
 }
 
-fn rows(mut own: Vec<Setting>, running: &[(&'static str, Vec<Setting>)]) -> Vec<Row> {
+fn rows(mut own: Vec<Setting>, running: &[(Part, Vec<Setting>)]) -> Vec<Row> {
     for setting in running.iter().flat_map(|(_, settings)| settings) {
         if own.iter().all(|known| known.key != setting.key) {
             own.push(Setting { key: setting.key.clone(), value: Value::Null, source: Source::Default });
@@ -138,7 +139,7 @@ fn print(shell: &Shell<'_>, rows: &[Row]) {
     let mut differing = Vec::new();
     for row in rows {
         for (part, value) in &row.running {
-            differing.push(vec![row.key.clone(), shown(value), (*part).to_owned()]);
+            differing.push(vec![row.key.clone(), shown(value), part.to_string()]);
         }
     }
     if !differing.is_empty() {
@@ -158,7 +159,8 @@ mod tests {
             Config::inspect(file, &environment).0.settings(file, &environment)
         };
         let file = "[node]\nname = 'new'";
-        let running = [("coordinator", settings(file)), ("node", settings("[models.m]\nkv_bits = 8"))];
+        let running =
+            [(Part::Coordinator, settings(file)), (Part::Node, settings("[models.m]\nkv_bits = 8"))];
         let rows = rows(settings(file), &running);
         let differing = rows.iter().filter(|row| !row.running.is_empty());
         assert_eq!(

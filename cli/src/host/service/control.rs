@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::Context;
 
+use crate::host::part::Part;
 use crate::host::service::{launchd, load, run, systemd};
 use crate::host::settings::absolute;
 use crate::terminal::tables;
@@ -14,7 +15,7 @@ const IS_MAC: bool = cfg!(target_os = "macos");
 /// An installed service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Installed {
-    pub(crate) part: &'static str,
+    pub(crate) part: Part,
     pub(crate) program: PathBuf,
     content: String,
 }
@@ -22,7 +23,7 @@ pub(crate) struct Installed {
 impl Installed {
     /// The services of this machine, on any state folder.
     pub(crate) fn all() -> Vec<Self> {
-        let read = |part: &'static str| {
+        let read = |part: Part| {
             let content = definition(part)?;
             let program = match IS_MAC {
                 true => program_in_plist(&content),
@@ -30,7 +31,7 @@ impl Installed {
             };
             Some(Self { part, program: program?, content })
         };
-        ["coordinator", "node"].into_iter().filter_map(read).collect()
+        Part::ALL.into_iter().filter_map(read).collect()
     }
 
     pub(crate) fn has_state(&self, state: &Path) -> bool {
@@ -51,7 +52,7 @@ pub(crate) fn authorize() -> anyhow::Result<()> {
 }
 
 /// Stops a service, and keeps the system from restarting it until [`start`] or a reboot.
-pub(crate) fn stop(part: &str) -> anyhow::Result<()> {
+pub(crate) fn stop(part: Part) -> anyhow::Result<()> {
     match IS_MAC {
         // It fails if the service is not loaded.
         true => run(&owned(&["launchctl", "bootout", &target(part)]), true),
@@ -59,7 +60,7 @@ pub(crate) fn stop(part: &str) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) fn start(part: &str) -> anyhow::Result<()> {
+pub(crate) fn start(part: Part) -> anyhow::Result<()> {
     if IS_MAC {
         stop(part)?;
         let plist = path(part).to_string_lossy().into_owned();
@@ -72,14 +73,14 @@ pub(crate) fn start(part: &str) -> anyhow::Result<()> {
 }
 
 /// What a user types to start a service whose process has ended.
-pub(crate) fn start_command(part: &str) -> String {
+pub(crate) fn start_command(part: Part) -> String {
     match IS_MAC {
         true => format!("sudo launchctl kickstart {}", target(part)),
         false => format!("sudo systemctl start {}", systemd::unit(part)),
     }
 }
 
-pub(crate) fn remove(part: &str) -> anyhow::Result<()> {
+pub(crate) fn remove(part: Part) -> anyhow::Result<()> {
     match IS_MAC {
         true => stop(part)?,
         false => run(&owned(&["systemctl", "disable", "--now", &systemd::unit(part)]), true)?,
@@ -93,18 +94,18 @@ fn owned(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn target(part: &str) -> String {
+fn target(part: Part) -> String {
     format!("system/dev.pomona.{part}")
 }
 
-fn path(part: &str) -> PathBuf {
+fn path(part: Part) -> PathBuf {
     match IS_MAC {
         true => launchd::path(part),
         false => systemd::path(part),
     }
 }
 
-fn definition(part: &str) -> Option<String> {
+fn definition(part: Part) -> Option<String> {
     let content = std::fs::read_to_string(path(part)).ok();
     if IS_MAC || content.is_some() {
         return content;

@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use crate::host::part::Part;
 use crate::host::service::{Installation, Service, commands};
 use crate::host::settings::Settings;
 
-pub(crate) fn unit(part: &str) -> String {
+pub(crate) fn unit(part: Part) -> String {
     format!("pomona-{part}.service")
 }
 
-pub(super) fn path(part: &str) -> PathBuf {
+pub(super) fn path(part: Part) -> PathBuf {
     PathBuf::from("/etc/systemd/system").join(unit(part))
 }
 

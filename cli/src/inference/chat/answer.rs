@@ -1,6 +1,6 @@
 //! Streams one answer. Silence may be a long prefill or a frozen process, so it starts a health check, not a timeout.
 
-use std::io::{BufRead, BufReader};
+use std::io::BufReader;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,13 @@ use pomona_admin::status::NodeStatus;
 use pomona_admin::{nearest, unknown_name};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
-use pomona_common::sse;
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::Response;
 
 use super::ChatRequest;
 use crate::client::admin;
-use crate::client::endpoint::{ApiError, Endpoint, Readiness};
+use crate::client::endpoint::{ApiError, Endpoint, Readiness, chat_events};
 use crate::terminal::tables;
 
 /// Silence after which the endpoint's health is checked.
@@ -175,13 +174,9 @@ fn is_loading(node: &NodeStatus, model: &ModelName) -> bool {
 
 fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<Usage> {
     let mut usage = None;
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let line = line.context("the response was interrupted: see `pomona logs`")?;
-        let chunk: Chunk = match sse::data(&line) {
-            Some("[DONE]") => break,
-            Some(data) => serde_json::from_str(data)?,
-            None => continue,
-        };
+    for data in chat_events(BufReader::new(response.into_body().into_reader())) {
+        let data = data.context("the response was interrupted: see `pomona logs`")?;
+        let chunk: Chunk = serde_json::from_str(&data)?;
         if let Some(error) = chunk.error {
             bail!("{error}");
         }

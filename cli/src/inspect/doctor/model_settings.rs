@@ -4,13 +4,14 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
 use super::facts::ModelProblem;
+use crate::host::machine::Machine;
 
 pub(super) fn problems(config: &Config) -> Vec<ModelProblem> {
     // A scan reads all weights of a model that has no record yet.
     if config.models.is_empty() {
         return Vec::new();
     }
-    let stored = pomona_node::store::scan(&crate::models::store::folder(config));
+    let stored = pomona_node::store::scan(&Machine::of(config).models_folder());
     let record = |name: &ModelName| stored.iter().find(|record| record.name == *name);
     let mut problems = Vec::new();
     for (model, settings) in &config.models {

@@ -8,10 +8,11 @@ use pomona_node::pull::partial_downloads;
 use pomona_node::store::{next_folder, recorded};
 
 use super::facts::VersionProblem;
-use crate::models::store::{folder, local};
+use crate::host::machine::Machine;
+use crate::models::store::local;
 
 pub(super) fn all(config: &Config, status: Option<&Status>) -> Vec<VersionProblem> {
-    let mut problems = problems(&folder(config), status);
+    let mut problems = problems(&Machine::of(config).models_folder(), status);
     // Without a status the call would only wait for the same coordinators again.
     let stored = status.and_then(|_| local::stored(config)).unwrap_or_default();
     for own in stored {

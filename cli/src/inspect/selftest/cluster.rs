@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, variable_names};
@@ -17,6 +17,8 @@ use pomona_node::pull::Puller;
 use super::{answers, model};
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
+use crate::host::machine::Machine;
+use crate::host::wait::wait_until;
 
 /// Background requests that are admitted together: their window ends when so many have come.
 pub(super) const ROWS: usize = 4;
@@ -87,7 +89,7 @@ impl Cluster {
                 bail!("`pomona up` ended ({status}): {}", self.last_log_lines().pop().unwrap_or_default());
             }
             // The admin socket shows that the ports are this cluster's.
-            if admin::is_running(&self.config) {
+            if Machine::of(&self.config).serves_admin() {
                 let endpoint = self.endpoint();
                 if tokio::task::spawn_blocking(move || endpoint.ready()).await?.is_ok() {
                     return Ok(());
@@ -118,7 +120,7 @@ impl Cluster {
     }
 
     pub(super) fn engine_pid(&self) -> anyhow::Result<u32> {
-        let pid = pomona_node::engine_pid(&self.config.state.join("node"));
+        let pid = pomona_node::engine_pid(&Machine::of(&self.config).node_folder());
         pid.filter(|pid| pomona_probe::lives(*pid)).context("no engine runs")
     }
 
@@ -133,11 +135,8 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let pid = self.child.id();
         let mut runs = || matches!(self.child.try_wait(), Ok(None));
-        let deadline = Instant::now() + STOP_TIMEOUT;
         if runs() && send_signal("TERM", pid).is_ok() {
-            while runs() && Instant::now() < deadline {
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            wait_until(STOP_TIMEOUT, || !runs());
         }
         // Its engine ends with its pipe.
         let _ = self.child.kill();

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::net::UdpSocket;
 
 use super::report::{Finding, Verdict};
-use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::inspect::doctor;
 
 /// Many packets, so that segmentation offload takes part where the system has it.
@@ -114,7 +114,7 @@ pub(super) async fn mdns(config: &Config) -> anyhow::Result<Finding> {
     if !config.mdns {
         return Ok(Finding::skipped("it is switched off"));
     }
-    let serves_itself_only = !admin::is_member(config) && config.quic.ip().is_loopback();
+    let serves_itself_only = !Machine::of(config).is_member() && config.quic.ip().is_loopback();
     let cluster = doctor::cluster_of(config, belonging(config)?.as_ref());
     let Some(cluster) = cluster.filter(|_| !serves_itself_only) else {
         return Ok(Finding::skipped("this machine is in no cluster on the LAN"));

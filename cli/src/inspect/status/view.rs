@@ -6,6 +6,7 @@ use pomona_cluster_config::Config;
 use serde_json::Value;
 
 use crate::client::admin;
+use crate::host::machine::Machine;
 use crate::terminal::tables;
 
 pub(crate) struct View {
@@ -20,7 +21,9 @@ impl View {
     pub(crate) fn fetch(config: &Config) -> anyhow::Result<Self> {
         let (reply, unreachable) = match admin::reply(config, &STATUS, [], &()) {
             Ok(reply) => (reply, None),
-            Err(error) if admin::code(&error) == Some(ErrorCode::Unreachable) && admin::is_member(config) => {
+            Err(error)
+                if admin::code(&error) == Some(ErrorCode::Unreachable) && Machine::of(config).is_member() =>
+            {
                 let why = format!("{error:#}");
                 (admin::own_status(config).ok_or(error)?, Some(why))
             }

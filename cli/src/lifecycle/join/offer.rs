@@ -1,7 +1,7 @@
 //! Brings models to a machine that has just joined and started: those of `--pull`, or one that a laptop is offered.
 
 use std::io::{BufRead, IsTerminal, Read};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use pomona_admin::status::Status;
@@ -9,6 +9,8 @@ use pomona_cluster_config::Config;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::wait::wait_for;
 use crate::models::advice::suits_agents;
 use crate::models::fit::Hardware;
 use crate::models::{fleet, store};
@@ -19,7 +21,6 @@ use crate::terminal::progress::Progress;
 const REQUESTED_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for an offer, which must not hold up a script.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Models that the coordinator is asked about, best first.
 const MAX_CANDIDATES: usize = 16;
 
@@ -54,7 +55,7 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
         return Ok(());
     };
     let catalogue = Vec::from_iter(status.models.iter().map(|model| model.record.clone()));
-    let stored = pomona_node::store::scan(&store::folder(config));
+    let stored = pomona_node::store::scan(&Machine::of(config).models_folder());
     let mut best_first = candidates(&catalogue, &status.loaded, &stored, hardware).into_iter();
     let Some(model) = best_first.find(|model| store::would_copy(config, &model.name)) else {
         return Ok(());
@@ -73,16 +74,15 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
 
 /// The cluster's status once this machine's node has reported; `None` if it is late or awaits approval.
 fn reported(config: &Config, timeout: Duration) -> Option<(Status, NodeId)> {
-    let (id, began) = (super::own_node(config)?, Instant::now());
-    while began.elapsed() < timeout {
-        let status = admin::status(config).unwrap_or_default();
-        match status.node(id).map(|node| (node.approved, node.report.is_some())) {
-            Some((false, _)) => return None,
-            Some((true, true)) => return Some((status, id)),
-            _ => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
-    None
+    let id = super::own_node(config)?;
+    let status = wait_for(timeout, || {
+        let status = admin::status(config).ok()?;
+        let node = status.node(id)?;
+        let is_decided = !node.approved || node.report.is_some();
+        is_decided.then_some(status)
+    })?;
+    let is_approved = status.node(id)?.approved;
+    is_approved.then_some((status, id))
 }
 
 /// Chat models that fit and would add to what is stored. Those for agents come first, then loaded ones, then larger ones.

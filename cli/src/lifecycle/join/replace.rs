@@ -12,8 +12,10 @@ use pomona_cluster_config::Config;
 use pomona_common::durable;
 use pomona_link::{Authority, JoinToken};
 
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
 use crate::cluster::job_losses;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::{process, service};
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
@@ -37,7 +39,7 @@ const COORDINATOR_TLS: &str = "cluster/listen-tls";
 
 /// Whether this machine has a coordinator of another cluster than the token's.
 pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
-    admin::has_coordinator(config)
+    Machine::of(config).has_coordinator()
         && Authority::open(&pomona_coordinator::authority_folder(config))
             .is_ok_and(|authority| authority.cluster() != token.cluster())
 }
@@ -52,7 +54,7 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
             "this machine has a cluster of its own, so nothing was changed: add --replace to give that up and keep its models"
         );
     }
-    if service::is_installed(config, "coordinator") {
+    if service::is_installed(config, Part::Coordinator) {
         service::refuse_sudo()?;
     }
     // It outlasts a failure, because a used token admits only the same key again.
@@ -81,12 +83,15 @@ pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
 fn stop(config: &Config) -> anyhow::Result<()> {
     // A machine may have joined since the first check.
     refuse_other_members(config)?;
-    if service::is_installed(config, "coordinator") {
-        service::uninstall(config, "coordinator")?;
+    if service::is_installed(config, Part::Coordinator) {
+        service::uninstall(config, Part::Coordinator)?;
     }
-    process::stop(config, "node")?;
-    process::stop(config, "coordinator")?;
-    ensure!(!admin::is_running(config), "an older version of Pomona is running here: stop it with Ctrl-C");
+    process::stop(config, Part::Node)?;
+    process::stop(config, Part::Coordinator)?;
+    ensure!(
+        !Machine::of(config).serves_admin(),
+        "an older version of Pomona is running here: stop it with Ctrl-C"
+    );
     Ok(())
 }
 
@@ -103,7 +108,8 @@ fn refuse_other_members(config: &Config) -> anyhow::Result<()> {
 }
 
 fn other_members(config: &Config) -> anyhow::Result<Vec<String>> {
-    let (nodes, coordinators): (Vec<_>, Vec<_>) = if admin::is_running(config) {
+    let machine = Machine::of(config);
+    let (nodes, coordinators): (Vec<_>, Vec<_>) = if machine.serves_admin() {
         let status = admin::status(config)?;
         let others = status.coordinators.into_iter().filter(|other| !other.this);
         (
@@ -118,7 +124,7 @@ fn other_members(config: &Config) -> anyhow::Result<Vec<String>> {
             others.map(|(_, other)| other.name).collect(),
         )
     };
-    let own = own_node(config).unwrap_or_default();
+    let own = machine.node_id().unwrap_or_default();
     let nodes = nodes.into_iter().filter(|(id, _)| id.to_string() != own);
     let coordinators = coordinators.into_iter().map(|name| format!("the coordinator {name}"));
     Ok(nodes.map(|(_, name)| name).chain(coordinators).collect())

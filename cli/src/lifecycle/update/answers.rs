@@ -6,14 +6,16 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context;
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{Puller, Served};
 
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings::{Settings, running_config};
 use crate::inspect::selftest;
 use crate::lifecycle::update::installation::Installation;
@@ -34,15 +36,15 @@ pub(super) struct AnswerTest {
 impl AnswerTest {
     /// `None` on a machine that computes no answers: it has no node, no engine or no model of its own.
     pub(super) fn plan(shell: &Config, file: Option<&Path>, processes: &Processes) -> Option<Self> {
-        let config = running_config(shell, "node");
-        let has_node = processes.is_empty() || processes.has("node");
-        let stored = stored_models(&store(&config));
+        let config = running_config(shell, Part::Node);
+        let has_node = processes.is_empty() || processes.has(Part::Node);
+        let stored = stored_models(&Machine::of(&config).models_folder());
         if !has_node || config.engine == EngineKind::None || stored.is_empty() {
             return None;
         }
         let names = loaded_models(shell);
         let loaded = stored.into_iter().filter(|record| names.contains(&record.name));
-        let settings = Settings::of_running(&shell.state, "node");
+        let settings = Machine::of(shell).running(Part::Node);
         Some(Self {
             config,
             settings: settings.unwrap_or_else(|| Settings::of_this_process(file)),
@@ -52,7 +54,9 @@ impl AnswerTest {
 
     /// Fails if the staged programs do not answer where the installed ones do. The machine has to be stopped.
     pub(super) fn run(&self, installation: &Installation, to: &str) -> anyhow::Result<()> {
-        let is_there = |record: &&ModelRecord| store(&self.config).join(record.name.as_folder()).exists();
+        let is_there = |record: &&ModelRecord| {
+            Machine::of(&self.config).models_folder().join(record.name.as_folder()).exists()
+        };
         let mut models = Vec::from_iter(self.loaded.iter().filter(is_there).map(Some));
         if models.is_empty() {
             models.push(None);
@@ -91,16 +95,14 @@ impl AnswerTest {
         let settings = self.config.models.get(&record.name);
         let draft_model = settings.and_then(|settings| settings.draft_model.as_ref());
         for name in draft_model.into_iter().chain([&record.name]) {
-            if let Ok(folder) = store(&self.config).join(name.as_folder()).canonicalize() {
+            if let Ok(folder) =
+                Machine::of(&self.config).models_folder().join(name.as_folder()).canonicalize()
+            {
                 symlink(folder, to.join(name.as_folder()))?;
             }
         }
         Ok(record.clone())
     }
-}
-
-fn store(config: &Config) -> PathBuf {
-    config.state.join("node/models")
 }
 
 /// Reads only records, since a scan may hash for minutes. Models of adopted servers have none.
@@ -116,7 +118,7 @@ fn stored_models(store: &Path) -> Vec<ModelRecord> {
 fn loaded_models(config: &Config) -> BTreeSet<ModelName> {
     let status = admin::status(config).ok();
     let status = status.or_else(|| Some(admin::own_status(config)?.value));
-    let own = own_node(config).unwrap_or_default();
+    let own = Machine::of(config).node_id().unwrap_or_default();
     let mut nodes = status.iter().flat_map(|status| &status.nodes);
     let engine = nodes.find(|node| node.id.to_string() == own).and_then(|node| node.engine());
     engine.iter().flat_map(|engine| engine.models.keys().cloned()).collect()

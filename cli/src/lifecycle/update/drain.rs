@@ -9,10 +9,11 @@ use pomona_cluster_config::Config;
 use pomona_decide::Availability;
 use serde::{Deserialize, Serialize};
 
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
 use crate::cluster::last_copies;
+use crate::host::machine::Machine;
+use crate::host::wait::wait_until;
 use crate::lifecycle::update::decide;
-use crate::lifecycle::update::processes::wait_until;
 use crate::terminal::tables;
 
 /// Time after the deadline in which the node unloads.
@@ -31,7 +32,7 @@ pub(super) struct Drain {
 impl Drain {
     /// Says why if there is none.
     pub(super) fn plan(config: &Config, status: Option<&Status>) -> Option<Self> {
-        let node = own_node(config).ok()?;
+        let node = Machine::of(config).node_id().ok()?;
         let skip = |why: &&str| tables::inform(&format!("This machine is not drained first: {why}."));
         let before = decide::may_drain(status, &node).inspect_err(skip).ok()?;
         Some(Self { node, was_cordoned: before == Availability::Cordoned, recorded: None })

@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 
 use crate::host::settings::absolute;
+use crate::host::wait::wait_until;
 use crate::lifecycle::update::decide;
 use crate::lifecycle::update::installation::Installation;
-use crate::lifecycle::update::processes::wait_until;
 use crate::lifecycle::update::saved_state::{is_same_file, require_space};
 
 const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");

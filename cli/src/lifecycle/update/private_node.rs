@@ -14,10 +14,11 @@ use pomona_common::{ModelRecord, ModelTask};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::host::part::Part;
 use crate::host::process;
 use crate::host::settings::{FILE_NAME, Settings};
+use crate::host::wait::{try_wait_until, wait_until};
 use crate::lifecycle::update::installation::Installation;
-use crate::lifecycle::update::processes::wait_until;
 
 /// A link in the update's folder to the node's state folder, whose path has to be short enough for sockets.
 const LINK: &str = "private-node";
@@ -26,7 +27,6 @@ const LOG: &str = "log";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Slowest disk that a load gets time for.
 const MIN_BYTES_PER_S: u64 = 50_000_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The user's settings that concern the network.
@@ -52,7 +52,7 @@ pub(super) fn remove_leftover(config: &Config, installation: &Installation) -> a
     let link = installation.work().join(LINK);
     if let Ok(state) = fs::read_link(&link) {
         let config = Config { state, ..config.clone() };
-        process::stop(&config, "node")?;
+        process::stop(&config, Part::Node)?;
         let _ = fs::remove_dir_all(config.state);
         fs::remove_file(link)?;
     }
@@ -127,26 +127,23 @@ impl<'a> PrivateNode<'a> {
     ) -> anyhow::Result<()> {
         let within = ANSWER_TIMEOUT + Duration::from_secs(model.weight_bytes / MIN_BYTES_PER_S);
         let client = Client::new(http, Instant::now() + within);
-        loop {
+        let has_answered = try_wait_until(within, || {
             if let Some(status) = child.try_wait()? {
                 bail!("it ended with {status}: {}", last_line(&self.state.path().join(LOG)));
             }
             // Its settings show that the port is this node's.
-            if Settings::of_running(self.state.path(), "node").is_some()
-                && client.has_answer(model.name.as_str())?
-            {
-                return Ok(());
-            }
-            ensure!(Instant::now() < client.deadline, "no answer came within {within:?}");
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            let is_own_port = Settings::of_running(self.state.path(), Part::Node).is_some();
+            Ok(is_own_port && client.has_answer(model.name.as_str())?)
+        })?;
+        ensure!(has_answered, "no answer came within {within:?}");
+        Ok(())
     }
 
     /// Returns once the engine has given its memory back.
     fn stop(&self, child: &mut Child, config: &Config) {
         let state = self.state.path().to_owned();
         let engine = pomona_node::engine_pid(&state.join("node"));
-        if process::stop(&Config { state, ..config.clone() }, "node").unwrap_or(false) {
+        if process::stop(&Config { state, ..config.clone() }, Part::Node).unwrap_or(false) {
             wait_until(EXIT_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
         }
         let _ = child.kill();

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,13 +15,14 @@ use pomona_admin::status::Status;
 use pomona_cluster_config::{Config, variable_names};
 use serde::{Deserialize, Serialize};
 
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::process;
 use crate::host::service::control;
-use crate::host::settings::Settings;
+use crate::host::wait::wait_until;
 use crate::lifecycle::update::saved_state;
 
-const PARTS: [&str; 2] = ["coordinator", "node"];
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Models load afterwards, so this is ample.
@@ -34,7 +34,7 @@ const TRIAL_LOG: &str = "update.log";
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Processes {
     /// Parts that have a service, running or not.
-    pub(super) services: Vec<String>,
+    pub(super) services: Vec<Part>,
     running: Vec<Process>,
     /// What worked before, and so must work afterwards.
     had_leader: bool,
@@ -60,16 +60,16 @@ pub(super) struct Trial<'a> {
 impl Processes {
     pub(super) fn find(
         config: &Config,
-        services: Vec<String>,
+        services: Vec<Part>,
         status: Option<&Status>,
     ) -> anyhow::Result<Self> {
         let mut running: Vec<Process> = Vec::new();
-        for part in PARTS {
-            let has_service = services.iter().any(|service| service == part);
+        for part in Part::ALL {
+            let has_service = services.contains(&part);
             if !runs(config, part, has_service) {
                 continue;
             }
-            let settings = Settings::of_running(&config.state, part).unwrap_or_default();
+            let settings = Machine::of(config).running(part).unwrap_or_default();
             let is_service = has_service && !settings.on_terminal;
             ensure!(
                 is_service || settings.pid.is_some(),
@@ -79,7 +79,7 @@ impl Processes {
                 // Services run one part each.
                 Some(both) => (both.command, both.is_service) = ("up".to_owned(), false),
                 None => running.push(Process {
-                    command: part.to_owned(),
+                    command: part.to_string(),
                     is_service,
                     pid: settings.pid,
                     file: settings.file,
@@ -106,7 +106,7 @@ impl Processes {
         }
     }
 
-    pub(super) fn has(&self, part: &str) -> bool {
+    pub(super) fn has(&self, part: Part) -> bool {
         self.running.iter().flat_map(Process::parts).any(|own| own == part)
     }
 
@@ -121,17 +121,17 @@ impl Processes {
     }
 
     pub(super) fn stop(&self, config: &Config) -> anyhow::Result<()> {
-        for part in PARTS.into_iter().rev() {
-            if self.services.iter().any(|service| service == part) {
+        for part in Part::ALL.into_iter().rev() {
+            if self.services.contains(&part) {
                 control::stop(part)?;
             }
-            if Settings::of_running(&config.state, part).is_some_and(|settings| settings.pid.is_some()) {
+            if Machine::of(config).pid(part).is_some() {
                 process::stop(config, part)?;
             }
         }
         let is_quiet = || {
             !saved_state::is_in_use(&config.state)
-                && !PARTS.iter().any(|part| runs(config, part, false))
+                && !Part::ALL.into_iter().any(|part| runs(config, part, false))
                 && !self.running.iter().any(|process| process.runs(config))
         };
         ensure!(
@@ -146,9 +146,10 @@ impl Processes {
         let mut trial = Trial { config, children: Vec::new() };
         let _ = fs::remove_file(config.state.join(TRIAL_LOG));
         for process in self.running.iter().filter(|process| !process.runs(config)) {
-            match process.is_service {
-                true => control::start(&process.command)?,
-                false => trial.children.push(process.spawn(config, pomona)?),
+            if process.is_service {
+                process.parts().try_for_each(control::start)?;
+            } else {
+                trial.children.push(process.spawn(config, pomona)?);
             }
         }
         let (deadline, mut unhealthy_at) = (Instant::now() + HEALTH_TIMEOUT, Instant::now());
@@ -179,8 +180,8 @@ impl Processes {
 }
 
 impl Process {
-    fn parts(&self) -> impl Iterator<Item = &'static str> {
-        PARTS.into_iter().filter(move |part| self.command == "up" || self.command == *part)
+    fn parts(&self) -> impl Iterator<Item = Part> {
+        Part::ALL.into_iter().filter(move |part| self.command == "up" || self.command == part.name())
     }
 
     fn runs(&self, config: &Config) -> bool {
@@ -228,9 +229,8 @@ impl Trial<'_> {
 impl Drop for Trial<'_> {
     fn drop(&mut self) {
         for child in self.children.iter_mut().rev() {
-            for part in PARTS {
-                let settings = Settings::of_running(&self.config.state, part);
-                if settings.is_some_and(|settings| settings.pid == Some(child.id())) {
+            for part in Part::ALL {
+                if Machine::of(self.config).pid(part) == Some(child.id()) {
                     let _ = process::stop(self.config, part);
                     wait_until(STOP_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
                 }
@@ -241,29 +241,13 @@ impl Drop for Trial<'_> {
     }
 }
 
-/// Version 0.1.0 publishes no settings; with `may_be_oldest` its sockets are tried too.
-fn runs(config: &Config, part: &str, may_be_oldest: bool) -> bool {
-    let is_published = |part: &str| Settings::of_running(&config.state, part).is_some();
-    let listens = || match part {
-        "node" => TcpStream::connect_timeout(&config.own_node_http(), POLL_INTERVAL).is_ok(),
-        _ => admin::has_coordinator(config) && admin::is_running(config),
-    };
-    is_published(part) || (may_be_oldest && !PARTS.into_iter().any(is_published) && listens())
+/// With `may_be_oldest`, also finds 0.1.0.
+fn runs(config: &Config, part: Part, may_be_oldest: bool) -> bool {
+    let machine = Machine::of(config);
+    if may_be_oldest { machine.runs_in_any_version(part) } else { machine.runs(part) }
 }
 
 fn is_connected(config: &Config, status: &Status) -> bool {
-    let own = own_node(config).unwrap_or_default();
+    let own = Machine::of(config).node_id().unwrap_or_default();
     status.nodes.iter().any(|one| one.connected && one.id.to_string() == own)
-}
-
-/// Whether the condition came to hold in time.
-pub(super) fn wait_until(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + within;
-    while !condition() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    true
 }

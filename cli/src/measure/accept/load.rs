@@ -154,6 +154,7 @@ impl Shared {
             "the API key sets another class; use one without --class"
         );
         let (mut first_byte_ms, mut first_token_ms) = (None, None);
+        // By lines, not by `chat_events`: a heartbeat counts as the first byte, and lets the measurement end.
         for line in BufReader::new(response.into_body().into_reader()).lines() {
             let (line, now_ms) = (line?, began.elapsed().as_secs_f64() * 1e3);
             ensure!(!self.tally().is_over, "the measurement is over");

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pomona_cluster_config::server_address;
-use pomona_common::sse;
 use serde_json::{Value, json};
 use ureq::http::Response;
 use ureq::{Body, RequestBuilder};
 
 use super::prompt::{Prompt, Task};
+use crate::client::endpoint::chat_events;
 
 /// Time limit of requests that a server answers from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -177,14 +177,12 @@ fn reason(error: &Value) -> anyhow::Error {
 }
 
 fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> anyhow::Result<Answer> {
-    let (mut arrivals_s, mut with_usage) = (Vec::new(), Value::Null);
-    for line in events.lines() {
-        let line = line.context("the answer broke off or timed out")?;
-        let (at_s, event): (f64, Value) = match sse::data(&line) {
-            Some("[DONE]") => break,
-            Some(data) => (now_s(), serde_json::from_str(data).context("an event is no JSON")?),
-            None => continue,
-        };
+    let mut arrivals_s = Vec::new();
+    let mut with_usage = Value::Null;
+    for data in chat_events(events) {
+        let data = data.context("the answer broke off or timed out")?;
+        let at_s = now_s();
+        let event: Value = serde_json::from_str(&data).context("an event is no JSON")?;
         if !event["error"].is_null() {
             return Err(reason(&event["error"]).context("the answer ended with an error"));
         }

@@ -18,6 +18,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::client::{LOAD_TIMEOUT, Server};
 use crate::client::endpoint::Endpoint;
+use crate::host::machine::Machine;
+use crate::host::wait::wait_until;
 
 /// The result of the engine's first self-test, with the fast paths that it switched off.
 const ENGINE_CHECK: &str = "node/engine-selftest.json";
@@ -157,13 +159,10 @@ impl PrivateNode<'_> {
 
 impl Drop for PrivateNode<'_> {
     fn drop(&mut self) {
-        let engine = pomona_node::engine_pid(&self.config.state.join("node"));
+        let engine = pomona_node::engine_pid(&Machine::of(&self.config).node_folder());
         if let Some(node) = self.node.take() {
             self.launcher.runtime.block_on(node.stop());
         }
-        let deadline = Instant::now() + EXIT_TIMEOUT;
-        while engine.is_some_and(pomona_probe::lives) && Instant::now() < deadline {
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        wait_until(EXIT_TIMEOUT, || !engine.is_some_and(pomona_probe::lives));
     }
 }

@@ -4,26 +4,28 @@ use pomona_admin::models::{STORED, StoredModel};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
-use super::{LISTING_TIMEOUT, wait_within};
+use super::LISTING_TIMEOUT;
 use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::wait::wait_for;
 
 /// This machine's models as a coordinator knows them. `None` if none can say, and on a coordinator's machine.
 pub(crate) fn stored(config: &Config) -> Option<Vec<StoredModel>> {
-    let node = admin::own_node(config).ok().filter(|_| admin::is_member(config))?;
+    let machine = Machine::of(config);
+    let node = machine.node_id().ok().filter(|_| machine.is_member())?;
     admin::call(config, &STORED, [&node], &()).ok()
 }
 
 /// Waits until a coordinator knows of a pulled model, and returns the name that keeps it here, if any.
 pub(super) fn await_verdict(config: &Config, model: &ModelName) -> Option<String> {
-    let mut taken = None;
-    let _ = wait_within(LISTING_TIMEOUT, "", || {
+    let verdict = wait_for(LISTING_TIMEOUT, || {
         let Some(stored) = stored(config) else {
-            return Ok(true);
+            // No coordinator can say, so there is nothing to wait for.
+            return Some(None);
         };
-        let own = stored.into_iter().find(|own| own.model == *model);
-        Ok(own.map(|own| taken = own.taken_name).is_some())
+        stored.into_iter().find(|own| own.model == *model).map(|own| own.taken_name)
     });
-    taken
+    verdict.flatten()
 }
 
 /// The problem and its remedy.

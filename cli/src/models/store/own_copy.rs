@@ -9,8 +9,9 @@ use pomona_common::ModelName;
 
 use super::remote::{follow, report};
 use crate::arguments::PullArguments;
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
 use crate::client::nodes::find_node;
+use crate::host::machine::Machine;
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 
@@ -19,7 +20,7 @@ pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool 
     if !arguments.pools.is_empty() || is_operator(config) {
         return false;
     }
-    let (Ok(id), Ok(status)) = (own_node(config), admin::status(config)) else {
+    let (Ok(id), Ok(status)) = (Machine::of(config).node_id(), admin::status(config)) else {
         return false;
     };
     let mut named = arguments.nodes.iter().map(|text| find_node(&status.nodes, text));
@@ -27,7 +28,8 @@ pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool 
 }
 
 fn is_operator(config: &Config) -> bool {
-    admin::has_coordinator(config) || admin::get(config, &WHOAMI).is_ok_and(|identity| identity.is_operator)
+    Machine::of(config).has_coordinator()
+        || admin::get(config, &WHOAMI).is_ok_and(|identity| identity.is_operator)
 }
 
 /// Serves a pull from the cluster. False if the model has to come from its source.
@@ -37,11 +39,12 @@ pub(super) fn pull(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<bool> {
+    let machine = Machine::of(config);
     let text = &arguments.source;
     let is_renamed = arguments.name.as_ref().is_some_and(|name| name != text);
     // With --name, a file of that name is imported.
     let is_import = arguments.name.is_some() && std::path::Path::new(text).exists();
-    let (Ok(model), Ok(_)) = (text.parse::<ModelName>(), own_node(config)) else {
+    let (Ok(model), Ok(_)) = (text.parse::<ModelName>(), machine.node_id()) else {
         return Ok(false);
     };
     let is_hub_name = text.contains('/');
@@ -62,7 +65,7 @@ pub(super) fn pull(
         Some(ErrorCode::Conflict | ErrorCode::Unavailable) if !is_hub_name => return Err(error),
         Some(ErrorCode::Unreachable) if !is_hub_name && was_known() => return Err(error),
         Some(ErrorCode::NotFound) => {}
-        _ if admin::is_member(config) => tables::inform(&format!(
+        _ if machine.is_member() => tables::inform(&format!(
             "{model} cannot be copied from the cluster, so the hub is asked: {error:#}"
         )),
         _ => {}
@@ -101,6 +104,6 @@ pub(crate) fn would_copy(config: &Config, model: &ModelName) -> bool {
 }
 
 fn request(config: &Config, model: &ModelName, dry_run: bool) -> anyhow::Result<NodeProgress> {
-    let node = own_node(config)?;
+    let node = Machine::of(config).node_id()?;
     admin::call(config, &api::COPY_TO_NODE, [&node, model], &CopyRequest { dry_run })
 }

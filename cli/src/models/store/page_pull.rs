@@ -6,9 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
 use pomona_admin::ErrorCode;
-use pomona_admin::models::{
-    self as api, NodeProgress, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, RemovalScope, Stage,
-};
+use pomona_admin::models::{self as api, NodeProgress, Pull, PullRequest, RemovalScope, Stage};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::store::HubToken;
 use pomona_common::{ModelName, ModelRecord};
@@ -18,6 +16,9 @@ use serde_json::json;
 use super::remote::{describe, wait_for_catalogue};
 use super::{hub, puller};
 use crate::client::admin;
+use crate::client::pulls::follow_pull;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::models::{fleet, hub_search};
 use crate::terminal::tables;
@@ -33,7 +34,7 @@ enum Detour {
 }
 
 pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
-    let config = &running_config(&running_config(config, "coordinator"), "node");
+    let config = &running_config(&running_config(config, Part::Coordinator), Part::Node);
     let downloader = Downloader::default();
     end_with_input(config.clone(), model.clone(), downloader.clone());
     let Some(node) = other_destination(config, model)? else {
@@ -118,7 +119,7 @@ fn cancel_download(config: &Config, model: &ModelName, node: String) -> anyhow::
 /// Returns `None` if the model belongs on this machine, fits none, or is an update, which only this machine can offer.
 fn other_destination(config: &Config, model: &ModelName) -> anyhow::Result<Option<String>> {
     let status = admin::status(config).unwrap_or_default();
-    let groups = fleet::of_cluster(&status, admin::own_node(config).ok().as_deref());
+    let groups = fleet::of_cluster(&status, Machine::of(config).node_id().ok().as_deref());
     let mut members = groups.iter().flat_map(|group| &group.members);
     if status.model(model.as_str()).is_some() || members.all(|member| member.is_own) {
         return Ok(None);
@@ -139,17 +140,20 @@ fn store_here(config: &Config, model: &ModelName) -> anyhow::Result<ModelRecord>
 
 /// Prints the progress of a pull to one node, and returns its last stage.
 fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Stage> {
-    let mut watch = PullWatch::default();
-    loop {
-        let nodes: Vec<NodeProgress> = admin::call(config, &api::PULL_PROGRESS, [], pull)
-            .context("cannot read the progress; pull again to resume")?;
-        let node = nodes.first().context("the node has left the cluster")?;
-        tables::say(&json!(node).to_string());
-        if watch.has_ended(&nodes) {
-            return Ok(node.stage.clone());
-        }
-        std::thread::sleep(PULL_POLL_INTERVAL);
-    }
+    let last = follow_pull(
+        || {
+            admin::call(config, &api::PULL_PROGRESS, [], pull)
+                .context("cannot read the progress; pull again to resume")
+        },
+        |nodes| print_stage(nodes).map(drop),
+    )?;
+    print_stage(&last)
+}
+
+fn print_stage(nodes: &[NodeProgress]) -> anyhow::Result<Stage> {
+    let node = nodes.first().context("the node has left the cluster")?;
+    tables::say(&json!(node).to_string());
+    Ok(node.stage.clone())
 }
 
 fn outcome(node: &str, stage: &Stage) -> anyhow::Result<()> {

@@ -7,13 +7,15 @@ use pomona_cluster_config::Config;
 use serde_json::json;
 
 use crate::arguments::Prune;
-use crate::client::admin::{self, own_node};
+use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::terminal::prompt::confirmed;
 use crate::terminal::{format, tables};
 
 pub(crate) fn prune(config: &Config, options: &Prune, json: bool) -> anyhow::Result<()> {
-    let node = options.node.clone().map_or_else(|| own_node(config), Ok)?;
+    let node = options.node.clone().map_or_else(|| Machine::of(config).node_id(), Ok)?;
     let spare = spare_copies(config, &node)?;
     if !json && !spare.is_empty() {
         let row = |copy: &SpareCopy| {
@@ -56,7 +58,7 @@ fn spare_copies(config: &Config, node: &str) -> anyhow::Result<Vec<SpareCopy>> {
         }
         spare => spare?,
     };
-    let settings = running_config(config, "node").models;
+    let settings = running_config(config, Part::Node).models;
     spare.retain(|copy| settings.values().all(|model| model.draft_model.as_ref() != Some(&copy.model)));
     Ok(spare)
 }

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use indicatif::ProgressBar;
 use pomona_admin::ErrorCode;
-use pomona_admin::models::{
-    self as api, NodeProblem, NodeProgress, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, Stage,
-};
+use pomona_admin::models::{self as api, NodeProblem, NodeProgress, Pull, PullRequest, Stage};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::store::HubToken;
 use pomona_common::{MachineRole, ModelName, ModelRecord};
 use serde_json::{Value, json};
 
-use super::{Source, hub, wait_until};
+use super::{CATALOGUE_TIMEOUT, Source, hub};
 use crate::arguments::PullArguments;
 use crate::client::admin;
+use crate::client::pulls::{self, follow_pull};
+use crate::host::wait::try_wait_until;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -120,10 +120,7 @@ fn start(config: &Config, request: &PullRequest) -> anyhow::Result<Pull> {
 /// Waits until the cluster offers exactly what was imported.
 pub(super) fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyhow::Result<()> {
     let name = &record.name;
-    let late = format!(
-        "{name} is stored here, but this machine does not offer it to the cluster: see `pomona doctor`"
-    );
-    wait_until(&late, || {
+    let is_offered = try_wait_until(CATALOGUE_TIMEOUT, || {
         let status = admin::status(config)?;
         let Some(listed) = status.model(name.as_str()) else {
             return Ok(false);
@@ -134,7 +131,12 @@ pub(super) fn wait_for_catalogue(config: &Config, record: &ModelRecord) -> anyho
              machine's node runs"
         );
         Ok(!admin::call(config, &api::COPIES, [name], &())?.nodes.is_empty())
-    })
+    })?;
+    ensure!(
+        is_offered,
+        "{name} is stored here, but this machine does not offer it to the cluster: see `pomona doctor`"
+    );
+    Ok(())
 }
 
 /// Shows one bar for each node until the pull has ended, and returns the last stages.
@@ -142,43 +144,43 @@ pub(super) fn follow(
     progress: &Progress,
     poll: impl Fn() -> anyhow::Result<Vec<NodeProgress>>,
 ) -> anyhow::Result<Vec<NodeProgress>> {
-    let mut bars: BTreeMap<String, ProgressBar> = BTreeMap::new();
-    let (mut watch, mut last_line) = (PullWatch::default(), None::<Instant>);
-    loop {
-        let nodes = poll()?;
-        if watch.has_ended(&nodes) {
-            bars.values().for_each(ProgressBar::finish_and_clear);
-            return Ok(nodes);
-        }
-        let is_line_due = last_line.is_none_or(|at| at.elapsed() >= LINE_INTERVAL);
-        for NodeProgress { node, stage } in &nodes {
-            let bar = bars.entry(node.clone()).or_insert_with(|| progress.bytes());
+    let mut bars = Bars { progress, by_node: BTreeMap::new(), last_line: None };
+    let nodes = follow_pull(poll, |nodes| {
+        bars.show(nodes);
+        Ok(())
+    })?;
+    bars.by_node.values().for_each(ProgressBar::finish_and_clear);
+    Ok(nodes)
+}
+
+/// A bar for each node; without a terminal, a line for each now and then.
+struct Bars<'a> {
+    progress: &'a Progress,
+    by_node: BTreeMap<String, ProgressBar>,
+    last_line: Option<Instant>,
+}
+
+impl Bars<'_> {
+    fn show(&mut self, nodes: &[NodeProgress]) {
+        let is_line_due = self.last_line.is_none_or(|at| at.elapsed() >= LINE_INTERVAL);
+        for NodeProgress { node, stage } in nodes {
+            let bar = self.by_node.entry(node.clone()).or_insert_with(|| self.progress.bytes());
             let line = match stage {
                 // The next plan usually ends this state.
                 Stage::Blocked { reason } => format!("{node}: waiting ({reason})"),
                 _ => format!("{node}: {}", describe(stage)),
             };
-            let (done, total) = bytes(stage);
+            let (done, total) = pulls::bytes(stage).unwrap_or_default();
             if bar.is_hidden() && is_line_due {
                 let amount = (total > 0)
                     .then(|| format!(", {} of {}", format::gib(done as f64), format::gib(total as f64)));
                 tables::inform(&format!("{line}{}", amount.unwrap_or_default()));
-                last_line = Some(Instant::now());
+                self.last_line = Some(Instant::now());
             }
             bar.set_message(line);
             bar.set_length(total.max(done));
             bar.set_position(done);
         }
-        std::thread::sleep(PULL_POLL_INTERVAL);
-    }
-}
-
-fn bytes(stage: &Stage) -> (u64, u64) {
-    match stage {
-        Stage::Downloading { done, total, .. }
-        | Stage::Copying { done, total }
-        | Stage::Loading { done, total } => (*done, *total),
-        _ => (0, 0),
     }
 }
 

@@ -9,9 +9,11 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_node::pull::{self, HubSource};
 
-use super::{default_name, folder, hub, wait_until};
+use super::{CATALOGUE_TIMEOUT, default_name, folder, hub};
 use crate::arguments::RemoveArguments;
 use crate::client::admin;
+use crate::host::machine::Machine;
+use crate::host::wait::try_wait_until;
 use crate::terminal::{format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
@@ -86,7 +88,7 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     if let Err(error) = pomona_node::disk_cache::delete_removed_models(config) {
         tables::inform(&format!("Its blocks stay in the disk cache ({error}): run `pomona cache clear`."));
     }
-    if !admin::is_running(config) {
+    if !Machine::of(config).serves_admin() {
         return Ok(());
     }
     // A frozen coordinator is found before the wait, and not after it.
@@ -118,7 +120,7 @@ fn wait_for_rescan(config: &Config, name: &ModelName) {
     // A scan from just before the deletion may not be reported yet.
     std::thread::sleep(RESCAN_TIME);
     if let Some(own) = own_name(config) {
-        let _ = wait_until("", || {
+        let _ = try_wait_until(CATALOGUE_TIMEOUT, || {
             let is_copied_back = folder(config).join(name.as_folder()).exists();
             let copies = admin::call(config, &api::COPIES, [name], &())?;
             Ok(is_copied_back || !copies.nodes.contains(&own))
@@ -128,7 +130,7 @@ fn wait_for_rescan(config: &Config, name: &ModelName) {
 }
 
 fn own_name(config: &Config) -> Option<String> {
-    let id = admin::own_node(config).ok()?;
+    let id = Machine::of(config).node_id().ok()?;
     let nodes = admin::status(config).ok()?.nodes;
     let own = nodes.into_iter().find(|node| node.id.to_string() == id)?;
     Some(own.name)
@@ -139,7 +141,7 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     if remove_partial(config, name)? {
         return Ok(());
     }
-    let listed = match admin::is_running(config) {
+    let listed = match Machine::of(config).serves_admin() {
         true => admin::status(config)?.models,
         false => Vec::new(),
     };

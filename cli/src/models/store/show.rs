@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::{default_name, folder};
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
+use crate::host::machine::Machine;
 use crate::terminal::{format, tables};
 
 #[derive(Serialize)]
@@ -28,7 +29,8 @@ struct ModelFacts {
 }
 
 pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()> {
-    let status = admin::is_running(config).then(|| admin::status(config)).transpose()?.unwrap_or_default();
+    let status =
+        Machine::of(config).serves_admin().then(|| admin::status(config)).transpose()?.unwrap_or_default();
     let listed = status.models.iter().map(|model| model.record.clone());
     let mut stored = pomona_node::store::scan(&folder(config));
     // A model that is listed twice would make its short name ambiguous.

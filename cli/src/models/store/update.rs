@@ -10,30 +10,33 @@ use pomona_node::pull::{Served, withdraw_next_version};
 use pomona_node::store::{is_being_promoted, next_folder, recorded, scan};
 
 use super::remote::{describe, follow};
-use super::{folder, wait_until};
+use super::{CATALOGUE_TIMEOUT, folder};
 use crate::client::admin;
-use crate::host::process::has_running_node;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
 use crate::host::store_node;
+use crate::host::wait::{try_wait_until, wait_until};
 use crate::terminal::progress::Progress;
 
 /// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
 pub(super) fn served(config: &Config) -> Served {
+    let machine = Machine::of(config);
     let status = admin::status(config).ok();
     // A rented machine's status has only the models that are placed on it.
     let is_complete = status.as_ref().is_some_and(|status| !status.restricted);
     let listed = status.into_iter().flat_map(|status| status.models);
     let mut models = Vec::from_iter(listed.map(|model| model.record));
     if !is_complete {
-        models.extend(pomona_node::saved_catalogue(&config.state.join("node")));
+        models.extend(pomona_node::saved_catalogue(&machine.node_folder()));
     }
-    let is_alone = !admin::has_coordinator(config) && !admin::is_member(config);
-    if is_alone && has_running_node(config) {
+    let is_alone = !machine.has_coordinator() && !machine.is_member();
+    if is_alone && machine.runs_in_any_version(Part::Node) {
         models = scan(&folder(config));
     }
-    let identity = admin::is_member(config).then(|| admin::get(config, &WHOAMI).ok());
+    let identity = machine.is_member().then(|| admin::get(config, &WHOAMI).ok());
     Served {
         models,
-        is_read_only: admin::has_removed_coordinator(config)
+        is_read_only: machine.has_removed_coordinator()
             || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
 }
@@ -51,6 +54,7 @@ pub(super) fn finish(
     new: &ModelRecord,
     progress: &Progress,
 ) -> anyhow::Result<()> {
+    let machine = Machine::of(config);
     let name = &new.name;
     if old.task() == ModelTask::Embedding && !old.digests.loads_like(&new.digests) {
         progress.inform(&format!(
@@ -58,8 +62,8 @@ pub(super) fn finish(
         ));
     }
     let fetch = || admin::call(config, &api::UPDATE_PROGRESS, [name], &());
-    let is_offered =
-        has_running_node(config) || (admin::has_coordinator(config) && store_node::is_needed(config));
+    let is_offered = machine.runs_in_any_version(Part::Node)
+        || (machine.has_coordinator() && store_node::is_needed(config));
     let outcome = match fetch() {
         Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
             Err("the coordinator's Pomona is too old to update models: update it first".to_owned())
@@ -71,7 +75,7 @@ pub(super) fn finish(
             // The node offers it with its next scan, and until then there is no progress to show.
             let is_seen =
                 |update: UpdateProgress| update.proposed.is_some() || update.current.digests == new.digests;
-            let _ = wait_until("", || fetch().map(is_seen));
+            let _ = try_wait_until(CATALOGUE_TIMEOUT, || fetch().map(is_seen));
             let stages = follow(progress, || Ok(stages(fetch()?, new)))
                 .context("cannot read the progress; the update continues")?;
             outcome(&fetch()?, new, &stages)
@@ -87,7 +91,7 @@ pub(super) fn finish(
     }
     // A laptop that was not awaited follows by itself.
     let has_switched = || !is_pending(config, new) && !is_being_promoted(&folder(config), name);
-    let _ = wait_until("", || Ok(has_switched()));
+    wait_until(CATALOGUE_TIMEOUT, has_switched);
     progress.inform(&format!("{name} is updated. Its placement and aliases stay, and other copies follow."));
     Ok(())
 }

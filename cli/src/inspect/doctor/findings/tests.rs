@@ -10,13 +10,13 @@ use pomona_common::{MachineRole, NodeId};
 
 use super::cluster::models;
 use super::*;
-use crate::host::start::{Part, Setup};
+use crate::host::start::{PartState, Setup};
 use crate::inspect::doctor::facts::{Certificate, Unreached};
 use crate::inspect::doctor::model_settings;
 use crate::inspect::status::fixtures::{model, node};
 
 fn healthy() -> Facts {
-    let running = Part { is_service: true, is_running: true };
+    let running = PartState { is_service: true, is_running: true };
     Facts {
         setup: Setup { node: running, ..Setup::default() },
         state: "/home/ada/.pomona".into(),
@@ -280,7 +280,7 @@ fn a_laptop_as_the_only_coordinator_is_a_warning() {
 }
 
 #[test]
-fn json_keeps_the_released_name_of_the_cluster_check() {
+fn json_names_the_cluster_check_as_0_1_0_did() {
     let facts = Facts { status: Some(Ok(with_leader())), ..healthy() };
     let json = serde_json::to_string(&findings(&facts)).unwrap();
     assert!(json.contains(r#""what":"coordinator here""#), "{json}");

@@ -1,0 +1,106 @@
+//! This machine as its state folder shows it: where things are kept, what it is in a cluster, and what runs.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use pomona_cluster_config::Config;
+use pomona_link::coordinator_credentials;
+
+use crate::host::part::Part;
+use crate::host::settings::{Settings, running_config};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Caches nothing: every answer is read from the state folder, so it can be polled.
+#[derive(Clone, Copy)]
+pub(crate) struct Machine<'a> {
+    config: &'a Config,
+}
+
+impl<'a> Machine<'a> {
+    pub(crate) fn of(config: &'a Config) -> Self {
+        Self { config }
+    }
+
+    pub(crate) fn admin_socket(self) -> PathBuf {
+        self.config.state.join("admin.sock")
+    }
+
+    pub(crate) fn node_folder(self) -> PathBuf {
+        self.config.state.join("node")
+    }
+
+    pub(crate) fn models_folder(self) -> PathBuf {
+        self.node_folder().join("models")
+    }
+
+    /// Whether it has a coordinator, running or not.
+    pub(crate) fn has_coordinator(self) -> bool {
+        self.config.state.join("cluster/ca.key").exists()
+    }
+
+    /// Whether the cluster goes on without its coordinator, whose files are still in place.
+    pub(crate) fn has_removed_coordinator(self) -> bool {
+        coordinator_credentials::is_marked_removed(&pomona_coordinator::authority_folder(self.config))
+    }
+
+    /// Whether its node has a membership, with or without a coordinator beside it.
+    pub(crate) fn has_joined(self) -> bool {
+        self.node_folder().join("membership").exists()
+    }
+
+    /// Whether it is a node, with the coordinators on other machines.
+    pub(crate) fn is_member(self) -> bool {
+        !self.has_coordinator() && self.has_joined()
+    }
+
+    pub(crate) fn node_id(self) -> anyhow::Result<String> {
+        let read = |name| fs::read_to_string(self.node_folder().join(name)).ok();
+        let id = read("membership/node").or_else(|| read("id"));
+        let id = id.context("no node runs on this machine: `pomona nodes` lists the cluster's nodes")?;
+        Ok(id.trim().to_owned())
+    }
+
+    /// The settings that a part publishes while it runs.
+    pub(crate) fn running(self, part: Part) -> Option<Settings> {
+        Settings::of_running(&self.config.state, part)
+    }
+
+    pub(crate) fn runs(self, part: Part) -> bool {
+        self.running(part).is_some()
+    }
+
+    /// Like [`Self::runs`], but also finds 0.1.0, which publishes no settings, at its sockets.
+    pub(crate) fn runs_in_any_version(self, part: Part) -> bool {
+        if Part::ALL.into_iter().any(|part| self.runs(part)) {
+            return self.runs(part);
+        }
+        match part {
+            Part::Coordinator => self.has_coordinator() && self.serves_admin(),
+            Part::Node => TcpStream::connect_timeout(&self.config.own_node_http(), CONNECT_TIMEOUT).is_ok(),
+        }
+    }
+
+    /// The process id of a running part, if its version publishes one.
+    pub(crate) fn pid(self, part: Part) -> Option<u32> {
+        self.running(part)?.pid
+    }
+
+    /// Whether a process listens on the admin socket: the coordinator, or on a member the node.
+    pub(crate) fn serves_admin(self) -> bool {
+        UnixStream::connect(self.admin_socket()).is_ok()
+    }
+
+    /// Where a part serves HTTP: by its own settings while it runs, else by the shell's.
+    pub(crate) fn http(self, part: Part) -> SocketAddr {
+        let config = running_config(self.config, part);
+        match part {
+            Part::Coordinator => config.own_http(),
+            Part::Node => config.own_node_http(),
+        }
+    }
+}
