@@ -54,12 +54,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::{EngineKnobs, GenerationEvent, Request, Task};
+use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
 use crate::runtime::backend::Backend;
 use crate::tuning::tuner::Tuner;
-use answers::Answers;
+use answers::{Answers, Delivery};
 use budget::{Budget, Buffers};
 use events::{Clock, Disconnected, Events};
 use failure::StepError;
@@ -239,12 +239,12 @@ impl Worker {
     }
 
     fn accept(&mut self, id: SequenceId, request: VerifiedRequest) -> Result<(), Disconnected> {
-        let (models, scheduler) = (&self.models, &mut self.scheduler);
+        let Self { models, scheduler, clock, .. } = self;
         let accepted = match *request.task() {
             Task::Stage(stage) => {
-                stage_intake::accept(id, request.into_request(), stage, models, scheduler, self.clock.now())
+                stage_intake::accept(id, request.into_request(), stage, models, scheduler, clock.now())
             }
-            _ => intake::accept(id, request, models, scheduler, self.clock),
+            _ => intake::accept(id, request, models, scheduler, *clock),
         };
         let sequence = match accepted {
             Ok(sequence) => sequence,
@@ -259,18 +259,16 @@ impl Worker {
         self.sequences.insert(id, sequence);
         self.events.send_for(id, GenerationEvent::Granted)?;
         // Its previous node may have been lost between the last token and the end.
-        let now = self.clock.now();
-        self.answers.end_if_looping(id, 0, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
-        match is_request {
-            true => self.verify_after_trial(),
-            false => Ok(()),
+        self.delivery(self.clock.now()).end_if_looping(id, 0)?;
+        if is_request {
+            self.verify_after_trial()?;
         }
+        Ok(())
     }
 
     fn cancel(&mut self, id: SequenceId) -> Result<(), Disconnected> {
         self.transfers.copies.cancel(id, &self.events)?;
-        let now = self.clock.now();
-        self.answers.cancel(id, now, &mut self.sequences, &mut self.scheduler, &self.events)
+        self.delivery(self.clock.now()).finish(id, FinishReason::Cancelled)
     }
 
     /// Runs one step, or one slice of one, if there is any. Returns how long to wait for commands.
@@ -341,8 +339,8 @@ impl Worker {
                 continue;
             };
             if sequence.stage.is_some() && sequence.prefill_started.is_some() {
-                let (id, detail) = (admission.id, "the stage has lost its row");
-                self.sequences.fail_stage(id, detail, &mut self.scheduler, &self.events)?;
+                let detail = "the stage has lost its row";
+                self.sequences.fail_stage(admission.id, detail, &mut self.scheduler, &self.events)?;
                 continue;
             }
             sequence.note_admitted(admission, now);
@@ -399,7 +397,8 @@ impl Worker {
         if has_all_layers && self.models.encoder_config(&step.model).is_none() {
             self.steps.times.note(&step, &finished, took, self.clock, &mut self.scheduler, &self.events)?;
         }
-        let (now, models) = (self.clock.now(), &mut self.models);
+        let now = self.clock.now();
+        let models = &mut self.models;
         if has_all_layers {
             tuning::end_step(&step, took, now, models, &mut self.tuner, &mut self.scheduler);
         }
@@ -409,14 +408,12 @@ impl Worker {
         }
         self.steps.complete(&mut step, &finished.outputs, &mut self.scheduler);
         self.answers.count_step(&step, took, &mut self.sequences);
-        self.answers.deliver(
-            &step,
-            finished.outputs,
-            now,
-            &mut self.sequences,
-            &mut self.scheduler,
-            &self.events,
-        )
+        self.delivery(now).deliver(&step, finished.outputs)
+    }
+
+    fn delivery(&mut self, now: Duration) -> Delivery<'_> {
+        let Self { answers, sequences, scheduler, events, .. } = self;
+        Delivery { answers, sequences, scheduler, events, now }
     }
 
     fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {

@@ -65,100 +65,6 @@ impl Answers {
         self.stats.step(took, &rows, paused);
     }
 
-    /// Sends the scores and outputs of a completed step, and ends the answers that are done.
-    pub(crate) fn deliver(
-        &mut self,
-        step: &Step,
-        mut outputs: Outputs,
-        now: Duration,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        for row in &step.rows {
-            let id = row.id;
-            let Some(sequence) = sequences.get_mut(id) else {
-                continue;
-            };
-            for scores in std::mem::take(&mut sequence.scores) {
-                events.send_for(id, GenerationEvent::Prompt(scores))?;
-            }
-            match outputs.remove(&id) {
-                None => {}
-                Some(Output::Vectors) => {
-                    if let Some(encoded) = sequence.encoded.take().filter(|_| !sequence.is_canary()) {
-                        events.send_for(id, GenerationEvent::Vectors(encoded.vectors()))?;
-                    }
-                    self.finish(id, FinishReason::Stop, now, sequences, scheduler, events)?;
-                }
-                Some(Output::Tokens { accepted, last }) => {
-                    let mut drafts = accepted.into_iter();
-                    while let Some(draft) = drafts.next() {
-                        self.emit_draft(id, draft, sequences, events)?;
-                        self.end_if_looping(id, drafts.len() as u32, now, sequences, scheduler, events)?;
-                    }
-                    self.emit(id, last, now, sequences, scheduler, events)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn emit_draft(
-        &mut self,
-        id: SequenceId,
-        draft: Sampled,
-        sequences: &mut Sequences,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        let Some(sequence) = sequences.get_mut(id) else {
-            return Ok(());
-        };
-        self.stats.token(sequence.request.class, &sequence.request.model);
-        let position = sequence.answer.len() as u32;
-        sequence.answer.push(draft.token);
-        events.send_for(id, chunk(position, draft))
-    }
-
-    /// Adds the last token of a step to an answer, which may end with it.
-    fn emit(
-        &mut self,
-        id: SequenceId,
-        sampled: Sampled,
-        now: Duration,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        let Some(sequence) = sequences.get_mut(id) else {
-            return Ok(());
-        };
-        self.count_token(sequence, now);
-        if sequence.first_token.is_none() {
-            sequence.note_first_token(now);
-        }
-        if let Some(failure) = sequence.failure.take() {
-            scheduler.end(id);
-            return sequences.fail(id, failure, events);
-        }
-        let stops = sequence.request.stop_tokens.contains(&sampled.token);
-        let position = sequence.answer.len() as u32;
-        sequence.answer.push(sampled.token);
-        sequence.last_token = Some(now);
-        let is_full = sequence.answer.len() as u32 >= sequence.request.max_tokens || scheduler.left(id) == 0;
-        if !stops {
-            events.send_for(id, chunk(position, sampled))?;
-        }
-        if stops || sequence.has_complete_grammar() {
-            return self.finish(id, FinishReason::Stop, now, sequences, scheduler, events);
-        }
-        self.end_if_looping(id, 0, now, sequences, scheduler, events)?;
-        if is_full && sequences.contains(id) {
-            self.finish(id, FinishReason::Length, now, sequences, scheduler, events)?;
-        }
-        Ok(())
-    }
-
     fn count_token(&mut self, sequence: &Sequence, now: Duration) {
         if sequence.is_canary() {
             return;
@@ -169,65 +75,6 @@ impl Answers {
             let ttft_ms = (now - sequence.arrived).as_secs_f64() * 1e3;
             self.stats.class(class).ttft_ms.record(ttft_ms);
         }
-    }
-
-    /// Ends an answer that repeats itself, without the `unsent` drafts that were accepted after its last token.
-    pub(crate) fn end_if_looping(
-        &mut self,
-        id: SequenceId,
-        unsent: u32,
-        now: Duration,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        let Some(sequence) = sequences.get_mut(id) else {
-            return Ok(());
-        };
-        let guard = sequence.loop_guard.as_mut();
-        let Some(cycle_tokens) = guard.and_then(|guard| guard.cycle(&sequence.answer)) else {
-            return Ok(());
-        };
-        sequence.last_token = Some(now);
-        sequence.reuse.accepted_tokens = sequence.reuse.accepted_tokens.saturating_sub(unsent);
-        {
-            let _in_request = sequence.phases.enter();
-            tracing::info!(cycle_tokens, "ended an answer that repeats itself");
-        }
-        events.send_for(id, GenerationEvent::Looped { cycle_tokens })?;
-        self.finish(id, FinishReason::Length, now, sequences, scheduler, events)
-    }
-
-    pub(crate) fn cancel(
-        &mut self,
-        id: SequenceId,
-        now: Duration,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        self.finish(id, FinishReason::Cancelled, now, sequences, scheduler, events)
-    }
-
-    pub(crate) fn finish(
-        &mut self,
-        id: SequenceId,
-        reason: FinishReason,
-        now: Duration,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-        events: &Events,
-    ) -> Result<(), Disconnected> {
-        scheduler.end(id);
-        let Some(sequence) = sequences.remove(id) else {
-            return Ok(());
-        };
-        let accounting = sequence.accounting(now, scheduler.knobs().version, &self.build.build);
-        self.count_end(&sequence, &reason, &accounting);
-        if sequence.reuse != Reuse::default() {
-            events.send_for(id, GenerationEvent::Reuse(sequence.reuse))?;
-        }
-        events.send_for(id, GenerationEvent::Finished { reason, accounting })
     }
 
     fn count_end(&mut self, sequence: &Sequence, reason: &FinishReason, accounting: &Accounting) {
@@ -261,6 +108,123 @@ impl Answers {
             }
         }
         Ok(())
+    }
+}
+
+/// The worker's parts that advance and end answers together, at one time.
+pub(crate) struct Delivery<'a> {
+    pub(crate) answers: &'a mut Answers,
+    pub(crate) sequences: &'a mut Sequences,
+    pub(crate) scheduler: &'a mut Scheduler,
+    pub(crate) events: &'a Events,
+    pub(crate) now: Duration,
+}
+
+impl Delivery<'_> {
+    /// Sends the scores and outputs of a completed step, and ends the answers that are done.
+    pub(crate) fn deliver(&mut self, step: &Step, mut outputs: Outputs) -> Result<(), Disconnected> {
+        for row in &step.rows {
+            let id = row.id;
+            let Some(sequence) = self.sequences.get_mut(id) else {
+                continue;
+            };
+            for scores in std::mem::take(&mut sequence.scores) {
+                self.events.send_for(id, GenerationEvent::Prompt(scores))?;
+            }
+            match outputs.remove(&id) {
+                None => {}
+                Some(Output::Vectors) => {
+                    if let Some(encoded) = sequence.encoded.take().filter(|_| !sequence.is_canary()) {
+                        self.events.send_for(id, GenerationEvent::Vectors(encoded.vectors()))?;
+                    }
+                    self.finish(id, FinishReason::Stop)?;
+                }
+                Some(Output::Tokens { accepted, last }) => {
+                    let mut drafts = accepted.into_iter();
+                    while let Some(draft) = drafts.next() {
+                        self.emit_draft(id, draft)?;
+                        self.end_if_looping(id, drafts.len() as u32)?;
+                    }
+                    self.emit(id, last)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn emit_draft(&mut self, id: SequenceId, draft: Sampled) -> Result<(), Disconnected> {
+        let Some(sequence) = self.sequences.get_mut(id) else {
+            return Ok(());
+        };
+        self.answers.stats.token(sequence.request.class, &sequence.request.model);
+        let position = sequence.answer.len() as u32;
+        sequence.answer.push(draft.token);
+        self.events.send_for(id, chunk(position, draft))
+    }
+
+    /// Adds the last token of a step to an answer, which may end with it.
+    fn emit(&mut self, id: SequenceId, sampled: Sampled) -> Result<(), Disconnected> {
+        let Some(sequence) = self.sequences.get_mut(id) else {
+            return Ok(());
+        };
+        self.answers.count_token(sequence, self.now);
+        if sequence.first_token.is_none() {
+            sequence.note_first_token(self.now);
+        }
+        if let Some(failure) = sequence.failure.take() {
+            self.scheduler.end(id);
+            return self.sequences.fail(id, failure, self.events);
+        }
+        let stops = sequence.request.stop_tokens.contains(&sampled.token);
+        let position = sequence.answer.len() as u32;
+        sequence.answer.push(sampled.token);
+        sequence.last_token = Some(self.now);
+        let is_full =
+            sequence.answer.len() as u32 >= sequence.request.max_tokens || self.scheduler.left(id) == 0;
+        if !stops {
+            self.events.send_for(id, chunk(position, sampled))?;
+        }
+        if stops || sequence.has_complete_grammar() {
+            return self.finish(id, FinishReason::Stop);
+        }
+        self.end_if_looping(id, 0)?;
+        if is_full && self.sequences.contains(id) {
+            self.finish(id, FinishReason::Length)?;
+        }
+        Ok(())
+    }
+
+    /// Ends an answer that repeats itself, without the `unsent` drafts that were accepted after its last token.
+    pub(crate) fn end_if_looping(&mut self, id: SequenceId, unsent: u32) -> Result<(), Disconnected> {
+        let Some(sequence) = self.sequences.get_mut(id) else {
+            return Ok(());
+        };
+        let guard = sequence.loop_guard.as_mut();
+        let Some(cycle_tokens) = guard.and_then(|guard| guard.cycle(&sequence.answer)) else {
+            return Ok(());
+        };
+        sequence.last_token = Some(self.now);
+        sequence.reuse.accepted_tokens = sequence.reuse.accepted_tokens.saturating_sub(unsent);
+        {
+            let _in_request = sequence.phases.enter();
+            tracing::info!(cycle_tokens, "ended an answer that repeats itself");
+        }
+        self.events.send_for(id, GenerationEvent::Looped { cycle_tokens })?;
+        self.finish(id, FinishReason::Length)
+    }
+
+    pub(crate) fn finish(&mut self, id: SequenceId, reason: FinishReason) -> Result<(), Disconnected> {
+        self.scheduler.end(id);
+        let Some(sequence) = self.sequences.remove(id) else {
+            return Ok(());
+        };
+        let accounting =
+            sequence.accounting(self.now, self.scheduler.knobs().version, &self.answers.build.build);
+        self.answers.count_end(&sequence, &reason, &accounting);
+        if sequence.reuse != Reuse::default() {
+            self.events.send_for(id, GenerationEvent::Reuse(sequence.reuse))?;
+        }
+        self.events.send_for(id, GenerationEvent::Finished { reason, accounting })
     }
 }
 

@@ -77,6 +77,11 @@ impl Models {
         self.lane(model).is_none_or(|lane| lane.canary.has_verified(steps.min(lane.canary.steps())))
     }
 
+    /// The model, if its canary has to run before the KV of its first `steps` leaves the engine.
+    pub(crate) fn unverified(&self, model: &ModelName, steps: u64) -> Option<ModelName> {
+        (!self.has_verified(model, steps)).then(|| model.clone())
+    }
+
     /// How a model makes vectors; `None` for a chat model.
     pub(crate) fn encoder_config(&self, model: &ModelName) -> Option<&EncoderConfig> {
         match self.encoder(model) {

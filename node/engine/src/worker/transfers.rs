@@ -5,9 +5,11 @@
 mod blocks;
 mod copy;
 mod disk;
+mod download;
 mod fetch;
 mod join;
 mod pace;
+mod parts;
 mod restore;
 mod save;
 mod serve;
@@ -30,6 +32,7 @@ use crate::worker::sequence::Sequence;
 pub(crate) use copy::Copies;
 use disk::DiskCache;
 use pace::ExportPace;
+pub(crate) use parts::Parts;
 pub(crate) use restore::RestoreProgress;
 use restore::Restores;
 use save::Saves;
@@ -91,13 +94,14 @@ impl KvTransfers {
     ) {
         if !sequence.is_canary() {
             self.disk.note_weights(&sequence.request);
-            self.restores.begin(admission, sequence, &self.disk, models, tuner, scheduler);
+            let parts = Parts { disk: &self.disk, models, tuner };
+            self.restores.begin(admission, sequence, parts, scheduler);
         }
     }
 
     /// Takes the saves that the scheduler has released.
     pub(crate) fn queue_saves(&mut self, models: &Models, tuner: &Tuner, scheduler: &mut Scheduler) {
-        self.saves.take_plans(&self.disk, models, tuner, scheduler);
+        self.saves.take_plans(Parts { disk: &self.disk, models, tuner }, scheduler);
     }
 
     /// Advances the standby copies. They supersede saved turns and the reverse, since a conversation may move.

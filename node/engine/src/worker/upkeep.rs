@@ -82,6 +82,7 @@ impl Worker {
         Ok(None)
     }
 
+    /// Puts a loaded model into service, and reports it.
     fn open_lane(&mut self, model: ModelName, loaded: LoadedModel) -> Result<(), Disconnected> {
         if let LoadedModel::Decoder(lane) = &loaded {
             // The checks of kernels would take the error of a queued step for their own.
@@ -90,6 +91,7 @@ impl Worker {
         }
         self.models.insert(model.clone(), loaded);
         self.models.schedule(&model, &self.tuner, &mut self.scheduler);
+        // The weights now count as those of a model, and no longer as reserved for its load.
         self.reserve_weights(0);
         self.wire_weights()?;
         let _ = mlx_rs::memory::reset_peak_memory();
@@ -99,6 +101,7 @@ impl Worker {
 
     pub(super) fn unload(&mut self, model: ModelName) -> Result<(), Disconnected> {
         self.release_tuner();
+        // Saves still need the digest of the weights, which is forgotten even if they fail.
         let retired = self.retire_kv(&model);
         self.transfers.forget_weights(&model);
         retired?;
@@ -187,12 +190,21 @@ impl Worker {
             // The idle delay counts from a request's end. Its start has freed the trial's memory.
             self.tuner.pace.note_request(now);
         }
-        let Some(trial) = self.idle_trial().filter(|_| self.tuner.pace.begin_slice(now)) else {
-            if self.tuner.pause() {
-                self.buffers.note_unused();
-            }
-            return self.verify_after_trial().map(|()| wait);
-        };
+        if let Some(trial) = self.idle_trial()
+            && self.tuner.pace.begin_slice(now)
+        {
+            return self.run_trial_slice(&trial, wait);
+        }
+        if self.tuner.pause() {
+            self.buffers.note_unused();
+        }
+        self.verify_after_trial()?;
+        Ok(wait)
+    }
+
+    /// Takes and returns how long to wait for commands.
+    fn run_trial_slice(&mut self, trial: &PendingTrial, wait: Duration) -> Result<Duration, Disconnected> {
+        // The trial takes its memory from cached rows that the disk can restore.
         self.scheduler.evict_on_disk(trial.kv_bytes);
         // A finished answer may have left a step behind.
         self.settle_rows()?;
@@ -204,6 +216,7 @@ impl Worker {
         };
         self.buffers.note_unused();
         self.verify_after_trial()?;
+        // The verdict holds for all models of this shape.
         for model in tuning::of_same_shape(&trial.model, &self.models, &self.tuner) {
             self.models.choose_paths(&model, &self.tuner, &mut self.scheduler);
             if ended.has_spoiled_kv {

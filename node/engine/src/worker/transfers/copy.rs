@@ -13,10 +13,9 @@ use pomona_sched::SequenceId;
 
 use super::blocks::layout;
 use super::disk::DiskCache;
+use super::parts::Parts;
 use super::supersede::SavedTurns;
-use crate::tuning::tuner::Tuner;
 use crate::worker::events::{Disconnected, Events};
-use crate::worker::models::Models;
 use job::{Ending, Job, Problem};
 
 /// Copies that fetch at a time. Each holds two blocks in memory, and takes one of the node's few transfers.
@@ -55,26 +54,24 @@ impl Copies {
         &mut self,
         id: SequenceId,
         request: Request,
-        disk: &DiskCache,
-        models: &Models,
-        tuner: &Tuner,
+        parts: Parts<'_>,
         now: Duration,
     ) -> Result<(), Failure> {
         let socket = self.socket.take().filter(|(owner, _)| *owner == id);
-        let Some(lane) = models.lane(&request.model) else {
+        let Some(lane) = parts.models.lane(&request.model) else {
             return Err(Failure::ModelNotLoaded {
                 model: request.model.to_string(),
                 detail: "it is not loaded in this engine".into(),
             });
         };
-        if tuner.is_short_of_memory {
+        if parts.tuner.is_short_of_memory {
             return Err(overloaded("this node is short of memory"));
         }
         if self.jobs.len() == MAX_COPIES {
             return Err(overloaded("too many standby copies are waiting on this node"));
         }
         let weights = &request.digests.weights;
-        let chain = disk.chain(&request.model, weights, &layout(&lane.kv), request.cache_salt, tuner);
+        let chain = parts.chain(&request.model, weights, &layout(&lane.kv), request.cache_salt);
         let chain = chain.ok_or_else(|| failure(Problem::NoDiskCache))?;
         let socket = socket.map(|(_, socket)| socket);
         self.jobs.push_back((id, Job::new(request, socket, chain, lane, now)));

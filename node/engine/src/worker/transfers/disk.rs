@@ -7,13 +7,10 @@ use pomona_common::machine::report::EngineBuild;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::DiskCacheSettings;
 use pomona_common::{ModelName, Request};
-use pomona_sched::{Scheduler, Tuning};
+use pomona_sched::Scheduler;
 use pomona_store::blocks::{BlockStore, Chain};
 
-use super::blocks::layout;
 use crate::runtime::backend::Backend;
-use crate::tuning::tuner::Tuner;
-use crate::worker::models::Models;
 
 #[derive(Debug)]
 pub(crate) struct DiskCache {
@@ -79,30 +76,17 @@ impl DiskCache {
         self.weights.remove(model);
     }
 
-    /// Start of the names of blocks; `None` if this salt may not use the disk.
+    /// Start of the names of blocks that were computed without the `wrong` fast paths; `None` if this salt may not use
+    /// the disk.
     pub(super) fn chain(
         &self,
-        model: &ModelName,
         weights: &str,
         layout: &str,
         salt: u64,
-        tuner: &Tuner,
+        wrong: &BTreeSet<FastPath>,
     ) -> Option<Chain> {
         let store = self.store().filter(|_| self.allows(salt))?;
-        // KV from a fast path that was found wrong since must not be read.
-        let wrong = tuner.tuning(model).map(Tuning::wrong_defaults).unwrap_or_default();
-        let origin = format!("{layout}|{}|{:?}", self.build, &self.disabled | &wrong);
+        let origin = format!("{layout}|{}|{:?}", self.build, &self.disabled | wrong);
         Some(store.chain(weights, &origin, salt))
-    }
-
-    /// The same for a loaded model.
-    pub(super) fn model_chain(
-        &self,
-        model: &ModelName,
-        salt: u64,
-        models: &Models,
-        tuner: &Tuner,
-    ) -> Option<Chain> {
-        self.chain(model, self.weights(model)?, &layout(&models.lane(model)?.kv), salt, tuner)
     }
 }

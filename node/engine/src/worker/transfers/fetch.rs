@@ -3,24 +3,23 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pomona_common::{ModelName, Request};
+use pomona_common::Request;
 use pomona_sched::{FetchProgress, MIN_FETCHED_TOKENS, Scheduler, SequenceId};
 use pomona_store::blocks::Pending;
-use pomona_store::transfer::{self, Download};
 
-use super::blocks::{extents, layout};
+use super::blocks::extents;
+use super::download::{PeerDownload, Wanted};
+use super::parts::LocalPrefill;
 use crate::kv::{Extent, KvSlabs};
 use crate::worker::lane::Lane;
 
 #[derive(Debug)]
 pub(super) struct Fetch {
-    download: Download,
+    download: PeerDownload,
     /// Length of the prefix that was asked for, and then of the one that is offered.
     end: u32,
     /// Bytes of the offer, and the time of its arrival.
     offered: Option<(u64, Duration)>,
-    /// The other layout that was asked for; after the offer, only if the payloads have it.
-    other: Option<KvSlabs>,
 }
 
 impl Fetch {
@@ -38,20 +37,9 @@ impl Fetch {
         if end < cached + MIN_FETCHED_TOKENS {
             return None;
         }
-        let other = lane.decoder.other_slabs();
-        let wanted = transfer::Request {
-            weights: request.digests.weights.clone(),
-            layout: layout(&lane.kv),
-            other_layout: other.as_ref().map(layout),
-            salt: request.cache_salt,
-            needs_tail: lane.kv.cost().has_checkpoints(),
-            cached,
-            checkpoints: scheduler.boundary_cuts(id),
-            tokens: tokens.to_vec(),
-        };
-        let download = Download::connect(socket, wanted);
-        let download = download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched"));
-        Some(Self { download: download.ok()?, end, offered: None, other })
+        let wanted = Wanted { tokens, cached, checkpoints: scheduler.boundary_cuts(id) };
+        let download = PeerDownload::connect(socket, request, wanted, &lane.kv, lane.decoder.other_slabs())?;
+        Some(Self { download, end, offered: None })
     }
 
     pub(super) fn awaits_offer(&self) -> bool {
@@ -65,23 +53,19 @@ impl Fetch {
         cached: u32,
         now: Duration,
     ) -> Option<VecDeque<Extent>> {
-        let offer = self.awaits_offer().then(|| self.download.take_offer())??;
+        if !self.awaits_offer() {
+            return None;
+        }
+        let offer = self.download.take_offer()?;
         let extents = extents(cached, &offer.ends, kv.cost().has_checkpoints());
-        self.other.take_if(|_| !offer.has_other_layout);
-        let bytes = extents.iter().map(|extent| self.payload_bytes(kv, *extent) as u64);
+        let bytes = extents.iter().map(|extent| self.download.payload_bytes(kv, *extent) as u64);
         self.offered = Some((bytes.sum(), now));
         self.end = offer.ends.last().copied().unwrap_or(cached);
         Some(extents)
     }
 
-    /// Size of a block as the source sends it.
-    fn payload_bytes(&self, kv: &KvSlabs, extent: Extent) -> usize {
-        self.other.as_ref().unwrap_or(kv).payload_bytes(extent)
-    }
-
     pub(super) fn read(&self, kv: &KvSlabs, extent: Extent) -> Pending {
-        let kv = self.other.as_ref().unwrap_or(kv);
-        self.download.read_valid(kv.payload_bytes(extent), kv.validator(extent))
+        self.download.read(kv, extent)
     }
 
     /// Whether to wait for more of this one of so many `fetches`, instead of prefilling from `reached`.
@@ -89,18 +73,15 @@ impl Fetch {
         &self,
         reached: u32,
         fetches: u32,
-        model: &ModelName,
-        lane: &Lane,
-        scheduler: &Scheduler,
+        prefill: LocalPrefill<'_>,
         now: Duration,
     ) -> bool {
-        let layers = lane.decoder.prefill_layers();
         let progress = FetchProgress {
             offered: self.offered.map(|(bytes, _)| bytes),
             received: self.download.received(),
             elapsed: self.offered.map_or(Duration::ZERO, |(_, at)| now - at),
             silence: self.download.silence(),
-            prefill: scheduler.prefill_time(model, reached..self.end, layers),
+            prefill: prefill.time(reached..self.end),
             fetches,
         };
         let continues = progress.should_continue();

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use pomona_common::Request;
 use pomona_common::request::stage::MAX_STAGES;
-use pomona_common::{ModelName, Request};
 use pomona_sched::{Scheduler, SequenceId, StageDeadline, stage_ends};
 use pomona_store::blocks::Pending;
 use pomona_store::transfer::{StageDownload, StageOutput, StageRequest};
 
 use super::blocks::{extents, layout};
+use super::parts::LocalPrefill;
 use crate::kv::{Extent, KvSlabs};
 use crate::worker::lane::Lane;
 
@@ -66,26 +67,18 @@ impl Join {
         &mut self,
         extent: Extent,
         reached: u32,
-        model: &ModelName,
-        lane: &Lane,
-        scheduler: &Scheduler,
+        prefill: LocalPrefill<'_>,
         now: Duration,
     ) -> bool {
-        self.deadline.note_block(extent.end, reached, now, prefill_time(model, lane, scheduler));
+        self.deadline.note_block(extent.end, reached, now, |tokens| prefill.time(tokens));
         // Reads end in their order, so this one has.
         let layers = self.layers.take();
         layers.is_none_or(|read| matches!(read.wait(Duration::ZERO), Some(Ok(_))))
     }
 
     /// Whether to wait for the next block instead of prefilling.
-    pub(super) fn should_continue(
-        &self,
-        model: &ModelName,
-        lane: &Lane,
-        scheduler: &Scheduler,
-        now: Duration,
-    ) -> bool {
-        let is_late = self.deadline.has_passed(now, prefill_time(model, lane, scheduler));
+    pub(super) fn should_continue(&self, prefill: LocalPrefill<'_>, now: Duration) -> bool {
+        let is_late = self.deadline.has_passed(now, |tokens| prefill.time(tokens));
         if is_late {
             tracing::info!("the stages are slower than this engine alone, so the rest is prefilled here");
         }
@@ -134,8 +127,4 @@ fn are_consecutive(joined: &[u8]) -> bool {
             let (first, end) = range.split_at(LAYERS_BYTES / 2);
             std::mem::replace(&mut next, end) == first
         })
-}
-
-fn prefill_time(model: &ModelName, lane: &Lane, scheduler: &Scheduler) -> impl Fn(Range<u32>) -> Duration {
-    move |tokens| scheduler.prefill_time(model, tokens, lane.decoder.prefill_layers())
 }

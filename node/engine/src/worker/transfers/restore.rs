@@ -3,6 +3,9 @@
 //!
 //! Full blocks only add KV behind the row's prefix, and a tail is written only when all of it has arrived. So the row
 //! can be continued wherever a source fails.
+//!
+//! Between two steps the worker asks which restores are [`due`](Restores::due), and [polls](Restores::poll) each without
+//! the device. Only for a block that has arrived does it wait for the device and [import](Restores::import) a batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Poll;
@@ -15,12 +18,11 @@ use pomona_sched::{Admission, BLOCK_TOKENS, Scheduler, SequenceId};
 use pomona_store::blocks::{BlockId, BlockStore, Miss, Pending};
 
 use super::blocks::{BlockPath, extents};
-use super::disk::DiskCache;
 use super::fetch::Fetch;
 use super::join::Join;
 use super::pace::{BATCH_BYTES, pause};
+use super::parts::{LocalPrefill, Parts};
 use crate::kv::{Extent, Import, KvSlabs};
-use crate::tuning::tuner::Tuner;
 use crate::worker::events::Clock;
 use crate::worker::models::Models;
 use crate::worker::sequence::Sequence;
@@ -65,12 +67,18 @@ struct Restore {
     source: Source,
     /// Blocks that have not arrived yet.
     extents: VecDeque<Extent>,
-    /// Reads of the first of them, with the times at which they began.
-    reads: VecDeque<(Pending, Duration)>,
+    /// Reads of the first of them.
+    reads: VecDeque<Read>,
     /// The block that is being written into the row.
     import: Option<Import>,
     /// Position from which the row can be continued.
     reached: u32,
+}
+
+#[derive(Debug)]
+struct Read {
+    pending: Pending,
+    began: Duration,
 }
 
 #[derive(Debug)]
@@ -81,26 +89,44 @@ enum Source {
     Stages(Join),
 }
 
+impl Source {
+    /// Begins the read of a block, the one at `index` among those that have not arrived.
+    fn read(
+        &self,
+        index: usize,
+        extent: Extent,
+        store: Option<&BlockStore>,
+        kv: &KvSlabs,
+    ) -> Option<Pending> {
+        match self {
+            Self::Disk(ids) => Some(store?.read_valid(*ids.get(index)?, kv.validator(extent))),
+            Self::Peer(fetch) => Some(fetch.read(kv, extent)),
+            Self::Stages(join) => Some(join.read(kv, extent)),
+        }
+    }
+}
+
 impl Restore {
     fn new(source: Source, extents: VecDeque<Extent>, cached: u32) -> Self {
         Self { source, extents, reads: VecDeque::new(), import: None, reached: cached }
     }
 
+    /// The restore of the longest prefix on disk, if that saves enough prefill.
     fn from_disk(
         admission: Admission,
         request: &Request,
-        disk: &DiskCache,
-        models: &Models,
-        tuner: &Tuner,
+        parts: Parts<'_>,
         scheduler: &Scheduler,
     ) -> Option<Self> {
         let Admission { id, cached, .. } = admission;
-        let tokens = scheduler.restorable(id);
-        let tokens = tokens.filter(|tokens| tokens.len() >= BLOCK_TOKENS as usize)?;
-        let needs_tail = models.lane(&request.model)?.kv.cost().has_checkpoints();
-        let chain = disk.model_chain(&request.model, request.cache_salt, models, tuner)?;
-        let path = BlockPath::new(chain, tokens);
-        let end = path.stored_end(disk.store()?, cached..tokens.len() as u32, needs_tail)?;
+        let tokens = scheduler.restorable(id)?;
+        if tokens.len() < BLOCK_TOKENS as usize {
+            return None;
+        }
+        // Windows and recurrent states are only in tails, so such a row continues only from one.
+        let needs_tail = parts.models.lane(&request.model)?.kv.cost().has_checkpoints();
+        let path = BlockPath::new(parts.model_chain(&request.model, request.cache_salt)?, tokens);
+        let end = path.stored_end(parts.disk.store()?, cached..tokens.len() as u32, needs_tail)?;
         let extents = extents(cached, &[end], needs_tail);
         let ids = extents.iter().map(|extent| path.id(*extent)).collect();
         Some(Self::new(Source::Disk(ids), extents, cached))
@@ -108,6 +134,7 @@ impl Restore {
 
     /// Notes that the row can be continued from `end`, and counts the prompt tokens that this saves.
     fn reach(&mut self, end: u32, sequence: &mut Sequence) {
+        // After its first token a sequence only gets back a row that it has lost, which saves no prompt tokens.
         if sequence.first_token.is_none() {
             let uncached = sequence.request.prompt.len() as u32 - sequence.cached;
             let restored = (end - self.reached).min(uncached);
@@ -129,11 +156,17 @@ impl Restore {
         matches!(self.source, Source::Disk(_))
     }
 
-    /// Notes the result of the first read, and returns its block.
+    fn has_begun(&self) -> bool {
+        !self.reads.is_empty() || self.import.is_some()
+    }
+
+    /// Notes the result of the first read, and returns its block if that may be used.
     fn take_block(
         &mut self,
         read: Result<Vec<u8>, Miss>,
         store: Option<&BlockStore>,
+        prefill: LocalPrefill<'_>,
+        now: Duration,
     ) -> Option<(Extent, Vec<u8>)> {
         self.reads.pop_front();
         if let Source::Disk(ids) = &mut self.source {
@@ -143,11 +176,19 @@ impl Restore {
                 ids.iter().rev().for_each(|id| store.remove(*id));
             }
         }
-        self.extents.pop_front().zip(read.ok())
+        let extent = self.extents.pop_front()?;
+        let payload = read.ok()?;
+        if let Source::Stages(join) = &mut self.source
+            && !join.accept_block(extent, self.reached, prefill, now)
+        {
+            return None;
+        }
+        Some((extent, payload))
     }
 
     /// Keeps reads in flight. Returns whether a block is still expected.
     fn read_ahead(&mut self, store: Option<&BlockStore>, kv: &KvSlabs, now: Duration) -> bool {
+        // Which blocks a peer sends is known only from its offer.
         if let Source::Peer(fetch) = &mut self.source {
             self.extents.extend(fetch.take_offer(kv, self.reached, now).into_iter().flatten());
             if fetch.awaits_offer() {
@@ -156,15 +197,9 @@ impl Restore {
         }
         let in_flight = self.extents.iter().enumerate().take(READS_IN_FLIGHT);
         for (index, extent) in in_flight.skip(self.reads.len()) {
-            let read = match &self.source {
-                Source::Disk(ids) => {
-                    let stored = store.zip(ids.get(index));
-                    stored.map(|(store, id)| store.read_valid(*id, kv.validator(*extent)))
-                }
-                Source::Peer(fetch) => Some(fetch.read(kv, *extent)),
-                Source::Stages(join) => Some(join.read(kv, *extent)),
-            };
-            self.reads.extend(read.map(|read| (read, now)));
+            if let Some(pending) = self.source.read(index, *extent, store, kv) {
+                self.reads.push_back(Read { pending, began: now });
+            }
         }
         !self.reads.is_empty()
     }
@@ -196,22 +231,22 @@ impl Restores {
         std::mem::take(&mut self.awaiting_stages)
     }
 
+    /// Starts with the first source that may have more of an admitted sequence than memory has.
     pub(super) fn begin(
         &mut self,
         admission: Admission,
         sequence: &Sequence,
-        disk: &DiskCache,
-        models: &Models,
-        tuner: &Tuner,
+        parts: Parts<'_>,
         scheduler: &mut Scheduler,
     ) {
         let _in_request = sequence.phases.enter();
         let Admission { id, cached, .. } = admission;
         self.running.remove(&id);
+        let request = &sequence.request;
         // The time of its first admission.
-        let (request, now) = (&sequence.request, sequence.arrived + admission.waited);
-        let restore = Restore::from_disk(admission, request, disk, models, tuner, scheduler)
-            .or_else(|| self.ask_others(id, cached, request, models, scheduler, now));
+        let now = sequence.arrived + admission.waited;
+        let restore = Restore::from_disk(admission, request, parts, scheduler)
+            .or_else(|| self.ask_others(id, cached, request, parts.models, scheduler, now));
         if let Some(restore) = restore {
             self.running.insert(id, restore);
             scheduler.begin_restore(id);
@@ -229,7 +264,10 @@ impl Restores {
         now: Duration,
     ) -> Option<Restore> {
         // The socket of a stage is for its activations.
-        let lane = models.lane(&request.model).filter(|_| request.task.stage().is_none())?;
+        if request.task.stage().is_some() {
+            return None;
+        }
+        let lane = models.lane(&request.model)?;
         if let Some(socket) = self.sockets.remove(&id)
             && let Some(fetch) = Fetch::begin(&socket, id, cached, request, lane, scheduler)
         {
@@ -253,21 +291,21 @@ impl Restores {
         has_interactive_steps: bool,
         now: Duration,
     ) -> Vec<SequenceId> {
+        // Within a class, those that have begun go first.
         let mut order = Vec::new();
         for (id, restore) in &self.running {
             if let Some(sequence) = sequences.get(*id) {
-                let is_new = restore.reads.is_empty() && restore.import.is_none();
-                order.push((sequence.request.class, is_new, *id, restore.is_from_disk()));
+                order.push((sequence.request.class, *id, restore));
             }
         }
-        order.sort_unstable();
+        order.sort_unstable_by_key(|(class, id, restore)| (*class, !restore.has_begun(), *id));
         let is_paused = has_interactive_steps && now < self.paused_until;
         let mut is_disk_busy = false;
         let mut due = Vec::new();
-        for (class, _, id, is_from_disk) in order {
+        for (class, id, restore) in order {
             // The disk serves one at a time, so that the buffers of reads stay few.
-            let waits_for_disk = is_from_disk && is_disk_busy;
-            is_disk_busy |= is_from_disk;
+            let waits_for_disk = restore.is_from_disk() && is_disk_busy;
+            is_disk_busy |= restore.is_from_disk();
             let yields = is_paused && class != Class::Interactive;
             if !waits_for_disk && !yields {
                 due.push(id);
@@ -280,9 +318,8 @@ impl Restores {
     pub(crate) fn poll(
         &mut self,
         id: SequenceId,
-        disk: &DiskCache,
         sequences: &Sequences,
-        models: &Models,
+        parts: Parts<'_>,
         scheduler: &mut Scheduler,
         now: Duration,
     ) -> RestoreProgress {
@@ -292,9 +329,10 @@ impl Restores {
         };
         let _in_request = sequence.phases.enter();
         let request = &sequence.request;
+        // A large block takes several batches, so the last one may not be written yet.
         let next = match restore.import.take() {
             Some(import) => Poll::Ready(Some(import)),
-            None => self.next_block(&mut restore, &request.model, disk, models, scheduler, now),
+            None => self.next_block(&mut restore, &request.model, parts, scheduler, now),
         };
         match next {
             Poll::Pending => {
@@ -310,7 +348,10 @@ impl Restores {
                 if let Source::Stages(join) = &restore.source {
                     join.log_end(restore.reached);
                 }
-                if let Some(next) = self.ask_others(id, restore.reached, request, models, scheduler, now) {
+                // The next source continues where this one has ended, and after the last one the prefill does.
+                if let Some(next) =
+                    self.ask_others(id, restore.reached, request, parts.models, scheduler, now)
+                {
                     self.running.insert(id, next);
                 } else {
                     scheduler.end_restore(id);
@@ -325,55 +366,49 @@ impl Restores {
         &mut self,
         restore: &mut Restore,
         model: &ModelName,
-        disk: &DiskCache,
-        models: &Models,
+        parts: Parts<'_>,
         scheduler: &Scheduler,
         now: Duration,
     ) -> Poll<Option<Import>> {
-        let is_stalled = restore.is_from_disk() && now < self.stalled_until;
-        let Some(lane) = models.lane(model).filter(|_| !is_stalled) else {
-            return Poll::Ready(None);
-        };
-        if !restore.read_ahead(disk.store(), &lane.kv, now) {
+        if restore.is_from_disk() && now < self.stalled_until {
             return Poll::Ready(None);
         }
-        let Some(read) = restore.reads.front().and_then(|(read, _)| read.wait(Duration::ZERO)) else {
-            let keeps_waiting = match &restore.source {
-                Source::Disk(_) => self.waits_for_disk(restore, now),
-                Source::Stages(join) => join.should_continue(model, lane, scheduler, now),
-                Source::Peer(fetch) => {
-                    let others = self.running.values().filter(|other| !other.is_from_disk());
-                    fetch.should_continue(
-                        restore.reached,
-                        1 + others.count() as u32,
-                        model,
-                        lane,
-                        scheduler,
-                        now,
-                    )
-                }
-            };
-            return if keeps_waiting { Poll::Pending } else { Poll::Ready(None) };
+        let Some(lane) = parts.models.lane(model) else {
+            return Poll::Ready(None);
         };
-        let mut block = restore.take_block(read, disk.store());
-        if let Source::Stages(join) = &mut restore.source {
-            let reached = restore.reached;
-            block =
-                block.filter(|(extent, _)| join.accept_block(*extent, reached, model, lane, scheduler, now));
+        let store = parts.disk.store();
+        if !restore.read_ahead(store, &lane.kv, now) {
+            return Poll::Ready(None);
         }
-        if block.is_none() {
+        let prefill = LocalPrefill { model, lane, scheduler };
+        let Some(read) = restore.reads.front().and_then(|read| read.pending.wait(Duration::ZERO)) else {
+            return if self.keeps_waiting(restore, prefill, now) { Poll::Pending } else { Poll::Ready(None) };
+        };
+        let Some((extent, mut payload)) = restore.take_block(read, store, prefill, now) else {
             let from_disk = restore.is_from_disk();
             tracing::warn!(from_disk, "a KV block is missing or damaged, so it is a cache miss");
+            return Poll::Ready(None);
+        };
+        // Drops the KV of a peer's MTP head, or gives ours zeros, which make only its drafts worse.
+        payload.resize(lane.kv.payload_bytes(extent), 0);
+        Poll::Ready(Some(Import::new(extent, payload)))
+    }
+
+    /// Whether a block that has not arrived is still worth the wait.
+    fn keeps_waiting(&mut self, restore: &Restore, prefill: LocalPrefill<'_>, now: Duration) -> bool {
+        match &restore.source {
+            Source::Disk(_) => self.waits_for_disk(restore, now),
+            Source::Stages(join) => join.should_continue(prefill, now),
+            Source::Peer(fetch) => {
+                // This restore is not among the running ones while it is polled.
+                let others = self.running.values().filter(|other| !other.is_from_disk());
+                fetch.should_continue(restore.reached, 1 + others.count() as u32, prefill, now)
+            }
         }
-        Poll::Ready(block.map(|(extent, mut payload)| {
-            // Drops the KV of a peer's MTP head, or gives ours zeros, which make only its drafts worse.
-            payload.resize(lane.kv.payload_bytes(extent), 0);
-            Import::new(extent, payload)
-        }))
     }
 
     fn waits_for_disk(&mut self, restore: &Restore, now: Duration) -> bool {
-        let is_in_time = restore.reads.front().is_some_and(|(_, began)| now < *began + KV_READ_WAIT);
+        let is_in_time = restore.reads.front().is_some_and(|read| now < read.began + KV_READ_WAIT);
         if !is_in_time {
             tracing::warn!("the disk cache does not answer, so it is not read for a minute");
             self.stalled_until = now + STALL_BACKOFF;
@@ -413,6 +448,7 @@ impl Restores {
             return Ok(());
         }
         let bytes = lane.kv.payload_bytes(extent).min(BATCH_BYTES);
+        // A tail overwrites the states from which the row could be continued so far.
         if extent.is_tail {
             scheduler.begin_tail(id);
         }
@@ -423,10 +459,12 @@ impl Restores {
         if !is_complete {
             restore.import = Some(import);
         } else if extent.is_tail || !has_checkpoints {
+            // A row with checkpoints advances only by tails, and any other with each block.
             restore.reach(end, sequence);
             scheduler.advance_restore(id, end);
         }
         self.running.insert(id, restore);
+        // Interactive steps get time before the restore of another class interrupts them again.
         let now = clock.now();
         self.paused_until = now + pause(now - began, bytes);
         Ok(())

@@ -11,9 +11,9 @@ use pomona_store::blocks::{BlockStore, Chain, Room};
 use super::blocks::{Block, BlockPath};
 use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
+use super::parts::Parts;
 use super::supersede::SavedTurns;
 use crate::kv::{Export, Extent, KvSlabs};
-use crate::tuning::tuner::Tuner;
 use crate::worker::models::Models;
 
 /// Turns that wait to be saved; the oldest is dropped.
@@ -77,18 +77,12 @@ impl Saves {
         self.is_halted
     }
 
-    pub(super) fn take_plans(
-        &mut self,
-        disk: &DiskCache,
-        models: &Models,
-        tuner: &Tuner,
-        scheduler: &mut Scheduler,
-    ) {
+    pub(super) fn take_plans(&mut self, parts: Parts<'_>, scheduler: &mut Scheduler) {
         // A block that was begun before a failure must not be completed from new rows.
         let dropped = scheduler.take_dropped_models();
         self.queue.retain(|save| save.retired.is_some() || !dropped.contains(&save.plan.model));
         for plan in scheduler.take_saves() {
-            let Some(chain) = disk.model_chain(&plan.model, plan.salt, models, tuner) else {
+            let Some(chain) = parts.model_chain(&plan.model, plan.salt) else {
                 scheduler.cancel_deferred_save(&plan);
                 continue;
             };
@@ -101,7 +95,7 @@ impl Saves {
                 self.queue.pop_front();
             }
             self.queue.push_back(Save {
-                steps: models.steps(&plan.model),
+                steps: parts.models.steps(&plan.model),
                 plan,
                 chain,
                 blocks: blocks.into(),
@@ -110,13 +104,13 @@ impl Saves {
                 retired: None,
             });
         }
-        self.queue.retain(|save| disk.allows(save.plan.salt));
+        self.queue.retain(|save| parts.disk.allows(save.plan.salt));
     }
 
     /// The model whose canary the oldest save waits for.
     pub(crate) fn unverified(&self, models: &Models) -> Option<ModelName> {
         let save = self.queue.front().filter(|save| save.retired.is_none())?;
-        (!models.has_verified(&save.plan.model, save.steps)).then(|| save.plan.model.clone())
+        models.unverified(&save.plan.model, save.steps)
     }
 
     /// Copies a piece of the oldest save while no step is queued, or a whole batch if something waits for it.

@@ -11,11 +11,10 @@ use pomona_store::blocks::BlockId;
 use pomona_store::transfer::{Offer, Request, Upload};
 
 use super::blocks::{BlockPath, extents, layout};
-use super::disk::DiskCache;
 use super::pace::BATCH_BYTES;
+use super::parts::Parts;
 use super::stages::Caller;
 use crate::kv::{Export, Extent};
-use crate::tuning::tuner::Tuner;
 use crate::worker::models::Models;
 
 /// Time after which a target that neither asks nor reads is given up.
@@ -32,8 +31,7 @@ pub(crate) struct Serve {
     model: ModelName,
     weights: String,
     salt: u64,
-    /// The target's request, until a canary has followed the model's steps before it.
-    request: Option<(Request, u64)>,
+    held: Option<HeldRequest>,
     /// The target's tokens; `None` before the offer.
     tokens: Option<Vec<u32>>,
     /// Whether the model's rows have the weights and layout that the target asked for.
@@ -42,6 +40,13 @@ pub(crate) struct Serve {
     blocks: VecDeque<(Extent, Option<BlockId>)>,
     /// Copy of the first of them.
     export: Option<Export>,
+}
+
+/// The target's request, until a canary has followed the model's steps before it.
+#[derive(Debug)]
+struct HeldRequest {
+    request: Request,
+    steps: u64,
 }
 
 impl Serves {
@@ -56,7 +61,7 @@ impl Serves {
                 model,
                 weights,
                 salt,
-                request: None,
+                held: None,
                 tokens: None,
                 uses_rows: false,
                 blocks: VecDeque::new(),
@@ -68,16 +73,13 @@ impl Serves {
     }
 
     /// Advances all transfers as far as that needs no device, and drops those that have ended.
-    pub(crate) fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) {
-        self.0.retain_mut(|serve| serve.poll(disk, models, tuner, scheduler));
+    pub(crate) fn poll(&mut self, parts: Parts<'_>, scheduler: &Scheduler) {
+        self.0.retain_mut(|serve| serve.poll(parts, scheduler));
     }
 
     /// A model whose canary a request waits for.
     pub(crate) fn unverified(&self, models: &Models) -> Option<ModelName> {
-        self.0.iter().find_map(|serve| {
-            let (_, steps) = serve.request.as_ref()?;
-            (!models.has_verified(&serve.model, *steps)).then(|| serve.model.clone())
-        })
+        self.0.iter().find_map(|serve| models.unverified(&serve.model, serve.held.as_ref()?.steps))
     }
 
     /// Takes out the transfers whose targets have asked for a stage. Those that are not authorised end.
@@ -85,7 +87,7 @@ impl Serves {
         let mut callers = Vec::new();
         for serve in std::mem::take(&mut self.0) {
             match serve.upload.take_stage_request() {
-                Some(request) if request.weights == serve.weights && request.salt == serve.salt => {
+                Some(request) if serve.is_authorised(&request.weights, request.salt) => {
                     callers.push(Caller { upload: serve.upload, model: serve.model, request, arrived: now });
                 }
                 Some(_) => tracing::info!("another node asked for a stage that its permit does not cover"),
@@ -135,6 +137,10 @@ impl Serves {
 }
 
 impl Serve {
+    fn is_authorised(&self, weights: &str, salt: u64) -> bool {
+        weights == self.weights && salt == self.salt
+    }
+
     /// Whether steps are worth interrupting: the queue takes a whole batch.
     fn has_room(&self) -> bool {
         self.upload.queued_bytes() + BATCH_BYTES <= KV_UPLOAD_QUEUE_BYTES
@@ -146,21 +152,19 @@ impl Serve {
     }
 
     /// Does what needs no device: answers the request, and queues blocks from disk. Returns whether the transfer goes on.
-    fn poll(&mut self, disk: &DiskCache, models: &Models, tuner: &Tuner, scheduler: &Scheduler) -> bool {
+    fn poll(&mut self, parts: Parts<'_>, scheduler: &Scheduler) -> bool {
         if let Some(request) = self.upload.take_request() {
-            self.request = Some((request, models.steps(&self.model)));
+            self.held = Some(HeldRequest { request, steps: parts.models.steps(&self.model) });
         }
-        if let Some((request, _)) =
-            self.request.take_if(|(_, steps)| models.has_verified(&self.model, *steps))
-        {
-            self.answer_request(request, disk, models, tuner, scheduler);
+        if let Some(held) = self.held.take_if(|held| parts.models.has_verified(&self.model, held.steps)) {
+            self.answer_request(held.request, parts, scheduler);
         }
         while self.has_room()
             && self.next_source(scheduler).is_none()
             && let Some((_, id)) = self.blocks.pop_front()
         {
             // The rest of a block whose row was evicted halfway cannot come from disk.
-            match (disk.store(), id.filter(|_| self.export.is_none())) {
+            match (parts.disk.store(), id.filter(|_| self.export.is_none())) {
                 (Some(store), Some(id)) => self.upload.send_stored(store.read(id)),
                 _ => self.blocks.clear(),
             }
@@ -170,56 +174,91 @@ impl Serve {
     }
 
     /// Offers the longest prefix in memory or on disk, and before it the checkpoints that the target wants.
-    fn answer_request(
-        &mut self,
-        request: Request,
-        disk: &DiskCache,
-        models: &Models,
-        tuner: &Tuner,
-        scheduler: &Scheduler,
-    ) {
-        let Request { cached, needs_tail, .. } = request;
-        let is_authorised = request.weights == self.weights && request.salt == self.salt;
-        // The layout is part of the names, so the disk needs no loaded model.
-        let path_of = |layout: &str| {
-            let chain =
-                is_authorised.then(|| disk.chain(&self.model, &self.weights, layout, self.salt, tuner))??;
-            Some(BlockPath::new(chain, &request.tokens))
-        };
-        let stored_end = |path: Option<&BlockPath<'_>>, limit: u32| {
-            path?.stored_end(disk.store()?, cached..limit, needs_tail)
-        };
-        let own = models.lane(&self.model).map(|lane| layout(&lane.kv));
-        let other = request.other_layout.as_ref().filter(|other| match &own {
-            Some(own) => own == *other,
-            None => {
-                let on_disk = |layout| stored_end(path_of(layout).as_ref(), request.tokens.len() as u32);
-                on_disk(other) > on_disk(&request.layout)
-            }
-        });
-        let chosen = other.unwrap_or(&request.layout);
+    fn answer_request(&mut self, request: Request, parts: Parts<'_>, scheduler: &Scheduler) {
+        let is_authorised = self.is_authorised(&request.weights, request.salt);
+        let own_layout = parts.models.lane(&self.model).map(|lane| layout(&lane.kv));
+        let other_layout = self.better_layout(&request, own_layout.as_deref(), parts);
+        let chosen = other_layout.unwrap_or(&request.layout);
         self.uses_rows = is_authorised
-            && disk.weights(&self.model) == Some(self.weights.as_str())
-            && own.as_ref() == Some(chosen);
-        let path = path_of(chosen);
-        let longest = |limit: u32| {
-            let tokens = request.tokens.get(..limit as usize)?;
-            let in_rows = self.uses_rows.then(|| scheduler.exportable(&self.model, self.salt, tokens));
-            restore_target(true, cached, 0, in_rows).max(stored_end(path.as_ref(), limit))
-        };
-        let mut ends = request.checkpoints.clone();
-        ends.retain(|at| longest(*at) == Some(*at));
-        ends.extend(longest(request.tokens.len() as u32));
-        ends.sort_unstable();
-        ends.dedup();
+            && parts.disk.weights(&self.model) == Some(self.weights.as_str())
+            && own_layout.as_deref() == Some(chosen);
+        let path = self.disk_path(&request, chosen, parts);
+        let ends = self.offered_ends(&request, path.as_ref(), parts, scheduler);
         if ends.is_empty() {
             let uses_rows = self.uses_rows;
             tracing::info!(is_authorised, uses_rows, "another node asked for KV that is not here");
         }
-        let named = |extent| (extent, path.as_ref().map(|path| path.id(extent)));
-        self.blocks = extents(cached, &ends, needs_tail).into_iter().map(named).collect();
-        self.upload.send_offer(Offer { ends, has_other_layout: other.is_some() });
+        let offered = extents(request.cached, &ends, request.needs_tail).into_iter();
+        self.blocks = offered.map(|extent| (extent, path.as_ref().map(|path| path.id(extent)))).collect();
+        self.upload.send_offer(Offer { ends, has_other_layout: other_layout.is_some() });
         self.tokens = Some(request.tokens);
+    }
+
+    /// The request's other layout, if the loaded model has it, or if none is loaded and the disk has more tokens in it.
+    fn better_layout<'a>(
+        &self,
+        request: &'a Request,
+        own_layout: Option<&str>,
+        parts: Parts<'_>,
+    ) -> Option<&'a str> {
+        let other = request.other_layout.as_deref()?;
+        let is_better = match own_layout {
+            Some(own) => own == other,
+            None => {
+                self.end_on_disk(request, other, parts) > self.end_on_disk(request, &request.layout, parts)
+            }
+        };
+        is_better.then_some(other)
+    }
+
+    /// Names the blocks of a request on disk; `None` if it may not read them. The layout is part of the names, so the
+    /// disk needs no loaded model.
+    fn disk_path<'a>(&self, request: &'a Request, layout: &str, parts: Parts<'_>) -> Option<BlockPath<'a>> {
+        if !self.is_authorised(&request.weights, request.salt) {
+            return None;
+        }
+        let chain = parts.chain(&self.model, &self.weights, layout, self.salt)?;
+        Some(BlockPath::new(chain, &request.tokens))
+    }
+
+    /// The position up to which the disk serves a request in this layout.
+    fn end_on_disk(&self, request: &Request, layout: &str, parts: Parts<'_>) -> Option<u32> {
+        let lacking = request.cached..request.tokens.len() as u32;
+        self.disk_path(request, layout, parts)?.stored_end(parts.disk.store()?, lacking, request.needs_tail)
+    }
+
+    /// The wanted checkpoints that are here exactly, and the end of the longest prefix, in ascending order.
+    fn offered_ends(
+        &self,
+        request: &Request,
+        path: Option<&BlockPath<'_>>,
+        parts: Parts<'_>,
+        scheduler: &Scheduler,
+    ) -> Vec<u32> {
+        let mut ends = request.checkpoints.clone();
+        ends.retain(|at| self.longest_prefix(request, *at, path, parts, scheduler) == Some(*at));
+        ends.extend(self.longest_prefix(request, request.tokens.len() as u32, path, parts, scheduler));
+        ends.sort_unstable();
+        ends.dedup();
+        ends
+    }
+
+    /// The end of the longest prefix of at most `limit` tokens that rows or the disk have.
+    fn longest_prefix(
+        &self,
+        request: &Request,
+        limit: u32,
+        path: Option<&BlockPath<'_>>,
+        parts: Parts<'_>,
+        scheduler: &Scheduler,
+    ) -> Option<u32> {
+        let tokens = request.tokens.get(..limit as usize)?;
+        let in_rows = self.uses_rows.then(|| scheduler.exportable(&self.model, self.salt, tokens));
+        let on_disk = match (path, parts.disk.store()) {
+            (Some(path), Some(store)) => path.stored_end(store, request.cached..limit, request.needs_tail),
+            _ => None,
+        };
+        restore_target(true, request.cached, 0, in_rows).max(on_disk)
     }
 
     /// The next block, if memory has it.

@@ -45,7 +45,8 @@ fn with_boundaries(boundaries: &[u32]) -> Hints {
 /// Start of the names of the model's blocks on disk.
 fn chain(engine: &Engine) -> Chain {
     let worker = &engine.worker;
-    worker.transfers.disk.model_chain(&model_name(), 0, &worker.models, &worker.tuner).unwrap()
+    let parts = super::Parts { disk: &worker.transfers.disk, models: &worker.models, tuner: &worker.tuner };
+    parts.model_chain(&model_name(), 0).unwrap()
 }
 
 fn has_mtp_head(engine: &Engine) -> bool {

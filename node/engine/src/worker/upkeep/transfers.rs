@@ -7,7 +7,7 @@ use pomona_sched::SequenceId;
 
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
-use crate::worker::transfers::{Copies, KvTransfers, POLL_INTERVAL, RestoreProgress};
+use crate::worker::transfers::{Copies, KvTransfers, POLL_INTERVAL, Parts, RestoreProgress};
 
 /// Longest delay of a stop by pending saves.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,6 +17,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 impl Worker {
     /// Moves a piece of KV from or to the disk and other engines. Takes and returns how long to wait for commands.
     pub(in crate::worker) fn transfer_kv(&mut self, wait: Duration) -> Result<Duration, Disconnected> {
+        // The worker does not sleep while it has steps to run. Exports then leave them most of the time.
         let has_steps = wait.is_zero();
         let wait = wait.min(self.restore_part()?);
         let wait = wait.min(self.serve_part(has_steps)?);
@@ -31,7 +32,8 @@ impl Worker {
         request: Request,
     ) -> Result<(), Disconnected> {
         let KvTransfers { copies, disk, .. } = &mut self.transfers;
-        match copies.accept(id, request, disk, &self.models, &self.tuner, self.clock.now()) {
+        let parts = Parts { disk, models: &self.models, tuner: &self.tuner };
+        match copies.accept(id, request, parts, self.clock.now()) {
             Ok(()) => Copies::grant(id, &self.events),
             Err(failure) => self.events.send_failure(id, failure),
         }
@@ -61,14 +63,8 @@ impl Worker {
             // Waits count too, since each is bounded: a tail on a slow link outlasts the node's watchdog.
             self.progress += 1;
             let KvTransfers { restores, disk, .. } = &mut self.transfers;
-            match restores.poll(
-                id,
-                disk,
-                &self.sequences,
-                &self.models,
-                &mut self.scheduler,
-                self.clock.now(),
-            ) {
+            let parts = Parts { disk, models: &self.models, tuner: &self.tuner };
+            match restores.poll(id, &self.sequences, parts, &mut self.scheduler, self.clock.now()) {
                 RestoreProgress::Waiting => continue,
                 RestoreProgress::SourceEnded => {}
                 RestoreProgress::Arrived => self.import_block(id)?,
@@ -97,9 +93,12 @@ impl Worker {
         if serves.is_empty() {
             return Ok(Duration::MAX);
         }
-        serves.poll(disk, &self.models, &self.tuner, &self.scheduler);
+        let parts = Parts { disk, models: &self.models, tuner: &self.tuner };
+        serves.poll(parts, &self.scheduler);
+        // KV leaves the engine only after a canary has found the weights unchanged.
         if let Some(model) = serves.unverified(&self.models) {
-            return self.verify_part(&model).map(|()| Duration::ZERO);
+            self.verify_part(&model)?;
+            return Ok(Duration::ZERO);
         }
         if !pace.may_export(has_steps, self.clock.now()) {
             return Ok(POLL_INTERVAL);
@@ -137,9 +136,9 @@ impl Worker {
             self.settle_rows()?;
             self.transfers.stages.export(&self.sequences, &self.scheduler);
         }
-        let stages = &mut self.transfers.stages;
-        for (id, reason) in stages.poll(&mut self.sequences, &mut self.scheduler, now) {
-            self.answers.finish(id, reason, now, &mut self.sequences, &mut self.scheduler, &self.events)?;
+        let ended = self.transfers.stages.poll(&mut self.sequences, &mut self.scheduler, now);
+        for (id, reason) in ended {
+            self.delivery(now).finish(id, reason)?;
         }
         Ok(if has_due_block { Duration::ZERO } else { POLL_INTERVAL })
     }
@@ -156,14 +155,17 @@ impl Worker {
             self.update_budget();
         }
         if self.transfers.saves.is_empty() {
+            // A sequence may have waited for the memory of the saved rows.
             let may_admit = self.scheduler.note_saved();
             return Ok(if may_admit { Duration::ZERO } else { Duration::MAX });
         }
+        // Saves are paced beside steps, unless a sequence or a load waits for their memory.
         let is_awaited = self.scheduler.are_saves_awaited() || self.transfers.saves.has_retired_kv();
         if !is_awaited && !self.transfers.pace.may_export(has_steps, self.clock.now()) {
             return Ok(Duration::ZERO);
         }
         let began = self.settle_for_saves()?;
+        // The canary comes before the first write, and its slices are paced like copies.
         if let Some(model) = self.transfers.saves.unverified(&self.models) {
             self.verify_part(&model)?;
             let now = self.clock.now();
@@ -187,6 +189,7 @@ impl Worker {
         Ok(if copied.is_blocked { POLL_INTERVAL } else { Duration::ZERO })
     }
 
+    /// Settles the rows, and stops all saves if the device has failed.
     fn settle_for_saves(&mut self) -> Result<Duration, Disconnected> {
         self.settle_rows().inspect_err(|_| self.transfers.saves.halt())
     }

@@ -8,11 +8,11 @@ use pomona_common::limits::{KV_STORE_WAIT, KV_TRANSFER_STALL};
 use pomona_common::{ModelName, Request};
 use pomona_sched::{BLOCK_TOKENS, CopiedTurn, CopyPlan, CopyVerdict, StoredPrefix, plan_copy};
 use pomona_store::blocks::{BlockId, BlockStore, Chain, Pending, Room};
-use pomona_store::transfer::{self, Download};
 
 use crate::kv::KvSlabs;
 use crate::worker::lane::Lane;
-use crate::worker::transfers::blocks::{Block, BlockPath, extents, layout};
+use crate::worker::transfers::blocks::{Block, BlockPath, extents};
+use crate::worker::transfers::download::{PeerDownload, Wanted};
 use crate::worker::transfers::supersede::SavedTurns;
 
 /// Blocks that are read at a time: one arrives while another waits for the store.
@@ -45,23 +45,18 @@ pub(super) struct Job {
     tokens: Vec<u32>,
     socket: Option<String>,
     chain: Chain,
-    layouts: Layouts,
+    /// An empty KV cache, which tells the sizes and types of payloads.
+    kv: KvSlabs,
+    /// The same in the other layout that the source may have, until that is asked.
+    other_kv: Option<KvSlabs>,
     arrived: Duration,
     transfer: Option<Transfer>,
-}
-
-/// Empty KV caches, which tell the sizes and types of payloads.
-#[derive(Debug)]
-struct Layouts {
-    own: KvSlabs,
-    /// With an MTP head if the own one has none, or the reverse. After the offer, only if the payloads have it.
-    other: Option<KvSlabs>,
 }
 
 #[derive(Debug)]
 struct Transfer {
     plan: CopyPlan,
-    download: Download,
+    download: PeerDownload,
     /// Blocks that have not arrived; `None` before the offer.
     blocks: Option<VecDeque<Block>>,
     /// Reads of the first of them.
@@ -87,7 +82,8 @@ impl Job {
             request,
             socket,
             chain,
-            layouts: Layouts { own: lane.decoder.new_slabs(), other: lane.decoder.other_slabs() },
+            kv: lane.decoder.new_slabs(),
+            other_kv: lane.decoder.other_slabs(),
             arrived: now,
             transfer: None,
         }
@@ -113,20 +109,21 @@ impl Job {
             }
             return self.begin(store, now).transpose().map_or(Poll::Pending, Poll::Ready);
         };
-        if !transfer.advance(store, &self.chain, &mut self.layouts, now)? {
+        if !transfer.advance(store, &self.chain, &self.kv, now)? {
             return Poll::Pending;
         }
         let save = &transfer.plan.save;
         turns.delete_superseded(store, save, &BlockPath::new(self.chain.clone(), &save.tokens));
         let (in_blocks, tails) = stored_part(&BlockPath::new(self.chain.clone(), &self.tokens), store);
         let stored = StoredPrefix { in_blocks, tails: &tails };
-        let tokens = stored.restorable(self.layouts.needs_tail());
+        let tokens = stored.restorable(self.kv.cost().has_checkpoints());
         Poll::Ready(Ok(Ending::Stored { tokens }))
     }
 
     /// Connects to the source, or returns the end of a copy that needs no transfer.
     fn begin(&mut self, store: &BlockStore, now: Duration) -> Result<Option<Ending>, Problem> {
-        let (request, needs_tail) = (&self.request, self.layouts.needs_tail());
+        let request = &self.request;
+        let needs_tail = self.kv.cost().has_checkpoints();
         let path = BlockPath::new(self.chain.clone(), &self.tokens);
         let (in_blocks, tails) = stored_part(&path, store);
         let stored = StoredPrefix { in_blocks, tails: &tails };
@@ -136,7 +133,7 @@ impl Job {
             tokens: &self.tokens,
             prompt_len: request.prompt.len() as u32,
             boundaries: &request.hints.boundaries,
-            cost: self.layouts.own.cost(),
+            cost: self.kv.cost(),
             is_final: request.hints.is_final_copy,
         };
         let tokens = stored.restorable(needs_tail);
@@ -147,7 +144,7 @@ impl Job {
         };
         let lacking = extents(plan.from, &plan.ends, needs_tail).into_iter();
         let lacking = lacking.filter(|extent| store.wants(&path.id(*extent)));
-        let bytes = lacking.map(|extent| self.layouts.own.payload_bytes(extent) as u64);
+        let bytes = lacking.map(|extent| self.kv.payload_bytes(extent) as u64);
         // The limit would cut it, and blocks without their tail may be of no use.
         if !store.admits_copy(bytes.sum()) {
             return Err(Problem::NoRoom);
@@ -164,20 +161,14 @@ impl Job {
         Ok(None)
     }
 
-    fn connect(&self, plan: &CopyPlan) -> Option<Download> {
+    fn connect(&mut self, plan: &CopyPlan) -> Option<PeerDownload> {
         let (end, checkpoints) = plan.ends.split_last()?;
-        let wanted = transfer::Request {
-            weights: self.request.digests.weights.clone(),
-            layout: layout(&self.layouts.own),
-            other_layout: self.layouts.other.as_ref().map(layout),
-            salt: self.request.cache_salt,
-            needs_tail: self.layouts.needs_tail(),
+        let wanted = Wanted {
+            tokens: &self.tokens[..*end as usize],
             cached: plan.from,
             checkpoints: checkpoints.to_vec(),
-            tokens: self.tokens[..*end as usize].to_vec(),
         };
-        let download = Download::connect(self.socket.as_ref()?, wanted);
-        download.inspect_err(|error| tracing::warn!(%error, "KV cannot be fetched")).ok()
+        PeerDownload::connect(self.socket.as_ref()?, &self.request, wanted, &self.kv, self.other_kv.take())
     }
 
     pub(super) fn log_end(&self, result: Result<Ending, Problem>) {
@@ -193,32 +184,20 @@ fn stored_part(path: &BlockPath<'_>, store: &BlockStore) -> (u32, Vec<u32>) {
     (blocks as u32 * BLOCK_TOKENS, path.stored_tails(store, blocks))
 }
 
-impl Layouts {
-    fn needs_tail(&self) -> bool {
-        self.own.cost().has_checkpoints()
-    }
-
-    fn of_source(&self) -> &KvSlabs {
-        self.other.as_ref().unwrap_or(&self.own)
-    }
-}
-
 impl Transfer {
     /// Returns whether all offered blocks are on disk.
     fn advance(
         &mut self,
         store: &BlockStore,
         chain: &Chain,
-        layouts: &mut Layouts,
+        kv: &KvSlabs,
         now: Duration,
     ) -> Result<bool, Problem> {
-        self.take_offer(store, chain, layouts)?;
-        self.write_arrived(store, &layouts.own)?;
-        let kv = layouts.of_source();
+        self.take_offer(store, chain, kv)?;
+        self.write_arrived(store, kv)?;
         let in_flight = self.blocks.iter().flatten().take(READS_IN_FLIGHT);
         for Block { extent, .. } in in_flight.skip(self.reads.len()) {
-            let read = self.download.read_valid(kv.payload_bytes(*extent), kv.validator(*extent));
-            self.reads.push_back(read);
+            self.reads.push_back(self.download.read(kv, *extent));
         }
         while self.queued.front().is_some_and(|id| store.contains(id)) {
             self.queued.pop_front();
@@ -230,7 +209,8 @@ impl Transfer {
         }
         let received = self.download.received();
         if received > self.received {
-            (self.received, self.advanced) = (received, now);
+            self.received = received;
+            self.advanced = now;
         }
         if now >= self.advanced + KV_TRANSFER_STALL {
             return Err(Problem::Stalled);
@@ -238,22 +218,19 @@ impl Transfer {
         Ok(self.queued.is_empty() && self.blocks.as_ref().is_some_and(VecDeque::is_empty))
     }
 
-    fn take_offer(
-        &mut self,
-        store: &BlockStore,
-        chain: &Chain,
-        layouts: &mut Layouts,
-    ) -> Result<(), Problem> {
-        let Some(offer) = self.blocks.is_none().then(|| self.download.take_offer()).flatten() else {
+    fn take_offer(&mut self, store: &BlockStore, chain: &Chain, kv: &KvSlabs) -> Result<(), Problem> {
+        if self.blocks.is_some() {
+            return Ok(());
+        }
+        let Some(offer) = self.download.take_offer() else {
             return Ok(());
         };
         if offer.ends.is_empty() {
             return Err(Problem::NotOffered);
         }
-        layouts.other.take_if(|_| !offer.has_other_layout);
         let path = BlockPath::new(chain.clone(), &self.plan.save.tokens);
         let named = |extent| Block { id: path.id(extent), extent };
-        let offered = extents(self.plan.from, &offer.ends, layouts.needs_tail());
+        let offered = extents(self.plan.from, &offer.ends, kv.cost().has_checkpoints());
         let mut blocks: VecDeque<Block> = offered.into_iter().map(named).collect();
         // A source that lacks the wanted end may offer only what is here already.
         while blocks.back().is_some_and(|block| store.contains(&block.id)) {
