@@ -7,6 +7,7 @@ pub(crate) mod attention;
 mod cost;
 mod encoding;
 mod held_file;
+mod host_kernels;
 mod layer;
 mod loading;
 mod operations;

@@ -11,7 +11,6 @@ mod disk;
 mod images;
 mod kv;
 mod speculation;
-mod speeds;
 mod stages;
 mod turns;
 

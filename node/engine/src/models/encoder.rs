@@ -5,7 +5,6 @@
 pub(crate) mod attention;
 pub(crate) mod device;
 pub(crate) mod head;
-pub(crate) mod kernels;
 pub(crate) mod layer;
 
 use mlx_rs::Array;

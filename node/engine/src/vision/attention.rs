@@ -5,11 +5,11 @@ use mlx_rs::error::Exception;
 use mlx_rs::ops::concatenate;
 use pomona_store::vision::{Rotary, RotaryKind};
 
+use super::host_kernels::{Matrix, add_attention, numbers};
 use super::patches::Patches;
 use super::uses_host_kernels;
 use crate::blocks::mask::Mask;
 use crate::blocks::{Attend, attend};
-use crate::models::encoder::kernels::{Matrix, add_attention, numbers};
 use crate::runtime::backend::Backend;
 use crate::runtime::ops;
 

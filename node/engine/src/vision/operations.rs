@@ -6,12 +6,12 @@ use mlx_rs::ops::{maximum, minimum};
 use mlx_rs::{Array, Dtype};
 use pomona_store::vision::{Activation, Positions};
 
+use super::host_kernels::{Kernel, numbers};
 use super::patches::Patches;
 use super::uses_host_kernels;
 use crate::blocks::activation::{gelu, silu};
 use crate::blocks::pooling;
 use crate::blocks::{Embedding, Linear};
-use crate::models::encoder::kernels::{Kernel, numbers};
 use crate::runtime::backend::Backend;
 
 /// A loaded [`Step`](pomona_store::vision::Step). Pixels and pooled cells stay in f32 up to the next product.

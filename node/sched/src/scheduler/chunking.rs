@@ -1,8 +1,9 @@
-//! Chooses the chunk of a sequence's prompt from the knobs, the load and the measured cost of its model.
+//! Measures the speed of each model, and chooses the chunk of a sequence's prompt from it, the knobs and the load.
 
 use std::ops::Range;
 use std::time::Duration;
 
+use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
@@ -38,6 +39,19 @@ impl Scheduler {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.note(&step.rows, took);
         }
+    }
+
+    /// Records the time of a step through all layers, in which so many drafts were `accepted`.
+    pub fn note_speed(&mut self, step: &Step, took: Duration, accepted: usize, now: Duration) {
+        if let Some(chunks) = self.chunks.get_mut(&step.model) {
+            chunks.meter.note(step, chunks.cost, took, accepted, now);
+        }
+    }
+
+    /// Speeds of a model as measured since its load, without its staging.
+    pub fn model_speed(&self, model: &ModelName, now: Duration) -> ModelSpeed {
+        let chunks = self.chunks.get(model);
+        chunks.map_or_else(ModelSpeed::default, |chunks| chunks.meter.speed(chunks.cost, now))
     }
 
     /// Expected time to prefill these positions with a model of so many layers.

@@ -35,12 +35,12 @@ unsafe extern "C" {
 
 /// A row-major matrix, or some columns of one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Matrix<'a> {
-    pub(crate) numbers: &'a [f32],
-    pub(crate) rows: usize,
-    pub(crate) columns: usize,
+pub(super) struct Matrix<'a> {
+    pub(super) numbers: &'a [f32],
+    pub(super) rows: usize,
+    pub(super) columns: usize,
     /// Distance between the starts of two rows.
-    pub(crate) stride: usize,
+    pub(super) stride: usize,
 }
 
 impl<'a> Matrix<'a> {
@@ -96,7 +96,7 @@ fn add_product(out: &mut [f32], stride: usize, scale: f32, a: Matrix<'_>, b: Fac
 }
 
 /// Adds the attention of one head to `out`, whose rows are `stride` apart. `scores` is scratch.
-pub(crate) fn add_attention(
+pub(super) fn add_attention(
     out: &mut [f32],
     stride: usize,
     scale: f32,
@@ -112,14 +112,14 @@ pub(crate) fn add_attention(
 }
 
 /// The numbers of a contiguous array in f32.
-pub(crate) fn numbers(array: &Array) -> Result<&[f32], Exception> {
+pub(super) fn numbers(array: &Array) -> Result<&[f32], Exception> {
     let numbers = array.try_as_slice();
     numbers.map_err(|error| Exception::custom(error.to_string()))
 }
 
 /// An operation in place.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kernel<'a> {
+pub(super) enum Kernel<'a> {
     /// GELU with the error function.
     Gelu,
     /// GELU's tanh approximation.
@@ -131,7 +131,7 @@ pub(crate) enum Kernel<'a> {
 }
 
 impl Kernel<'_> {
-    pub(crate) fn apply(self, numbers: &mut [f32]) {
+    pub(super) fn apply(self, numbers: &mut [f32]) {
         #[cfg(target_arch = "x86_64")]
         if is_x86_feature_detected!("avx2") {
             // SAFETY: the processor has AVX2.
