@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pomona_common::NodeId;
+use pomona_common::protocol::join::EXPIRED;
 use pomona_common::protocol::renew::RenewAnswer;
 use pomona_decide::{ClusterState, Command, Reply};
 use pomona_link::renew::Renewal;
@@ -117,10 +118,7 @@ async fn approved_again(state: &ClusterState, node: NodeId, replica: &Replica) -
     }
     match replica.write(Command::DoubtNode(node)).await {
         Ok(Reply::Refused(why)) => Err(why),
-        Ok(_) => {
-            Err("its certificate had expired, so an operator must approve it again: `pomona node approve`"
-                .into())
-        }
+        Ok(_) => Err(EXPIRED.into()),
         Err(error) => Err(error.to_string()),
     }
 }
