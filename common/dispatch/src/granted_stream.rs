@@ -5,9 +5,10 @@ mod stages;
 use std::time::Duration;
 
 use pomona_api::StopHandle;
-use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};

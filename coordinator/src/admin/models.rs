@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope, StoredModel};
 use pomona_admin::{Changed, models as api, unknown_name};
-use pomona_common::protocol::store::{STORE_REQUESTS_SINCE, StoreReply, StoreRequest};
+use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, Command, Replicas};
 

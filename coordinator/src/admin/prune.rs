@@ -6,7 +6,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use pomona_admin::models::{self as api, SpareCopy};
 use pomona_clocks::wall_s;
-use pomona_common::protocol::store::{STORE_REQUESTS_SINCE, StoreReply, StoreRequest};
+use pomona_common::protocol::store::{StoreReply, StoreRequest};
+use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
 

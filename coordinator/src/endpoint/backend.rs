@@ -13,7 +13,8 @@ use pomona_cluster_config::Config;
 use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
-use pomona_common::protocol::control::{TextBundle, VISION_SINCE};
+use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{
     Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
     SamplingOverrides, Slo, TextRequest, Truncation,

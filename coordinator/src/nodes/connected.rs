@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use pomona_common::machine::report::REPORT_LAG;
-use pomona_common::protocol::control::VISION_SINCE;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{Class, MachineRole, ModelName, ModelRecord, Request, limits};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;

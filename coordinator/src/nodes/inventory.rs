@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::protocol::control::TURNS_SINCE;
-use pomona_common::request::encoding::{ENCODINGS_SINCE, YES_NO_SINCE};
+use pomona_common::protocol_versions::{ENCODINGS_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
 

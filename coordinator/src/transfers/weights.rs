@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::protocol::kv_permit::{KV_TRANSFERS_SINCE, KvTicket};
+use pomona_common::protocol::kv_permit::KvTicket;
 use pomona_common::protocol::weights::{CHUNK_BYTES, WeightsRequest};
+use pomona_common::protocol_versions::KV_TRANSFERS_SINCE;
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_link::{Forwarding, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle, splice_kv};
 use pomona_raft::Replica;

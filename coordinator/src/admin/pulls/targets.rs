@@ -3,7 +3,8 @@
 use futures_util::future::join_all;
 use pomona_admin::models::{NodeProblem, TOO_OLD_TO_DOWNLOAD};
 use pomona_clocks::wall_s;
-use pomona_common::protocol::store::{HubToken, STORE_REQUESTS_SINCE, StoreReply, StoreRequest};
+use pomona_common::protocol::store::{HubToken, StoreReply, StoreRequest};
+use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{MachineRole, ModelName, NodeId};
 use pomona_decide::planner::Rejected;
 use pomona_decide::{Availability, ClusterState};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::protocol::control::SPEEDS_SINCE;
+use pomona_common::protocol_versions::SPEEDS_SINCE;
 use pomona_common::{Failure, NodeId, Request, Seek};
 use pomona_dispatch::{GrantedStream, fails_everywhere};
 use pomona_link::Session;
