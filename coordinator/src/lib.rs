@@ -15,6 +15,7 @@ mod membership;
 mod nodes;
 mod ports;
 mod recover;
+mod settings;
 #[cfg(test)]
 mod test_port;
 mod transfers;

@@ -4,10 +4,9 @@ use pomona_admin::aliases::{self as api, ModelAliases};
 use pomona_admin::versioned::Change;
 use pomona_admin::{Changed, unknown_name};
 use pomona_common::{AliasPattern, ModelName};
-use pomona_decide::Command;
 
-use super::versioned::{base_set, history, reject_problems, revision};
-use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
+use super::versioned::{base_set, commit, history, reject_problems};
+use super::{AdminCaller, AdminError, Routes, bad_request, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change)
@@ -42,6 +41,5 @@ async fn change(
         set.models.insert(pattern, model);
     }
     reject_problems(&set.problems())?;
-    set.version = state.aliases.next();
-    write(&admin, Command::SetAliases(revision(&admin, set, change.by))).await
+    commit(&admin, &state, set, change.by).await
 }

@@ -4,10 +4,9 @@ use pomona_admin::Changed;
 use pomona_admin::fallback::{self as api, FallbackLists, Lists, ListsVersion};
 use pomona_admin::versioned::Change;
 use pomona_common::{Class, Fallbacks};
-use pomona_decide::Command;
 
-use super::versioned::{base_set, reject_problems, revision, version};
-use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
+use super::versioned::{base_set, commit, reject_problems, version};
+use super::{AdminCaller, AdminError, Routes, bad_request, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change)
@@ -37,6 +36,5 @@ async fn change(admin: AdminCaller, []: [String; 0], change: Change<String>) -> 
         }
     }
     reject_problems(&set.problems())?;
-    set.version = state.fallbacks.next();
-    write(&admin, Command::SetFallbacks(revision(&admin, set, change.by))).await
+    commit(&admin, &state, set, change.by).await
 }

@@ -6,7 +6,7 @@ use pomona_common::KnobSet;
 use pomona_decide::knob_sets::forbidden;
 use pomona_decide::{ClusterState, Command};
 
-use super::versioned::{base_set, history, reject_problems, revision};
+use super::versioned::{base_set, history, next_revision, reject_problems};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
 
 pub(super) fn routes() -> Routes {
@@ -36,9 +36,8 @@ async fn change(admin: AdminCaller, []: [String; 0], change: KnobChange) -> Resu
         set.set(name, *value).map_err(bad_request)?;
     }
     reject_problems(&set.problems())?;
-    set.version = state.knobs.next();
-    let objection = before.iter().find_map(|before| forbidden(&state, before, &set));
-    let mut revision = revision(&admin, set, change.by);
+    let mut revision = next_revision(&admin, &state, set, change.by);
+    let objection = before.iter().find_map(|before| forbidden(&state, before, &revision.set));
     if let Some(why) = objection {
         if !change.force {
             return Err(conflict(why));

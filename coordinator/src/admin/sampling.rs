@@ -4,10 +4,10 @@ use pomona_admin::sampling::{self as api, FieldChanges, FieldValue, ModelSamplin
 use pomona_admin::versioned::Change;
 use pomona_admin::{Changed, unknown_name};
 use pomona_common::{FamilySampling, ModelName, ModelRecord, SamplingDefaults, SamplingOverrides};
-use pomona_decide::{ClusterState, Command};
+use pomona_decide::ClusterState;
 
-use super::versioned::{base_set, history, reject_problems, revision};
-use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
+use super::versioned::{base_set, commit, history, reject_problems};
+use super::{AdminCaller, AdminError, Routes, bad_request, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change).add(&api::OF_MODEL, of_model)
@@ -83,8 +83,7 @@ async fn change(
         }
     }
     reject_problems(&set.problems())?;
-    set.version = state.sampling.next();
-    write(&admin, Command::SetSampling(revision(&admin, set, change.by))).await
+    commit(&admin, &state, set, change.by).await
 }
 
 /// Finds a model that the cluster's own engines sample.

@@ -3,10 +3,9 @@
 use pomona_admin::Changed;
 use pomona_admin::slo::{self as api, ServiceLevels};
 use pomona_admin::versioned::Change;
-use pomona_decide::Command;
 
-use super::versioned::{base_set, history, reject_problems, revision};
-use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
+use super::versioned::{base_set, commit, history, reject_problems};
+use super::{AdminCaller, AdminError, Routes, bad_request, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change)
@@ -24,6 +23,5 @@ async fn change(admin: AdminCaller, []: [String; 0], change: Change<u32>) -> Res
         set.set(name, *value).map_err(bad_request)?;
     }
     reject_problems(&set.problems())?;
-    set.version = state.slos.next();
-    write(&admin, Command::SetSlos(revision(&admin, set, change.by))).await
+    commit(&admin, &state, set, change.by).await
 }

@@ -7,10 +7,10 @@ use pomona_admin::versioned::Change;
 use pomona_admin::{Changed, unknown_name};
 use pomona_api::find_model;
 use pomona_common::{ModelName, ModelTask, Truncation, limits};
-use pomona_decide::{ClusterState, Command};
+use pomona_decide::ClusterState;
 
-use super::versioned::{base_set, history, revision};
-use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
+use super::versioned::{base_set, commit, history};
+use super::{AdminCaller, AdminError, Routes, bad_request, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change).add(&api::OF_MODEL, of_model)
@@ -63,8 +63,7 @@ async fn change(admin: AdminCaller, []: [String; 0], change: Change<bool>) -> Re
     if set.models == state.truncation.in_force().models {
         return Ok(Changed { changed: false });
     }
-    set.version = state.truncation.next();
-    write(&admin, Command::SetTruncation(revision(&admin, set, change.by))).await
+    commit(&admin, &state, set, change.by).await
 }
 
 /// Resolves a name as an endpoint does, to a model whose inputs the cluster tokenises.

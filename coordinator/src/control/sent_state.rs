@@ -1,21 +1,23 @@
 //! State that a session has sent to its node already, so that only changes follow.
 
 mod keys;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
-use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Versioned, Watts};
+use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::updates::VersionCopy;
-use pomona_decide::{ClusterState, Lease, Sets};
+use pomona_decide::{ClusterState, Lease};
 
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
-use crate::nodes::rented::{hidden_models, is_of_team, is_rented, may_dial, may_know};
+use crate::nodes::rented::{is_of_team, is_rented, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
+use crate::settings::agreed_names;
 
 /// Versions and values that the node has.
 #[derive(Default)]
@@ -27,24 +29,11 @@ pub(crate) struct SentState {
     kept: Option<BTreeSet<ModelName>>,
     coordinators: Vec<(u64, SocketAddr)>,
     catalogue: Option<Vec<ModelRecord>>,
-    /// Private models that were left out of what was sent.
-    hidden: BTreeSet<ModelName>,
     keys_required: Option<bool>,
     members: Vec<NodeId>,
     /// Sent in every session: the node may remember a lease that was removed.
     lease: Option<Option<Lease>>,
-    /// Version of the knobs.
-    knobs: Option<u64>,
-    /// Version of the fallbacks.
-    fallbacks: Option<u64>,
-    /// Version of the service levels.
-    slos: Option<u64>,
-    /// Version of the aliases.
-    aliases: Option<u64>,
-    /// Version of the sampling overrides.
-    sampling: Option<u64>,
-    /// Version of the models that cut long inputs.
-    truncation: Option<u64>,
+    settings: settings::SentSettings,
     length_refusals: LengthRefusals,
     /// Sent in every session, like the lease.
     shedding: Option<Shedding>,
@@ -99,17 +88,6 @@ impl Sources {
     }
 }
 
-/// Returns the current set, unless it is the version `sent` that the node has.
-fn unsent_set<T: Versioned>(sets: &Sets<T>, sent: &mut Option<u64>) -> Option<Box<T>> {
-    let set = sets.current().filter(|set| *sent != Some(set.version()))?;
-    *sent = Some(set.version());
-    Some(Box::new(set.clone()))
-}
-
-fn name_if_set<T: Versioned>(sets: &Sets<T>) -> Option<String> {
-    sets.current().map(|_| T::NAME.to_owned())
-}
-
 impl SentState {
     /// Messages with what has changed since the last call.
     pub(crate) fn updates(
@@ -144,11 +122,7 @@ impl SentState {
                     updates.push(CoordinatorMessage::Evict);
                 }
             }
-            updates.extend(unsent_set(&state.knobs, &mut self.knobs).map(CoordinatorMessage::Knobs));
-            updates
-                .extend(unsent_set(&state.fallbacks, &mut self.fallbacks).map(CoordinatorMessage::Fallbacks));
-            updates.extend(unsent_set(&state.slos, &mut self.slos).map(CoordinatorMessage::Slos));
-            updates.extend(self.model_settings(state, node));
+            updates.extend(self.settings.updates(state, node));
             let shedding = state.shedding(node);
             if self.shedding != Some(shedding) {
                 self.shedding = Some(shedding);
@@ -201,42 +175,7 @@ impl SentState {
         }
         let epoch = state.epoch;
         *self = Self { epoch, orders: std::mem::take(&mut self.orders), ..Self::default() };
-        let names = [
-            name_if_set(&state.knobs),
-            name_if_set(&state.fallbacks),
-            name_if_set(&state.slos),
-            name_if_set(&state.aliases),
-            name_if_set(&state.sampling),
-            name_if_set(&state.truncation),
-        ];
-        let sets = names.into_iter().flatten().collect();
-        Some(CoordinatorMessage::Epoch { epoch, sets })
-    }
-
-    /// Changed settings that name models, without the models that the node must not learn of.
-    fn model_settings(&mut self, state: &ClusterState, node: NodeId) -> Vec<CoordinatorMessage> {
-        let hidden = hidden_models(state, node);
-        if hidden != self.hidden {
-            // A node takes other contents under the version that it has.
-            self.aliases = None;
-            self.sampling = None;
-            self.truncation = None;
-            self.hidden = hidden;
-        }
-        let mut updates = Vec::new();
-        if let Some(mut aliases) = unsent_set(&state.aliases, &mut self.aliases) {
-            aliases.models.retain(|_, model| !self.hidden.contains(model));
-            updates.push(CoordinatorMessage::Aliases(aliases));
-        }
-        if let Some(mut sampling) = unsent_set(&state.sampling, &mut self.sampling) {
-            sampling.models.retain(|model, _| !self.hidden.contains(model));
-            updates.push(CoordinatorMessage::Sampling(sampling));
-        }
-        if let Some(mut truncation) = unsent_set(&state.truncation, &mut self.truncation) {
-            truncation.models.retain(|model| !self.hidden.contains(model));
-            updates.push(CoordinatorMessage::Truncation(truncation));
-        }
-        updates
+        Some(CoordinatorMessage::Epoch { epoch, sets: agreed_names(state).collect() })
     }
 
     /// Whether this coordinator requires API keys, for a rented node that has not been sent that.
