@@ -27,7 +27,7 @@ use crate::nodes::sessions::refusal;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Wait for a hello before a refusal: released nodes read its reason only while they await the welcome.
+/// Wait for a hello before a refusal: nodes up to 0.2.0 read its reason only while they await the welcome.
 const HELLO_GRACE: Duration = Duration::from_millis(200);
 /// Interval at which nodes' certificates are checked.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -46,7 +46,7 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
         true => Some(hand_over(&admin, listed(replica, &admin.peers), heir).await),
         false => None,
     };
-    // An older coordinator makes the leader refuse it. Other refusals apply to the released command too.
+    // An older coordinator makes the leader refuse it. Other refusals apply to `RemoveCoordinator` too.
     let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
     let (Changed { changed }, is_kept) = match retired {
         Ok(changed) => (changed, heir.is_some()),

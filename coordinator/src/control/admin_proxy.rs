@@ -14,7 +14,7 @@ use pomona_raft::Replica;
 
 use crate::endpoint::backend::CoordinatorBackend;
 
-/// Released nodes wait ten seconds for a response.
+/// Nodes of version 0.2.0 wait ten seconds for a response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers one call, as long as the node keeps its access to the route.

@@ -3,9 +3,9 @@
 use pomona_common::NodeId;
 use pomona_decide::ClusterState;
 
-/// For backups of released versions, which lack the node's id. `None` if there was none, or if it cannot be told from another
-/// coordinator's node. Only a node without a key can be resumed:
-/// its certificates come from the authority beside it.
+/// For backups of version 0.2.0, which lack the node's id. `None` if there was none, or if it cannot be told from
+/// another coordinator's node. Only a node without a key can be resumed: its certificates come from the authority
+/// beside it.
 pub(crate) fn former_node(state: &ClusterState, number: u64) -> Option<NodeId> {
     let own = state.coordinators.get(&number)?;
     let mut keyless = Vec::from_iter(state.nodes.iter().filter(|(_, node)| node.key.is_none()));
