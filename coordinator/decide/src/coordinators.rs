@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::limits;
 
-use crate::records::coordinators::CoordinatorRecord;
+use crate::records::membership::CoordinatorRecord;
 
 /// What Raft's members are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -25,10 +25,9 @@ pub use signals::NodeSignals;
 pub use standing::{StalledBatch, standing};
 
 use crate::command::Command;
-use crate::ewma::Ewma;
 use crate::records::offload::ShedRecord;
+use crate::smoothing::{Ewma, Sustained};
 use crate::state::ClusterState;
-use crate::sustained::Sustained;
 use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
 
 /// Time for which a node is stressed before the ladder acts. It pauses batch by itself within seconds

@@ -1,6 +1,5 @@
 //! What all coordinators agree on.
 
-mod dials;
 mod machines;
 mod spills;
 
@@ -20,17 +19,14 @@ use serde::{Deserialize, Serialize};
 use crate::records::audit::AuditBook;
 use crate::records::batches::BatchBook;
 use crate::records::clouds::CloudBook;
-use crate::records::coordinators::CoordinatorRecord;
-use crate::records::dials::DialTarget;
 use crate::records::gates::GateBook;
 use crate::records::keys::KeyBook;
 use crate::records::lease::{Leases, Phase};
+use crate::records::membership::{CoordinatorRecord, DialTarget, Operators, TokenUses};
 use crate::records::offload::{Comfort, Offload, usual_comfort};
-use crate::records::operators::Operators;
 use crate::records::placement::{Availability, Placement};
 use crate::records::recent::Recent;
 use crate::records::sets::Sets;
-use crate::records::token_uses::TokenUses;
 use crate::records::versions::VersionHistory;
 
 /// Far more commits than a cluster makes in the second that is at least between two epochs.
@@ -168,6 +164,22 @@ pub fn names_node(text: &str, id: NodeId, name: &str) -> bool {
 }
 
 impl ClusterState {
+    /// Whether the plan puts a model on a node.
+    pub fn is_planned_on(&self, model: &ModelName, node: NodeId) -> bool {
+        let target = self.plan.nodes.get(&node);
+        target.is_some_and(|target| target.models.contains_key(model))
+    }
+
+    /// The addresses to dial now: of tokens that have not expired, and of nodes without a session.
+    pub fn due_dials(&self, now_s: u64, is_connected: impl Fn(NodeId) -> bool) -> Vec<HostPort> {
+        let is_due = |target: &DialTarget| match target {
+            DialTarget::Token(id) => self.tokens.get(id).is_some_and(|token| token.expires_s > now_s),
+            DialTarget::Node(id) => !is_connected(*id),
+        };
+        let due = self.dials.iter().filter(|(target, _)| is_due(target));
+        due.map(|(_, address)| address.clone()).collect()
+    }
+
     /// A log index or plan generation as nodes are told it: above all that they heard before a restore.
     pub fn position(&self, counter: u64) -> u64 {
         let first = self.epoch.saturating_mul(POSITIONS_PER_EPOCH);

@@ -4,7 +4,7 @@
 use crate::batch_command::BatchCommand;
 use crate::command::Command;
 use crate::records::batches::BatchBook;
-use crate::records::operators::Operators;
+use crate::records::membership::Operators;
 use crate::sets::Sets;
 use crate::state::ClusterState;
 

@@ -6,7 +6,7 @@ use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchOwner, KeyPrint, NodeId, limits};
 
 use super::{batches, keys};
-use crate::records::coordinators::CoordinatorRecord;
+use crate::records::membership::CoordinatorRecord;
 use crate::records::names::printable;
 use crate::records::reply::Reply;
 use crate::state::ClusterState;

@@ -2,7 +2,7 @@
 
 use pomona_common::{HostPort, NodeId, TokenId};
 
-use crate::records::dials::DialTarget;
+use crate::records::membership::DialTarget;
 use crate::records::reply::Reply;
 use crate::state::{Admits, ClusterState};
 

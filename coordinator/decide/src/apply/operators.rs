@@ -3,7 +3,7 @@
 use pomona_common::{MachineRole, NodeId, TokenId};
 
 use super::placement;
-use crate::records::operators::Grant;
+use crate::records::membership::Grant;
 use crate::records::placement::Availability;
 use crate::records::reply::Reply;
 use crate::state::ClusterState;

@@ -6,9 +6,9 @@ use pomona_common::{MachineRole, TokenId, limits};
 
 use super::{dials, lease, operators, token_uses};
 use crate::records::lease::Lease;
+use crate::records::membership::TokenUses;
 use crate::records::names::bad_name;
 use crate::records::reply::Reply;
-use crate::records::token_uses::TokenUses;
 use crate::state::{Admits, ClusterState, TokenRecord};
 
 pub(super) fn make_token(state: &mut ClusterState, id: TokenId, token: &TokenRecord, now_s: u64) -> Reply {

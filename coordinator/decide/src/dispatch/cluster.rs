@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
 use pomona_common::machine::speed::ModelSpeed;
-use pomona_common::{ModelName, NodeId, Request};
+use pomona_common::{NodeId, Request};
 use pomona_routing::ReportAge;
 
 use crate::state::ClusterState;
@@ -43,12 +43,6 @@ pub struct NodeSnapshot {
 }
 
 impl ClusterState {
-    /// Whether the plan puts a model on a node.
-    pub fn is_planned_on(&self, model: &ModelName, node: NodeId) -> bool {
-        let target = self.plan.nodes.get(&node);
-        target.is_some_and(|target| target.models.contains_key(model))
-    }
-
     /// Whether only nodes that store the request's version of its model can answer. An engine may still have a
     /// replaced version that has left the store.
     pub fn needs_stored_version(&self, request: &Request) -> bool {

@@ -7,7 +7,7 @@ use pomona_common::policy::gate::{Gate, Stage};
 
 use super::rules::{Remedy, Rule};
 use crate::records::gates::{MAX_SAMPLES, Sample};
-use crate::sustained::Sustained;
+use crate::smoothing::Sustained;
 
 /// Time without reports or measurements after which timers start again; shorter gaps only stop them.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,9 +12,9 @@ use super::speed::Speed;
 use super::swap::Swap;
 use super::tail::Tail;
 use super::times::Times;
-use crate::ewma::Ewma;
 use crate::ladder::NodeSignals;
 use crate::records::gates::Transition;
+use crate::smoothing::Ewma;
 use crate::state::ClusterState;
 
 /// After a longer gap between two looks, a node counts as not watched meanwhile.

@@ -1,7 +1,7 @@
 use pomona_common::{KeyPrint, MachineRole};
 
 use super::*;
-use crate::records::coordinators::CoordinatorRecord;
+use crate::records::membership::CoordinatorRecord;
 use crate::state::NodeRecord;
 use crate::upgrade::too_new;
 
