@@ -88,13 +88,13 @@ impl fmt::Display for Rejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejected::Away => f.write_str("not connected"),
-            Rejected::Unapproved => f.write_str("awaits approval: `pomona node approve`"),
+            Rejected::Unapproved => f.write_str("awaits approval: `pomona node approve NODE`"),
             Rejected::Suspected => f.write_str("its last report is late"),
             Rejected::Cordoned => {
                 f.write_str("cordoned, so it gets no new models: `pomona node uncordon` ends that")
             }
             Rejected::Draining => f.write_str("draining: `pomona node uncordon` ends that"),
-            Rejected::LeaseEnds => f.write_str("its lease is ending: `pomona node lease` extends it"),
+            Rejected::LeaseEnds => f.write_str("its lease is ending: `pomona node lease NODE --hours HOURS` extends it"),
             Rejected::Quarantined => f.write_str(
                 "the engine was killed with it twice within 7 days: `pomona gates` has the ticket",
             ),
