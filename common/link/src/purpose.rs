@@ -1,6 +1,6 @@
 //! Kinds of connections, and their protocol names and versions in the handshake.
 
-use pomona_common::protocol::control;
+use pomona_common::protocol_versions::{OLDEST_PROTOCOL, PROTOCOL};
 
 use crate::identity::Role;
 
@@ -68,7 +68,7 @@ impl Purpose {
     /// Protocol version of the first release.
     const fn oldest(self) -> u16 {
         match self {
-            Purpose::Control => control::OLDEST_PROTOCOL,
+            Purpose::Control => OLDEST_PROTOCOL,
             Purpose::Raft => pomona_wire::stored::FIRST_RELEASED as u16,
             Purpose::Join
             | Purpose::Renew
@@ -92,7 +92,7 @@ impl Purpose {
 
     const fn newest(self) -> u16 {
         match self {
-            Purpose::Control => control::PROTOCOL,
+            Purpose::Control => PROTOCOL,
             // Raft's messages carry their own version; this one tells what a coordinator reads.
             Purpose::Raft => pomona_wire::stored::VERSION as u16,
             Purpose::Join

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use pomona_common::protocol::control::{self, CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{ClusterId, Failure, NodeId};
 use pomona_link::{Accepted, Authority, Endpoint, LinkError, Purpose, Role};
 
@@ -121,7 +122,7 @@ async fn peers_negotiate_the_older_protocol_version() {
     let (_folder, authority) = authority(1);
     let role = Role::Node(NodeId::from_bits(7));
     for (newest_server, newest_client, both) in
-        [(13, u16::MAX, 13), (u16::MAX, 13, 13), (u16::MAX, u16::MAX, control::PROTOCOL)]
+        [(13, u16::MAX, 13), (u16::MAX, 13, 13), (u16::MAX, u16::MAX, PROTOCOL)]
     {
         let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
         let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();

@@ -12,7 +12,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::KeyId;
-pub use crate::protocol_versions::BATCH_CALLS_SINCE;
 
 /// The head of one authenticated HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-pub use crate::protocol_versions::BLOBS_SINCE;
 
 /// Every reply begins with a status byte, and ends there unless the status is 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

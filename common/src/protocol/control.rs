@@ -25,10 +25,8 @@ use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
 use crate::protocol_versions::{
     ALIASES_SINCE, CONTEXTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
-    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, TRUNCATION_SINCE,
-};
-pub use crate::protocol_versions::{
-    OLDEST_PROTOCOL, PROTOCOL, SPEEDS_SINCE, STAGES_SINCE, TURNS_SINCE, VISION_SINCE,
+    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SPEEDS_SINCE, TRUNCATION_SINCE, TURNS_SINCE,
+    VISION_SINCE,
 };
 use crate::store_key::StoreKey;
 use crate::unit::Watts;

@@ -10,7 +10,6 @@ use crate::policy::knobs::EngineKnobs;
 use crate::policy::slo::SloSet;
 pub use crate::protocol::disk_cache::DiskCacheSettings;
 use crate::protocol::generation::GenerationEvent;
-pub use crate::protocol_versions::TUNING_SINCE;
 use crate::request::Request;
 
 /// Exit status of the engine for a model that it cannot load (`EX_DATAERR` of sysexits.h).

@@ -5,10 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
-pub use crate::protocol_versions::REUSE_SINCE;
 use crate::protocol_versions::{
-    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PROMPT_LOGPROBS_SINCE, STAGES_SINCE,
-    STEP_FAILURES_SINCE,
+    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PROMPT_LOGPROBS_SINCE, REUSE_SINCE,
+    STAGES_SINCE, STEP_FAILURES_SINCE,
 };
 use crate::request::encoding::Vectors;
 use crate::request::text_request::TextPart;

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::policy::role::Pools;
-pub use crate::protocol_versions::KV_TRANSFERS_SINCE;
 use crate::request::{Request, Task};
 
 /// The KV that a node wants for a request that it runs.

@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ModelName;
-pub use crate::protocol_versions::STORE_REQUESTS_SINCE;
 
 /// Answered with a [`StoreReply`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

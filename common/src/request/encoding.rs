@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, InvalidCode};
 use crate::limits;
-pub use crate::protocol_versions::{ENCODINGS_SINCE, YES_NO_SINCE};
 
 /// Division of a generation's prompt into independent inputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
