@@ -50,6 +50,12 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
     let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
     let (Changed { changed }, is_kept) = match retired {
         Ok(changed) => (changed, heir.is_some()),
+        // The leader ends its session with a removed coordinator, which can lose the reply but not the commit.
+        Err(error)
+            if error.code == ErrorCode::NoQuorum && replica.known().has_removed_coordinator(number) =>
+        {
+            (Changed { changed: true }, heir.is_some())
+        }
         Err(error) if error.code != ErrorCode::Conflict => return Err(error),
         Err(why) if would_lose => {
             return Err(conflict(format!(
