@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -16,6 +17,8 @@ use crate::session::Session;
 /// Failed dials in a row after which another port is used: a router may have lost its mapping of the present one. Open
 /// sessions keep theirs.
 const MAX_FAILED_DIALS: u32 = 16;
+/// A closed session lingers for three probe timeouts, but its last frame leaves at the start of them.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Dialler {
@@ -53,6 +56,17 @@ impl Dialler {
             Ok(_) => self.failed.store(0, Ordering::Relaxed),
         }
         opened
+    }
+
+    /// Waits until the peers of closed sessions were told. A process that exits sooner leaves them to time out.
+    pub async fn flush(&self) {
+        let sockets = [&self.v4, &self.v6].map(|socket| socket.lock().clone());
+        let all_idle = async {
+            for socket in sockets.into_iter().flatten() {
+                socket.wait_idle().await;
+            }
+        };
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, all_idle).await;
     }
 
     fn forget(&self, address: SocketAddr) {

@@ -65,4 +65,8 @@ pub(crate) async fn keep_sessions(
     for session in coordinators.open_sessions() {
         close_as_stopped(&session);
     }
+    // Running dials would keep the sockets busy.
+    sessions.shutdown().await;
+    paths.shutdown().await;
+    context.dialler.flush().await;
 }
