@@ -7,7 +7,7 @@ use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{ClusterId, Failure, NodeId};
-use pomona_link::{Accepted, Authority, Endpoint, LinkError, Purpose, Role};
+use pomona_link::{Accepted, Authority, CloseCode, Dialler, Endpoint, LinkError, Purpose, Role};
 
 const LOOPBACK: &str = "127.0.0.1:0";
 
@@ -181,4 +181,31 @@ async fn prerelease_server_is_refused() {
         let reason = dialled.unwrap_err().to_string();
         assert!(reason.contains(&format!("version {version} is too old")), "{reason}");
     }
+}
+
+#[tokio::test]
+async fn a_flushed_close_arrives_although_its_runtime_ends_at_once() {
+    let (_folder, authority) = authority(1);
+    let server =
+        Endpoint::server(LOOPBACK.parse().unwrap(), authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
+    let address = server.local_address().unwrap();
+    let identity = authority.issue(Role::Node(NodeId::from_bits(7))).unwrap();
+    let (accepted, is_accepted) = tokio::sync::oneshot::channel();
+    let node = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let dialler = Dialler::default();
+            let session = dialler.dial(address, Purpose::Control, &identity).await.unwrap();
+            is_accepted.await.unwrap();
+            session.close_with(CloseCode::Stopped, "on request");
+            dialler.flush().await;
+        });
+    });
+    let Accepted::Session(session) = server.accept().await.unwrap().finish().await.unwrap() else {
+        panic!("a member does not join");
+    };
+    accepted.send(()).unwrap();
+    session.ended().await;
+    node.join().unwrap();
+    assert_eq!(session.close_code(), Some(CloseCode::Stopped));
 }
