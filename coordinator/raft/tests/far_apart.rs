@@ -146,11 +146,14 @@ async fn a_far_learner_applies_the_last_commit_before_its_removal() {
     assert!(leader.wait_for_leader(PATIENCE).await);
     commit(&leader, &Command::Found(ClusterId::from_bits(5))).await;
     leader.change_members(MemberChange::AddLearner(2)).await.unwrap();
+    learner.read().await.unwrap();
     cluster.is_far.store(true, Ordering::Relaxed);
 
+    // The second entry waits behind the call with the first.
     commit(&leader, &admit(1)).await;
+    commit(&leader, &admit(2)).await;
     leader.change_members(MemberChange::RemoveLearner(2)).await.unwrap();
     let mut state = learner.state();
-    let applied = state.wait_for(|state| state.nodes.len() == 1);
+    let applied = state.wait_for(|state| state.nodes.len() == 2);
     assert!(tokio::time::timeout(PATIENCE, applied).await.is_ok());
 }
