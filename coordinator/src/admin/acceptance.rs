@@ -43,13 +43,13 @@ async fn renew(
     let request = StreamRequest::TryKnobs(Box::new(trial));
     nodes.retain(|id, _| view.as_ref().is_none_or(|view| view.nodes.contains_key(id)));
     let answers = join_all(nodes.values().map(|node| node.call(&request, 1))).await;
-    for (node, answer) in nodes.values().zip(answers) {
+    for (id, answer) in nodes.keys().zip(answers) {
         let problem = match answer.as_deref() {
             Ok([1]) => continue,
             Ok(_) => "is in another acceptance run",
             Err(problem) => problem,
         };
-        return Err(conflict(format!("{} {problem}", node.name)));
+        return Err(conflict(format!("{} {problem}", admin.backend.replica.known().node_name(*id))));
     }
     Ok(view)
 }
