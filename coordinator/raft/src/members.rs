@@ -6,14 +6,14 @@ use std::time::Duration;
 use openraft::raft::AppendEntriesRequest;
 use openraft::{ChangeMembers, EmptyNode, RaftMetrics, ServerState};
 use pomona_decide::{MemberChange, Members};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use crate::TypeConfig;
 use crate::network::RpcKind;
 use crate::replica::{RaftError, Replica};
 use crate::tables::encode;
 
-/// Longest delay of a membership change by members that leave with it.
+/// Longest wait for a learner before its removal. Voters get none, since a lost one endangers the quorum.
 const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Replica {
@@ -53,11 +53,6 @@ impl Replica {
     /// # Errors
     /// This replica does not lead, or another change is under way.
     pub async fn change_members(&self, change: MemberChange) -> Result<(), RaftError> {
-        // A member learns of its removal from the state, and openraft sends it nothing once the change has begun.
-        let deadline = Instant::now() + LAST_COMMIT_TIMEOUT;
-        for member in self.connected_members_that_leave(&change) {
-            let _ = timeout_at(deadline, self.send_commit(member)).await;
-        }
         let outcome = match change {
             MemberChange::AddLearner(n) => self.raft().add_learner(n, EmptyNode::new(), false).await,
             MemberChange::SetVoters(voters) => {
@@ -65,6 +60,10 @@ impl Replica {
                 self.raft().change_membership(voters, false).await
             }
             MemberChange::RemoveLearner(n) => {
+                // It learns of its removal from the state, and openraft sends it nothing once the change has begun.
+                if self.caller.peers().contains(&n) {
+                    let _ = timeout(LAST_COMMIT_TIMEOUT, self.send_commit(n)).await;
+                }
                 let gone = ChangeMembers::RemoveNodes([n].into());
                 self.raft().change_membership(gone, true).await
             }
@@ -74,17 +73,6 @@ impl Replica {
             None => RaftError::Stopped(error.to_string()),
         })?;
         Ok(())
-    }
-
-    fn connected_members_that_leave(&self, change: &MemberChange) -> Vec<u64> {
-        let mut leaving = match change {
-            MemberChange::AddLearner(_) => Vec::new(),
-            MemberChange::SetVoters(voters) => self.members().voters.difference(voters).copied().collect(),
-            MemberChange::RemoveLearner(learner) => vec![*learner],
-        };
-        let connected = self.caller.peers();
-        leaving.retain(|member| connected.contains(member));
-        leaving
     }
 
     /// Waits until a member has all committed entries, and tells it that they are committed.
