@@ -249,8 +249,8 @@ impl Store {
 
     /// The settings of the version that the store lists under a name.
     pub(crate) fn listed_settings(&self, model: &ModelName) -> Option<VersionSettings> {
-        let models = self.models.borrow().clone();
-        self.settings(models.iter().find(|record| record.name == *model)?)
+        let listed = self.versions.borrow().clone();
+        self.settings.by_name(&listed, model)
     }
 }
 

@@ -50,7 +50,7 @@ fn read_vision(folder: &Path, model: &ModelName) -> Option<Option<VisionSpec>> {
     }
 }
 
-/// The settings of each model's latest versions, the newest first.
+/// The settings of each model's latest versions, the current one first.
 #[derive(Debug, Default)]
 pub(super) struct SettingsByVersion(Mutex<BTreeMap<ModelName, VecDeque<Entry>>>);
 
@@ -73,31 +73,50 @@ impl SettingsByVersion {
         Some(entry.settings.clone())
     }
 
-    /// Reads the missing settings of the current versions that a scan has found, and forgets removed models.
+    /// The settings of the version that a name means among those `listed`. A next version's reserved name means the
+    /// current one once it is promoted.
+    pub(super) fn by_name(&self, listed: &Versions, name: &ModelName) -> Option<VersionSettings> {
+        let version = match name.next_version_of() {
+            Some(model) => {
+                let versions = listed.get(&model)?;
+                versions.next.as_ref().or(versions.current.as_ref())?
+            }
+            None => listed.get(name)?.current.as_ref()?,
+        };
+        self.of_version(version)
+    }
+
+    /// Reads the missing settings of the versions that a scan has found, and forgets removed models.
     pub(super) fn update(&self, models: &Path, found: &Versions, records: &Records) {
         self.0.lock().retain(|name, _| found.contains_key(name));
-        for version in found.values().filter_map(|versions| versions.current.as_ref()) {
-            let known = self.of_newest(version);
-            if known.is_complete() {
-                continue;
+        for (name, versions) in found {
+            if let Some(next) = &versions.next {
+                self.update_version(&folder_of_name(models, &name.next_version()), next, records);
             }
-            let record = &version.record;
-            let folder = folder_of_name(models, &record.name);
-            let mut read = known.clone();
-            read.read_missing(&folder, &record.name);
-            // Another program may have replaced the files since the scan saw them.
-            let is_same_version = records.has_files_of(&folder, record);
-            self.insert(version, if is_same_version { read } else { known });
+            // Last, so that it comes before other versions with the same record.
+            if let Some(current) = &versions.current {
+                self.update_version(&folder_of_name(models, name), current, records);
+            }
         }
     }
 
-    /// The settings that are known of a version, if it is its model's newest.
-    fn of_newest(&self, version: &ModelVersion) -> VersionSettings {
-        let models = self.0.lock();
-        match models.get(&version.record.name).and_then(VecDeque::front) {
-            Some(entry) if entry.is_of(version) => entry.settings.clone(),
-            _ => VersionSettings::default(),
+    fn update_version(&self, folder: &Path, version: &ModelVersion, records: &Records) {
+        let mut settings = self.of_version(version).unwrap_or_default();
+        if !settings.is_complete() {
+            let mut read = settings.clone();
+            read.read_missing(folder, &version.record.name);
+            // Another program may have replaced the files since the scan saw them.
+            if records.has_files_of(folder, &version.record) {
+                settings = read;
+            }
         }
+        self.insert(version, settings);
+    }
+
+    fn of_version(&self, version: &ModelVersion) -> Option<VersionSettings> {
+        let models = self.0.lock();
+        let entry = models.get(&version.record.name)?.iter().find(|entry| entry.is_of(version))?;
+        Some(entry.settings.clone())
     }
 
     fn insert(&self, version: &ModelVersion, settings: VersionSettings) {
@@ -118,7 +137,7 @@ mod tests {
 
     use super::*;
     use crate::store::record::tests::write_tiny_model;
-    use crate::store::{ScanResults, Store};
+    use crate::store::{ScanResults, Store, next_folder, next_version};
 
     fn write_temperature(folder: &Path, temperature: f64) {
         fs::write(folder.join("generation_config.json"), format!(r#"{{"temperature":{temperature}}}"#))
@@ -165,5 +184,29 @@ mod tests {
         fs::remove_dir_all(&folder).unwrap();
         assert_eq!(scan(), None);
         assert_eq!(store.settings(&new), None);
+    }
+
+    #[tokio::test]
+    async fn a_next_version_has_its_own_settings_before_and_after_its_promotion() {
+        let models = tempfile::tempdir().unwrap();
+        let name: ModelName = "m".parse().unwrap();
+        for (folder, temperature) in
+            [(models.path().join("m"), 0.5), (next_folder(models.path(), &name), 0.25)]
+        {
+            write_tiny_model(&folder);
+            write_temperature(&folder, temperature);
+        }
+        let store = Store::open(models.path().to_owned(), &mut JoinSet::new(), CancellationToken::new());
+        let temperatures = || {
+            let results = ScanResults::default();
+            store.maintain(&results);
+            let listed = results.versions.borrow().clone();
+            [name.clone(), name.next_version()].map(|name| {
+                store.settings.by_name(&listed, &name).unwrap().sampling.unwrap().get("temperature")
+            })
+        };
+        assert_eq!(temperatures(), [Some(0.5), Some(0.25)]);
+        next_version::promote(models.path(), &name).unwrap();
+        assert_eq!(temperatures(), [Some(0.25), Some(0.25)]);
     }
 }
