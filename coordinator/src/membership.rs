@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: the certificate authority, joins and renewals, and the nodes that a restore affects.
+//! Membership of the cluster: the certificate authority, joins and renewals, and the nodes that a restore affects.
 
 pub(crate) mod authority;
 pub(crate) mod certificate;

@@ -179,7 +179,7 @@ fn share(knobs: &EngineKnobs, tier: Tier) -> u32 {
 pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     let claims = Claims(Tier::ALL.map(|tier| Claim::of(scheduler, tier, now)));
     let top = claims.tiers().next()?;
-    // A user who waits for a first token may overtake the tiers and models that are due.
+    // An interactive request without its first token may overtake the tiers and models that are due.
     let first_token = top.class() == Class::Interactive && claims.of(top).owes_first_token();
     let turns = &mut scheduler.turns;
     turns.drop_unused_credit(&claims, top);
