@@ -67,15 +67,15 @@ impl TextCache {
         let text = cell.get_or_try_init(|| async {
             let bundle = load().await?;
             check(model, &bundle)?;
-            let internal = |detail: String| Failure::Internal { detail };
             let alike = self.with_tokenizer(&model.digests.tokenizer);
             let build = move || match alike {
                 Some(alike) => Ok(alike.with_same_tokenizer(bundle)),
                 None => ModelText::new(bundle),
             };
-            let built =
-                tokio::task::spawn_blocking(build).await.map_err(|error| internal(error.to_string()))?;
-            built.map(Arc::new).map_err(|error| internal(error.to_string()))
+            let built = tokio::task::spawn_blocking(build)
+                .await
+                .map_err(|error| Failure::internal(error.to_string()))?;
+            built.map(Arc::new).map_err(|error| Failure::internal(error.to_string()))
         });
         text.await.cloned()
     }
