@@ -16,6 +16,7 @@ pub mod lasting;
 pub mod limits;
 pub mod machine;
 pub mod model_versions;
+pub mod platform;
 pub mod policy;
 pub mod protocol;
 pub mod protocol_versions;
