@@ -84,6 +84,11 @@ impl ModelRecord {
         self.digests.task()
     }
 
+    /// Whether both have the same name and digests.
+    pub fn is_same_version(&self, other: &Self) -> bool {
+        self.name == other.name && self.digests == other.digests
+    }
+
     /// The task for listings: `None` for an adopted server's model.
     pub fn known_task(&self) -> Option<ModelTask> {
         (!self.digests.is_adopted()).then(|| self.task())

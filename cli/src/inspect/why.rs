@@ -48,9 +48,9 @@ struct Unmarked {
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
     let view = View::fetch(config)?;
     let status = &view.status;
-    let folder = Machine::of(config).node_folder();
-    let read_id = |name| std::fs::read_to_string(folder.join(name)).ok()?.trim().parse::<NodeId>().ok();
-    let id = ["membership/node", "id"].into_iter().find_map(read_id);
+    let machine = Machine::of(config);
+    let folder = machine.node_folder();
+    let id = machine.node_id().ok().and_then(|id| id.parse::<NodeId>().ok());
     let id = id.context("this machine has no node: `pomona nodes` lists the machines that do the work")?;
     let node = status
         .node(id)

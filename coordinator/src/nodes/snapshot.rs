@@ -69,7 +69,7 @@ impl Snapshot {
 
     /// Whether it stores this model with the same digests.
     pub(crate) fn stores(&self, record: &ModelRecord) -> bool {
-        self.stored.iter().any(|own| own.name == record.name && own.digests == record.digests)
+        self.stored.iter().any(|own| own.is_same_version(record))
     }
 
     /// The name under which it has a version of a model, and the digest of that version's files.

@@ -228,7 +228,7 @@ impl<'a> Site<'a> {
 
     /// Whether it stores a model with the same digests.
     pub(crate) fn stores_same(&self, model: &ModelRecord) -> bool {
-        self.stored(model).is_some_and(|own| own.digests == model.digests)
+        self.stored(model).is_some_and(|own| own.is_same_version(model))
     }
 
     /// Whether it could be given a model that it does not hold.

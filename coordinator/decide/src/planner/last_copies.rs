@@ -96,7 +96,7 @@ fn only_planned_on(
 
 fn is_stored_anywhere(inventory: &Inventory, model: &ModelRecord) -> bool {
     let mut stored = inventory.values().flat_map(|node| &node.stored);
-    stored.any(|own| own.name == model.name && own.digests == model.digests)
+    stored.any(|own| own.is_same_version(model))
 }
 
 /// Whether a node is drained, or its lease ends so soon that the copies of its models have to start.

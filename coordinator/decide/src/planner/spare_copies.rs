@@ -112,7 +112,7 @@ fn is_reliable_holder(
 ) -> bool {
     let is_barred =
         matches!(policy_allows_copy(state, id, &model.name), Err(Rejected::Private | Rejected::Unapproved));
-    node.stored.iter().any(|own| own.name == model.name && own.digests == model.digests)
+    node.stored.iter().any(|own| own.is_same_version(model))
         // Its files may be damaged.
         && !node.failed.contains(&model.name)
         && !node.report_age.is_late()
