@@ -55,7 +55,7 @@ jobs:
           ulimit -Sn 256
           .ci/run
 
-  # Fails unless Metal compiled and ran every kernel. A hosted Mac leaves out the launches in bf16; the repository's
+  # Fails unless Metal compiled and ran every kernel. A hosted Mac only compiles the launches in bf16; the repository's
   # variable METAL_RUNNER can name a real one, which runs no pull requests.
   kernels:
     runs-on: ${{ github.event_name == 'push' && vars.METAL_RUNNER || 'macos-26' }}
@@ -67,6 +67,24 @@ jobs:
       - uses: ./.github/actions/toolchain
       - run: brew install cargo-nextest
       - run: cargo xtask test kernels
+        env:
+          POMONA_TEST_BF16_SOURCES: ${{ runner.temp }}/bf16
+      - name: Compile the kernels in bf16 with Metal
+        if: runner.environment == 'github-hosted'
+        env:
+          # The Command Line Tools have no compiler for Metal.
+          DEVELOPER_DIR: /Applications/Xcode.app/Contents/Developer
+        run: |
+          xcrun metal --version || xcodebuild -downloadComponent MetalToolchain
+          headers=(target/py/metal-*/mlx/include)
+          for kernel in $(git grep -ho 'name: c"pomona_[a-z_]*' node/engine/src | cut -d '"' -f 2); do
+            for source in "$RUNNER_TEMP/bf16/$kernel"-*.metal; do
+              # The languages of macOS 14 and 26.
+              for language in metal3.1 metal4.0; do
+                xcrun metal -std="$language" -fno-fast-math -I "${headers[0]}" -c "$source" -o "$RUNNER_TEMP/kernel.air"
+              done
+            done
+          done
 
   # Both servers compute in f32 on the CPU, so this tests the command, and says nothing of a Mac's GPU.
   bench:
