@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the coordinator as a launchd daemon, kills it, and removes it.
+# Installs the coordinator as a launchd daemon, kills it, has it send on the LAN, and removes it.
 # usage: launchd.sh PROGRAM
 set -euo pipefail
 
@@ -23,12 +23,28 @@ wait_for_successor() {
     exit 1
 }
 
+# The daemon probes the runner's subnet. A denial is macOS's choice, so it only has to come with its remedy.
+check_local_network() {
+    mkdir -p findings
+    "$program" listen
+    "$program" doctor --json >findings/daemon-doctor.json || true
+    cp "${POMONA_STATE:-$HOME/.pomona}/network-check.json" findings/daemon-network.json
+    "$program" listen --off
+    row=$(jq -e '.[] | select(.what == "local network")' findings/daemon-doctor.json)
+    echo "$row"
+    if [[ $(jq -r .level <<<"$row") != ok ]]; then
+        jq -e '.advice | contains("-array-add")' <<<"$row"
+        echo '::warning::macOS denies the daemon the local network'
+    fi
+}
+
 max_files=$(sysctl -n kern.maxfiles)
 "$program" coordinator install-service
 plutil -lint "/Library/LaunchDaemons/$label.plist"
 wait_for_successor none
 sudo launchctl kill KILL "system/$label"
 wait_for_successor "$current"
+check_local_network
 "$program" coordinator uninstall-service
 test ! -e "/Library/LaunchDaemons/$label.plist"
 test "$(sysctl -n kern.maxfiles)" = "$max_files"
