@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use pomona_api::{Access, UsageLog};
 use pomona_cluster_config::Config;
 use pomona_common::NodeId;
@@ -147,7 +148,16 @@ impl Coordinator {
     ///
     /// # Errors
     /// A port is taken, or the state cannot be opened.
-    pub async fn start(
+    pub fn start(
+        config: &Config,
+        authority: Arc<Authority>,
+        machine: (String, bool),
+    ) -> LocalBoxFuture<'_, Result<Self, CoordinatorError>> {
+        // An `async fn` and all that it spawns would be compiled in the command line's crate, unoptimised.
+        Box::pin(Self::start_services(config, authority, machine))
+    }
+
+    async fn start_services(
         config: &Config,
         authority: Arc<Authority>,
         machine: (String, bool),

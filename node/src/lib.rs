@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use pomona_api::HttpServer;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId, durable};
@@ -106,7 +107,15 @@ impl Node {
     ///
     /// # Errors
     /// A port is taken, or the state folder or engine is missing.
-    pub async fn start(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
+    pub fn start(
+        config: &Config,
+        authority: Option<Arc<Authority>>,
+    ) -> LocalBoxFuture<'_, Result<Self, NodeError>> {
+        // An `async fn` and all that it spawns would be compiled in the command line's crate, unoptimised.
+        Box::pin(Self::start_services(config, authority))
+    }
+
+    async fn start_services(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
         let state = LocalState::open(config, authority.clone())?;
         let (id, vault) = (state.id, state.vault.clone());
         let tls = endpoint::tls::start(config, authority, id, default_name(config))?;

@@ -62,9 +62,7 @@ pub(crate) fn cross_build(run_path: &str) -> anyhow::Result<PathBuf> {
     command
         .env("SDKROOT", stubs)
         .env("MACOSX_DEPLOYMENT_TARGET", MIN_MACOS.to_string())
-        .env("CFLAGS_aarch64_apple_darwin", "-O2 -g0")
-        // The programs are stripped.
-        .env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+        .env("CFLAGS_aarch64_apple_darwin", "-O2 -g0");
     compile_c_with(&zig, &mut command)?;
     run("the build for macOS", &mut command).context(
         "no programs for macOS (a system's symbol that is undefined belongs into its list in xtask/darwin)",

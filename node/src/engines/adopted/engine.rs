@@ -10,6 +10,7 @@ mod server;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use futures_util::future::LocalBoxFuture;
 use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::ClassReport;
 use pomona_common::policy::timeouts::ProgressTimeouts;
@@ -80,7 +81,12 @@ struct Adapter {
 ///
 /// # Errors
 /// The pipes fail.
-pub async fn run(timeouts: ProgressTimeouts) -> Result<(), WireError> {
+pub fn run(timeouts: ProgressTimeouts) -> LocalBoxFuture<'static, Result<(), WireError>> {
+    // Boxed for the same reason as `Node::start`.
+    Box::pin(serve(timeouts))
+}
+
+async fn serve(timeouts: ProgressTimeouts) -> Result<(), WireError> {
     let (sender, mut commands) = mpsc::channel::<EngineCommand>(QUEUE_CAPACITY);
     let mut readers = JoinSet::new();
     readers.spawn(async move {
