@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use crate::body::{INFILL, body, is_document};
 use crate::breaker::Breaker;
-use crate::client::answer::{CompletionStream, document};
+use crate::client::answer::{CompletionStream, accepted, document};
 use crate::connect::Connector;
 use crate::error::UpstreamError;
 use crate::pool::{OnStale, Pool};
@@ -231,9 +231,18 @@ impl Turn {
     /// It is not reached, refuses, or sends something else.
     pub async fn ask(mut self, ask: &TextRequest, model: &str) -> Result<CompletionStream, UpstreamError> {
         let server = &self.client.0;
-        let (path, body) = body(ask, model, &server.max_tokens_field);
+        let build = || body(ask, model, &server.max_tokens_field);
+        let (path, whole) = build();
         let first_text = server.timeouts.first_text(ask.prompt_tokens);
-        match self.response(path, body, first_text).await {
+        let mut response = self.response(path, whole, first_text).await;
+        // Agents send an effort to every model, and some servers refuse it for one that does not reason.
+        if response.as_ref().is_err_and(UpstreamError::is_effort_refused) {
+            let (_, mut reduced) = build();
+            if reduced.as_object_mut().and_then(|fields| fields.remove("reasoning_effort")).is_some() {
+                response = self.response(path, reduced, first_text).await;
+            }
+        }
+        match response {
             Ok(response) => match CompletionStream::of(response, self, path, first_text).await {
                 Ok(answer) => Ok(answer),
                 Err((mut turn, error)) => {
@@ -255,12 +264,12 @@ impl Turn {
         limit: Duration,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let server = &self.client.0;
-        let accepted = if is_document(path) { JSON } else { "text/event-stream" };
+        let media_type = if is_document(path) { JSON } else { "text/event-stream" };
         let base = server.address.base.as_str();
         let base = base.strip_suffix("/v1").filter(|_| path == INFILL).unwrap_or(base);
-        let request = server.request(&format!("{base}{path}"), accepted, Some(&body))?;
+        let request = server.request(&format!("{base}{path}"), media_type, Some(&body))?;
         drop(body);
-        server.pool.send(request, limit, server.on_stale()).await
+        accepted(server.pool.send(request, limit, server.on_stale()).await?).await
     }
 
     pub(crate) fn drain(&self, body: Incoming) {

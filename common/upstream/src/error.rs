@@ -4,6 +4,9 @@
 use std::fmt;
 use std::time::Duration;
 
+/// Code of a refusal that blames the request's reasoning effort.
+pub(crate) const UNSUPPORTED_EFFORT: &str = "unsupported_reasoning_effort";
+
 /// A phase of an answer with its own timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
@@ -92,6 +95,10 @@ impl UpstreamError {
     pub fn is_context_exceeded(&self) -> bool {
         let codes = ["context_length_exceeded", "exceed_context_size_error"];
         matches!(self, UpstreamError::Refused { code: Some(code), .. } if codes.contains(&code.as_str()))
+    }
+
+    pub(crate) fn is_effort_refused(&self) -> bool {
+        matches!(self, UpstreamError::Refused { status: 400 | 422, code: Some(code), .. } if code == UNSUPPORTED_EFFORT)
     }
 
     pub fn is_unauthorized(&self) -> bool {

@@ -26,6 +26,8 @@ enum Behaviour {
     Sends(String),
     /// Sends this and keeps the connection open.
     Hangs(String),
+    /// Refuses a request that has a reasoning effort with this message, and answers any other.
+    RefusesEffort(&'static str),
 }
 
 struct Server {
@@ -80,13 +82,22 @@ async fn serve(mut socket: TcpStream, behaviour: Behaviour, requests: tokio::syn
         }
         read.extend_from_slice(&buffer[..count]);
     }
-    let _ = requests.try_send(String::from_utf8(read).unwrap());
-    let (Behaviour::Sends(text) | Behaviour::Hangs(text)) = &behaviour;
+    let request = String::from_utf8(read).unwrap();
+    let text = match &behaviour {
+        Behaviour::Sends(text) | Behaviour::Hangs(text) => text.clone(),
+        Behaviour::RefusesEffort(message) if request.contains("reasoning_effort") => refusal(message),
+        Behaviour::RefusesEffort(_) => format!("{HEAD}{TEXT}{END}"),
+    };
+    let _ = requests.try_send(request);
     let _ = socket.write_all(text.as_bytes()).await;
     if matches!(behaviour, Behaviour::Hangs(_)) {
         // Until the client goes away.
         while socket.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
     }
+}
+
+fn refusal(message: &str) -> String {
+    format!("HTTP/1.1 400 No\r\n\r\n{{\"error\":{{\"message\":\"{message}\"}}}}")
 }
 
 fn asked() -> TextRequest {
@@ -229,6 +240,29 @@ async fn context_errors_of_servers_are_recognised() {
         let refused = all(&server.client).await.unwrap_err();
         assert_eq!(refused.is_context_exceeded(), expected, "{refused}");
     }
+}
+
+#[tokio::test]
+async fn a_refused_reasoning_effort_is_left_out_once() {
+    let mut request = asked();
+    request.body = Some(r#"{"messages":[],"reasoning_effort":"medium"}"#.into());
+    for (behaviour, is_answered, requests) in [
+        (Behaviour::RefusesEffort("coder does not support thinking"), true, 2),
+        (Behaviour::RefusesEffort("unknown argument: reasoning_effort"), true, 2),
+        (Behaviour::RefusesEffort("no messages"), false, 1),
+        (Behaviour::Sends(refusal("reasoning_effort is missing")), false, 2),
+    ] {
+        let server = server(behaviour, 2).await;
+        let answer = server.client.turn(12).unwrap().ask(&request, "their-name").await;
+        assert_eq!((answer.is_ok(), server.requests.len()), (is_answered, requests));
+    }
+}
+
+#[tokio::test]
+async fn a_refused_image_is_named() {
+    let server = server(Behaviour::Sends(refusal("coder is not a multimodal model")), 2).await;
+    let refused = all(&server.client).await.unwrap_err();
+    assert_eq!(refused.to_string(), "the server returned HTTP 400 (unsupported_image)");
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::body::is_document;
 use crate::client::Turn;
-use crate::error::{Phase, UpstreamError};
+use crate::error::{Phase, UNSUPPORTED_EFFORT, UpstreamError};
 use crate::events::{Events, Piece};
 
 /// Bytes of a refusal read for its code.
@@ -30,8 +30,12 @@ const PIECE_BYTES: usize = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters of an error code.
 const CODE_CHARS: usize = 64;
-/// Wording of Ollama and vLLM, which have no code for a prompt beyond the context.
-const CONTEXT_PHRASES: [&str; 2] = ["exceeds the context length", "maximum context length is"];
+/// Codes for refusals that servers such as Ollama and vLLM explain only in a sentence, with its phrases.
+const CODES_BY_PHRASE: [(&str, &[&str]); 3] = [
+    ("context_length_exceeded", &["exceeds the context length", "maximum context length is"]),
+    (UNSUPPORTED_EFFORT, &["reasoning_effort", "does not support thinking"]),
+    ("unsupported_image", &["image input", "image_url", "multimodal"]),
+];
 
 /// An answer that a server has begun. Dropping it closes the connection, which ends the answer there.
 pub struct CompletionStream {
@@ -48,23 +52,16 @@ pub struct CompletionStream {
 }
 
 impl CompletionStream {
-    /// What a server answered, if that is an answer.
+    /// Reads an [`accepted`] response.
     ///
     /// # Errors
-    /// It refuses, or sends something else.
+    /// It is not an answer.
     pub(crate) async fn of(
         response: Response<Incoming>,
         turn: Turn,
         path: &str,
         first_text: Duration,
     ) -> Result<Self, (Turn, UpstreamError)> {
-        let status = response.status();
-        if status.is_redirection() {
-            return Err((turn, UpstreamError::Redirects(status.as_u16())));
-        }
-        if !status.is_success() {
-            return Err((turn, refusal(response).await));
-        }
         let kind = response.headers().get(CONTENT_TYPE);
         let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or("nothing");
         let is_document = is_document(path);
@@ -182,8 +179,8 @@ fn embeddings(read: &[u8]) -> Result<VecDeque<Piece>, UpstreamError> {
     Ok(pieces)
 }
 
-/// A response that is one document.
-pub(crate) async fn document(response: Response<Incoming>) -> Result<Value, UpstreamError> {
+/// Passes a response whose status is a success.
+pub(crate) async fn accepted(response: Response<Incoming>) -> Result<Response<Incoming>, UpstreamError> {
     let status = response.status();
     if status.is_redirection() {
         return Err(UpstreamError::Redirects(status.as_u16()));
@@ -191,7 +188,12 @@ pub(crate) async fn document(response: Response<Incoming>) -> Result<Value, Upst
     if !status.is_success() {
         return Err(refusal(response).await);
     }
-    let mut body = response.into_body();
+    Ok(response)
+}
+
+/// A response that is one document.
+pub(crate) async fn document(response: Response<Incoming>) -> Result<Value, UpstreamError> {
+    let mut body = accepted(response).await?.into_body();
     let read = tokio::time::timeout(BODY_TIMEOUT, read_some(&mut body, DOCUMENT_BYTES)).await;
     let read = read.map_err(|_| UpstreamError::Silent(Phase::Text))?;
     serde_json::from_slice(&read).map_err(|_| UpstreamError::Garbage("invalid JSON".to_owned()))
@@ -235,8 +237,9 @@ fn code(body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).ok()?;
     let error = &body["error"];
     let message = [error, &error["message"], &body["message"]].into_iter().find_map(Value::as_str);
-    if message.is_some_and(|message| CONTEXT_PHRASES.iter().any(|phrase| message.contains(phrase))) {
-        return Some("context_length_exceeded".to_owned());
+    let is_said = |phrase: &&str| message.is_some_and(|message| message.contains(*phrase));
+    if let Some((code, _)) = CODES_BY_PHRASE.iter().find(|(_, phrases)| phrases.iter().any(is_said)) {
+        return Some((*code).to_owned());
     }
     let code = error["code"].as_str().or(error["type"].as_str())?;
     let is_word = code.len() <= CODE_CHARS
