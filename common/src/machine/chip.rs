@@ -15,11 +15,12 @@ pub enum Tier {
 }
 
 impl Tier {
-    /// Returns `None` for a processor of another maker.
+    /// Returns `None` for a processor of another maker. Only the M series has tiers: an A18 Pro is a phone's chip.
     pub fn of(chip_name: &str) -> Option<Self> {
         let has = |word: &str| chip_name.split_whitespace().any(|other| other == word);
         match () {
             () if !has("Apple") => None,
+            () if generation(chip_name).is_none() => Some(Self::Base),
             () if has("Ultra") => Some(Self::Ultra),
             () if has("Max") => Some(Self::Max),
             () if has("Pro") => Some(Self::Pro),
@@ -149,8 +150,10 @@ mod tests {
             ("Apple M3 Ultra", (Some(3), Some(Tier::Ultra))),
             ("Apple M12 Max", (Some(12), Some(Tier::Max))),
             ("Apple M2 (Virtual)", (Some(2), Some(Tier::Base))),
-            ("Apple A18 Pro", (None, Some(Tier::Pro))),
-            ("Apple Max", (None, Some(Tier::Max))),
+            ("Apple A18 Pro", (None, Some(Tier::Base))),
+            ("Apple A19 Pro", (None, Some(Tier::Base))),
+            ("Apple A12Z", (None, Some(Tier::Base))),
+            ("Apple Max", (None, Some(Tier::Base))),
             ("Intel(R) Core(TM) Ultra 7 155H", (None, None)),
             ("", (None, None)),
         ] {

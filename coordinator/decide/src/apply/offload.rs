@@ -93,6 +93,7 @@ mod tests {
         assert_eq!(watts(&state, "Apple M4 Max"), Some(45.0));
         assert_eq!(watts(&state, "Apple M5 Pro"), Some(35.0));
         assert_eq!(watts(&state, "Apple M3"), Some(8.0));
+        assert_eq!(watts(&state, "Apple A18 Pro"), Some(8.0));
         assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Done);
         assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Unchanged);
         assert_eq!(watts(&state, "Apple M4 Max"), Some(30.0));
