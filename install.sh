@@ -72,7 +72,7 @@ build() {
         # Without the tools, git is a stub that opens a dialog.
         xcode-select -p >/dev/null 2>&1 || fail "building needs Apple's Command Line Tools; run xcode-select --install"
     fi
-    command -v git >/dev/null || fail 'building needs git; install it, or give --from a published archive'
+    command -v git >/dev/null || fail 'building needs git; install it, or give --from the dist folder of another machine'
     git clone --quiet -- "$git_url" "$work/source" ||
         fail "cannot clone $git_url, so nothing was changed; check the address and the network"
     (cd "$work/source" && CARGO_TARGET_DIR="$work/source/target" cargo xtask dist) ||
