@@ -264,6 +264,10 @@ impl From<&Failure> for ErrorReply {
             Failure::Invalid { code: InvalidCode::ContextLengthExceeded, .. } => {
                 (failure.to_string(), Some(format!("prompt is too long: {failure}")))
             }
+            // Anthropic's wording: only then does Claude Code remove the image from its conversation.
+            _ if refuses_an_image(failure) => {
+                (failure.to_string(), Some(format!("Could not process image: {failure}")))
+            }
             _ => (failure.to_string(), None),
         };
         Self {
@@ -322,6 +326,12 @@ impl From<&Refusal> for ErrorReply {
             },
         }
     }
+}
+
+/// Whether the endpoint, a template or an adopted server refuses an image of the conversation.
+fn refuses_an_image(failure: &Failure) -> bool {
+    matches!(failure, Failure::Invalid { parameter, .. } if matches!(parameter.as_deref(), None | Some("messages")))
+        && failure.to_string().contains("image")
 }
 
 /// OpenAI's wording, which LiteLLM and other clients match on.
@@ -407,9 +417,15 @@ mod tests {
     fn context_and_upstream_errors_use_anthropic_format() {
         let full = Failure::ContextExceeded { tokens: 8, context: 8 };
         let of_server = Failure::invalid("", InvalidCode::ContextLengthExceeded, "it refuses");
+        let invalid = |parameter, text: &str| Failure::invalid(parameter, InvalidCode::InvalidValue, text);
         for (failure, message) in [
             (full, "prompt is too long: 9 tokens > 8 maximum"),
             (of_server, "prompt is too long: it refuses"),
+            (
+                invalid("", "HTTP 400 (unsupported_image)"),
+                "Could not process image: HTTP 400 (unsupported_image)",
+            ),
+            (invalid("tools", "`view_image` has no schema"), "`view_image` has no schema"),
         ] {
             let body = ErrorReply::from(&failure).body(Dialect::Anthropic);
             assert_eq!(body["error"]["message"], message);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use pomona_common::failure::InvalidCode;
 use pomona_common::{Failure, limits};
 use pomona_text::RequiredTool;
 use serde_json::{Value, json};
@@ -71,6 +72,16 @@ impl Tools {
         };
         Ok(Self { definitions: definitions.into(), required, is_single, raw: BTreeSet::new() })
     }
+}
+
+/// Refuses a request that is left without tools, and whose answer a client would take for the output of a vendor's tool.
+pub(crate) fn hosted_only(kind: &str) -> Failure {
+    let text = format!(
+        "the tool `{}` runs only on its vendor's servers, and the request has no other: leave it out, or offer a \
+         function that the client runs",
+        shown(kind)
+    );
+    Failure::invalid("tools", InvalidCode::Unsupported, text)
 }
 
 /// Arguments of a call as the text that OpenAI's protocols have.

@@ -187,6 +187,24 @@ async fn text_models_and_old_machines_refuse_a_new_image_and_get_notes_for_other
     }
 }
 
+/// Claude Code repeats a refused image in every later turn, unless the error begins with these words.
+#[tokio::test]
+async fn every_refused_image_has_anthropics_wording_in_its_protocol_only() {
+    let good = [(Cluster::Current, "blind"), (Cluster::TooOld, "m"), (Cluster::NeverUpdated, "m")];
+    let good = good.map(|(cluster, model)| (cluster, model, url("a.png")));
+    let bad = unreadable().into_iter().map(|(url, _)| (Cluster::Current, "m", url));
+    for (cluster, model, url) in good.into_iter().chain(bad) {
+        let seer = Seer::new(cluster);
+        for protocol in [Protocol::Messages, Protocol::Chat] {
+            let mut body = conversation(protocol, Turn::Last, &url);
+            body["model"] = model.into();
+            let (status, text) = seer.send(protocol.path(), &body).await;
+            let has_wording = text.contains(r#""message":"Could not process image: "#);
+            assert_eq!((status, has_wording), (400, protocol == Protocol::Messages), "{text}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn images_get_503_until_a_node_has_said_whether_the_model_sees() {
     for turn in [Turn::Last, Turn::Earlier, Turn::ToolResult] {

@@ -15,7 +15,7 @@ use crate::request::fields::{
 };
 use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
-use crate::request::tools::{ToolChoice, Tools, function};
+use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
 
 /// Fields of OpenAI's chats that have other names here.
 const OF_CHATS: [&str; 7] =
@@ -200,7 +200,7 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
 }
 
 fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
-    let mut definitions = Vec::new();
+    let (mut definitions, mut web_tool) = (Vec::new(), None);
     for (i, tool) in list(fields, "tools", limits::TOOLS)?.iter().enumerate() {
         let name = tool["name"].as_str().filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| missing(&format!("tools[{i}].name")))?;
@@ -208,8 +208,9 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
             None | Some("custom") => {
                 definitions.push(function(name, tool, &tool["input_schema"]));
             }
-            // Searches that Anthropic's servers do: clients offer them by default, and do without.
-            Some(kind) if kind.starts_with("web_") || kind.starts_with("tool_search") => {}
+            // Anthropic's servers run these. Clients offer them beside their own tools, and do without.
+            Some(kind) if kind.starts_with("web_") => web_tool = web_tool.or(Some(kind)),
+            Some(kind) if kind.starts_with("tool_search") => {}
             kind => return Err(unknown_type(&format!("tools[{i}].type"), "tools", kind)),
         }
     }
@@ -230,5 +231,35 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
             (kind, choice["disable_parallel_tool_use"] == true)
         }
     };
+    if let Some(kind) = web_tool.filter(|_| definitions.is_empty() && choice != ToolChoice::None) {
+        return Err(hosted_only(kind));
+    }
     Tools::new(definitions, choice, is_single, field)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn web_tools_are_refused_by_name_unless_the_client_has_tools_of_its_own() {
+        let search = json!({ "type": "web_search_20250305", "name": "web_search" });
+        let fetch = json!({ "type": "web_fetch_20250910", "name": "web_fetch" });
+        let finder = json!({ "type": "tool_search_tool_regex_20251119", "name": "tool_search_tool_regex" });
+        let own = json!({ "name": "web_search", "input_schema": { "type": "object" } });
+        for (offered, choice, refused) in [
+            (json!([search]), Value::Null, Some("`web_search_20250305`")),
+            (json!([search]), json!({ "type": "tool", "name": "web_search" }), Some("`web_search_20250305`")),
+            (json!([finder, fetch, search]), json!({ "type": "any" }), Some("`web_fetch_20250910`")),
+            (json!([search]), json!({ "type": "none" }), None),
+            (json!([fetch, own]), Value::Null, None),
+            (json!([finder]), Value::Null, None),
+        ] {
+            let fields = json!({ "tools": offered, "tool_choice": choice });
+            match (tools(fields.as_object().unwrap()), refused) {
+                (Err(failure), Some(name)) => assert!(failure.to_string().contains(name), "{failure}"),
+                (outcome, _) => assert!(outcome.is_ok() && refused.is_none(), "{fields}: {outcome:?}"),
+            }
+        }
+    }
 }

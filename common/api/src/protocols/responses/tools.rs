@@ -6,7 +6,7 @@ use pomona_common::{Failure, limits};
 use serde_json::{Map, Value, json};
 
 use crate::request::fields::{boolean, list, missing, out_of_range, unknown_type};
-use crate::request::tools::{ToolChoice, Tools, function};
+use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
 
 /// Searches and images that OpenAI's servers make: clients offer them by default, and do without.
 const HOSTED: [&str; 4] = ["web_search", "image_generation", "tool_search", "local_shell"];
@@ -84,7 +84,8 @@ pub(crate) fn full_name(namespace: Option<&str>, name: &str) -> String {
 pub(crate) fn tools(fields: &Map<String, Value>) -> Result<(Tools, ClientTools), Failure> {
     let mut definitions = Vec::new();
     let mut known = ClientTools::new();
-    for (i, tool) in list(fields, "tools", limits::TOOLS)?.iter().enumerate() {
+    let offered = list(fields, "tools", limits::TOOLS)?;
+    for (i, tool) in offered.iter().enumerate() {
         let at = format!("tools[{i}]");
         if tool["type"] != "namespace" {
             define(&mut definitions, &mut known, &at, (None, tool))?;
@@ -117,6 +118,9 @@ pub(crate) fn tools(fields: &Map<String, Value>) -> Result<(Tools, ClientTools),
             _ => return Err(out_of_range(field, "auto, none, required or a function")),
         },
     };
+    if let Some(tool) = offered.first().filter(|_| definitions.is_empty() && choice == ToolChoice::Required) {
+        return Err(hosted_only(tool["type"].as_str().unwrap_or_default()));
+    }
     let is_single = boolean(fields, "parallel_tool_calls")? == Some(false);
     Ok((Tools::new(definitions, choice, is_single, field)?, known))
 }
@@ -148,4 +152,19 @@ fn define(
         ClientTool { name: name.to_owned(), namespace: namespace.map(str::to_owned), is_custom },
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hosted_tool_is_refused_by_name_if_it_has_to_be_called() {
+        let with = |choice: &str| {
+            let fields = json!({ "tools": [{ "type": "web_search" }], "tool_choice": choice });
+            tools(fields.as_object().unwrap())
+        };
+        assert!(with("required").unwrap_err().to_string().contains("`web_search`"));
+        assert!(with("auto").unwrap().0.definitions.is_empty());
+    }
 }
