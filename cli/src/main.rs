@@ -36,7 +36,7 @@ use clap::CommandFactory;
 use pomona_cluster_config::Config;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
-use arguments::{Arguments, Command, ModelCommand, help};
+use arguments::{Arguments, Command, ModelCommand, NodeCommand, help};
 use cluster::{coordinators, membership, node_commands};
 use configure::{cache, config_command, engines, import, listen, tls};
 use host::log_rotation;
@@ -91,6 +91,10 @@ fn main() -> ExitCode {
         tracing::warn!(script = %script.display(), "the clocks of this process follow a script");
         pomona_clocks::follow_script(script.clone());
     }
+    if config.keep_awake && pomona_common::platform::is_macos() {
+        pomona_clocks::enable_sleep_prevention();
+    }
+    let _awake = copies_an_archive(&arguments.command).then(pomona_clocks::stay_awake);
     if let Command::Batch { command } = &arguments.command {
         return match batch::run(&config, command, arguments.json, &progress) {
             Ok(status) if tables::is_printed() => status,
@@ -107,6 +111,16 @@ fn main() -> ExitCode {
         // Its output is a log. A failure for lost lines would start a stopped service again.
         Ok(()) if is_service => ExitCode::SUCCESS,
         outcome => finish(outcome),
+    }
+}
+
+/// Pulls keep the machine awake themselves, since servers run them too.
+fn copies_an_archive(command: &Command) -> bool {
+    match command {
+        Command::Update(options) => options.package.is_some() && !options.stored_version,
+        Command::Node { command } => matches!(command, Some(NodeCommand::Add(_))),
+        Command::Backup { .. } | Command::Restore { .. } => true,
+        _ => false,
     }
 }
 

@@ -42,6 +42,7 @@ pub(crate) fn default() -> Config {
         offload: true,
         laptop: LaptopConfig::default(),
         standby_copies: false,
+        keep_awake: true,
         engine: EngineKind::Mlx,
         engine_program: None,
         knobs: EngineKnobs::default(),

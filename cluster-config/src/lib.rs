@@ -74,6 +74,8 @@ pub struct Config {
     /// Services outside the cluster that answer when no machine does, once they are approved.
     pub clouds: BTreeMap<CloudName, CloudConfig>,
     pub node_name: String,
+    /// Whether a Mac on mains is kept from sleeping while it works, or others depend on it.
+    pub keep_awake: bool,
     /// Whether a laptop that sheds work moves unmarked requests to other machines.
     pub offload: bool,
     pub laptop: LaptopConfig,

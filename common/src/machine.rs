@@ -1,5 +1,6 @@
 //! What a machine is, and what it reports of itself.
 
+pub mod awake;
 pub mod capacity;
 pub mod chip;
 pub mod conditions;

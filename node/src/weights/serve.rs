@@ -155,6 +155,7 @@ impl Responder {
                 send.finish();
             }
             WeightsRequest::Chunk { model, file, chunk } => {
+                let _awake = pomona_clocks::stay_awake();
                 let _slot = self.slots.acquire().await;
                 let bytes = blocking(move || read(&store, &model, file, chunk)).await.map_err(nothing)?;
                 self.pace.admit(bytes.len()).await;
