@@ -1,6 +1,8 @@
 //! Coding agents and SDKs as their users install them. The agents change a file, driven by an engine that says their model's
 //! turns; the SDKs get typed answers of a real small model, and run tool loops with a scripted one that reasons.
 
+mod terminal;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,6 +14,8 @@ use crate::families;
 
 /// Seconds for a whole task.
 const TASK_TIMEOUT_S: &str = "120";
+/// Begins the model's template, so that a prompt shows the effort that its request asked for.
+const EFFORT_LINE: &str = "{{ 'Effort: ' ~ (reasoning_effort | default('unset')) ~ '\n' }}";
 const BEFORE: &str = "A line with OLDWORD in it.\n";
 const AFTER: &str = "A line with NEWWORD in it.\n";
 
@@ -36,6 +40,11 @@ impl Scripted {
         let mut config: Value = serde_json::from_slice(&config).unwrap();
         config["max_position_embeddings"] = 131_072.into();
         fs::write(long.join("config.json"), config.to_string()).unwrap();
+        let tokenizer = long.join("tokenizer_config.json");
+        let mut settings: Value = serde_json::from_slice(&fs::read(&tokenizer).unwrap()).unwrap();
+        settings["chat_template"] =
+            format!("{EFFORT_LINE}{}", settings["chat_template"].as_str().unwrap()).into();
+        fs::write(tokenizer, settings.to_string()).unwrap();
         let (is_stored, _, why) =
             machine.pomona(&["model", "pull", "--name", "agent", &long.to_string_lossy()]);
         assert!(is_stored, "{why}");
@@ -65,6 +74,20 @@ impl Scripted {
         let file = self.home.path().join(name);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, text).unwrap();
+    }
+
+    /// Saves the manual's recipe for an agent, filled in as the dashboard does it. Returns the file.
+    fn follow_manual(&self, title: &str) -> PathBuf {
+        let manual = fs::read_to_string(root().join("docs/guides/clients.md")).unwrap();
+        let (_, section) = manual.split_once(&format!("\n## {title}\n")).unwrap();
+        let (_, rest) = section.split_once("\n`~/").unwrap();
+        let (name, _) = rest.split_once('`').unwrap();
+        let (_, code) = rest.split("```").nth(1).unwrap().split_once('\n').unwrap();
+        self.configure(
+            name,
+            &code.replace("http://127.0.0.1:7710", &self.base()).replace("my-model", "agent"),
+        );
+        self.home.path().join(name)
     }
 
     /// Lets an agent work, and looks at the file.
@@ -120,15 +143,10 @@ fn claude_code_changes_a_file() {
     let packages = installed("POMONA_TEST_AGENTS");
     let agent = Scripted::start(|_| with_shell("Bash", "command"));
     let program = packages.join("node_modules/.bin/claude");
-    let arguments = ["-p", "Change hello.txt", "--allowedTools", "Bash"];
-    let variables = [
-        ("ANTHROPIC_BASE_URL", agent.base()),
-        ("ANTHROPIC_AUTH_TOKEN", "none".to_owned()),
-        ("ANTHROPIC_MODEL", "agent".to_owned()),
-        ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".to_owned()),
-    ];
-    let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
-    agent.changes_the_file(&program, &arguments, &variables);
+    let settings = agent.follow_manual("Claude Code");
+    let arguments =
+        ["--settings", &settings.to_string_lossy(), "-p", "Change hello.txt", "--allowedTools", "Bash"];
+    agent.changes_the_file(&program, &arguments, &[]);
     agent.prompts_go_on();
 }
 
@@ -137,12 +155,7 @@ fn claude_code_changes_a_file() {
 fn codex_changes_a_file() {
     let packages = installed("POMONA_TEST_AGENTS");
     let agent = Scripted::start(|_| with_shell("exec_command", "cmd"));
-    let settings = format!(
-        "model = \"agent\"\nmodel_provider = \"pomona\"\n[model_providers.pomona]\nname = \"Pomona\"\n\
-         base_url = \"{}/v1\"\nwire_api = \"responses\"\nhttp_headers = {{ x-api-key = \"none\" }}\n",
-        agent.base()
-    );
-    agent.configure(".codex/config.toml", &settings);
+    agent.follow_manual("Codex");
     let program = packages.join("node_modules/.bin/codex");
     let arguments =
         ["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox", "Change hello.txt"];
@@ -161,14 +174,7 @@ fn opencode_changes_a_file() {
             { "after": "applied successfully", "say": "The file is changed." },
         ])
     });
-    let provider = json!({
-        "npm": "@ai-sdk/openai-compatible", "options": { "baseURL": format!("{}/v1", agent.base()), "apiKey": "none" },
-        "models": { "agent": {} },
-    });
-    let settings = json!({
-        "provider": { "pomona": provider }, "model": "pomona/agent", "permission": { "external_directory": "allow" },
-    });
-    agent.configure(".config/opencode/opencode.json", &settings.to_string());
+    agent.follow_manual("OpenCode");
     let program = packages.join("node_modules/.bin/opencode");
     agent.changes_the_file(&program, &["run", "Change hello.txt"], &[]);
 }

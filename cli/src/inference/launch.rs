@@ -1,6 +1,8 @@
 //! `pomona launch`: becomes a coding agent that uses this machine's endpoint.
 
 mod choice;
+#[cfg(test)]
+mod recipes;
 mod tool;
 
 use std::os::unix::fs::PermissionsExt;

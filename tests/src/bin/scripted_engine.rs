@@ -2,12 +2,14 @@
 //! drive coding agents.
 //!
 //! `POMONA_TEST_SCRIPT` names a JSON list of `{"after": TEXT, "say": TEXT}`. Of the texts in a prompt, the last one decides what
-//! is answered; without any, the answer is `Done.` In an answer, `{sampling}` stands for the request's sampling parameters.
+//! is answered; without any, the answer is `Done.` In an answer, `{sampling}` stands for the request's sampling parameters,
+//! and `{first_line}` for the first line of its prompt.
 #![allow(clippy::print_stderr, reason = "its log")]
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use pomona_common::machine::report::{EngineBuild, EngineReport, LoadedModel};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -28,6 +30,15 @@ struct Turn {
     obeys_grammar: bool,
     /// Detail of a failed step, which takes the place of the answer's end.
     step_failure: Option<String>,
+    /// Time before the first token, in which the engine reports progress as in a long prefill.
+    #[serde(default)]
+    prefill_s: u64,
+}
+
+/// An answer that is held back.
+struct Prefill {
+    ends: Instant,
+    events: Vec<GenerationEvent>,
 }
 
 struct Model {
@@ -41,6 +52,7 @@ struct Scripted<W> {
     script: Vec<Turn>,
     models: BTreeMap<ModelName, Model>,
     steps: u64,
+    prefills: BTreeMap<u64, Prefill>,
     /// The prompt before, to see what a KV cache would find of the next one.
     before: Vec<u32>,
     output: W,
@@ -52,6 +64,7 @@ fn main() -> Outcome<()> {
         script: serde_json::from_slice(&std::fs::read(script)?)?,
         models: BTreeMap::new(),
         steps: 0,
+        prefills: BTreeMap::new(),
         before: Vec::new(),
         output: BufWriter::new(io::stdout()),
     };
@@ -90,7 +103,14 @@ impl<W: Write> Scripted<W> {
                 };
                 self.send_event(sequence, GenerationEvent::Failed(Failure::Internal { detail }))
             }
+            EngineCommand::Cancel { sequence } => match self.prefills.remove(&sequence) {
+                Some(prefill) => self.advance(sequence, Prefill { ends: Instant::now(), ..prefill }),
+                None => Ok(()),
+            },
             EngineCommand::Report => {
+                for (sequence, prefill) in std::mem::take(&mut self.prefills) {
+                    self.advance(sequence, prefill)?;
+                }
                 self.send(&EngineEvent::Progress(self.steps))?;
                 let models = self.models.keys().map(|model| (model.clone(), LoadedModel::default()));
                 let report = EngineReport {
@@ -101,8 +121,7 @@ impl<W: Write> Scripted<W> {
                 };
                 self.send(&EngineEvent::Report(Box::new(report)))
             }
-            EngineCommand::Cancel { .. }
-            | EngineCommand::AutomaticBudget { .. }
+            EngineCommand::AutomaticBudget { .. }
             | EngineCommand::Knobs(_)
             | EngineCommand::Pace(_)
             | EngineCommand::Slos(_)
@@ -126,6 +145,7 @@ impl<W: Write> Scripted<W> {
         let turn = turns.max_by_key(|(at, turn)| (*at, turn.after.len()));
         let (after, say) = turn.map_or(("nothing", "Done."), |(_, turn)| (&turn.after, &turn.say));
         let step_failure = turn.and_then(|(_, turn)| turn.step_failure.clone());
+        let ends = Instant::now() + Duration::from_secs(turn.map_or(0, |(_, turn)| turn.prefill_s));
         let pairs = request.prompt.iter().zip(&self.before);
         let known = pairs.take_while(|(now, before)| now == before).count();
         let new = request.prompt.len() - known;
@@ -140,7 +160,10 @@ impl<W: Write> Scripted<W> {
             "temperature {}, top_p {}, top_k {}",
             sampling.temperature, sampling.top_p, sampling.top_k
         );
-        let mut tokens = model.text.encode(&say.replace("{sampling}", &sampling))?;
+        let say = say
+            .replace("{sampling}", &sampling)
+            .replace("{first_line}", prompt.lines().next().unwrap_or_default());
+        let mut tokens = model.text.encode(&say)?;
         if let Some(grammar) = grammar {
             tokens = model.constrain(&tokens, grammar, request)?;
         }
@@ -149,11 +172,12 @@ impl<W: Write> Scripted<W> {
         let reason = if tokens.len() < room { FinishReason::Stop } else { FinishReason::Length };
         tokens.truncate(room);
         self.send_event(sequence, GenerationEvent::Granted)?;
+        let mut events = Vec::new();
         for (position, token) in tokens.iter().enumerate() {
             self.steps += 1;
             let chunk =
                 Chunk { position: (resumed + position) as u32, tokens: vec![*token], logprobs: Vec::new() };
-            self.send_event(sequence, GenerationEvent::Chunk(chunk))?;
+            events.push(GenerationEvent::Chunk(chunk));
         }
         let accounting = Accounting {
             prompt_tokens: request.prompt.len() as u32,
@@ -165,7 +189,18 @@ impl<W: Write> Scripted<W> {
             Some(detail) => GenerationEvent::Failed(Failure::StepFailed { detail }),
             None => GenerationEvent::Finished { reason, accounting },
         };
-        self.send_event(sequence, last)
+        events.push(last);
+        self.advance(sequence, Prefill { ends, events })
+    }
+
+    /// Sends an answer whose prefill has ended, or else its progress.
+    fn advance(&mut self, sequence: u64, prefill: Prefill) -> Outcome<()> {
+        if Instant::now() >= prefill.ends {
+            return prefill.events.into_iter().try_for_each(|event| self.send_event(sequence, event));
+        }
+        self.steps += 1;
+        self.prefills.insert(sequence, prefill);
+        self.send_event(sequence, GenerationEvent::Progress)
     }
 
     fn send_event(&mut self, sequence: u64, event: GenerationEvent) -> Outcome<()> {

@@ -15,7 +15,13 @@ pub(super) const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
 pub(super) const NO_KEY: &str = "none";
 /// What Claude Code and OpenCode ask for by default.
 const MAX_OUTPUT_TOKENS: u32 = 32_000;
-const OPENCODE_SETTINGS: &str = "OPENCODE_CONFIG_CONTENT";
+/// At Claude Code's `high`, or a template's own default, a first turn can think for minutes.
+const REASONING_EFFORT: &str = "medium";
+/// Claude Code drops a stream after ten minutes of pings, and a cold prefill can take longer.
+const CLAUDE_STREAM_IDLE_TIMEOUT_MS: u32 = 3_600_000;
+/// Makes Claude Code ignore the address, keys and models in files of settings.
+pub(super) const CLAUDE_MANAGED: &str = "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST";
+pub(super) const OPENCODE_SETTINGS: &str = "OPENCODE_CONFIG_CONTENT";
 
 /// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
 const CLAUDE_MODELS: [&str; 7] = [
@@ -153,17 +159,31 @@ fn configure_claude(invocation: &mut Invocation, target: &Target) {
     let variables = &mut invocation.variables;
     variables.extend(CLAUDE_MODELS.map(|name| (name, target.model.clone())));
     variables.insert("ANTHROPIC_BASE_URL", target.root());
-    // Else the address, keys and models in the user's settings.json override these variables.
-    variables.insert("CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST", "1".into());
+    variables.insert(CLAUDE_MANAGED, "1".into());
     variables.insert("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".into());
-    // That switch does not cover the limits; only this flag overrides the file's.
-    let limits = json!({ "env": {
-        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": target.context.to_string(),
-        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": target.output_tokens().to_string(),
-    } });
-    invocation.arguments = vec!["--settings".into(), limits.to_string()];
+    invocation.arguments = vec!["--settings".into(), claude_settings(target).to_string()];
     invocation.unset = CLAUDE_UNSET;
     invocation.key_variable = "ANTHROPIC_AUTH_TOKEN";
+}
+
+/// The settings that have to override the user's settings.json, which variables do not.
+fn claude_settings(target: &Target) -> Value {
+    json!({
+        "env": {
+            "CLAUDE_CODE_MAX_CONTEXT_TOKENS": target.context.to_string(),
+            "CLAUDE_CODE_MAX_OUTPUT_TOKENS": target.output_tokens().to_string(),
+            "CLAUDE_STREAM_IDLE_TIMEOUT_MS": CLAUDE_STREAM_IDLE_TIMEOUT_MS.to_string(),
+            // The request for a title ignores `effortLevel`, and would think at `high` beside the first turn.
+            "CLAUDE_CODE_DISABLE_TERMINAL_TITLE": "1",
+        },
+        "effortLevel": REASONING_EFFORT,
+        "permissions": {
+            // Auto mode has the model judge each command in a prompt of 31,000 tokens, and waits 60 s for that.
+            "disableAutoMode": "disable",
+            // Only Anthropic's servers search.
+            "deny": ["WebSearch"],
+        },
+    })
 }
 
 /// The provider is not called `pomona`: Codex would merge it with one of that name in config.toml, and send its key.
@@ -177,6 +197,9 @@ fn codex_arguments(target: &Target) -> Vec<String> {
         format!("model={model}"),
         r#"model_provider="pomona-launch""#.to_owned(),
         format!("model_providers.pomona-launch={provider}"),
+        format!("model_reasoning_effort={}", json!(REASONING_EFFORT)),
+        // Only OpenAI's servers search.
+        r#"web_search="disabled""#.to_owned(),
         format!("model_context_window={}", target.context),
         format!("model_auto_compact_token_limit={longest_prompt}"),
     ];
@@ -189,7 +212,7 @@ fn opencode_settings(target: &Target, own: Option<&str>) -> anyhow::Result<Strin
     let mut settings: Map<String, Value> = serde_json::from_str(own)
         .with_context(|| format!("{OPENCODE_SETTINGS} is not a JSON object: correct or unset it"))?;
     let limit = json!({ "context": target.context, "output": target.output_tokens() });
-    let mut model = json!({ "limit": limit });
+    let mut model = json!({ "limit": limit, "options": { "reasoningEffort": REASONING_EFFORT } });
     // Otherwise it replaces images with an error text. The other tools send them to any model.
     if target.has_vision {
         model["attachment"] = json!(true);
@@ -223,7 +246,7 @@ fn proxy_exceptions(address: SocketAddr, shell: Variables<'_>) -> BTreeMap<&'sta
     BTreeMap::from([("NO_PROXY", hosts.clone()), ("no_proxy", hosts)])
 }
 
-/// Unlike `shell_word`, leaves a URL bare and keeps an empty value visible.
+/// Unlike `shell_word`, keeps an empty value visible.
 fn quoted(word: &str) -> String {
     let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:".contains(c));
     if is_plain { word.to_owned() } else { shell_quoted(word) }
@@ -258,6 +281,26 @@ mod tests {
         let codex = invocation(Tool::Codex, &[]).unwrap().arguments.join(" ");
         assert!(codex.starts_with(r#"-c model="org/coder" -c"#), "{codex}");
         assert!(codex.ends_with("window=40000 -c model_auto_compact_token_limit=35000"), "{codex}");
+    }
+
+    #[test]
+    fn claude_asks_before_commands_searches_nothing_and_waits_for_a_long_prefill() {
+        let claude = invocation(Tool::Claude, &[]).unwrap();
+        let settings: Value = serde_json::from_str(&claude.arguments[1]).unwrap();
+        assert_eq!(settings["permissions"], json!({ "disableAutoMode": "disable", "deny": ["WebSearch"] }));
+        assert_eq!(settings["env"]["CLAUDE_STREAM_IDLE_TIMEOUT_MS"], "3600000");
+    }
+
+    #[test]
+    fn every_tool_asks_for_a_medium_effort() {
+        for (tool, setting) in [
+            (Tool::Claude, r#""effortLevel":"medium""#),
+            (Tool::Codex, r#"model_reasoning_effort="medium""#),
+            (Tool::OpenCode, r#""options":{"reasoningEffort":"medium"}"#),
+        ] {
+            let line = invocation(tool, &[]).unwrap().shell_line();
+            assert!(line.contains(setting), "{line}");
+        }
     }
 
     #[test]

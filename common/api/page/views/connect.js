@@ -17,7 +17,7 @@ const TOOLS = manual.split("\n## ").map((section) => ({
   name: section.split("\n")[0],
   note: section.match(/^> (.*)$/m)?.[1],
   file: section.match(/^`(~.*)`:$/m)?.[1],
-  code: section.match(/```\w*\n(.*?)\n```/s)?.[1].replace(/ +# .*/g, "") ?? "",
+  code: section.match(/```\w*\n(.*?)\n```/s)?.[1] ?? "",
 })).filter(({ note, code }) => note || code.includes(MANUAL_ADDRESS));
 
 const chosen = { tool: "", model: "" };
