@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::blocks::attention::tiled;
 use crate::blocks::quantized::product_kernel;
+use crate::runtime::kernel::emulator::tests::{OF_MEMORY, assert_faults};
 use crate::runtime::kernel::emulator::{Emulator, Instance};
 
 /// Together they launch every source, and check its results. They avoid bf16, which a virtual Mac's GPU lacks.
@@ -89,4 +90,10 @@ fn clang_refuses_wrong_address_spaces() {
         let errors = planted.check(|_| false).expect_err(new);
         assert!(errors.contains("__global") || errors.contains("__local"), "{new}: {errors}");
     }
+}
+
+#[test]
+#[ignore = "needs clang in POMONA_TEST_CLANG"]
+fn clang_names_the_faults_of_memory_as_gcc_does() {
+    assert_faults(&Emulator::like_a_mac(), &OF_MEMORY);
 }

@@ -6,18 +6,20 @@ mod address_spaces;
 mod buffer;
 mod compiler;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod translation;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 use std::rc::Rc;
 
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Device, Dtype};
+use pomona_store::digest;
 use tempfile::TempDir;
 
 use super::{Kernel, Launch, Launcher, Source};
@@ -28,6 +30,8 @@ use compiler::Compiler;
 
 /// With this variable, launches must run on Metal, even if all else computes on the CPU.
 const METAL_VARIABLE: &str = "POMONA_TEST_METAL";
+/// Names a folder for the Metal source of each launch in bf16, which a hosted Mac can compile but not run.
+const SOURCES_VARIABLE: &str = "POMONA_TEST_BF16_SOURCES";
 
 /// Counts of an input's bytes in one launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,21 +104,29 @@ impl Gpu {
     }
 
     fn takes(self, launch: &Launch<'_>) -> bool {
-        let inputs = launch.inputs.iter().map(|input| input.dtype());
-        let outputs = launch.outputs.iter().map(|(_, dtype)| *dtype);
-        let mut dtypes = inputs.chain(outputs).chain([launch.dtype]);
-        self.has_bf16 || dtypes.all(|dtype| dtype != Dtype::Bfloat16)
+        self.has_bf16 || !uses_bf16(launch)
     }
+}
+
+fn uses_bf16(launch: &Launch<'_>) -> bool {
+    let inputs = launch.inputs.iter().map(|input| input.dtype());
+    let outputs = launch.outputs.iter().map(|(_, dtype)| *dtype);
+    inputs.chain(outputs).chain([launch.dtype]).any(|dtype| dtype == Dtype::Bfloat16)
 }
 
 impl Emulator {
     pub(crate) fn new() -> Self {
-        Self::with_gpu(Gpu::detect())
+        Self::with(Compiler::new(), Gpu::detect())
     }
 
-    fn with_gpu(gpu: Option<Gpu>) -> Self {
+    /// Compiles with clang, whose checks differ from g++'s.
+    pub(crate) fn like_a_mac() -> Self {
+        Self::with(Compiler::like_a_mac(), None)
+    }
+
+    fn with(compiler: Compiler, gpu: Option<Gpu>) -> Self {
         Self(Rc::new(State {
-            compiler: Compiler::new(),
+            compiler,
             folder: tempfile::tempdir().unwrap(),
             gpu,
             record: RefCell::default(),
@@ -169,6 +181,7 @@ impl EmulatedKernel {
             let fault = String::from_utf8_lossy(&output.stderr);
             return Err(Exception::custom(format!("{fault}; {}", output.status)));
         }
+        self.export(launch, &buffers);
         let mut record = self.state.record.borrow_mut();
         record.launched.push(self.name());
         record.instances.push(Instance::new(self.source, launch));
@@ -176,6 +189,16 @@ impl EmulatedKernel {
             record.loads.insert(buffer.name.clone(), loads_of(line, buffer));
         }
         Ok(())
+    }
+
+    fn export(&self, launch: &Launch<'_>, buffers: &[Buffer]) {
+        let folder = std::env::var_os(SOURCES_VARIABLE).map(PathBuf::from);
+        if let Some(folder) = folder.filter(|_| uses_bf16(launch)) {
+            let text = translation::to_metal(self.source, launch, buffers);
+            let file = format!("{}-{}.metal", self.name(), digest::of_bytes(text.as_bytes()));
+            fs::create_dir_all(&folder).unwrap();
+            fs::write(folder.join(file), text).unwrap();
+        }
     }
 
     fn emulated_outputs(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {

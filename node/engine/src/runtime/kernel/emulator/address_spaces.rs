@@ -4,11 +4,10 @@ use std::fs;
 use std::process::Command;
 
 use super::buffer::metal_type;
+use super::compiler::installed_clang;
 use super::translation::attributes;
 use crate::runtime::kernel::{Launch, METAL_HEADER, Source};
 
-/// Path of clang 18 or later. `cargo xtask test` sets it.
-const CLANG_VARIABLE: &str = "POMONA_TEST_CLANG";
 /// Without OpenCL's extensions there is no generic address space, so a pointer without one is private.
 const FLAGS: &str = "-fsyntax-only -xclcpp -cl-std=clc++2021 -cl-no-stdinc --target=spir64 \
                      -Xclang -cl-ext=-all,+__opencl_c_int64 -Wno-ignored-attributes";
@@ -46,13 +45,11 @@ impl Instance {
 
     /// Returns clang's errors. `is_small` tells by name which inputs have so few numbers that they are `constant`.
     pub(crate) fn check(&self, is_small: impl Fn(&str) -> bool) -> Result<(), String> {
-        let clang = std::env::var_os(CLANG_VARIABLE);
-        let clang = clang.unwrap_or_else(|| panic!("{CLANG_VARIABLE} must name clang 18 or later"));
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), self.to_opencl(is_small)).unwrap();
-        let mut command = Command::new(clang);
+        let mut command = Command::new(installed_clang());
         let output = command.args(FLAGS.split_whitespace()).arg(file.path()).output();
-        let output = output.unwrap_or_else(|error| panic!("cannot run {CLANG_VARIABLE}: {error}"));
+        let output = output.unwrap_or_else(|error| panic!("cannot run clang: {error}"));
         match output.status.success() {
             true => Ok(()),
             false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),

@@ -1,7 +1,7 @@
 //! Compiles kernels with the C++ compiler that set-up requires. Results are kept beside the test programs under a digest
 //! of all that they depend on, so tests and later runs share them.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,16 +12,17 @@ use pomona_store::digest;
 const SHIM_FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/metal");
 const RUNTIME_UNITS: [&str; 4] = ["arithmetic", "main", "regions", "threads"];
 
-/// The compiler, and its flags for a check of each access. Clang would leave out a read that a write follows.
-const COMPILER: (&str, &str) = if cfg!(target_os = "macos") {
-    (
-        "/usr/bin/c++",
-        "-fsanitize=thread,array-bounds,alignment,integer-divide-by-zero \
-         -mllvm -tsan-instrument-read-before-write",
-    )
-} else {
-    ("g++", "-fsanitize=thread,bounds-strict,object-size,alignment,integer-divide-by-zero")
-};
+/// A Mac's compiler, and its flags for a check of each access. It would leave out a read that a write follows.
+const CLANG: (&str, &str) = (
+    "/usr/bin/c++",
+    "-fsanitize=thread,array-bounds,alignment,integer-divide-by-zero \
+     -mllvm -tsan-instrument-read-before-write",
+);
+const GCC: (&str, &str) =
+    ("g++", "-fsanitize=thread,bounds-strict,object-size,alignment,integer-divide-by-zero");
+const SYSTEM: (&str, &str) = if cfg!(target_os = "macos") { CLANG } else { GCC };
+/// Path of clang 18 or later. `cargo xtask test` sets it.
+const CLANG_VARIABLE: &str = "POMONA_TEST_CLANG";
 const COMMON_FLAGS: &str = "-std=c++20 -fno-exceptions";
 /// A fortified `longjmp` refuses to change stacks.
 const RUNTIME_FLAGS: &str = "-O2 -U_FORTIFY_SOURCE -Wno-deprecated-declarations";
@@ -32,16 +33,28 @@ const FILL_FLAG: &str = "-ftrivial-auto-var-init=pattern";
 
 #[derive(Debug)]
 pub(super) struct Compiler {
+    /// Compiles the kernels. The system's compiler builds the runtime, and links.
+    program: OsString,
+    check_flags: &'static str,
     cache: PathBuf,
     pub(super) fills_variables: bool,
 }
 
 impl Compiler {
     pub(super) fn new() -> Self {
-        let version = Command::new(COMPILER.0).arg("--version").output();
-        let version = version.unwrap_or_else(|error| panic!("cannot run {}: {error}", COMPILER.0));
+        Self::of(SYSTEM.0.into(), SYSTEM.1)
+    }
+
+    /// Compiles kernels as a Mac does, also on Linux.
+    pub(super) fn like_a_mac() -> Self {
+        if SYSTEM == CLANG { Self::new() } else { Self::of(installed_clang(), CLANG.1) }
+    }
+
+    fn of(program: OsString, check_flags: &'static str) -> Self {
+        let version = Command::new(&program).arg("--version").output();
+        let version = version.unwrap_or_else(|error| panic!("cannot run {}: {error}", program.display()));
         let mut key = version.stdout;
-        key.extend([COMPILER.1, COMMON_FLAGS, RUNTIME_FLAGS, KERNEL_FLAGS].concat().bytes());
+        key.extend([check_flags, COMMON_FLAGS, RUNTIME_FLAGS, KERNEL_FLAGS].concat().bytes());
         let entries = fs::read_dir(SHIM_FOLDER).unwrap();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
         files.sort();
@@ -51,10 +64,9 @@ impl Compiler {
         let programs = std::env::current_exe().unwrap().with_file_name("metal-emulator");
         let cache = programs.join(digest::of_bytes(&key));
         fs::create_dir_all(&cache).unwrap();
-        Self {
-            fills_variables: run(&cache, &[FILL_FLAG, "-fsyntax-only -xc++"], ["/dev/null"]).is_ok(),
-            cache,
-        }
+        let fills_variables =
+            run(&program, &cache, &[FILL_FLAG, "-fsyntax-only -xc++"], ["/dev/null"]).is_ok();
+        Self { program, check_flags, cache, fills_variables }
     }
 
     /// The program of this C++ text, which is compiled at its first use.
@@ -62,10 +74,10 @@ impl Compiler {
         self.cached(&digest::of_bytes(text.as_bytes()), |folder| {
             fs::write(folder.join("kernel.cpp"), text).unwrap();
             let fill = if self.fills_variables { FILL_FLAG } else { "" };
-            run(folder, &[KERNEL_FLAGS, COMPILER.1, fill, "-c"], ["kernel.cpp"])?;
+            run(&self.program, folder, &[KERNEL_FLAGS, self.check_flags, fill, "-c"], ["kernel.cpp"])?;
             let mut files = self.runtime()?;
             files.extend(["kernel.o", "-ldl"].map(PathBuf::from));
-            run(folder, &["-o result"], files)
+            run(SYSTEM.0, folder, &["-o result"], files)
         })
     }
 
@@ -73,7 +85,7 @@ impl Compiler {
         let object = |unit: &str| {
             let source = format!("{SHIM_FOLDER}/{unit}.cpp");
             self.cached(&format!("{unit}.o"), |folder| {
-                run(folder, &[RUNTIME_FLAGS, "-o result -c"], [source])
+                run(SYSTEM.0, folder, &[RUNTIME_FLAGS, "-o result -c"], [source])
             })
         };
         RUNTIME_UNITS.into_iter().map(object).collect()
@@ -95,12 +107,17 @@ impl Compiler {
     }
 }
 
+pub(super) fn installed_clang() -> OsString {
+    std::env::var_os(CLANG_VARIABLE).unwrap_or_else(|| panic!("{CLANG_VARIABLE} must name clang 18 or later"))
+}
+
 fn run<F: AsRef<OsStr>>(
+    program: impl AsRef<OsStr>,
     folder: &Path,
     flags: &[&str],
     files: impl IntoIterator<Item = F>,
 ) -> Result<(), Exception> {
-    let mut command = Command::new(COMPILER.0);
+    let mut command = Command::new(program);
     command.args(COMMON_FLAGS.split(' ')).args(["-I", SHIM_FOLDER]);
     command.args(flags.iter().flat_map(|flags| flags.split_whitespace()));
     let output = command.args(files).current_dir(folder).output().unwrap();

@@ -18,7 +18,7 @@ const SCALE: f32 = 0.5;
 const BIAS: [f32; 2] = [1.0, -2.0];
 
 /// How the report begins, the text to replace, and its replacement.
-type Fault = (&'static str, &'static str, &'static str);
+pub(crate) type Fault = (&'static str, &'static str, &'static str);
 
 const UNPACKED: &str = "threadgroup_barrier(mem_flags::mem_threadgroup);  // unpacked";
 const MULTIPLIED: &str = "threadgroup_barrier(mem_flags::mem_threadgroup);  // multiplied";
@@ -35,12 +35,13 @@ const OF_ORDER: [Fault; 8] = [
     ("divergent matrix", "products + 8 * simd", "products + 8 * simd + lane"),
 ];
 
-const OF_MEMORY: [Fault; 9] = [
+pub(crate) const OF_MEMORY: [Fault; 9] = [
     ("out of bounds: byte 256 of `w`", "w[index]", "w[index + 1]"),
     ("out of bounds: byte 8 of `largest`", "largest[group]", "largest[group + 1]"),
     ("out of bounds: byte 508 of `products`", "products[8 * 16]", "products[8 * 16 - 1]"),
     ("out of bounds: byte 32 of `x` lies in a gap", "x_strides[1]", "16"),
-    ("out of bounds: an array's index", "narrow[2]", "narrow[2]; narrow[simd + 1] = narrow[0]"),
+    // Older clangs allow the index just after the end, where only an address is taken.
+    ("out of bounds: an array's index", "narrow[2]", "narrow[2]; narrow[3 * simd] = narrow[0]"),
     ("misaligned", "w[index]", "((const device uint2*)(w + 1))->x"),
     ("read before any write", "maxima[simd] = highest", "maxima[simd] += highest"),
     ("never written", "index == 0", "index == 0 && group == 0"),
@@ -118,10 +119,9 @@ impl Probe {
     }
 }
 
-fn assert_faults(faults: &[Fault]) {
-    let emulator = Emulator::new();
+pub(crate) fn assert_faults(emulator: &Emulator, faults: &[Fault]) {
     for (expected, old, new) in faults {
-        Probe::new(PROBE.replacing(old, new)).assert_fault(&emulator, expected);
+        Probe::new(PROBE.replacing(old, new)).assert_fault(emulator, expected);
     }
     assert!(emulator.launched().is_empty());
 }
@@ -154,24 +154,24 @@ fn loads_are_counted_for_each_byte() {
 
 #[test]
 fn races_and_divergence_are_named() {
-    assert_faults(&OF_ORDER);
+    assert_faults(&Emulator::new(), &OF_ORDER);
 }
 
 #[test]
 fn faults_of_memory_are_named() {
-    assert_faults(&OF_MEMORY);
+    assert_faults(&Emulator::new(), &OF_MEMORY);
 }
 
 #[test]
 fn mistakes_in_metals_language_do_not_compile() {
-    assert_faults(&OF_LANGUAGE);
+    assert_faults(&Emulator::new(), &OF_LANGUAGE);
 }
 
 #[test]
 fn an_unset_variable_spoils_the_result() {
     // On a GPU it could be zero by chance.
     device::select_for_test();
-    let emulator = Emulator::with_gpu(None);
+    let emulator = Emulator::with(Compiler::new(), None);
     let probe = Probe::new(PROBE.replacing(" = make_filled_simdgroup_matrix<float, 8, 8>(0.0f)", ""));
     let numbers = probe.run(&emulator).unwrap();
     assert!(!numbers[0].is_finite() || !emulator.0.compiler.fills_variables);
@@ -212,4 +212,33 @@ fn a_gpu_without_bf16_takes_only_launches_without_it() {
     };
     assert!(takes(true, Dtype::Bfloat16) && takes(false, Dtype::Float16));
     assert!(!takes(false, Dtype::Bfloat16));
+}
+
+#[test]
+fn source_for_metals_compiler_has_mlxs_address_spaces() {
+    device::select_for_test();
+    let [x, w, scale, bias] =
+        [&[2, 8, 16][..], &[8], &[], &[7]].map(|shape| zeros_dtype(shape, Dtype::Bfloat16).unwrap());
+    let launch = Launch {
+        inputs: &[&x, &w, &scale, &bias],
+        outputs: &[(&[8], Dtype::Bfloat16), (&[2], Dtype::Float32)],
+        dtype: Dtype::Bfloat16,
+        constants: &[(c"ROWS", 3)],
+        grid: [32, 1, 1],
+        group: [32, 1, 1],
+    };
+    let text = translation::to_metal(PROBE, &launch, &buffer::of_launch(PROBE, &launch).unwrap());
+    for part in [
+        "template <typename T, int ROWS> [[kernel]] void emulator_probe(",
+        "const device bfloat16_t* x [[buffer(0)]]",
+        "const constant int64_t* x_strides [[buffer(2)]]",
+        "const device bfloat16_t* w [[buffer(4)]]",
+        "const constant bfloat16_t& scale [[buffer(5)]]",
+        "const constant bfloat16_t* bias [[buffer(6)]]",
+        "\ndevice float* largest [[buffer(8)]]",
+        "uint thread_index_in_simdgroup [[thread_index_in_simdgroup]]",
+        " emulator_probe<bfloat16_t, 3>;",
+    ] {
+        assert!(text.contains(part), "no `{part}` in {text}");
+    }
 }

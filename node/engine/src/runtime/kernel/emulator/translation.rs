@@ -23,20 +23,14 @@ const SHARED_FLOATS: (&str, &str) =
 
 /// The C++ of one instance. Lengths and strides are not part of it, so many launches share it.
 pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) -> String {
-    let mut template = vec!["typename T".to_owned()];
-    let mut instance = vec![metal_type(launch.dtype).0.to_owned()];
-    for (name, value) in launch.constants {
-        template.push(format!("int {}", name.to_str().unwrap()));
-        instance.push(value.to_string());
-    }
+    let [template, instance] = template_lists(launch);
     let (mut parameters, mut arguments): (Vec<String>, Vec<String>) =
         buffers.iter().enumerate().map(bind).unzip();
     for (name, kind) in attributes(source) {
         parameters.push(format!("{kind} {name}"));
         arguments.push(format!("shim::attribute(arguments.{name})"));
     }
-    let [template, instance, parameters, arguments] =
-        [template, instance, parameters, arguments].map(|list| list.join(", "));
+    let [parameters, arguments] = [parameters, arguments].map(|list| list.join(", "));
     let macros = METAL_HEADER.replace(SHARED_FLOATS.0, SHARED_FLOATS.1);
     let lines: Vec<String> = source.body.lines().enumerate().map(rewrite_line).collect();
     let (name, header, body) = (source.name.to_str().unwrap(), source.header, lines.join("\n"));
@@ -47,6 +41,42 @@ pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) ->
          #line 1 \"body\"\n{body}\n}}\n\
          void shim::run_thread(const Thread& arguments) {{ ::{name}<{instance}>({arguments}); }}\n"
     )
+}
+
+/// The same instance for Metal's own compiler, which needs MLX's headers and no GPU.
+pub(super) fn to_metal(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) -> String {
+    let [template, instance] = template_lists(launch);
+    let declare = |(index, buffer): (usize, &Buffer)| {
+        let (name, item) = (&buffer.name, metal_type(buffer.dtype).0);
+        let is_input = source.inputs.iter().any(|input| input.to_bytes() == name.as_bytes());
+        let kind = match buffer.parameter {
+            Parameter::Pointer if is_input => format!("const device {item}*"),
+            // Shapes and strides are constant, however long they are.
+            Parameter::Pointer | Parameter::ConstantPointer => format!("const constant {item}*"),
+            Parameter::Reference => format!("const constant {item}&"),
+            Parameter::Output => format!("device {item}*"),
+        };
+        format!("{kind} {name} [[buffer({index})]]")
+    };
+    let attributes = attributes(source).map(|(name, kind)| format!("{kind} {name} [[{name}]]"));
+    let parameters = Vec::from_iter(buffers.iter().enumerate().map(declare).chain(attributes)).join(",\n");
+    let (name, header, body) = (source.name.to_str().unwrap(), source.header, source.body);
+    format!(
+        "#include \"mlx/backend/metal/kernels/utils.h\"\n{METAL_HEADER}{header}\n\
+         template <{template}> [[kernel]] void {name}(\n{parameters}) {{\n{body}\n}}\n\
+         template [[host_name(\"{name}\")]] [[kernel]] decltype({name}<{instance}>) {name}<{instance}>;\n"
+    )
+}
+
+/// The template's parameters, and its arguments in this launch.
+fn template_lists(launch: &Launch<'_>) -> [String; 2] {
+    let mut template = vec!["typename T".to_owned()];
+    let mut instance = vec![metal_type(launch.dtype).0.to_owned()];
+    for (name, value) in launch.constants {
+        template.push(format!("int {}", name.to_str().unwrap()));
+        instance.push(value.to_string());
+    }
+    [template, instance].map(|list| list.join(", "))
 }
 
 /// The attributes that MLX gives a source, with their types.
