@@ -1,6 +1,7 @@
 //! The models on this machine: folders below one directory, each with a record that is computed
 //! once and kept beside it.
 
+mod collision;
 mod next_version;
 pub(crate) mod record;
 mod settings;
@@ -26,6 +27,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+pub use self::collision::{NameCollision, check_name, is_stored};
+pub(crate) use self::collision::{exists_as_spelt, opens_other_spelling};
 pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};

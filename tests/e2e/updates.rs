@@ -33,7 +33,7 @@ fn update(machine: &Machine, version: usize) {
 }
 
 /// The version that answers at a port, by the length of its chat template.
-fn version_at(port: u16, model: &str) -> Option<u64> {
+pub(crate) fn version_at(port: u16, model: &str) -> Option<u64> {
     std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
     let (_, body) = post_to(port, CHAT, &chat(model, 1));
     Some(body["usage"]["prompt_tokens"].as_u64()? - 2)

@@ -5,6 +5,7 @@ mod inspect;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use pomona_admin::{shell_quoted, shell_word};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::ModelName;
 use pomona_common::machine::capacity::RESERVE_BYTES;
@@ -137,8 +138,13 @@ fn offer(found: &[Found]) {
     }
     let rows = found.iter().map(|one| {
         let first = one.models.first().map_or("MODEL", String::as_str);
-        let more = if one.models.len() > 1 { format!(" --model '{first}'") } else { String::new() };
-        vec![one.who.to_owned(), one.models.join(", "), format!("pomona engine adopt {}{more}", one.url)]
+        let more =
+            if one.models.len() > 1 { format!(" --model {}", shell_quoted(first)) } else { String::new() };
+        vec![
+            one.who.to_owned(),
+            one.models.join(", "),
+            format!("pomona engine adopt {}{more}", shell_word(&one.url)),
+        ]
     });
     tables::table(&["PROBABLY", "MODELS", "ADOPT IT"], rows.collect());
 }
@@ -206,6 +212,7 @@ fn adopt(node: &Path, adopted: &Adopted, name: &ModelName) -> anyhow::Result<Val
     let models = models(node);
     pomona_store::links::create_folder(&models)
         .with_context(|| format!("cannot use {}", models.display()))?;
+    pomona_node::store::check_name(&models, name)?;
     adopted.write(&models, name)?;
     let lease = GpuLease { server: adopted.url.clone() };
     lease.write(node)?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use pomona_common::{ModelName, durable};
 
 use super::{PullError, io_error, is_safetensors, staging};
-use crate::store::{ORIGIN, name_of_partial, next_folder, partial_folder};
+use crate::store::{ORIGIN, name_of_partial, next_folder, opens_other_spelling, partial_folder};
 
 /// Levels of folders that a pull makes.
 const MAX_DEPTH: u32 = 3;
@@ -46,6 +46,9 @@ pub fn remove_partial_downloads(models: &Path, name: &ModelName) -> Result<Optio
 /// The folder cannot be renamed; nothing has changed then.
 pub fn remove_stored(models: &Path, name: &ModelName) -> Result<bool, PullError> {
     let (folder, removed) = (models.join(name.as_folder()), partial_folder(models, name));
+    if opens_other_spelling(&folder) {
+        return Ok(false);
+    }
     match durable::rename(&folder, &removed) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         renamed => renamed.map_err(io_error(&folder))?,

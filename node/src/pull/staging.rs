@@ -11,7 +11,7 @@ use pomona_store::StoreError;
 use super::download::length;
 use super::gguf_choice::is_gguf;
 use super::{PullError, io_error, is_safetensors};
-use crate::store::{PARTIAL, partial_folder};
+use crate::store::{PARTIAL, check_name, partial_folder};
 
 /// Most bytes that stay free on the disk beside a model; a tenth of a smaller model's size.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
@@ -34,6 +34,7 @@ impl Staging {
                 problem: "names with this ending are reserved: give another with --name".to_owned(),
             });
         }
+        check_name(models, name)?;
         let path = partial_folder(models, name);
         fs::create_dir_all(&path).map_err(io_error(&path))?;
         let staging = Self { _lock: lock(&path, name)?, path };
@@ -80,6 +81,7 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
             !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         }
         PullError::Store(_)
+        | PullError::Collision(_)
         | PullError::NeedsOperator(_)
         | PullError::Unloadable(_)
         | PullError::Unsupported(_) => false,

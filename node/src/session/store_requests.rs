@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::pull::{self, Hub, HubSource, Progress, PullError, Puller};
-use crate::store::partial_folder;
 use crate::store::vault::{State, Vault};
+use crate::store::{exists_as_spelt, is_stored, partial_folder};
 
 /// More downloads would only share the link.
 const MAX_RUNNING_DOWNLOADS: usize = 2;
@@ -123,8 +123,9 @@ impl StoreRequests {
                 let snapshot = snapshot.cancelled_by(cancelled.clone())?;
                 let pulled = puller.pull(&snapshot, &name, &mut report);
                 // A stalled connection outlasts the removal's wait. After a shutdown the files stay, to be resumed.
-                if cancelled.is_cancelled() && !stop.is_cancelled() {
-                    let _ = std::fs::remove_dir_all(partial_folder(&puller.models, &name));
+                let partial = partial_folder(&puller.models, &name);
+                if cancelled.is_cancelled() && !stop.is_cancelled() && exists_as_spelt(&partial) {
+                    let _ = std::fs::remove_dir_all(partial);
                 }
                 pulled
             });
@@ -174,7 +175,7 @@ impl StoreRequests {
         }
         let puller = self.puller.clone();
         let removed = tokio::task::spawn_blocking(move || -> Result<bool, PullError> {
-            let is_stored = puller.models.join(model.as_folder()).exists();
+            let is_stored = is_stored(&puller.models, &model);
             let partial = match pull::remove_partial_downloads(&puller.models, &model) {
                 // The cancelled download deletes its folder when it ends.
                 Err(PullError::UnderWay(_)) if was_running && !is_stored => return Ok(true),

@@ -17,7 +17,7 @@ use super::blocking;
 use super::partial::Partial;
 use super::work::{Piece, Work};
 use crate::store::record::{set_history, write_version};
-use crate::store::{fetch_folder, folder_of_name};
+use crate::store::{NameCollision, check_name, fetch_folder, folder_of_name};
 
 /// Nodes that are asked at once.
 const MAX_SOURCES: usize = 4;
@@ -54,6 +54,8 @@ pub enum FetchError {
     OtherContents(String),
     #[error("the received files are not a valid model")]
     Store(#[from] pomona_store::StoreError),
+    #[error(transparent)]
+    Collision(#[from] NameCollision),
 }
 
 /// Reason for closing the session with a node that sent wrong data.
@@ -62,7 +64,7 @@ const DAMAGED_CLOSE_REASON: &str = "chunk digest mismatch";
 /// Fetches a model into the store, resuming an earlier attempt. `progress` gets the bytes fetched and the total.
 ///
 /// # Errors
-/// No source has the model, all failed midway, the disk is full, or the content is not the catalogue's.
+/// No source has the model, all failed midway, the disk is full, the content is not the catalogue's, or the name collides.
 pub async fn fetch(
     models: &Path,
     record: &ModelRecord,
@@ -71,6 +73,7 @@ pub async fn fetch(
     pace: &TransferThrottle,
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), FetchError> {
+    check_name(models, &record.name)?;
     let name = record.name.to_string();
     let (sessions, manifest) =
         reach(sources, identity, record).await.map_err(|why| FetchError::NoSource(name.clone(), why))?;
@@ -145,6 +148,8 @@ fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Resu
     match write_version(folder, name, manifest, &mut |_| {}) {
         Ok(found) if found.record.digests == record.digests => {
             set_history(folder, found, record.created_s, Vec::new())?;
+            // The store may have changed during the transfer.
+            check_name(models, &record.name)?;
             let place = models.join(record.name.as_folder());
             Ok(durable::replace_folder(folder, &place)?)
         }

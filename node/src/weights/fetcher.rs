@@ -20,7 +20,7 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::neighbours::Neighbours;
 use crate::store::record::recorded;
 use crate::store::vault::{State, Vault};
-use crate::store::{fetch_folder, folder_of_name};
+use crate::store::{exists_as_spelt, fetch_folder, folder_of_name};
 use crate::weights::{FetchError, WeightSources, fetch};
 
 /// Orders that may wait; coordinators repeat changed ones.
@@ -180,7 +180,7 @@ impl FetchWorker {
             self.failed.send_if_modified(|failed| failed.remove(&name));
             // A partial download would occupy the disk for good.
             let half = fetch_folder(&self.models, &name);
-            if half.exists()
+            if exists_as_spelt(&half)
                 && let Err(error) = std::fs::remove_dir_all(&half)
             {
                 tracing::warn!(model = %name, %error, "failed to remove the partial copy");
@@ -253,7 +253,7 @@ impl FetchWorker {
     fn has_arrived(&self, ordered: &ModelRecord) -> bool {
         let folder = folder_of_name(&self.models, &ordered.name);
         let Some(model) = ordered.name.next_version_of() else {
-            return folder.exists();
+            return exists_as_spelt(&folder);
         };
         recorded(&folder, &model).is_some_and(|ModelVersion { record, .. }| {
             record.digests == ordered.digests && record.created_s == ordered.created_s

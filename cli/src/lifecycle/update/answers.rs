@@ -55,7 +55,7 @@ impl AnswerTest {
     /// Fails if the staged programs do not answer where the installed ones do. The machine has to be stopped.
     pub(super) fn run(&self, installation: &Installation, to: &str) -> anyhow::Result<()> {
         let is_there = |record: &&ModelRecord| {
-            Machine::of(&self.config).models_folder().join(record.name.as_folder()).exists()
+            pomona_node::store::is_stored(&Machine::of(&self.config).models_folder(), &record.name)
         };
         let mut models = Vec::from_iter(self.loaded.iter().filter(is_there).map(Some));
         if models.is_empty() {

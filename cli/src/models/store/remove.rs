@@ -8,6 +8,7 @@ use pomona_admin::{ErrorCode, misspelling_of};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use pomona_node::pull::{self, HubSource};
+use pomona_node::store::is_stored;
 
 use super::{CATALOGUE_TIMEOUT, default_name, folder, hub};
 use crate::arguments::RemoveArguments;
@@ -46,7 +47,7 @@ pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -
                 pull::partial_downloads(&folder(config)).into_keys(),
             ),
         }
-    } else if folder(config).join(name.as_folder()).exists() {
+    } else if is_stored(&folder(config), &name) {
         remove_here(config, &name)
     } else {
         remove_absent(config, &name)
@@ -121,7 +122,7 @@ fn wait_for_rescan(config: &Config, name: &ModelName) {
     std::thread::sleep(RESCAN_TIME);
     if let Some(own) = own_name(config) {
         let _ = try_wait_until(CATALOGUE_TIMEOUT, || {
-            let is_copied_back = folder(config).join(name.as_folder()).exists();
+            let is_copied_back = is_stored(&folder(config), name);
             let copies = admin::call(config, &api::COPIES, [name], &())?;
             Ok(is_copied_back || !copies.nodes.contains(&own))
         });

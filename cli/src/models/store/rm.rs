@@ -52,7 +52,7 @@ fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>
     let mut here = BTreeSet::from_iter(pull::partial_downloads(&store).into_keys());
     here.extend(pomona_node::store::scan(&store).into_iter().map(|record| record.name));
     // A damaged model is in no scan.
-    let is_here = |name: &ModelName| here.contains(name) || store.join(name.as_folder()).exists();
+    let is_here = |name: &ModelName| here.contains(name) || pomona_node::store::is_stored(&store, name);
     let listed = match admin::status(config) {
         Ok(status) => Vec::from_iter(status.models.into_iter().map(|model| model.record.name)),
         // This machine's copies can be deleted without the cluster.
