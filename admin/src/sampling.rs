@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{ModelName, SamplingDefaults};
+use pomona_common::{Effort, ModelName, SamplingDefaults};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::versioned::{Change, Version};
 use crate::{Access, Changed, Endpoint, Route};
@@ -19,13 +20,15 @@ pub const OF_MODEL: Endpoint<(), ModelSampling, 1> =
 
 pub(crate) const ROUTES: &[Route] = &[SHOW.route, CHANGE.route, OF_MODEL.route];
 
-/// Values by field; `None` removes a field's override.
-pub type FieldChanges = BTreeMap<String, Option<f64>>;
+/// Values by field: numbers, or a word for `reasoning_effort`. Null removes a field's override.
+pub type FieldChanges = BTreeMap<String, Value>;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Overrides {
     pub version: u64,
     pub overrides: BTreeMap<ModelName, SamplingDefaults>,
+    /// `None` from coordinators before 0.5.0.
+    pub reasoning_efforts: Option<BTreeMap<ModelName, Effort>>,
     pub history: Vec<Version>,
 }
 
@@ -35,6 +38,8 @@ pub struct ModelSampling {
     /// The values in the model's files; `None` if no node can tell.
     pub own: Option<SamplingDefaults>,
     pub in_force: BTreeMap<String, FieldValue>,
+    /// The operators' default; without one, the model's template decides.
+    pub reasoning_effort: Option<Effort>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 pub mod alias;
 pub mod class;
 pub mod cloud;
+pub mod effort;
 pub mod fallback;
 pub mod family_sampling;
 pub mod gate;
@@ -12,6 +13,7 @@ pub mod plan;
 pub mod role;
 pub mod sampling;
 pub mod sampling_defaults;
+pub mod sampling_overrides;
 pub mod shedding;
 pub mod slo;
 pub mod spending;

@@ -106,3 +106,5 @@ pub const STAGES_SINCE: u16 = 26;
 /// Models that take turns, and those that never give way (`CoordinatorMessage::Kept`). A node lets a replaced model
 /// finish its answers.
 pub const TURNS_SINCE: u16 = 27;
+/// Default reasoning efforts, in `CoordinatorMessage::Sampling`.
+pub const EFFORTS_SINCE: u16 = 27;

@@ -181,7 +181,8 @@ fn unsent(
     updates.extend(sent.contexts(state, id, &backend.sessions));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
-    updates
+    let version = connected.session.version();
+    updates.into_iter().map(|update| update.for_protocol(version)).collect()
 }
 
 fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, message: NodeMessage) {

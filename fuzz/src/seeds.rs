@@ -133,6 +133,7 @@ fn sampling_command() -> Command {
     let set = pomona_common::SamplingOverrides {
         version: 1,
         models: [(model().name, pomona_common::SamplingDefaults::built_in())].into(),
+        efforts: [].into(),
     };
     let (by, at_s) = ("anna".into(), 9);
     Command::SetSampling(Revision { set, by, at_s })

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pomona_tests::{MODEL, Machine, SOON, eventually, post_to};
+use pomona_tests::{MODEL, Machine, SOON, eventually, model_folder, post_to};
 use serde_json::{Value, json};
 
 /// Returns `temperature` and `top_p` as the Responses API reports them.
@@ -64,4 +64,81 @@ fn omitted_fields_come_from_overrides_and_then_from_the_model() {
 
     assert!(sampling(&[MODEL, "--reset"]).0);
     everywhere("the override is gone", json!([0.5, 0.75]));
+}
+
+/// The effort that the template got for a greeting with these fields. Each letter of the prompt is a token.
+fn effort_at(port: u16, path: &str, fields: &Value) -> Option<&'static str> {
+    let mut body = json!({ "model": "m", "stream": false });
+    match path {
+        "/v1/responses" => (body["input"], body["max_output_tokens"]) = ("Hi".into(), 16.into()),
+        "/api/generate" => (body["prompt"], body["options"]) = ("Hi".into(), json!({ "num_predict": 1 })),
+        _ => body["messages"] = json!([{ "role": "user", "content": "Hi" }]),
+    }
+    match path {
+        "/api/chat" => body["options"] = json!({ "num_predict": 1 }),
+        "/v1/chat/completions" | "/v1/messages" => body["max_tokens"] = 1.into(),
+        _ => {}
+    }
+    body.as_object_mut()?.extend(fields.as_object()?.clone());
+    let (_, answer) = post_to(port, path, &body);
+    let counts = ["/usage/prompt_tokens", "/usage/input_tokens", "/input_tokens", "/prompt_eval_count"];
+    let tokens = counts.into_iter().find_map(|count| answer.pointer(count)?.as_u64())?;
+    ["", "low", "none", "medium"].into_iter().find(|effort| (effort.len() + "Hi".len()) as u64 == tokens)
+}
+
+#[test]
+fn a_default_effort_holds_on_every_protocol_and_after_restarts() {
+    let mut coordinator = Machine::empty();
+    coordinator.start_coordinator();
+    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
+    let mut node = Machine::empty();
+    let source = node.path("source");
+    model_folder::write(&source, 0);
+    let template = "{{ reasoning_effort | default('') }}{% for m in messages %}{{ m.content }}{% endfor %}";
+    fs::write(source.join("chat_template.jinja"), template).unwrap();
+    assert!(node.pomona(&["model", "pull", "--name", "m", source.to_str().unwrap()]).0);
+    node.join(&coordinator, &["token", "create", "--role", "rack"]);
+    node.start_node("echo");
+    let ports = [node.node, coordinator.coordinator];
+    let chat_gets = |port: u16, effort: &str| {
+        eventually("it listens", SOON, || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+        eventually(effort, SOON, || effort_at(port, "/v1/chat/completions", &json!({})) == Some(effort));
+    };
+    chat_gets(ports[1], "");
+
+    let (ok, _, errors) = coordinator.pomona(&["model", "sampling", "m", "reasoning_effort=lots"]);
+    assert!(!ok && errors.contains("none, minimal, low, medium"), "{errors}");
+    assert!(coordinator.pomona(&["model", "sampling", "m", "reasoning_effort=low", "top_k=5"]).0);
+    assert!(coordinator.pomona(&["model", "sampling", "m", "top_k=default"]).0);
+    assert_eq!(coordinator.json(&["model", "sampling", "m"])["reasoning_effort"], "low");
+    assert!(coordinator.pomona(&["model", "sampling"]).1.contains("low"));
+    for port in ports {
+        chat_gets(port, "low");
+        for (path, own, effort) in [
+            ("/v1/chat/completions", json!({ "reasoning_effort": "medium" }), "medium"),
+            ("/v1/responses", json!({ "reasoning": { "effort": "medium" } }), "medium"),
+            ("/v1/messages", json!({ "output_config": { "effort": "medium" } }), "medium"),
+            ("/v1/messages/count_tokens", json!({ "thinking": { "type": "disabled" } }), "none"),
+            ("/api/chat", json!({ "think": false }), "none"),
+            ("/api/generate", json!({ "think": "medium" }), "medium"),
+        ] {
+            assert_eq!(effort_at(port, path, &json!({})), Some("low"), "{path}");
+            assert_eq!(effort_at(port, path, &own), Some(effort), "{path}");
+        }
+    }
+
+    let saved = node.path("node/told.json");
+    eventually("the node saves it", SOON, || {
+        fs::read_to_string(&saved).is_ok_and(|text| text.contains("efforts"))
+    });
+    coordinator.kill();
+    node.stop();
+    node.start_node("echo");
+    chat_gets(ports[0], "low");
+    coordinator.start_coordinator();
+    chat_gets(ports[1], "low");
+    eventually("it is reset", SOON, || coordinator.pomona(&["model", "sampling", "m", "--reset"]).0);
+    for port in ports {
+        chat_gets(port, "");
+    }
 }

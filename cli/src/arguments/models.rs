@@ -53,13 +53,13 @@ pub(crate) enum ModelCommand {
         #[arg(long, requires = "alias", conflicts_with = "model")]
         remove: bool,
     },
-    /// Show or override the sampling values that a model uses where a request omits them.
+    /// Show or override the sampling values and the reasoning effort for requests that omit them.
     ///
     /// A request's own values come first, then overrides, then the model's files. Without arguments, list the overrides.
     Sampling {
         /// The model, as `pomona models` shows it.
         model: Option<String>,
-        /// Overrides such as temperature=0.7 or top_k=20; FIELD=default removes one.
+        /// Overrides such as temperature=0.7, top_k=20 or reasoning_effort=low; FIELD=default removes one.
         #[arg(value_name = "FIELD=VALUE")]
         settings: Vec<String>,
         /// Remove all overrides of the model.

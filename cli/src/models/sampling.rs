@@ -1,9 +1,10 @@
 //! Sampling defaults of models.
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, ensure};
 use pomona_admin::sampling::{self as api, FieldChanges, ModelSampling, Overrides};
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, SamplingDefaults};
+use pomona_common::{Effort, ModelName, SamplingDefaults};
+use serde_json::Value;
 
 use crate::client::{admin, agreed};
 use crate::terminal::tables;
@@ -26,29 +27,41 @@ pub(crate) fn run(
     }
     let fields: FieldChanges =
         settings.iter().map(|setting| parse(setting)).collect::<anyhow::Result<_>>()?;
+    if fields.contains_key(Effort::FIELD) {
+        let shown = admin::reply(config, &api::SHOW, [], &())?.value;
+        ensure!(
+            shown.reasoning_efforts.is_some(),
+            "the coordinator runs an older program that has no default reasoning effort: update it first"
+        );
+    }
     let set = [(model.to_string(), (!reset).then_some(fields))];
     let done = format!("The defaults of {model} are changed: see `pomona model sampling {model}`");
     agreed::change(config, &api::CHANGE, agreed::setting(set), &done)
 }
 
 /// Parses `FIELD=VALUE`; the value `default` removes an override.
-fn parse(setting: &str) -> anyhow::Result<(String, Option<f64>)> {
-    let parsed = setting.split_once('=').and_then(|(field, value)| {
-        let value = match value {
-            "default" => None,
-            // JSON would turn NaN and infinity into null, which removes the override.
-            number => Some(number.parse::<f64>().ok().filter(|number| number.is_finite())?),
-        };
-        Some((field.replace('-', "_"), value))
-    });
-    parsed.with_context(|| format!("`{setting}` is not FIELD=NUMBER or FIELD=default, such as top_k=20"))
+fn parse(setting: &str) -> anyhow::Result<(String, Value)> {
+    let invalid = || {
+        format!("`{setting}` is not FIELD=NUMBER, FIELD=default or reasoning_effort=WORD, such as top_k=20")
+    };
+    let (field, value) = setting.split_once('=').with_context(invalid)?;
+    let field = field.replace('-', "_");
+    let value = match value {
+        "default" => Value::Null,
+        word if field == Effort::FIELD => word.parse::<Effort>().map_err(|why| anyhow!(why))?.as_str().into(),
+        // JSON would turn NaN and infinity into null, which removes the override.
+        number => {
+            number.parse::<f64>().ok().filter(|number| number.is_finite()).with_context(invalid)?.into()
+        }
+    };
+    Ok((field, value))
 }
 
 fn number(value: Option<f64>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-fn show_model(ModelSampling { own, in_force, .. }: &ModelSampling) {
+fn show_model(ModelSampling { own, in_force, reasoning_effort, .. }: &ModelSampling) {
     let row = |field: &str| {
         let in_force = in_force.get(field);
         vec![
@@ -58,7 +71,9 @@ fn show_model(ModelSampling { own, in_force, .. }: &ModelSampling) {
             number(own.as_ref().and_then(|own| own.get(field))),
         ]
     };
-    let rows = SamplingDefaults::FIELDS.into_iter().map(row).collect();
+    let mut rows = Vec::from(SamplingDefaults::FIELDS.map(row));
+    let (effort, source) = reasoning_effort.map_or(("", "template"), |effort| (effort.as_str(), "operator"));
+    rows.push([Effort::FIELD, effort, source, ""].map(str::to_owned).into());
     tables::table(&["FIELD", "IN FORCE", "FROM", "MODEL'S OWN"], rows);
     if in_force.values().any(|field| field.source == "family") {
         tables::say("The model's files have no sampling values: `family` is its maker's recommendation");
@@ -75,6 +90,10 @@ fn show_overrides(shown: &Overrides) {
             |field: &str| Some(vec![model.to_string(), field.to_owned(), values.get(field)?.to_string()]);
         rows.extend(SamplingDefaults::FIELDS.into_iter().filter_map(row));
     }
+    for (model, effort) in shown.reasoning_efforts.iter().flatten() {
+        rows.push(vec![model.to_string(), Effort::FIELD.to_owned(), effort.to_string()]);
+    }
+    rows.sort_by(|one, other| one[0].cmp(&other[0]));
     if rows.is_empty() {
         tables::say("No overrides: `pomona model sampling MODEL` shows the defaults of a model");
     } else {

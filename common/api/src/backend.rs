@@ -18,7 +18,7 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Failure, ModelName, ModelRecord, Request, SamplingDefaults, Slo,
+    Aliases, AnswerSource, Class, Effort, Failure, ModelName, ModelRecord, Request, SamplingDefaults, Slo,
     TextRequest,
 };
 use pomona_text::ModelText;
@@ -71,6 +71,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The text side of a model, loaded on first use.
     fn text(&self, model: &ModelRecord) -> impl Future<Output = Result<Arc<ModelText>, Failure>> + Send;
+
+    /// The reasoning effort that operators have set for requests that name none.
+    fn default_effort(&self, _model: &ModelName) -> Option<Effort> {
+        None
+    }
 
     /// Values for the sampling fields that a request omits: the operators', else the model's own.
     fn sampling_defaults(&self, _model: &ModelRecord) -> impl Future<Output = SamplingDefaults> + Send {

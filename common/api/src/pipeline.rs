@@ -18,6 +18,7 @@ mod next_turn;
 pub(crate) mod posted;
 mod prompt_size;
 pub(crate) mod random;
+mod reasoning;
 pub(crate) mod resolve;
 pub(crate) mod respond;
 pub(crate) mod running;

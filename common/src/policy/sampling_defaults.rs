@@ -4,11 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::ModelName;
+use crate::policy::effort::Effort;
 use crate::policy::sampling::Sampling;
-
-/// Models with overrides: every version of the set is one entry of the Raft log.
-const MAX_MODELS: usize = 64;
 
 /// Default values by field, each within the range that a request may use.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -98,7 +95,7 @@ fn assign(sampling: &mut Sampling, field: &str, value: f64) -> Result<(), String
         _ => {
             let shown: String = field.chars().take(40).collect();
             let fields = SamplingDefaults::FIELDS.join(", ");
-            return Err(format!("unknown sampling field `{shown}`: use {fields}"));
+            return Err(format!("unknown sampling field `{shown}`: use {fields} or {}", Effort::FIELD));
         }
     }
     Ok(())
@@ -119,28 +116,6 @@ impl TryFrom<BTreeMap<String, f64>> for SamplingDefaults {
 impl From<SamplingDefaults> for BTreeMap<String, f64> {
     fn from(defaults: SamplingDefaults) -> Self {
         defaults.0
-    }
-}
-
-/// Defaults that operators have set, under one version. They take precedence over a model's own.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct SamplingOverrides {
-    /// Counts what a cluster has agreed on, from 1.
-    pub version: u64,
-    pub models: BTreeMap<ModelName, SamplingDefaults>,
-}
-
-impl SamplingOverrides {
-    /// Overrides of a model in the set in force, if there is one.
-    pub fn of(set: Option<&Self>, model: &ModelName) -> SamplingDefaults {
-        let overrides = set.and_then(|set| set.models.get(model));
-        overrides.cloned().unwrap_or_default()
-    }
-
-    /// Every contradiction, in the user's terms.
-    pub fn problems(&self) -> Vec<String> {
-        let problem = || format!("a cluster overrides the sampling of at most {MAX_MODELS} models");
-        (self.models.len() > MAX_MODELS).then(problem).into_iter().collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::policy::alias::Aliases;
 use crate::policy::fallback::Fallbacks;
 use crate::policy::knobs::KnobSet;
-use crate::policy::sampling_defaults::SamplingOverrides;
+use crate::policy::sampling_overrides::SamplingOverrides;
 use crate::policy::slo::SloSet;
 use crate::policy::truncation::Truncation;
 

@@ -18,13 +18,13 @@ use crate::policy::key::KeyRecord;
 use crate::policy::knobs::KnobSet;
 use crate::policy::plan::NodeTarget;
 use crate::policy::role::MachineRole;
-use crate::policy::sampling_defaults::SamplingOverrides;
+use crate::policy::sampling_overrides::SamplingOverrides;
 use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
 use crate::protocol_versions::{
-    ALIASES_SINCE, CONTEXTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
+    ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
     LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SPEEDS_SINCE, TRUNCATION_SINCE, TURNS_SINCE,
     VISION_SINCE,
 };
@@ -231,12 +231,24 @@ pub enum CoordinatorMessage {
 }
 
 impl CoordinatorMessage {
+    /// The message without the parts that a node of this protocol version cannot decode.
+    #[must_use]
+    pub fn for_protocol(mut self, version: u16) -> Self {
+        if let CoordinatorMessage::Sampling(set) = &mut self
+            && version < EFFORTS_SINCE
+        {
+            set.efforts.clear();
+        }
+        self
+    }
+
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
             CoordinatorMessage::Aliases(_) => Some(ALIASES_SINCE),
             CoordinatorMessage::Kept { .. } => Some(TURNS_SINCE),
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
+            CoordinatorMessage::Sampling(set) if !set.efforts.is_empty() => Some(EFFORTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
             CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
             CoordinatorMessage::KeysRequired(_) => Some(KEYS_REQUIRED_SINCE),

@@ -128,6 +128,22 @@ fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error:
 }
 
 #[test]
+fn efforts_reach_only_nodes_of_protocol_27() -> Result<(), Box<dyn std::error::Error>> {
+    let message = CoordinatorMessage::Sampling(Box::new(pomona_common::SamplingOverrides {
+        version: 3,
+        models: BTreeMap::new(),
+        efforts: BTreeMap::from([("m".parse()?, pomona_common::Effort::Low)]),
+    }));
+    let frame = encode(&message.clone().for_protocol(27))?;
+    let field = hex::encode("reasoning_effort");
+    assert_eq!(hex::encode(&frame), format!("210000000201160301016d0110{field}0000000000000040"));
+    assert_eq!((&decode_body::<CoordinatorMessage>(&frame[4..])?, message.since()), (&message, Some(27)));
+    let older = message.for_protocol(26);
+    assert_eq!((hex::encode(encode(&older)?).as_str(), older.since()), ("050000000201160300", Some(19)));
+    Ok(())
+}
+
+#[test]
 fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let request = StreamRequest::FetchSampling("m".parse()?);
     assert_eq!((hex::encode(encode(&request)?).as_str(), request.since()), ("0500000003010b016d", 19));
@@ -140,6 +156,7 @@ fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error:
     let overrides = CoordinatorMessage::Sampling(Box::new(pomona_common::SamplingOverrides {
         version: 3,
         models: BTreeMap::from([("m".parse()?, defaults)]),
+        efforts: BTreeMap::new(),
     }));
     assert_eq!(hex::encode(encode(&overrides)?), format!("160000000201160301016d{values}"));
     assert_eq!(overrides.since(), Some(19));

@@ -63,6 +63,7 @@ impl Command {
             | Command::Unload { .. } => FIRST_RELEASED,
             Command::SetAliases(_) => 13,
             Command::SetRole { .. } => 14,
+            Command::SetSampling(made) if !made.set.efforts.is_empty() => 21,
             Command::SetSampling(_) => 15,
             Command::GrantOperator { .. }
             | Command::RevokeOperator { .. }
@@ -95,7 +96,9 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if !self.stops.is_empty() {
+        if self.sampling.0.iter().any(|made| !made.set.efforts.is_empty()) {
+            21
+        } else if !self.stops.is_empty() {
             20
         } else if !self.versions.is_empty()
             || !self.former_coordinators.is_empty()
@@ -148,7 +151,7 @@ pub fn too_new(
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{Aliases, NodeId, SamplingOverrides};
+    use pomona_common::{Aliases, Effort, NodeId, SamplingOverrides};
 
     use super::*;
     use crate::sets::Revision;
@@ -172,5 +175,17 @@ mod tests {
             Command::SetSampling(Revision { set: SamplingOverrides::default(), by: "admin".into(), at_s: 1 });
         assert!(too_new(&sampling, &state, [(2, Some(14))]).is_some());
         assert_eq!(too_new(&sampling, &state, [(2, Some(15))]), None);
+    }
+
+    #[test]
+    fn an_effort_needs_version_21_as_long_as_the_history_has_it() {
+        let revision = |set| Revision { set, by: "admin".into(), at_s: 1 };
+        let efforts = [("m".parse().unwrap(), Effort::Low)].into();
+        let with_effort = revision(SamplingOverrides { efforts, ..SamplingOverrides::default() });
+        let (command, mut state) = (Command::SetSampling(with_effort.clone()), ClusterState::default());
+        assert!(too_new(&command, &state, [(2, Some(20))]).is_some());
+        assert_eq!(too_new(&command, &state, [(2, Some(21))]), None);
+        state.sampling.0.extend([with_effort, revision(SamplingOverrides::default())]);
+        assert_eq!(state.since(), 21);
     }
 }

@@ -3,8 +3,9 @@
 use pomona_admin::sampling::{self as api, FieldChanges, FieldValue, ModelSampling, Overrides};
 use pomona_admin::versioned::Change;
 use pomona_admin::{Changed, unknown_name};
-use pomona_common::{FamilySampling, ModelName, ModelRecord, SamplingDefaults, SamplingOverrides};
+use pomona_common::{Effort, FamilySampling, ModelName, ModelRecord, SamplingDefaults, SamplingOverrides};
 use pomona_decide::ClusterState;
+use serde_json::Value;
 
 use super::versioned::{base_set, commit, history, reject_problems};
 use super::{AdminCaller, AdminError, Routes, bad_request, current};
@@ -16,7 +17,12 @@ pub(super) fn routes() -> Routes {
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overrides, AdminError> {
     let state = current(&admin).await?;
     let now = state.sampling.in_force();
-    Ok(Overrides { version: now.version, overrides: now.models, history: history(&state.sampling) })
+    Ok(Overrides {
+        version: now.version,
+        overrides: now.models,
+        reasoning_efforts: Some(now.efforts),
+        history: history(&state.sampling),
+    })
 }
 
 async fn of_model(admin: AdminCaller, [model]: [String; 1], (): ()) -> Result<ModelSampling, AdminError> {
@@ -24,7 +30,8 @@ async fn of_model(admin: AdminCaller, [model]: [String; 1], (): ()) -> Result<Mo
     let record = sampled_model(&state, &model.parse().map_err(bad_request)?)?;
     let reported = admin.backend.own_sampling(record).await;
     let overrides = SamplingOverrides::of(state.sampling.current(), &record.name);
-    Ok(model_sampling(record.name.clone(), overrides, reported))
+    let reasoning_effort = SamplingOverrides::effort_of(state.sampling.current(), &record.name);
+    Ok(ModelSampling { reasoning_effort, ..model_sampling(record.name.clone(), overrides, reported) })
 }
 
 /// Attributes each field to its source. `reported` is the reply of a node that stores the model.
@@ -53,6 +60,7 @@ fn model_sampling(
         model,
         own,
         in_force: SamplingDefaults::FIELDS.into_iter().filter_map(in_force).collect(),
+        reasoning_effort: None,
     }
 }
 
@@ -65,25 +73,43 @@ async fn change(
     let mut set = base_set(&state.sampling, change.to_version)?;
     for (model, fields) in change.set {
         let model: ModelName = model.parse().map_err(bad_request)?;
-        let before = set.models.remove(&model);
         // Overrides of a removed model can still be changed, so that they can be removed.
-        if before.is_none() {
+        if !set.models.contains_key(&model) && !set.efforts.contains_key(&model) {
             sampled_model(&state, &model)?;
         }
-        let mut overrides = before.filter(|_| fields.is_some()).unwrap_or_default();
-        for (field, value) in fields.into_iter().flatten() {
-            let changed = match value {
-                Some(value) => overrides.set(&field, value),
-                None => overrides.unset(&field),
-            };
-            changed.map_err(bad_request)?;
-        }
-        if !overrides.is_empty() {
-            set.models.insert(model, overrides);
+        let Some(fields) = fields else {
+            set.models.remove(&model);
+            set.efforts.remove(&model);
+            continue;
+        };
+        for (field, value) in fields {
+            change_field(&mut set, &model, &field, &value).map_err(bad_request)?;
         }
     }
+    set.models.retain(|_, overrides| !overrides.is_empty());
     reject_problems(&set.problems())?;
     commit(&admin, &state, set, change.by).await
+}
+
+fn change_field(
+    set: &mut SamplingOverrides,
+    model: &ModelName,
+    field: &str,
+    value: &Value,
+) -> Result<(), String> {
+    if field == Effort::FIELD {
+        match value {
+            Value::Null => set.efforts.remove(model),
+            word => set.efforts.insert(model.clone(), word.as_str().unwrap_or_default().parse()?),
+        };
+        return Ok(());
+    }
+    let overrides = set.models.entry(model.clone()).or_default();
+    overrides.unset(field)?;
+    match value {
+        Value::Null => Ok(()),
+        number => overrides.set(field, number.as_f64().ok_or_else(|| format!("`{field}` must be a number"))?),
+    }
 }
 
 /// Finds a model that the cluster's own engines sample.
@@ -103,8 +129,23 @@ fn sampled_model<'a>(state: &'a ClusterState, model: &ModelName) -> Result<&'a M
 #[cfg(test)]
 mod tests {
     use pomona_common::FamilyTraits;
+    use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_value_of_the_wrong_type_is_refused_by_its_field() {
+        for (field, value, why) in [
+            ("reasoning_effort", json!(2), "one of none, minimal"),
+            ("reasoning_effort", json!("lots"), "one of none, minimal"),
+            ("top_k", json!("low"), "`top_k` must be a number"),
+            ("effort", json!("low"), "or reasoning_effort"),
+        ] {
+            let refused =
+                change_field(&mut SamplingOverrides::default(), &"m".parse().unwrap(), field, &value);
+            assert!(refused.is_err_and(|refusal| refusal.contains(why)), "{field} {value}");
+        }
+    }
 
     #[test]
     fn family_values_are_told_from_equal_values_of_a_models_file() {

@@ -16,8 +16,8 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{
-    Aliases, Class, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
-    SamplingOverrides, Slo, TextRequest, Truncation,
+    Aliases, Class, Effort, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request,
+    SamplingDefaults, SamplingOverrides, Slo, TextRequest, Truncation,
 };
 use pomona_dispatch::VisionAnswer;
 use pomona_raft::Replica;
@@ -274,6 +274,10 @@ impl Backend for CoordinatorBackend {
 
     fn truncates(&self, model: &ModelName) -> bool {
         Truncation::is_on(self.replica.known().truncation.current(), model)
+    }
+
+    fn default_effort(&self, model: &ModelName) -> Option<Effort> {
+        SamplingOverrides::effort_of(self.replica.known().sampling.current(), model)
     }
 
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {

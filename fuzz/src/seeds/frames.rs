@@ -210,8 +210,11 @@ fn context_messages() -> Vec<Vec<u8>> {
 
 fn sampling_messages() -> Vec<Vec<u8>> {
     let defaults = pomona_common::SamplingDefaults::built_in();
-    let overrides =
-        pomona_common::SamplingOverrides { version: 1, models: [(model().name, defaults.clone())].into() };
+    let overrides = pomona_common::SamplingOverrides {
+        version: 1,
+        models: [(model().name, defaults.clone())].into(),
+        efforts: [].into(),
+    };
     vec![
         framed(1, &CoordinatorMessage::Sampling(Box::new(overrides))),
         framed(2, &StreamRequest::FetchSampling(model().name)),

@@ -15,7 +15,8 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{
-    Aliases, Class, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo, TextRequest,
+    Aliases, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo,
+    TextRequest,
 };
 use pomona_text::ModelText;
 
@@ -117,6 +118,10 @@ impl Backend for NodeBackend {
 
     fn truncates(&self, model: &ModelName) -> bool {
         self.ingress.truncates(model)
+    }
+
+    fn default_effort(&self, model: &ModelName) -> Option<Effort> {
+        self.ingress.default_effort(model)
     }
 
     async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {

@@ -20,7 +20,7 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
-    Accounting, Aliases, AnswerSource, Class, Failure, Fallback, ModelName, NodeId, Request,
+    Accounting, Aliases, AnswerSource, Class, Effort, Failure, Fallback, ModelName, NodeId, Request,
     SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, soonest_retry};
@@ -149,6 +149,10 @@ impl Ingress {
 
     pub(crate) fn truncates(&self, model: &ModelName) -> bool {
         Truncation::is_on(self.instructions.borrow().agreed.truncation.as_ref(), model)
+    }
+
+    pub(crate) fn default_effort(&self, model: &ModelName) -> Option<Effort> {
+        SamplingOverrides::effort_of(self.instructions.borrow().agreed.sampling.as_ref(), model)
     }
 
     pub(crate) fn sampling_overrides(&self, model: &ModelName) -> SamplingDefaults {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pomona_common::failure::InvalidCode;
 use pomona_common::request::PromptImage;
 use pomona_common::vision::VisionSpec;
-use pomona_common::{Class, Failure, ModelRecord, ModelTask};
+use pomona_common::{Class, Effort, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
 use crate::backend::Backend;
@@ -15,6 +15,7 @@ use crate::pipeline::image_files::{self, ImageFiles};
 use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
 use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
+use crate::pipeline::reasoning;
 use crate::request::completion::{CompletionRequest, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
@@ -64,6 +65,7 @@ struct Target<'a> {
     text: &'a ModelText,
     model: &'a ModelRecord,
     usable_context: u32,
+    default_effort: Option<Effort>,
 }
 
 /// Resolves a request; prompts for another program's server stay text. `lane` is its class and the size of its body.
@@ -91,10 +93,11 @@ pub(crate) async fn resolve<B: Backend>(
         }
         None => (request, None),
     };
+    let default_effort = backend.default_effort(&model.name);
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        let target = Target { text: &reader, model: &model, usable_context };
+        let target = Target { text: &reader, model: &model, usable_context, default_effort };
         let prompts = match files {
             Some(files) => with_images(target, &mut request, &files)?,
             None => with_notes(target, &mut request)?,
@@ -176,7 +179,7 @@ fn with_images(
 
 /// The prompt as token ids, with room for at least one more.
 fn resolve_one(
-    Target { text, model, usable_context }: Target<'_>,
+    Target { text, model, usable_context, default_effort }: Target<'_>,
     request: &CompletionRequest,
     prompt: &Prompt,
     files: Option<&ImageFiles>,
@@ -189,7 +192,7 @@ fn resolve_one(
     let size = PromptSize::new(model, usable_context, parameter);
     let ids = match prompt {
         Prompt::Chat(messages) => {
-            let (rendered, encoded) = encode_chat(text, request, messages, size, files)?;
+            let (rendered, encoded) = encode_chat(text, request, default_effort, messages, size, files)?;
             (resolved.start, grammar) = (rendered.start, rendered.grammar);
             resolved.boundaries = encoded.boundaries;
             if let Some(files) = files {
@@ -258,18 +261,14 @@ fn after_context(text: &ModelText, context: &[u32], mut ids: Vec<u32>) -> Result
 fn encode_chat(
     text: &ModelText,
     request: &CompletionRequest,
+    default_effort: Option<Effort>,
     messages: &[Message],
     size: PromptSize,
     files: Option<&ImageFiles>,
 ) -> Result<(Rendered, EncodedChat), Refusal> {
     let invalid = |message: String| Failure::invalid("messages", InvalidCode::InvalidValue, message);
     let required = request.tools.required.as_ref();
-    let mut variables = request.variables.clone();
-    if let Some(effort) = &request.effort {
-        let thinks = variables.entry("enable_thinking");
-        thinks.or_insert((effort != "none").into());
-        variables.insert("reasoning_effort".to_owned(), effort.as_str().into());
-    }
+    let variables = reasoning::variables(request, default_effort);
     let conversation = Conversation {
         messages,
         tools: &request.tools.definitions,

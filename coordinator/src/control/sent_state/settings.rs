@@ -40,6 +40,7 @@ impl SentSettings {
         }
         if let Some(mut sampling) = self.unsent::<SamplingOverrides>(state) {
             sampling.models.retain(|model, _| !self.hidden.contains(model));
+            sampling.efforts.retain(|model, _| !self.hidden.contains(model));
             updates.push(sampling.into_message());
         }
         if let Some(mut truncation) = self.unsent::<Truncation>(state) {

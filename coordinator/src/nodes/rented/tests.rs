@@ -46,6 +46,7 @@ fn state() -> ClusterState {
         state.catalogue.insert(name(model), record);
         aliases.models.insert(format!("my-{model}").parse().unwrap(), name(model));
         sampling.models.insert(name(model), SamplingDefaults::built_in());
+        sampling.efforts.insert(name(model), pomona_common::Effort::Low);
     }
     state.aliases.0.push_back(revision(aliases));
     state.sampling.0.push_back(revision(sampling));
