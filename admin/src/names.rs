@@ -80,9 +80,9 @@ pub fn unknown_name<S: AsRef<str>>(kind: &str, typed: &str, known: impl IntoIter
     format!("no {kind} is named `{typed}`: {hint}")
 }
 
-/// Quotes a name or a path where a shell needs that, so that a command works as printed.
+/// Quotes a name, a path or an address where a shell needs that, so that a command works as printed.
 pub fn shell_word(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-:@".contains(c));
     if is_plain { word.to_owned() } else { shell_quoted(word) }
 }
 
@@ -94,6 +94,18 @@ pub fn shell_quoted(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn words_that_zsh_would_expand_are_quoted() {
+        for word in
+            ["[fd00::1]:7712", "https://hub/m.gguf?download=true", "Jo (2)", "=mini", "~jo", "hi!", "#1"]
+        {
+            assert_eq!(shell_word(word), format!("'{word}'"));
+        }
+        for word in ["192.168.1.20:7712", "http://127.0.0.1:8080/v1", "admin@mini.local"] {
+            assert_eq!(shell_word(word), word);
+        }
+    }
 
     #[test]
     fn the_nearest_name_is_suggested() {

@@ -11,13 +11,10 @@ use crate::sleep::seen;
 /// `pomona chat` has no limit. An answer without any delay would be given up as one that its client does not read.
 const ECHO: &str = "echo:1";
 
-/// The shortest command that begins like this in the fenced blocks of the manual, without its comment.
+/// The shortest command that begins like this in the fenced blocks of the manual.
 fn documented(beginning: &str) -> String {
     let lines = manual::commands(&root());
-    let commands = lines.iter().map(|line| {
-        let command = line.split(" #").next().unwrap_or_default().trim();
-        command.strip_prefix("target/release/").unwrap_or(command)
-    });
+    let commands = lines.iter().map(|line| line.strip_prefix("target/release/").unwrap_or(line));
     let found = commands.filter(|command| command.starts_with(beginning)).min_by_key(|command| command.len());
     found.unwrap_or_else(|| panic!("the manual has no command `{beginning}`")).to_owned()
 }

@@ -21,7 +21,7 @@ pub fn pages(root: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The lines of all fenced blocks; of `console` blocks only the commands, without their prompts.
+/// The lines of shell blocks; of `console` blocks only the commands, without their prompts.
 pub fn commands(root: &Path) -> Vec<String> {
     let read = |page: &PathBuf| commands_in(&fs::read_to_string(page).expect("a page"));
     pages(root).iter().flat_map(read).collect()
@@ -34,7 +34,8 @@ fn commands_in(page: &str) -> Vec<String> {
         let body = body.replace("\\\n", "");
         let lines = body.lines().map(str::trim).filter_map(|line| match language {
             "console" => without_prompt(line),
-            _ => Some(line),
+            "sh" | "bash" | "zsh" | "shell" => Some(line),
+            _ => None,
         });
         commands.extend(lines.map(str::to_owned));
     }

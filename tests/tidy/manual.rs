@@ -52,7 +52,7 @@ fn planted_bad_links_are_found() {
 }
 
 /// The code of a source file, without comments and unit tests, and with continued strings joined.
-fn printed_text(source: &str) -> String {
+pub(crate) fn printed_text(source: &str) -> String {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
     Vec::from_iter(lines).join("\n").replace("\\\n", "")

@@ -26,9 +26,11 @@ const FIRST_DAY: [(&str, &str); 12] = [
     ("doctor", "Find what does not work, and say how to fix it"),
 ];
 
-const EXAMPLE: &str = "  pomona up --service       # start, also after a reboot
-  pomona model search       # find a model that fits this machine
-  pomona run MODEL Hello    # download it, and ask it";
+const EXAMPLE: &str = "  pomona up --service
+  pomona model search
+  pomona run MODEL Hello";
+/// Stands above the commands, because zsh takes a pasted comment for arguments.
+const EXAMPLE_SUMMARY: &str = "start as a service, find a model that fits, download it and ask it";
 
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Start", &["up", "down", "launch", "listen", "join", "leave", "status", "page"]),
@@ -86,7 +88,7 @@ fn short_help(command: &Command) -> String {
     for (name, summary) in FIRST_DAY {
         let _ = writeln!(help, "  {literal}{name:8}{literal:#}{summary}");
     }
-    let _ = writeln!(help, "\n{header}Example:{header:#}\n{EXAMPLE}\n");
+    let _ = writeln!(help, "\n{header}Example:{header:#} {EXAMPLE_SUMMARY}\n{EXAMPLE}\n");
     help.push_str("`pomona help --all` lists every command; `pomona help COMMAND` explains one.\n");
     help + &manual_line()
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use pomona_admin::ErrorCode;
 use pomona_admin::placement::{self as api, LastCopy, NodeHoldings};
+use pomona_admin::{ErrorCode, shell_word};
 use pomona_cluster_config::Config;
 use pomona_common::MachineRole;
 use pomona_decide::planner::copy_duration_s;
@@ -64,7 +64,8 @@ pub(crate) fn confirm_loss(
     }
     if ask && holdings.connected && !holdings.last_copies.is_empty() {
         tables::inform(&format!(
-            "`pomona node drain {name} --wait` copies last copies to other nodes first."
+            "`pomona node drain {} --wait` copies last copies to other nodes first.",
+            shell_word(name)
         ));
     }
     if ask && !confirmed(question)? {
@@ -154,8 +155,9 @@ impl DrainWait {
             false => copies.iter().map(LastCopy::to_string).collect(),
         };
         bail!(
-            "{name} is not empty: {}. The drain continues: see `pomona plan show`, or end it with `pomona node uncordon {name}`",
-            left.join("; ")
+            "{name} is not empty: {}. The drain continues: see `pomona plan show`, or end it with `pomona node uncordon {}`",
+            left.join("; "),
+            shell_word(name)
         )
     }
 }

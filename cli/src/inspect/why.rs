@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context;
+use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::{Class, MachineRole, NodeId, ShedLevel, Watts};
@@ -235,7 +236,7 @@ fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec
     if is_over_budget(node) {
         advice.push(format!(
             "if this power draw is acceptable, raise the budget: `pomona node comfort {} --watts WATTS`.",
-            node.name
+            shell_word(&node.name)
         ));
     }
     advice

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail};
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::{NodeId, durable};
 use pomona_link::{Authority, Membership, Standing};
@@ -77,7 +78,7 @@ pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Resul
             "{} has the cluster's state and its private key: anyone with the file can act as its coordinator.\n\
              `pomona restore {}` brings it to a machine without a cluster.",
             file.display(),
-            file.display()
+            shell_word(&file.to_string_lossy())
         ));
     }
     Ok(())

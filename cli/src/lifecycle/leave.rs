@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_admin::membership as api;
 use pomona_admin::placement::{AvailabilityChange, NodeHoldings, SET_AVAILABILITY};
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_node::reach::{ClusterMembership, belonging};
 
@@ -126,7 +127,10 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
         tables::inform(&format!("The cluster loses: {copy}."));
     }
     if !options.yes && !confirmed("Leave anyway? [y/N] ")? {
-        bail!("this machine has not left, and stays drained: `pomona node uncordon {}` ends that", held.name);
+        bail!(
+            "this machine has not left, and stays drained: `pomona node uncordon {}` ends that",
+            shell_word(&held.name)
+        );
     }
     Ok(())
 }

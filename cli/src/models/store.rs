@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 use pomona_admin::status::STATUS;
-use pomona_admin::{misspelling_of, unknown_name};
+use pomona_admin::{misspelling_of, shell_word, unknown_name};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{self, Homes, Hub, HubSource, Index, PullError, Puller, Snapshot, Wheel};
@@ -83,8 +83,9 @@ impl Source {
         };
         match given {
             Some(name) => Ok(name.parse()?),
-            None => default
-                .with_context(|| format!("give a name to serve it under: `pomona pull {text} --name NAME`")),
+            None => default.with_context(|| {
+                format!("give a name to serve it under: `pomona pull {} --name NAME`", shell_word(text))
+            }),
         }
     }
 

@@ -68,7 +68,7 @@ impl Import<'_> {
         for one in deployments {
             let Some(model) = model_of(&one.group, names) else {
                 let left = format!(
-                    "`{}`: is not a valid model name in the cluster: map it with --model {}=NAME",
+                    "`{}`: is not a valid model name in the cluster: map it with --model '{}=NAME'",
                     one.group, one.group
                 );
                 self.left.push(left);

@@ -53,9 +53,11 @@ function arrival() {
     return h("p", {}, badge("joined", "warn"), ` ${name}`, withCode(" has not started: run `pomona node` on it."));
   }
   if (Date.now() > invitation.untilMs) return null;
+  // zsh takes the brackets of an IPv6 address for a pattern.
+  const address = coordinator.startsWith("[") ? `'${coordinator}'` : coordinator;
   return [
     hint("Paste this on the new Mac within ten minutes. The token admits one machine."),
-    copyable(`pomona join ${token} --coordinator ${coordinator} --service`, "the command"),
+    copyable(`pomona join ${token} --coordinator ${address} --service`, "the command"),
     coordinator.startsWith("127.") &&
     hint(
       withCode("This coordinator listens on loopback. Run `pomona listen` on its machine to let other machines in."),

@@ -33,6 +33,8 @@ fn short_help_fits_one_screen_and_names_real_commands() {
         assert_parses(&format!("pomona {name}"));
     }
     EXAMPLE.lines().for_each(assert_parses);
+    let means_nothing_to_a_shell = |sign: char| sign.is_ascii_alphanumeric() || " -\n".contains(sign);
+    assert!(EXAMPLE.chars().all(means_nothing_to_a_shell), "{EXAMPLE}");
 }
 
 #[test]
@@ -98,7 +100,7 @@ fn assert_parses(command: &str) {
         0 => Vec::from_iter(part.split_whitespace()),
         _ => vec![part],
     });
-    let words = words.take_while(|word| !matches!(*word, "#" | ">" | "<" | "|" | "&" | "&&" | "--" | "…"));
+    let words = words.take_while(|word| !matches!(*word, ">" | "<" | "|" | "&" | "&&" | "--" | "…"));
     let mut words = Vec::from_iter(words);
     if words.get(1) != Some(&"help") {
         words.push("--help");
@@ -112,8 +114,7 @@ fn assert_parses(command: &str) {
 fn commands_in_the_manual_parse() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut commands = manual::commands(&root);
-    // The drawing of the architecture has `pomona (cli/)`.
-    commands.retain(|command| command.starts_with("pomona ") && !command.starts_with("pomona ("));
+    commands.retain(|command| command.starts_with("pomona "));
     assert!(commands.len() > 50, "{commands:?}");
     for command in commands {
         assert_parses(&command);

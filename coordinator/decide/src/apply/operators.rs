@@ -49,7 +49,7 @@ pub(super) fn grant_any(state: &mut ClusterState, node: NodeId, name: &str, now_
     match state.operators.of_nodes.get(&node) {
         Some(grant) if grant.name == name => Reply::Unchanged,
         Some(Grant { name: holder, .. }) => Reply::Refused(format!(
-            "{0} belongs to operator {holder}: run `pomona operator revoke {holder} --node {0}` first",
+            "{} belongs to operator {holder}: run `pomona operator revoke {holder} --node {node}` first",
             record.name
         )),
         None => {
