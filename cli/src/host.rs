@@ -4,6 +4,7 @@ pub(crate) mod log_rotation;
 pub(crate) mod machine;
 pub(crate) mod part;
 pub(crate) mod process;
+pub(crate) mod root;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod settings;

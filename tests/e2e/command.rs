@@ -54,12 +54,7 @@ fn a_wrong_configuration_exits_64_with_every_problem_before_a_port_is_opened() {
 
 #[test]
 fn commands_without_a_cluster_print_a_hint() {
-    let folder = tempfile::tempdir().unwrap();
-    let output = Command::new(programs().join("pomona"))
-        .arg("status")
-        .env("POMONA_STATE", folder.path())
-        .output()
-        .unwrap();
+    let output = Machine::empty().command(&["status"]).output().unwrap();
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("pomona up"));
 }

@@ -24,6 +24,7 @@ fn install(home: &Path, arguments: &[&str]) -> Result<String, String> {
         .current_dir(home)
         // `--uninstall` clears the disk cache, which must not be the developer's.
         .env("POMONA_STATE", home.join(".pomona"))
+        .env("POMONA_TEST_ROOT", home)
         .env("no_proxy", "127.0.0.1")
         .output()
         .unwrap();

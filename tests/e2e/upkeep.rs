@@ -231,7 +231,8 @@ esac"#;
     assert!(!node.path("running-node.json").exists() && !home.path(".local/libexec/pomona").exists());
     let record = fs::read_to_string(home.path("record")).unwrap();
     assert_eq!(record.matches("restart pomona-node").count(), 1, "{record}");
-    assert!(record.contains("rm -f /etc/systemd/system/pomona-node.service"), "{record}");
+    let unit = node.path("root/etc/systemd/system/pomona-node.service");
+    assert!(record.contains(&format!("rm -f {}", unit.display())), "{record}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Installs the node or the coordinator as a system service: a launchd daemon on macOS, a systemd unit on
 //! Linux. An [`Installation`] has the file and the commands, so that `--print` can show them.
 //!
-//! A daemon, not an agent: macOS lets launchd daemons reach the local network, and silently blocks agents
-//! until a user allows them (Apple TN3179).
+//! A daemon, not an agent: it starts without a login. Apple's TN3179 exempts daemons from Local Network privacy, but
+//! public trials saw one with a user denied, so the service checks its own sends.
 
 pub(crate) mod control;
 mod launchd;
@@ -15,10 +15,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_common::durable;
+use pomona_common::platform::is_macos;
 
 use crate::arguments::ServiceOptions;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+use crate::host::root;
 use crate::host::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
 use crate::host::wait::wait_until;
 use crate::terminal::tables;
@@ -57,7 +59,7 @@ pub(crate) struct Installation {
 
 impl Service {
     pub(crate) fn installation(&self) -> Installation {
-        if cfg!(target_os = "macos") { launchd::installation(self) } else { systemd::installation(self) }
+        if is_macos() { launchd::installation(self) } else { systemd::installation(self) }
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -112,7 +114,7 @@ pub(crate) fn is_installed(config: &Config, part: Part) -> bool {
 /// The configuration file and variables of the installed service.
 pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
     let content = installed_file(config, part)?;
-    let mut settings = match cfg!(target_os = "macos") {
+    let mut settings = match is_macos() {
         true => launchd::settings(&content),
         false => systemd::settings(&content),
     };
@@ -123,7 +125,7 @@ pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
 fn installed_file(config: &Config, part: Part) -> Option<String> {
     let state = absolute(&config.state);
     let state = state.to_string_lossy();
-    let (path, entry) = match cfg!(target_os = "macos") {
+    let (path, entry) = match is_macos() {
         true => (launchd::path(part), launchd::variable("POMONA_STATE", &state)),
         false => (systemd::path(part), systemd::variable("POMONA_STATE", &state)),
     };
@@ -179,12 +181,12 @@ pub(crate) fn uninstall(config: &Config, part: Part) -> anyhow::Result<()> {
 
 /// Files of Pomona's installed services and agents.
 pub(crate) fn installed() -> Vec<PathBuf> {
-    let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
+    let home = root::of_test().or_else(|| std::env::var_os("HOME").map(PathBuf::from)).unwrap_or_default();
     let folders = [
-        PathBuf::from("/Library/LaunchDaemons"),
-        PathBuf::from("/Library/LaunchAgents"),
+        root::join("Library/LaunchDaemons"),
+        root::join("Library/LaunchAgents"),
         home.join("Library/LaunchAgents"),
-        PathBuf::from("/etc/systemd/system"),
+        root::join("etc/systemd/system"),
     ];
     let entries = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok());
     entries
@@ -274,7 +276,7 @@ fn run(command: &[String], may_fail: bool) -> anyhow::Result<()> {
         return Ok(());
     };
     // launchctl reports an error when it unloads a service that is not loaded.
-    let errors = match may_fail && cfg!(target_os = "macos") {
+    let errors = match may_fail && is_macos() {
         true => Stdio::null(),
         false => Stdio::inherit(),
     };

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use pomona_cluster_config::{Config, Environment, HttpEndpoint, TlsConfig, variable_names};
 use pomona_common::durable;
+use pomona_common::platform::is_macos;
 use serde::{Deserialize, Serialize};
 
 use crate::host::part::Part;
@@ -61,7 +62,7 @@ impl Settings {
                 .chain(network_variables(&Process).0)
                 .collect(),
             pid: Some(std::process::id()),
-            log: fs::read_link("/proc/self/fd/2").ok().filter(|path| path.is_file()),
+            log: fs::read_link("/proc/self/fd/2").ok().filter(|path| path.is_file() && !is_macos()),
             on_terminal: std::io::stderr().is_terminal(),
         }
     }

@@ -24,6 +24,7 @@ use crate::arguments::Update;
 use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+use crate::host::root;
 use crate::host::service;
 use crate::host::service::control::{self, Installed};
 use crate::host::settings::absolute;
@@ -83,7 +84,7 @@ fn find(config: &Config, prefix: Option<&Path>, services: &[Installed]) -> anyho
     own.find_map(|service| Installation::of_program(&service.program))
         .or_else(Installation::of_this_program)
         .or_else(|| Installation::at(&home?))
-        .or_else(|| Installation::at(Path::new("/usr/local")))
+        .or_else(|| Installation::at(&root::join("usr/local")))
         .context("found no Pomona that install.sh has installed: give --prefix, or update with apt or Homebrew if they installed it")
 }
 

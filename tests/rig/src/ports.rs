@@ -63,10 +63,11 @@ impl Ports {
         Self { node: free_port(), coordinator: free_port(), quic: free_port() }
     }
 
-    /// Makes a `pomona` command use this state folder and these endpoints.
+    /// Makes a `pomona` command use this state folder and these endpoints, and hides installed services from it.
     pub fn configure_client(self, command: &mut Command, state: &Path) {
         command
             .env("POMONA_STATE", state)
+            .env("POMONA_TEST_ROOT", state.join("root"))
             .env("POMONA_NODE_HTTP", format!("127.0.0.1:{}", self.node))
             .env("POMONA_COORDINATOR_HTTP", format!("127.0.0.1:{}", self.coordinator));
     }

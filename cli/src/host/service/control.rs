@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
+use pomona_common::platform::is_macos;
 
 use crate::host::part::Part;
+use crate::host::root;
 use crate::host::service::{launchd, load, run, systemd};
 use crate::host::settings::absolute;
 use crate::terminal::tables;
-
-const IS_MAC: bool = cfg!(target_os = "macos");
 
 /// An installed service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Installed {
     pub(crate) fn all() -> Vec<Self> {
         let read = |part: Part| {
             let content = definition(part)?;
-            let program = match IS_MAC {
+            let program = match is_macos() {
                 true => program_in_plist(&content),
                 false => program_in_unit(&content),
             };
@@ -37,7 +37,7 @@ impl Installed {
     pub(crate) fn has_state(&self, state: &Path) -> bool {
         let state = absolute(state);
         let state = state.to_string_lossy();
-        self.content.contains(&match IS_MAC {
+        self.content.contains(&match is_macos() {
             true => launchd::variable("POMONA_STATE", &state),
             false => systemd::variable("POMONA_STATE", &state),
         })
@@ -53,7 +53,7 @@ pub(crate) fn authorize() -> anyhow::Result<()> {
 
 /// Stops a service, and keeps the system from restarting it until [`start`] or a reboot.
 pub(crate) fn stop(part: Part) -> anyhow::Result<()> {
-    match IS_MAC {
+    match is_macos() {
         // It fails if the service is not loaded.
         true => run(&owned(&["launchctl", "bootout", &target(part)]), true),
         false => run(&owned(&["systemctl", "stop", &systemd::unit(part)]), false),
@@ -61,7 +61,7 @@ pub(crate) fn stop(part: Part) -> anyhow::Result<()> {
 }
 
 pub(crate) fn start(part: Part) -> anyhow::Result<()> {
-    if IS_MAC {
+    if is_macos() {
         stop(part)?;
         let plist = path(part).to_string_lossy().into_owned();
         return load(&owned(&["launchctl", "bootstrap", "system", &plist]), false);
@@ -74,14 +74,14 @@ pub(crate) fn start(part: Part) -> anyhow::Result<()> {
 
 /// What a user types to start a service whose process has ended.
 pub(crate) fn start_command(part: Part) -> String {
-    match IS_MAC {
+    match is_macos() {
         true => format!("sudo launchctl kickstart {}", target(part)),
         false => format!("sudo systemctl start {}", systemd::unit(part)),
     }
 }
 
 pub(crate) fn remove(part: Part) -> anyhow::Result<()> {
-    match IS_MAC {
+    match is_macos() {
         true => stop(part)?,
         false => run(&owned(&["systemctl", "disable", "--now", &systemd::unit(part)]), true)?,
     }
@@ -99,7 +99,7 @@ fn target(part: Part) -> String {
 }
 
 fn path(part: Part) -> PathBuf {
-    match IS_MAC {
+    match is_macos() {
         true => launchd::path(part),
         false => systemd::path(part),
     }
@@ -107,12 +107,12 @@ fn path(part: Part) -> PathBuf {
 
 fn definition(part: Part) -> Option<String> {
     let content = std::fs::read_to_string(path(part)).ok();
-    if IS_MAC || content.is_some() {
+    if is_macos() || content.is_some() {
         return content;
     }
     // systemd also reads units from other folders.
-    let unit = systemd::unit(part);
-    let shown = Command::new("systemctl").arg("cat").arg(unit).output().ok()?;
+    let root = root::of_test().map(|root| format!("--root={}", root.display()));
+    let shown = Command::new("systemctl").arg("cat").arg(systemd::unit(part)).args(root).output().ok()?;
     String::from_utf8(shown.stdout).ok()
 }
 

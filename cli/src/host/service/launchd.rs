@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use crate::host::log_rotation::log_path;
 use crate::host::part::Part;
+use crate::host::root;
 use crate::host::service::{Installation, Service, commands};
 use crate::host::settings::Settings;
 
 pub(super) fn path(part: Part) -> PathBuf {
-    PathBuf::from(format!("/Library/LaunchDaemons/dev.pomona.{part}.plist"))
+    root::join(format!("Library/LaunchDaemons/dev.pomona.{part}.plist"))
 }
 
 /// The line that sets an environment variable.

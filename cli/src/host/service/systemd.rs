@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::host::part::Part;
+use crate::host::root;
 use crate::host::service::{Installation, Service, commands};
 use crate::host::settings::Settings;
 
@@ -11,7 +12,7 @@ pub(crate) fn unit(part: Part) -> String {
 }
 
 pub(super) fn path(part: Part) -> PathBuf {
-    PathBuf::from("/etc/systemd/system").join(unit(part))
+    root::join("etc/systemd/system").join(unit(part))
 }
 
 /// The line that sets an environment variable.
