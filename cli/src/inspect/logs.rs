@@ -36,10 +36,11 @@ struct Traces {
 impl Traces {
     fn of(config: &Config, part: Part) -> Self {
         let file = log_path(&config.state, part);
-        let service = service::is_installed(config, part).then(|| match cfg!(target_os = "macos") {
-            true => Source::File(file.clone()),
-            false => Source::Journal(service::unit(part)),
-        });
+        let service =
+            service::is_installed(config, part).then(|| match pomona_common::platform::is_macos() {
+                true => Source::File(file.clone()),
+                false => Source::Journal(service::unit(part)),
+            });
         Self { running: Machine::of(config).running(part), service, leftover: file.exists().then_some(file) }
     }
 

@@ -35,7 +35,7 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
 fn start_browser(config: &Config, link: &str) -> std::io::Result<()> {
     let file = config.state.join("page.html");
     std::fs::write(&file, format!("<!doctype html><meta http-equiv=refresh content=\"0;url={link}\">"))?;
-    let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
+    let opener = if pomona_common::platform::is_macos() { "open" } else { "xdg-open" };
     Command::new(opener)
         .arg(file)
         .stdin(Stdio::null())

@@ -12,18 +12,17 @@ mod macos;
 #[cfg(target_os = "macos")]
 use macos as system;
 mod open_files;
-#[cfg(any(test, target_os = "macos"))]
 mod pmset;
 mod processes;
-#[cfg(any(test, target_os = "macos"))]
 mod ps;
 mod script;
 mod sensor;
-#[cfg(any(test, target_os = "macos"))]
 mod tool_output;
+mod tools;
 #[cfg(any(test, target_os = "macos"))]
 mod xnu;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub use kills::{KillCause, KillTally};
@@ -32,6 +31,7 @@ pub use processes::ProcessScope;
 pub use sensor::Sensor;
 
 use pomona_common::machine::report::MachineReport;
+use pomona_common::platform::is_macos;
 use pomona_common::unit::{Bytes, Reading};
 use processes::Processes;
 use sysinfo::{CpuRefreshKind, MemoryRefreshKind, RefreshKind, System};
@@ -42,6 +42,8 @@ pub struct Probe {
     agent: Processes,
     engine: Processes,
     sensors: system::Sensors,
+    /// On macOS only.
+    tools: Option<tools::Poller>,
     chip: String,
     os: String,
     script: Option<PathBuf>,
@@ -57,6 +59,7 @@ impl Probe {
             agent: Processes::default(),
             engine: Processes::default(),
             sensors: system::Sensors::new(power),
+            tools: is_macos().then(tools::Poller::start),
             chip,
             os,
             script,
@@ -84,6 +87,9 @@ impl Probe {
         report.pressure = self.sensors.pressure();
         report.thermal = system::thermal();
         report.conditions = self.sensors.conditions();
+        if let Some(tools) = &self.tools {
+            report.conditions = tools.conditions(&report.conditions);
+        }
         (report.power, report.power_source, report.conditions.rails) = self.sensors.power();
         if let Some(path) = &self.script {
             script::apply(path, &mut report);
@@ -103,10 +109,16 @@ impl Probe {
         let rails = report.conditions.rails.iter();
         let rails = rails.map(|rail| format!("{} {:.1} W", rail.name, rail.power.get()));
         let mut raw = self.sensors.raw_values();
+        raw.extend(self.tools.iter().flat_map(tools::Poller::raw_values));
         raw.insert("power", (system::POWER_SOURCE, rails.collect::<Vec<_>>().join(", ")));
         raw.insert("rss", ("sysinfo", String::new()));
         raw.insert("open_files", ("getrlimit", String::new()));
         sensor::list(&report, &extra, &raw)
+    }
+
+    /// Programs of macOS that were missing, failed or hung when they were last asked.
+    pub fn failed_tools(&self) -> BTreeSet<&'static str> {
+        self.tools.as_ref().map(tools::Poller::failed).unwrap_or_default()
     }
 
     /// Processes that the engine's server has started, the largest first, as of the last sample with its children;
@@ -160,7 +172,7 @@ pub fn disk_free(path: &Path) -> Option<u64> {
 
 /// Whether this machine is a laptop: it has a battery of its own.
 pub fn is_laptop() -> bool {
-    system::has_battery()
+    if is_macos() { tools::has_battery() } else { system::has_battery() }
 }
 
 /// As [`is_laptop`], unless a script of readings says otherwise.
@@ -170,13 +182,13 @@ pub fn has_battery(script: Option<&Path>) -> bool {
 
 /// Minutes without input after which a Mac sleeps; 0 for never, `None` elsewhere.
 pub fn sleep_minutes() -> Option<u32> {
-    system::sleep_minutes()
+    is_macos().then(tools::sleep_minutes).flatten()
 }
 
 /// The process that listens on a TCP port of loopback or of all addresses, if the system tells, as it does for this
 /// user's own processes.
 pub fn listener(port: u16) -> Option<u32> {
-    system::listener(port)
+    if is_macos() { tools::listener(port) } else { system::listener(port) }
 }
 
 /// The most connections that the system queues for a listener; `None` if unknown.

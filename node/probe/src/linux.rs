@@ -248,11 +248,6 @@ pub(crate) fn name(pid: u32) -> String {
         .map_or_else(|_| String::new(), |name| name.trim().to_owned())
 }
 
-/// Servers do not sleep by themselves.
-pub(crate) fn sleep_minutes() -> Option<u32> {
-    None
-}
-
 /// A battery that powers the machine, not a mouse.
 pub(crate) fn has_battery() -> bool {
     let supplies = fs::read_dir("/sys/class/power_supply").into_iter().flatten();

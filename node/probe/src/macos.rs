@@ -1,5 +1,5 @@
-//! macOS: macmon for power, `pmset`, `ioreg` and `ps` for conditions, `proc_pid_rusage` for footprints, `memorystatus` for
-//! pressure, `notify(3)` for the thermal state.
+//! macOS: macmon for power, `proc_pid_rusage` for footprints, `memorystatus` for pressure, `notify(3)` for the thermal
+//! state. What programs tell is in [`crate::tools`].
 //! Type-checked from Linux; not run on a Mac yet.
 #![expect(unsafe_code, reason = "calls into libSystem; each block states its contract")]
 
@@ -8,32 +8,27 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::conditions::{Conditions, Rail};
 use pomona_common::machine::report::Thermal;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use sysinfo::System;
 
-use crate::pmset;
 use crate::sensor::RawValues;
-use crate::tool_output::ToolOutput;
+use crate::tools::output;
+pub(crate) use crate::tools::{has_battery, listener};
 use crate::xnu::{self, Pages};
 
 pub(crate) const POWER_SOURCE: &str = "macmon";
 /// Milliseconds over which macmon averages: one report.
 const SAMPLE_MS: u32 = 1000;
-/// Interval between runs of the system's tools.
-const TOOL_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Age after which readings of the tools or the power sensors are dropped: one of them hangs, or has ended.
+/// Age after which readings of the power sensors are dropped: their thread hangs, or has ended.
 const MAX_READING_AGE: Duration = Duration::from_secs(30);
 const PRESSURE_LEVEL: &CStr = c"kern.memorystatus_vm_pressure_level";
 
-/// The latest readings, taken by threads of their own: macmon's sampler blocks for the sampling
-/// period and may not move between threads, and the system's tools take tens of milliseconds.
+/// The latest readings, taken by a thread of their own: macmon's sampler blocks for the sampling
+/// period and may not move between threads.
 pub(crate) struct Sensors {
     power: Arc<Mutex<Option<Power>>>,
-    /// When the tools were asked, and what they said.
-    tools: Arc<Mutex<(Instant, Conditions, RawValues)>>,
     host: libc::mach_port_t,
 }
 
@@ -52,12 +47,8 @@ impl Sensors {
             let weak = Arc::downgrade(&latest);
             std::thread::spawn(move || sample_power(&weak));
         }
-        let tools = Arc::new(Mutex::new((Instant::now(), Conditions::default(), RawValues::new())));
-        let weak = Arc::downgrade(&tools);
-        std::thread::spawn(move || poll_tools(&weak));
         Self {
             power: latest,
-            tools,
             // SAFETY: no arguments; the port is kept for the life of the process.
             #[expect(deprecated, reason = "libc points to a crate of its own for this one call")]
             host: unsafe { libc::mach_host_self() },
@@ -78,16 +69,13 @@ impl Sensors {
         power.filter(|power| power.read.elapsed() < MAX_READING_AGE)
     }
 
-    /// What feeds the machine and what else it does.
+    /// The load of the GPU and the compressor.
     pub(crate) fn conditions(&mut self) -> Conditions {
-        let mut conditions = match &*self.tools.lock() {
-            (asked, polled, _) if asked.elapsed() < MAX_READING_AGE => polled.clone(),
-            _ => Conditions::default(),
-        };
-        let gpu = self.latest_power().map(|power| Percent(power.gpu));
-        conditions.gpu = Reading::measured(gpu);
-        conditions.compressed = Reading::measured(self.pages().map(|pages| pages.compressed()));
-        conditions
+        Conditions {
+            gpu: Reading::measured(self.latest_power().map(|power| Percent(power.gpu))),
+            compressed: Reading::measured(self.pages().map(|pages| pages.compressed())),
+            ..Conditions::default()
+        }
     }
 
     /// Bytes written to swap since the system started.
@@ -109,20 +97,19 @@ impl Sensors {
         let pressure = format!("vm_pressure_level {level:?}, memorystatus_level {pageable:?}");
         let pages = self.pages().map(|pages| format!("{pages:?}")).unwrap_or_default();
         let thermal = thermal_level().map(|level| level.to_string()).unwrap_or_default();
-        let mut raw = self.tools.lock().2.clone();
-        raw.extend([
+        let swap = output("sysctl", &["-n", "vm.swapusage"]).unwrap_or_default();
+        RawValues::from([
             ("gpu", (POWER_SOURCE, String::new())),
             ("thermal", ("com.apple.system.thermalpressurelevel", thermal)),
             ("pressure", ("kern.memorystatus_vm_pressure_level", pressure)),
             ("memory_total", ("hw.memsize", String::new())),
             ("memory_available", ("host_statistics64", pages)),
             ("compressed", ("host_statistics64", String::new())),
-            ("swap_used", ("vm.swapusage", output("/usr/sbin/sysctl", &["-n", "vm.swapusage"]))),
+            ("swap_used", ("vm.swapusage", swap)),
             ("swapped_out", ("host_statistics64", String::new())),
             ("footprint", ("proc_pid_rusage", String::new())),
             ("listen_backlog", ("kern.ipc.somaxconn", String::new())),
-        ]);
-        raw
+        ])
     }
 
     fn pages(&self) -> Option<Pages> {
@@ -188,30 +175,6 @@ fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
             std::thread::sleep(Duration::from_millis(u64::from(SAMPLE_MS)));
         }
     }
-}
-
-/// Asks the system's own tools; ends when the probe is dropped.
-fn poll_tools(latest: &Weak<Mutex<(Instant, Conditions, RawValues)>>) {
-    let _lasting = EndOnPanic;
-    while let Some(latest) = latest.upgrade() {
-        let tools = ToolOutput {
-            battery: output("/usr/bin/pmset", &["-g", "batt"]),
-            settings: output("/usr/bin/pmset", &["-g"]),
-            assertions: output("/usr/bin/pmset", &["-g", "assertions"]),
-            input: output("/usr/sbin/ioreg", &["-c", "IOHIDSystem", "-d", "4"]),
-            camera: output("/usr/sbin/ioreg", &["-r", "-k", "FrontCameraStreaming"]),
-            root: output("/usr/sbin/ioreg", &["-n", "Root", "-d", "1"]),
-            processes: output("/bin/ps", &["-A", "-o", "%cpu=", "-o", "ucomm="]),
-        };
-        *latest.lock() = (Instant::now(), tools.conditions(), tools.raw_values());
-        drop((latest, tools));
-        std::thread::sleep(TOOL_POLL_INTERVAL);
-    }
-}
-
-fn output(program: &str, arguments: &[&str]) -> String {
-    let output = std::process::Command::new(program).args(arguments).output();
-    output.map_or_else(|_| String::new(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Whether a process exists, of any user; zombies do not count.
@@ -299,16 +262,6 @@ pub(crate) fn thermal() -> Reading<Thermal> {
     })
 }
 
-/// What `pmset` says for the present supply.
-pub(crate) fn sleep_minutes() -> Option<u32> {
-    pmset::sleep_minutes(&output("/usr/bin/pmset", &["-g"]))
-}
-
-/// Model names of newer Macs do not tell; `pmset` names the battery of those that have one.
-pub(crate) fn has_battery() -> bool {
-    output("/usr/bin/pmset", &["-g", "batt"]).contains("InternalBattery")
-}
-
 /// The build of macOS, like `25B78`.
 pub(crate) fn os_build() -> String {
     sysctl_text(c"kern.osversion")
@@ -338,15 +291,4 @@ fn sysctl(name: &CStr, capacity: usize) -> Option<Vec<u8>> {
     };
     buffer.truncate(len);
     (status == 0).then_some(buffer)
-}
-
-/// By `lsof`, which comes with the system: there is no other public way.
-pub(crate) fn listener(port: u16) -> Option<u32> {
-    let output = std::process::Command::new("/usr/sbin/lsof")
-        // Without what may wait for the kernel, such as a mount that is gone.
-        .args(["-b", "-w", "-nP", "-t", "-sTCP:LISTEN", &format!("-iTCP:{port}")])
-        .output()
-        .ok()?;
-    let text = String::from_utf8(output.stdout).ok()?;
-    text.lines().next()?.trim().parse().ok()
 }

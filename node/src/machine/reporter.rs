@@ -1,6 +1,6 @@
 //! The node's report, once a second.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pomona_api::IngressStats;
@@ -54,6 +54,7 @@ impl Reporter {
         let reporter = Self { latest, ingress_stats: ingress_stats.clone() };
         tasks.spawn(async move {
             let (mut sequence, mut absurd) = (0, 0);
+            let mut failed_tools = BTreeSet::new();
             loop {
                 sequence += 1;
                 let (serves, pid) = {
@@ -67,6 +68,7 @@ impl Reporter {
                 if dropped > std::mem::replace(&mut absurd, dropped) {
                     tracing::warn!(readings = dropped, "ignoring implausible sensor readings");
                 }
+                warn_of_tools(&probe, &mut failed_tools);
                 let family = serves.map(|server| ProcessTree { server, started: probe.started() });
                 supervisor.note_machine(&machine, family.unwrap_or_default());
                 let mut report = report(sequence, machine, &engine, &ingress_stats);
@@ -103,6 +105,18 @@ impl Reporter {
     /// Subscribes to the latest report.
     pub(crate) fn latest(&self) -> watch::Receiver<Arc<Reported>> {
         self.latest.clone()
+    }
+}
+
+/// Warns once of each program, however often it fails.
+fn warn_of_tools(probe: &Probe, warned: &mut BTreeSet<&'static str>) {
+    for program in probe.failed_tools() {
+        if warned.insert(program) {
+            tracing::warn!(
+                program,
+                "a program of macOS is missing or fails, so its readings are unavailable"
+            );
+        }
     }
 }
 

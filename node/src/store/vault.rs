@@ -22,7 +22,7 @@ const NEW_IMAGE: &str = "models.new.sparsebundle";
 pub(crate) const CLEAR: &str = "models.clear";
 /// Size limit of the image, which takes only the space of its content.
 const MAX_IMAGE_SIZE: &str = "8t";
-const PROGRAM: &str = "/usr/bin/hdiutil";
+const PROGRAM: &str = "hdiutil";
 /// Bytes copied between two checks for a shutdown.
 const COPY_BLOCK_BYTES: usize = 1 << 20;
 
@@ -53,7 +53,7 @@ pub(crate) struct Vault {
 
 impl Vault {
     pub(crate) fn at(folder: &Path) -> Self {
-        let program = cfg!(target_os = "macos").then(|| PROGRAM.into());
+        let program = pomona_common::platform::is_macos().then(|| PROGRAM.into());
         Self::with(folder, program, is_mounted)
     }
 

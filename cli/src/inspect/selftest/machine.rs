@@ -22,7 +22,7 @@ pub(super) async fn system(engine: Option<PathBuf>) -> anyhow::Result<Finding> {
     let memory = pomona_probe::usable_memory();
     let folder = engine.and_then(|engine| Some(engine.canonicalize().ok()?.parent()?.to_owned()));
     let mut quarantined = Vec::new();
-    if let Some(folder) = folder.as_ref().filter(|_| cfg!(target_os = "macos")) {
+    if let Some(folder) = folder.as_ref().filter(|_| pomona_common::platform::is_macos()) {
         for name in ["pomona-engine", "mlx/libmlx.dylib"] {
             if is_quarantined(&folder.join(name)).await {
                 quarantined.push(name);
@@ -47,7 +47,7 @@ pub(super) async fn system(engine: Option<PathBuf>) -> anyhow::Result<Finding> {
 }
 
 async fn is_quarantined(path: &Path) -> bool {
-    let mut command = Command::new("/usr/bin/xattr");
+    let mut command = Command::new("xattr");
     command.args(["-p", QUARANTINE]).arg(path);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     output.is_ok_and(|output| output.status.success())
