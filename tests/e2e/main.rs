@@ -45,6 +45,7 @@ mod kv_transfer;
 mod launch;
 mod lease;
 mod litellm;
+mod macos;
 mod main_job;
 mod metal_paths;
 mod model_search;

@@ -33,10 +33,15 @@ pub(crate) fn mini_answers(world: &World, _: &[String]) {
     wait_for(world.at("mini"), MODEL, AGENT, &answer_of(&id));
 }
 
-pub(crate) fn laptop_stays_cool(world: &World, _: &[String]) {
+pub(crate) fn laptop_answers(world: &World, _: &[String]) {
     let (laptop, id) = (world.at("laptop"), node_id(world, "laptop", "laptop"));
     wait_for(laptop, MODEL, EDITOR, &answer_of(&id));
     wait_for(laptop, MODEL, ON_RACK, ANY_ANSWER);
+}
+
+pub(crate) fn laptop_stays_cool(world: &World, outputs: &[String]) {
+    laptop_answers(world, outputs);
+    let (laptop, id) = (world.at("laptop"), node_id(world, "laptop", "laptop"));
     let running_here = || laptop.json("why")["unmarked"]["running_here"].take();
     let streams = Vec::from_iter((0..AGENT_STREAMS).map(|number| Stream::start(laptop, number)));
     eventually("the cool laptop runs all agents", SOON, || running_here() == AGENT_STREAMS);

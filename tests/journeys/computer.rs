@@ -1,4 +1,4 @@
-//! A machine with a user, a disk, a service manager and a power switch. `system/` has its programs.
+//! A machine with a user, a disk, a service manager and a power switch. `system/` has its programs, and `mac/` a Mac's.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -6,19 +6,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use pomona_tests::lan::{Internet, command_on};
-use pomona_tests::root;
+use pomona_tests::{macos, root};
 use serde_json::{Value, json};
 
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const USER_VARIABLES: [&str; 3] =
-    ["HOME=/home/admin", "USER=admin", "PATH=/home/admin/.local/bin:/usr/local/bin:/usr/bin:/bin"];
+    ["HOME=/home/admin", "USER=admin", "PATH=/home/admin/.local/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin"];
 /// Only a hung command reaches it.
 const COMMAND_TIMEOUT_S: &str = "400";
 const LOG_LINES: usize = 60;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum System {
+    Linux,
+    MacOs,
+}
+
 pub(crate) struct Computer {
     pub(crate) name: &'static str,
     folder: PathBuf,
+    mac: Option<macos::Files>,
     /// What its user's shells have besides the usual ones, as `NAME=value`.
     variables: Vec<String>,
     /// The parent of its process 1, while it is on.
@@ -27,14 +34,29 @@ pub(crate) struct Computer {
 
 impl Computer {
     /// A machine that is off, with its disk in a new folder below `parent`.
-    pub(crate) fn new(name: &'static str, parent: &Path, variables: &[String]) -> Self {
+    pub(crate) fn new(name: &'static str, system: System, parent: &Path, variables: &[String]) -> Self {
         let folder = parent.join(name);
         fs::create_dir(&folder).unwrap();
+        let mut variables = variables.to_vec();
+        variables.push("POMONA_PROBE_SCRIPT=/run/machine/readings.json".to_owned());
+        let mac = (system == System::MacOs).then(|| macos::Files::install(&folder.join("mac")));
+        let mut host_name = name.to_owned();
+        if let Some(mac) = &mac {
+            variables.push(format!("{}=macos", pomona_common::platform::VARIABLE));
+            // A Mac takes its host name from DHCP, and Bonjour publishes another.
+            mac.set("local_host_name", name);
+            host_name = format!("dhcp-{name}.example.com");
+        }
         let mut prepare = Command::new("sh");
         prepare.arg(root().join("tests/journeys/prepare.sh"));
-        assert!(prepare.arg(&folder).arg(name).status().unwrap().success());
-        let script = "POMONA_PROBE_SCRIPT=/run/machine/readings.json".to_owned();
-        Self { name, folder, variables: variables.iter().cloned().chain([script]).collect(), power: None }
+        assert!(prepare.arg(&folder).arg(host_name).status().unwrap().success());
+        Self { name, folder, mac, variables, power: None }
+    }
+
+    /// Gives a Mac the file system for its home folders, and the library that denies its daemons the LAN.
+    pub(crate) fn equip_mac(&self, file_system: &Path, denial: &Path) {
+        fs::copy(file_system, self.path("usr/local/bin/file-system")).unwrap();
+        self.mac.as_ref().expect("a Mac").deny_lan(denial);
     }
 
     /// The place of one of its files on this machine.
@@ -50,7 +72,11 @@ impl Computer {
         fs::write(self.path(file), text).unwrap();
     }
 
-    pub(crate) fn add_battery(&self) {
+    pub(crate) fn make_laptop(&self) {
+        if let Some(mac) = &self.mac {
+            mac.set("battery", "80");
+            return mac.set("interface", "WiFi");
+        }
         fs::create_dir(self.path("power_supply/BAT0")).unwrap();
         self.write("power_supply/BAT0/type", "Battery\n");
     }
@@ -94,7 +120,8 @@ impl Computer {
 
     /// Stops its services, then ends all its processes.
     pub(crate) fn shut_down(&mut self) {
-        assert!(self.as_root("systemctl").arg("halt").status().unwrap().success());
+        let manager = if self.mac.is_some() { "launchctl" } else { "systemctl" };
+        assert!(self.as_root(manager).arg("halt").status().unwrap().success());
         self.cut_power();
     }
 
@@ -110,13 +137,17 @@ impl Computer {
         // A pipe would stay open for as long as anything that the line leaves running.
         let output = tempfile::NamedTempFile::new().unwrap();
         let file = File::options().append(true).open(output.path()).unwrap();
+        // Interactive, as for pasted text, but without job control, which would take the test's terminal.
+        let shell: &[&str] = if self.mac.is_some() { &["zsh", "-f", "-i", "+Z", "+m"] } else { &["sh"] };
         let status = self
             .as_root("setpriv")
             .args(["--reuid=admin", "--regid=admin", "--clear-groups"])
             .args(["env", "--chdir=/home/admin"])
             .args(USER_VARIABLES)
             .args(&self.variables)
-            .args(["timeout", "--kill-after=5", COMMAND_TIMEOUT_S, "sh", "-c", line])
+            .args(["timeout", "--kill-after=5", COMMAND_TIMEOUT_S])
+            .args(shell)
+            .args(["-c", line])
             .stdout(file.try_clone().unwrap())
             .stderr(file)
             .status();
@@ -150,11 +181,15 @@ impl Computer {
     }
 
     fn print_logs(&self) {
-        for log in fs::read_dir(self.path("journal")).into_iter().flatten().flatten() {
-            let text = fs::read_to_string(log.path()).unwrap_or_default();
+        let journal =
+            fs::read_dir(self.path("journal")).into_iter().flatten().flatten().map(|log| log.path());
+        let of_daemons =
+            ["coordinator", "node"].map(|part| self.path(&format!("home/admin/.pomona/{part}.log")));
+        for log in journal.chain(of_daemons).filter(|log| log.exists()) {
+            let text = fs::read_to_string(&log).unwrap_or_default();
             let lines = Vec::from_iter(text.lines());
             let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-            println!("--- {}: {}\n{tail}", self.name, log.file_name().to_string_lossy());
+            println!("--- {}: {}\n{tail}", self.name, log.file_name().unwrap().display());
         }
     }
 }

@@ -4,6 +4,9 @@
 
 mod checks;
 mod computer;
+mod mac_package;
+mod macs;
+mod reader;
 mod world;
 
 use std::path::Path;
@@ -11,11 +14,12 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use libtest_mimic::{Arguments, Trial};
-use pomona_tests::transcript::{self, Section};
-use pomona_tests::{SOON, file_server, is_full_run, root};
+use pomona_tests::{SOON, file_server, is_full_run};
 use serde_json::json;
 
 use crate::checks::{ANY_ANSWER, Check, ON_RACK, answer_of, ask, node_id, wait_for};
+use crate::computer::System;
+use crate::reader::Reader;
 use crate::world::{MODEL, RACK_MODEL, World};
 
 /// The guide's sections, and what has to hold from each one on.
@@ -37,34 +41,43 @@ fn main() -> ExitCode {
         file_server::run(address, Path::new(folder));
         return ExitCode::SUCCESS;
     }
-    let trial = Trial::test("guide", || {
-        follow_the_guide();
-        Ok(())
+    let forms = [("guide", follow_the_guide as fn()), ("guide_on_macs", macs::follow_the_guide)];
+    let trials = forms.map(|(name, follow)| {
+        let trial = Trial::test(name, move || {
+            follow();
+            Ok(())
+        });
+        // They need root; `xtask/src/test/selection.rs` says when they run.
+        trial.with_ignored_flag(true)
     });
-    // It needs root; `xtask/src/test/selection.rs` says when it runs.
-    libtest_mimic::run(&Arguments::from_args(), vec![trial.with_ignored_flag(true)]).exit_code()
+    // The names of namespaces are those of the process, so one runs at a time.
+    let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
+    libtest_mimic::run(&arguments, trials.into()).exit_code()
 }
 
 fn follow_the_guide() {
-    let page = std::fs::read_to_string(root().join("docs/start/guide.md")).unwrap();
-    let sections = transcript::sections(&page);
+    let sections = reader::sections();
     let headings = Vec::from_iter(sections.iter().map(|section| section.heading.as_str()));
     assert_eq!(headings, STEPS.map(|(heading, _)| heading));
 
     let began = Instant::now();
-    let mut world = World::new(if is_full_run() { "mlx" } else { "echo:20" });
-    let (mut outputs, mut mismatches) = (Vec::new(), Vec::new());
+    let mut world = World::new(System::Linux, if is_full_run() { "mlx" } else { "echo:20" });
+    let mut reader = Reader::default();
     let mut promised: Vec<Check> = Vec::new();
     for (section, (heading, check)) in sections.iter().zip(STEPS) {
         println!("## {heading}, after {:.0?}", began.elapsed());
-        mismatches.extend(type_in(&world, section, &mut outputs));
+        for shown in &section.commands {
+            let (has_succeeded, printed) = reader.enter(&world, shown);
+            assert!(has_succeeded, "`{}` failed:\n{printed}", shown.line);
+            reader.compare(shown, &shown.output, printed);
+        }
         if let Some(check) = check {
-            check(&world, &outputs);
+            check(&world, &reader.outputs);
             promised.push(check);
         }
         println!("All machines restart, after {:.0?}", began.elapsed());
         world.restart();
-        promised.iter().for_each(|check| check(&world, &outputs));
+        promised.iter().for_each(|check| check(&world, &reader.outputs));
     }
 
     println!("The laptop goes home, after {:.0?}", began.elapsed());
@@ -73,7 +86,7 @@ fn follow_the_guide() {
     let (lan_back_s, hosted_back_s) = renumber(&world);
     println!("All machines restart, after {:.0?}", began.elapsed());
     world.restart();
-    promised.iter().for_each(|check| check(&world, &outputs));
+    promised.iter().for_each(|check| check(&world, &reader.outputs));
     let figures = json!({
         "laptop_back_s": laptop_back_s, "lan_back_s": lan_back_s, "hosted_back_s": hosted_back_s,
         "total_s": began.elapsed().as_secs_f64(),
@@ -82,27 +95,10 @@ fn follow_the_guide() {
     // Otherwise the machines' logs would bury these verdicts.
     drop(world);
 
-    assert!(mismatches.is_empty(), "docs/start/guide.md differs:\n\n{}", mismatches.join("\n"));
+    reader.assert_page_is_right();
     // The short form shares its machine, and only notices a timer that is missing or far too long.
     let limit_s = RECONNECT_LIMIT_S + if is_full_run() { 0.0 } else { 30.0 };
     assert!(laptop_back_s.max(lan_back_s) <= limit_s, "{figures}");
-}
-
-/// Runs a section's commands, adds their outputs, and describes those that differ from the page.
-fn type_in(world: &World, section: &Section, outputs: &mut Vec<String>) -> Vec<String> {
-    let mut mismatches = Vec::new();
-    for shown in &section.commands {
-        let typed = format!("{}$ {}", shown.machine, shown.line);
-        let line = transcript::completed(&shown.line, outputs);
-        let (has_succeeded, printed) = world.at(&shown.machine).run(&line);
-        println!("{typed}\n{printed}");
-        assert!(has_succeeded, "{typed} failed:\n{printed}");
-        if !transcript::matches(&shown.output, &printed) {
-            mismatches.push(format!("{typed}\n--- shown\n{}--- printed\n{printed}", shown.output));
-        }
-        outputs.push(printed);
-    }
-    mismatches
 }
 
 /// The laptop works at home, also after a restart there. Returns the seconds from its return to an answer of the rack.
@@ -121,7 +117,7 @@ fn commute(world: &mut World) -> f64 {
     };
     world.take_laptop_home();
     assert_works_alone(world);
-    world.restart_laptop();
+    world.restart_one("laptop");
     assert_works_alone(world);
 
     world.bring_laptop_back();

@@ -2,16 +2,17 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use pomona_cluster_config::STARTER_MODEL;
 use pomona_tests::lan::{HelperProcess, Internet};
-use pomona_tests::{SOON, eventually, file_server, programs};
+use pomona_tests::{SOON, case_insensitive, eventually, file_server, model_folder, programs};
 use serde_json::Value;
 
-use crate::computer::Computer;
+use crate::computer::{Computer, System};
+use crate::mac_package;
 
-/// The guide's models. The hub has the tests' small model under both names.
+/// The guide's models. The hub has the tests' small model under both names, or for Macs a tiny one.
 pub(crate) const MODEL: &str = "mlx-community/Qwen3.5-9B-4bit";
 pub(crate) const RACK_MODEL: &str = "mlx-community/Qwen3.6-35B-A3B-4bit";
 /// Room for a coding agent, as the guide's models have.
@@ -47,19 +48,23 @@ pub(crate) struct World {
 
 impl World {
     /// All machines are on. None has Pomona; the desk and the laptop have its package.
-    pub(crate) fn new(engine: &str) -> Self {
+    pub(crate) fn new(system: System, engine: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let internet = networks();
         let hub_address = format!("{}:80", Internet::GATEWAY);
-        let hub = start_hub(&folder.path().join("hub"), &hub_address);
+        let hub = start_hub(system, &folder.path().join("hub"), &hub_address);
         let variables =
             [format!("POMONA_ENGINE={engine}"), format!("HF_ENDPOINT=http://{}", Internet::GATEWAY)];
         let names = ["desk", "mini", "laptop", "hosted"];
-        let mut computers = names.map(|name| Computer::new(name, folder.path(), &variables));
+        let mut computers = names.map(|name| Computer::new(name, system, folder.path(), &variables));
         let [desk, mini, laptop, hosted] = &computers;
-        laptop.add_battery();
-        copy_package(desk);
-        copy_package(laptop);
+        laptop.make_laptop();
+        let packages = match system {
+            System::Linux => programs().join("dist"),
+            System::MacOs => equip_macs(&computers, folder.path()),
+        };
+        copy_package(&packages, desk);
+        copy_package(&packages, laptop);
         let known_hosts = [mini.allow_ssh("mini.local", desk), hosted.allow_ssh(HOSTED_NAME, desk)];
         desk.write("home/admin/.ssh/known_hosts", &known_hosts.concat());
         for computer in &mut computers {
@@ -84,10 +89,16 @@ impl World {
         self.computers.iter_mut().rev().for_each(Computer::boot);
     }
 
-    pub(crate) fn restart_laptop(&mut self) {
-        let [_, _, laptop, _] = &mut self.computers;
-        laptop.shut_down();
-        laptop.boot();
+    pub(crate) fn restart_one(&mut self, name: &str) {
+        let computer = self.computers.iter_mut().find(|computer| computer.name == name).unwrap();
+        computer.shut_down();
+        computer.boot();
+    }
+
+    /// Replaces the package on the coordinator's Mac by one with other programs.
+    pub(crate) fn bring_new_package(&self) {
+        mac_package::pack(&self.at("desk").path("new"), 2);
+        assert!(self.at("desk").run("mv dist old && cp -R /run/machine/new dist").0);
     }
 
     pub(crate) fn take_laptop_home(&self) {
@@ -127,10 +138,30 @@ fn networks() -> Internet {
     internet
 }
 
-fn start_hub(folder: &Path, address: &str) -> HelperProcess {
-    file_server::publish_model(folder, STARTER_MODEL);
+/// Returns the folder of their package.
+fn equip_macs(macs: &[Computer], folder: &Path) -> PathBuf {
+    let (file_system, packages, denial) =
+        (folder.join("file-system"), folder.join("dist"), folder.join("denial.so"));
+    let mut compiler = std::process::Command::new("cc");
+    compiler.args(["-shared", "-fPIC", "-o"]).arg(&denial);
+    assert!(compiler.arg(pomona_tests::root().join("tests/src/lan/denial.c")).status().unwrap().success());
+    case_insensitive::build(&file_system);
+    macs.iter().for_each(|mac| mac.equip_mac(&file_system, &denial));
+    mac_package::pack(&packages, 1);
+    packages
+}
+
+fn start_hub(system: System, folder: &Path, address: &str) -> HelperProcess {
+    let publish = |name| match system {
+        System::Linux => file_server::publish_model(folder, name),
+        System::MacOs => {
+            model_folder::write(&folder.join("tiny"), 0);
+            file_server::publish_folder(folder, name, &folder.join("tiny"))
+        }
+    };
+    publish(STARTER_MODEL);
     for name in [MODEL, RACK_MODEL] {
-        let file = file_server::publish_model(folder, name).join("config.json");
+        let file = publish(name).join("config.json");
         let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         config["max_position_embeddings"] = CONTEXT.into();
         // Two names with the same files would be one model twice.
@@ -141,10 +172,10 @@ fn start_hub(folder: &Path, address: &str) -> HelperProcess {
     HelperProcess::start(&Internet::namespace(Internet::PUBLIC), &arguments)
 }
 
-fn copy_package(to: &Computer) {
+fn copy_package(from: &Path, to: &Computer) {
     let folder = to.path("home/admin/dist");
     fs::create_dir(&folder).unwrap();
-    let files = fs::read_dir(programs().join("dist")).expect("no packages: run `cargo xtask test`");
+    let files = fs::read_dir(from).expect("no packages: run `cargo xtask test`");
     for file in files.flatten() {
         if !file.file_name().to_string_lossy().contains(".deb") {
             fs::copy(file.path(), folder.join(file.file_name())).unwrap();

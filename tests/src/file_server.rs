@@ -166,11 +166,16 @@ impl Hub {
 pub fn publish_model(root: &Path, name: &str) -> PathBuf {
     let machine = Machine::empty();
     machine.pull_model();
+    publish_folder(root, name, &machine.path("node/models").join(MODEL))
+}
+
+/// The same for any model, whose folder is moved.
+pub fn publish_folder(root: &Path, name: &str, model: &Path) -> PathBuf {
     let [files, listing] = [format!("{name}/resolve"), format!("api/models/{name}/revision")].map(|folder| {
         fs::create_dir_all(root.join(&folder)).expect("a folder");
         root.join(folder).join("main")
     });
-    fs::rename(machine.path("node/models").join(MODEL), &files).expect("a model");
+    fs::rename(model, &files).expect("a model");
     let siblings = fs::read_dir(&files)
         .expect("a folder")
         .flatten()

@@ -212,18 +212,7 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
         Some(program) => variables.push(("POMONA_TEST_CLANG", program)),
         None => skipped.push(selection::ADDRESS_SPACES),
     }
-    for (group, why) in selection::unavailable() {
-        report.skip(group.name, why);
-        skipped.push(group);
-    }
-    if !skipped.contains(&selection::JOURNEYS)
-        && report.require(selection::JOURNEYS.name, journeys::install_tools())?.is_none()
-    {
-        skipped.push(selection::JOURNEYS);
-    }
-    if report.require(selection::SSH.name, journeys::install_sshd())?.is_none() {
-        skipped.push(selection::SSH);
-    }
+    skipped.extend(install_system_tools(report)?);
     if report.require(selection::DRAFT_COVERAGE.name, install_rust_books())?.is_none() {
         skipped.push(selection::DRAFT_COVERAGE);
     }
@@ -240,6 +229,26 @@ fn usual(built: &Built, filterset: &str, with_servers: bool, report: &mut Report
     // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
     command.envs(variables).env("OPENBLAS_NUM_THREADS", "1");
     Ok(command)
+}
+
+/// Installs the system's packages that groups of tests need. Returns the groups that cannot run here.
+fn install_system_tools(report: &mut Report) -> anyhow::Result<Vec<Group>> {
+    let mut skipped = Vec::new();
+    for (group, why) in selection::unavailable() {
+        report.skip(group.name, why);
+        skipped.push(group);
+    }
+    for (group, install) in [
+        (selection::JOURNEYS, journeys::install_tools as fn() -> _),
+        (selection::SSH, journeys::install_sshd),
+        (selection::ZSH, journeys::install_zsh),
+        (selection::MAC_DISK, journeys::install_mac_tools),
+    ] {
+        if !skipped.contains(&group) && report.require(group.name, install())?.is_none() {
+            skipped.push(group);
+        }
+    }
+    Ok(skipped)
 }
 
 /// Rust's books are real English and Chinese prose. A minimal toolchain lacks them.
@@ -261,6 +270,7 @@ fn alone(built: &Built, filterset: &str) -> anyhow::Result<Command> {
 
 fn long_journeys(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
     journeys::install_tools()?;
+    journeys::install_mac_tools()?;
     let packages = built.programs.join("dist");
     report.step("packages", || dist::pack(&built.programs, &packages, None))?;
     let mut command = alone(built, selection::JOURNEYS.filterset)?;

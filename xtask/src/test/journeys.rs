@@ -1,16 +1,31 @@
-//! The programs that the machines of `tests/journeys` and of the tests of `node add` run.
+//! The programs that the machines of `tests/journeys`, the tests of `node add` and the stand-ins for a Mac run.
 
 use std::path::Path;
 
-use crate::commands::apt_install;
+use crate::commands::{apt_install, exists};
 
 /// Debian's packages, each with a file of it. The machines' `PATH` has only the system's folders.
 const TOOLS: [(&str, &str); 3] =
     [("curl", "/usr/bin/curl"), ("nftables", "/usr/sbin/nft"), ("procps", "/usr/bin/pkill")];
 const SSH: [(&str, &str); 2] = [("openssh-client", "/usr/bin/ssh"), ("openssh-server", "/usr/sbin/sshd")];
+/// The stand-in for launchctl needs Python, and the disk that ignores letter case FUSE.
+const MAC: [(&str, &str); 3] = [
+    ("zsh", "/usr/bin/zsh"),
+    ("python3", "/usr/bin/python3"),
+    ("libfuse3-dev", "/usr/include/fuse3/fuse_lowlevel.h"),
+];
 
 pub(super) fn install_tools() -> anyhow::Result<()> {
     install(&[TOOLS.as_slice(), &SSH].concat())
+}
+
+/// A real Mac has a disk that ignores letter case, and the rest.
+pub(super) fn install_mac_tools() -> anyhow::Result<()> {
+    if cfg!(target_os = "macos") { Ok(()) } else { install(&MAC) }
+}
+
+pub(super) fn install_zsh() -> anyhow::Result<()> {
+    if exists("zsh") { Ok(()) } else { apt_install(&["zsh"]) }
 }
 
 pub(super) fn install_sshd() -> anyhow::Result<()> {

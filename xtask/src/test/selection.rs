@@ -69,6 +69,11 @@ pub(super) const PAGE: Group =
 pub(super) const MONITORING: Group =
     Group { name: "dashboard and alerts", filterset: "binary(=e2e) and test(every_panel_has_data)" };
 pub(super) const JOURNEYS: Group = Group { name: "the guide's commands", filterset: "binary(=journeys)" };
+pub(super) const ZSH: Group = Group { name: "commands pasted into zsh", filterset: "test(/zsh/)" };
+pub(super) const MAC_DISK: Group = Group {
+    name: "tests on a disk that ignores letter case",
+    filterset: "test(/case_insensitive_disk/) or (binary(=journeys) and test(=guide_on_macs))",
+};
 pub(super) const SSH: Group =
     Group { name: "`node add` against sshd", filterset: "binary(=e2e) and test(/^node_add::/)" };
 const NAMESPACES: Group = Group {
@@ -89,11 +94,13 @@ const SYSTEMD: Group = Group {
 /// The groups that this machine cannot run, with the reason.
 pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
     let has_systemd = exists("systemd-analyze");
+    let has_fuse = fs::File::options().read(true).write(true).open("/dev/fuse").is_ok();
     let has_namespaces = can_make_namespaces();
     let without_namespaces = "they need root on Linux, and iproute2";
     [
         (NAMESPACES, has_namespaces, without_namespaces),
         (JOURNEYS, has_namespaces, without_namespaces),
+        (MAC_DISK, cfg!(target_os = "macos") || (has_namespaces && has_fuse), "they need root and /dev/fuse"),
         (CGROUPS, can_limit_memory(), "memory cgroups need root on Linux"),
         (SYSTEMD, has_systemd, "systemd-analyze is not installed"),
     ]
