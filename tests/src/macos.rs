@@ -21,13 +21,16 @@ pub struct Files(PathBuf);
 
 impl Files {
     pub fn install(root: &Path) -> Self {
-        for folder in ["usr", "run", "Library/LaunchDaemons", FACTS] {
+        for folder in ["usr/bin", "usr/sbin", "run", "Library/LaunchDaemons", FACTS] {
             fs::create_dir_all(root.join(folder)).unwrap();
         }
-        // By another process: a file that is open here would be busy for programs that start meanwhile.
-        let mut copy = Command::new("cp");
-        copy.arg("-R").arg(crate::root().join("tests/macos/.")).arg(root.join("usr"));
-        assert!(copy.status().unwrap().success());
+        for folder in ["bin", "sbin"] {
+            let scripts = fs::read_dir(crate::root().join("tests/macos").join(folder)).unwrap();
+            // By another process: a file that is open here would be busy for programs that start meanwhile.
+            let mut install = Command::new("install");
+            install.args(["-m", "755"]).args(scripts.map(|script| script.unwrap().path()));
+            assert!(install.arg(root.join("usr").join(folder)).status().unwrap().success());
+        }
         let files = Self(root.to_owned());
         DEFAULTS.iter().for_each(|(fact, value)| files.set(fact, value));
         files
