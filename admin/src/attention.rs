@@ -10,6 +10,7 @@ use pomona_common::NodeId;
 use pomona_decide::gates::Ticket;
 use serde::{Deserialize, Serialize};
 
+use crate::network_check::Denial;
 use crate::status::Status;
 use crate::{Access, Endpoint, Route};
 
@@ -53,6 +54,8 @@ pub struct Facts<'a> {
     pub tickets: &'a [Ticket],
     /// End of the certificate that the coordinator's `/v1` reads from a file. Others renew themselves.
     pub certificate_expires_s: Option<u64>,
+    /// The local network that the answering coordinator may not send to.
+    pub denial: Option<&'a Denial>,
     pub now_s: u64,
 }
 
@@ -70,7 +73,8 @@ impl Item {
 impl Attention {
     pub fn of(facts: Facts<'_>) -> Self {
         let Facts { status, now_s, .. } = facts;
-        let mut items = cluster::raft(status);
+        let mut items = Vec::from_iter(facts.denial.map(|denial| machines::of_denial(denial, status)));
+        items.extend(cluster::raft(status));
         items.extend(cluster::missing_coordinators(&status.coordinators));
         items.extend(cluster::not_ready(status));
         items.extend(cluster::last_copies(status));

@@ -19,6 +19,7 @@ pub mod knobs;
 pub mod leases;
 pub mod membership;
 pub mod models;
+pub mod network_check;
 pub mod node_state;
 pub mod offload;
 pub mod operators;

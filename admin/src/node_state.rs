@@ -169,7 +169,10 @@ fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
         Presence::Lost if facts.stopped => (NodeState::Lost, stopped),
         Presence::Away | Presence::Lost if facts.planned.is_none() => (
             NodeState::NotStarted,
-            Reason::with_remedy("it has joined but never connected", "run `pomona node` there"),
+            Reason::with_remedy(
+                "it has joined but never connected",
+                "run `pomona node` there, or `pomona doctor` if it runs",
+            ),
         ),
         Presence::Away => (NodeState::Away, Reason::new("it is asleep or unreachable")),
         Presence::Lost => (

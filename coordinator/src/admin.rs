@@ -65,6 +65,7 @@ pub(crate) struct Admin {
     pub(crate) backend: Arc<CoordinatorBackend>,
     pub(crate) authority: Arc<Authority>,
     pub(crate) authority_folder: PathBuf,
+    pub(crate) state_folder: PathBuf,
     pub(crate) peers: Peers,
     pub(crate) blobs: crate::batches::blobs::Blobs,
     pub(crate) gatherer: Arc<Gatherer>,

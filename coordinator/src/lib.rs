@@ -329,6 +329,7 @@ impl Coordinator {
             spills,
             authority,
             authority_folder: authority_folder(config),
+            state_folder: config.state.clone(),
             peers,
             listening,
             tls: config.tls.clone(),
@@ -341,6 +342,11 @@ impl Coordinator {
         if let Some(listening) = &self.listening {
             listening.drain_http().await;
         }
+    }
+
+    /// The address that QUIC is bound to now.
+    pub fn quic_address(&self) -> Option<SocketAddr> {
+        self.listening.as_ref().map(Listening::quic)
     }
 
     /// The node that ran beside this coordinator, as far as the replicated state tells.

@@ -35,6 +35,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use cluster::coordinators::Coordinators;
 use membership::lease::Lease;
 use session::requests::Drain;
 use startup::{LocalState, Services};
@@ -97,6 +98,7 @@ pub struct Node {
     vault: Arc<Vault>,
     view: watch::Receiver<EngineView>,
     discovery: Option<Discovery>,
+    coordinators: Coordinators,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -133,14 +135,20 @@ impl Node {
         tasks.spawn(machine::keep_awake(view.clone(), stop.clone()));
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
+        let coordinators = services.coordinators.clone();
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
         pomona_dispatch::end_process_on_panic(&mut tasks);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
-        Ok(Self { id, http, drain, lease, vault, view, discovery, tasks, stop })
+        Ok(Self { id, http, drain, lease, vault, view, discovery, coordinators, tasks, stop })
     }
 
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// The addresses at which it expects coordinators.
+    pub fn coordinator_addresses(&self) -> Vec<SocketAddr> {
+        self.coordinators.known_addresses()
     }
 
     /// Calls `show` with the models being loaded, bytes done and in all, whenever that changes;

@@ -118,7 +118,7 @@ pub(crate) struct Services {
     /// `None` if the node belongs to no cluster.
     sharing: Option<Sharing>,
     reporter: Reporter,
-    coordinators: Coordinators,
+    pub(crate) coordinators: Coordinators,
     ingress: Ingress,
     ingress_stats: Arc<IngressStats>,
     /// Ends the tasks that write to the state folder, before the end of a lease deletes it.
@@ -291,6 +291,7 @@ impl Services {
             id: self.state.id,
             name: self.name.clone(),
             cluster: saved.cluster(),
+            state_folder: config.state.clone(),
             keys: self.keys.clone(),
             store: self.store.clone(),
             supervisor: self.supervisor.clone(),

@@ -1,11 +1,13 @@
 //! `pomona node add` against a real `sshd` on loopback, whose logins get a home folder, ports and a service manager
 //! of their own.
 
+mod denied;
+
 use std::fs;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use pomona_tests::lan::command_on;
 use pomona_tests::{Cluster, MODEL, SOON, eventually, free_port, programs, send};
 use serde_json::{Value, json};
 
@@ -20,6 +22,10 @@ struct Host {
 
 impl Host {
     fn start() -> Self {
+        Self::start_at(None, "127.0.0.1")
+    }
+
+    fn start_at(namespace: Option<&str>, address: &str) -> Self {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
         let root = folder.path().display().to_string();
         for name in ["a home", "bin", "client"] {
@@ -31,7 +37,7 @@ impl Host {
             assert!(keygen.arg(folder.path().join(key)).status().unwrap().success());
         }
         let server = format!(
-            "ListenAddress 127.0.0.1:{port}\nHostKey {root}/host_key\nAuthorizedKeysFile {root}/key.pub\n\
+            "ListenAddress {address}:{port}\nHostKey {root}/host_key\nAuthorizedKeysFile {root}/key.pub\n\
              PidFile none\nStrictModes no\nPermitUserRC no\nPasswordAuthentication no\n\
              KbdInteractiveAuthentication no\nLogLevel INFO\n\
              SetEnv \"HOME={root}/a home\" PATH={root}/bin:/usr/bin:/bin:/usr/sbin:/sbin POMONA_ENGINE=echo \
@@ -39,14 +45,14 @@ impl Host {
             free_port()
         );
         let client = format!(
-            "Host mini\nHostName 127.0.0.1\nPort {port}\nIdentityFile {root}/key\nIdentitiesOnly yes\n\
+            "Host mini\nHostName {address}\nPort {port}\nIdentityFile {root}/key\nIdentitiesOnly yes\n\
              IdentityAgent none\nUserKnownHostsFile {root}/known_hosts\nStrictHostKeyChecking accept-new\n"
         );
         fs::write(folder.path().join("sshd_config"), server).unwrap();
         fs::write(folder.path().join("ssh_config"), client).unwrap();
         // As root, Debian's sshd needs the folder that its service would make.
         let _ = fs::create_dir("/run/sshd");
-        let mut sshd = Command::new(SSHD);
+        let mut sshd = namespace.map_or_else(|| Command::new(SSHD), |namespace| command_on(namespace, SSHD));
         sshd.args(["-D", "-f", &format!("{root}/sshd_config"), "-E", &format!("{root}/sshd.log")]);
         let sshd = sshd.spawn().expect("sshd: install openssh-server");
         let host = Self { folder, sshd };
@@ -54,7 +60,7 @@ impl Host {
         host.script("bin/sudo", "[ \"$1\" != -n ] || shift\nexec \"$@\"");
         host.script("bin/install", "");
         host.service_manager(START_NODE);
-        eventually("sshd listens", SOON, || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        eventually("sshd listens", SOON, || host.read("sshd.log").contains("Server listening"));
         host
     }
 

@@ -3,6 +3,7 @@
 
 mod coordinators;
 mod inventory;
+mod local_network;
 mod machine;
 mod models;
 mod network;

@@ -1,6 +1,7 @@
 //! A LAN of the test's own: network namespaces as hosts on a bridge in one more namespace, so
 //! that nothing of this machine's network is touched. Needs root.
 
+mod denial;
 mod internet;
 
 use std::ffi::OsStr;
@@ -8,6 +9,7 @@ use std::process::{ChildStdin, Command, Stdio};
 
 use pomona_rig::Process;
 
+pub use denial::Denial;
 pub use internet::Internet;
 
 /// The bridge and its hosts; gone with the value.

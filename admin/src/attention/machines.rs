@@ -1,4 +1,4 @@
-//! Problems of single machines: their states, leases, disks, tickets and certificates.
+//! Problems of single machines: their states, leases, disks, networks, tickets and certificates.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use pomona_decide::gates::Ticket;
 
 use super::Severity::{Bad, Warn};
 use super::{Item, Severity};
+use crate::network_check::Denial;
 use crate::node_state::{NodeState, Reason};
 use crate::shell_word;
 use crate::status::{NodeStatus, Status};
@@ -77,6 +78,12 @@ fn of_disk(node: &NodeStatus) -> Option<Item> {
     let gib = free_bytes as f64 / (1u64 << 30) as f64;
     let problem = format!("{} has only {gib:.1} GiB of free disk", node.name);
     Some(Item::new(severity, problem, remedy))
+}
+
+pub(super) fn of_denial(denial: &Denial, status: &Status) -> Item {
+    let this = status.coordinators.iter().find(|one| one.this);
+    let name = this.map_or("the coordinator's machine", |this| this.name.as_str());
+    Item::new(if denial.is_total { Bad } else { Warn }, denial.problem(name), denial.remedy())
 }
 
 pub(super) fn of_ticket(ticket: &Ticket, status: &Status) -> Item {

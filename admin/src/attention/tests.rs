@@ -49,7 +49,7 @@ fn healthy() -> Status {
 }
 
 fn facts(status: &Status) -> Facts<'_> {
-    Facts { status, tickets: &[], certificate_expires_s: None, now_s: NOW_S }
+    Facts { status, tickets: &[], certificate_expires_s: None, denial: None, now_s: NOW_S }
 }
 
 fn items_after(change: impl FnOnce(&mut Status)) -> Vec<Item> {
@@ -106,7 +106,7 @@ fn states_of_nodes_come_with_their_remedies() {
     assert_eq!(remedy(|node| node.approved = false), "`pomona node approve mini`");
     assert_eq!(
         remedy(|node| (node.presence, node.target) = (Presence::Lost, None)),
-        "run `pomona node` there"
+        "run `pomona node` there, or `pomona doctor` if it runs"
     );
     let stalled = |next: &str| {
         items_of_node(|node| {

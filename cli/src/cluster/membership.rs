@@ -13,6 +13,7 @@ use crate::cluster::lan::is_private;
 use crate::cluster::{dial, job_losses, last_copies, leases};
 use crate::configure::listen;
 use crate::host::machine::Machine;
+use crate::host::network_check;
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
 
@@ -85,6 +86,7 @@ fn create(
         true => tables::print_json(&shown),
         false => tables::say(&instructions(&token, dial, request.ttl_s.unwrap_or_default() / 60)),
     }
+    network_check::warn(config);
     Ok(())
 }
 

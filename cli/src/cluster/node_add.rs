@@ -1,6 +1,7 @@
 //! `pomona node add`: installs Pomona on another machine over SSH and joins it, or updates a member.
 
 mod checks;
+mod denied;
 mod first_copy;
 mod interrupt;
 mod joining;
@@ -9,14 +10,14 @@ mod remote;
 mod ssh;
 
 use std::io::IsTerminal;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use pomona_admin::dials::{DIAL_NODE, Dial};
 use pomona_admin::membership::LIST_TOKENS;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{HostPort, ModelName, NodeId};
 use serde_json::json;
 
 use self::checks::{Action, Facts, OLDEST_MACOS, Sudo};
@@ -31,6 +32,8 @@ use crate::terminal::{format, tables};
 
 /// Covers a node's start and several back-offs of a coordinator that dials it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time to connect before each look at the service's own network check. A denied one may have another way.
+const DENIAL_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A machine that has passed the checks.
 struct NewMachine<'a> {
@@ -51,11 +54,10 @@ pub(crate) fn run(config: &Config, options: &AddNode, json: bool) -> anyhow::Res
     let outcome = machine.deploy();
     machine.remote.clean();
     let (version, node) = outcome?;
-    let action = machine.action;
+    let is_new = machine.action == Action::Add || machine.facts.unfinished.is_some();
     // Ends the login and removes a packed archive before the long wait for a model.
     drop(machine);
 
-    let is_new = action == Action::Add;
     let brought = match &node {
         Some(node) if is_new && !options.no_pull => first_copy::bring(config, node),
         _ => Ok(None),
@@ -114,6 +116,11 @@ impl<'a> NewMachine<'a> {
         Ok(Self { config, options, remote, host, facts, package, action, status })
     }
 
+    /// The address at which coordinators would dial it.
+    fn address(&self) -> anyhow::Result<HostPort> {
+        Ok(parse_dial_address(self.options.address.as_deref().unwrap_or(&self.host))?)
+    }
+
     /// Returns the installed version, and the machine's node.
     fn deploy(&self) -> anyhow::Result<(String, Option<NodeStatus>)> {
         let Package { platform, bytes, .. } = &self.package;
@@ -127,6 +134,9 @@ impl<'a> NewMachine<'a> {
             Action::Add => Some(joining::add(self, &version)?),
             Action::Update(node) => self.update(node, &version)?,
         };
+        if self.facts.unfinished.is_some() {
+            self.remote.finish();
+        }
         Ok((version, node))
     }
 
@@ -144,21 +154,15 @@ impl<'a> NewMachine<'a> {
             let address = Some(parse_dial_address(address)?);
             admin::call(self.config, &DIAL_NODE, [&node.id], &Dial { address })?;
         }
-        tables::inform(&format!("Updating it to Pomona {version}."));
-        let updated = match self.facts.is_installed {
-            true => self.remote.update(&self.package, self.facts.sudo),
-            false => self.remote.install(),
-        };
-        if updated.as_ref().is_err_and(|error| error.is::<interrupt::Interrupted>()) {
-            // The update still reads the temporary folder.
-            tables::inform("Waiting for the update to end.");
-            let _ = self.remote.settle();
+        match self.facts.unfinished.as_deref() == Some(version) {
+            true => tables::inform("Continuing the earlier installation."),
+            false => self.replace_programs(version)?,
         }
-        updated?;
         let Some(node) = node else {
             return Ok(None);
         };
         if !node.connected && !self.facts.is_coordinator {
+            denied::check_coordinator(self.config, &self.address()?)?;
             self.start_service()?;
         }
         if self.options.role.is_some_and(|role| role != node.role) {
@@ -173,6 +177,20 @@ impl<'a> NewMachine<'a> {
         self.wait_until_connected(node.id).map(Some)
     }
 
+    fn replace_programs(&self, version: &str) -> anyhow::Result<()> {
+        tables::inform(&format!("Updating it to Pomona {version}."));
+        let updated = match self.facts.is_installed {
+            true => self.remote.update(&self.package, self.facts.sudo),
+            false => self.remote.install(),
+        };
+        if updated.as_ref().is_err_and(|error| error.is::<interrupt::Interrupted>()) {
+            // The update still reads the temporary folder.
+            tables::inform("Waiting for the update to end.");
+            let _ = self.remote.settle();
+        }
+        updated
+    }
+
     fn start_service(&self) -> anyhow::Result<()> {
         tables::inform(match self.facts.sudo {
             Sudo::Password => "Starting its service; sudo asks for the password of that machine.",
@@ -182,6 +200,7 @@ impl<'a> NewMachine<'a> {
     }
 
     fn wait_until_connected(&self, id: NodeId) -> anyhow::Result<NodeStatus> {
+        let mut last_look = Instant::now();
         let connected = try_wait_for(CONNECT_TIMEOUT, || {
             // A coordinator that was updated itself is away for a moment.
             let nodes = admin::status(self.config).unwrap_or_default().nodes;
@@ -189,6 +208,10 @@ impl<'a> NewMachine<'a> {
                 nodes.into_iter().find(|node| node.id == id && node.connected && node.report.is_some());
             if node.is_none() {
                 interrupt::check()?;
+                if last_look.elapsed() >= DENIAL_POLL_INTERVAL && !self.facts.is_coordinator {
+                    denied::check_service(&self.remote)?;
+                    last_look = Instant::now();
+                }
             }
             anyhow::Ok(node)
         })?;

@@ -9,6 +9,7 @@ use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 use crate::arguments::Listen;
 use crate::client::admin::call;
 use crate::host::machine::Machine;
+use crate::host::network_check;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::terminal::tables;
@@ -52,6 +53,10 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
         tables::print_json(&serde_json::json!({ "address": address, "url": url }));
     } else {
         tables::say(&lines.join("\n"));
+    }
+    if address.is_some() && !options.http && !options.off {
+        network_check::wait_for_first(config);
+        network_check::warn(config);
     }
     Ok(())
 }
@@ -110,6 +115,7 @@ pub(crate) fn open_quic(config: &Config) -> anyhow::Result<SocketAddr> {
     let request = ListenRequest { listener: Listener::Quic, network: true, tls: None };
     let address = call(config, &api::LISTEN, [], &request)?.address;
     tables::inform(&outcome(config, request, Some(address)));
+    network_check::wait_for_first(config);
     Ok(address)
 }
 

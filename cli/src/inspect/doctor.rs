@@ -26,6 +26,7 @@ use pomona_store::links::DanglingLink;
 
 use crate::client::admin;
 use crate::host::machine::Machine;
+use crate::host::network_check;
 use crate::host::part::Part;
 use crate::host::service;
 use crate::host::settings::running_config;
@@ -61,6 +62,10 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
             })
             .collect();
         tables::table(&["", "WHAT", "FOUND"], rows);
+        // The table wraps them, so they could not be pasted from there.
+        if let Some([wired, wireless]) = network_check::denial(config).and_then(|denial| denial.commands()) {
+            tables::say(&format!("\nThe commands for the local network:\n\n  {wired}\n  {wireless}\n"));
+        }
     }
     let broken = found.iter().filter(|one| one.level == Level::Bad).count();
     if broken > 0 {
@@ -125,6 +130,7 @@ fn facts(config: &Config) -> Facts {
         multicast_error: multicast_error.map(|error| error.to_string()),
         listen_backlog: pomona_probe::listen_backlog().filter(|_| serves_lan),
         mdns: config.mdns,
+        network: network_check::of_running(config),
         services: service::installed(),
         status,
         own,

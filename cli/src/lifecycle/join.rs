@@ -23,7 +23,7 @@ use crate::cluster::dial;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::{self, Process};
-use crate::host::{process, service};
+use crate::host::{network_check, process, service};
 use crate::lifecycle::former_coordinator;
 use crate::lifecycle::run::{self, Parts};
 use crate::terminal::progress::Progress;
@@ -122,6 +122,7 @@ fn start(
     let is_running = Machine::of(config).runs(part);
     if is_running && !is_stale && (options.start || service::is_installed(config, part)) {
         tables::inform(&format!("`pomona {part}` runs already."));
+        network_check::warn(config);
         return bring.map_or(Ok(()), |bring| bring());
     }
     // It holds the ports, and a stale one has a revoked identity or none.
@@ -129,6 +130,7 @@ fn start(
     if options.service {
         service::start((config, file), part)
             .context("joined, but not started: run this line again, or with --start")?;
+        network_check::warn(config);
         return bring.map_or(Ok(()), |bring| bring());
     }
     if let Some(bring) = bring {

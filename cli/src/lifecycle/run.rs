@@ -1,6 +1,7 @@
 //! The long-running commands.
 
 mod clock;
+mod network;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -90,6 +91,9 @@ async fn run_parts(
         }
     }
     let (coordinator, node) = started?;
+    let need = || network::Need::of(config, coordinator.as_ref(), node.as_ref());
+    // Before the settings: a command that has waited for those reads the result at once.
+    let checker = network::Checker::start(&config.state, need());
     let _published = publish_settings(config, file, parts);
     if let Some(node) = &node {
         show_node_to_page(config);
@@ -104,6 +108,7 @@ async fn run_parts(
         _ = terminate.recv() => {}
         () = offer_store(config, authority.filter(|_| parts == Parts::Coordinator)) => {}
         () = clock::watch(&config.state) => {}
+        () = checker.watch(need) => {}
         () = show_loads(node.as_ref(), progress) => {}
         () = departed(node.as_ref()) => {
             tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");

@@ -15,7 +15,7 @@ use crate::host::part::Part;
 use crate::host::service::{self, START_TIMEOUT, Service};
 use crate::host::settings::{self, running_config};
 use crate::host::wait::wait_until;
-use crate::host::{process, store_node};
+use crate::host::{network_check, process, store_node};
 use crate::inspect::urls;
 use crate::lifecycle::former_coordinator;
 use crate::models::first_model;
@@ -79,6 +79,7 @@ pub(crate) fn run(
         tables::say("Pomona runs as a service, also after a reboot. `pomona logs` shows its log.");
         tables::say(endpoints.trim_end());
     }
+    network_check::warn(config);
     Ok(())
 }
 

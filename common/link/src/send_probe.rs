@@ -2,7 +2,9 @@
 //! refusal looks like a silent peer.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use pomona_common::platform::is_macos;
 
 /// A DNS query without questions, which is also too short for a QUIC packet: no receiver answers it.
 const PROBE_DATAGRAM: [u8; 12] = [0; 12];
@@ -35,7 +37,7 @@ impl SendError {
                 false => "that machine is on",
             };
             return format!(
-                "if {condition}, allow the app that started pomona in System Settings > Privacy & Security > Local Network, or start pomona from Terminal or over SSH"
+                "if {condition}, allow the app that started pomona in System Settings > Privacy & Security > Local Network; for a service, `pomona doctor` shows the remedy"
             );
         }
         match self.error.kind() {
@@ -53,6 +55,18 @@ pub fn any_port_toward(address: SocketAddr) -> SocketAddr {
     }
 }
 
+/// This machine's IPv4 addresses on connected interfaces, each with the bits of its prefix. Leaves out loopback and
+/// tunnels.
+pub fn attached_networks() -> Vec<(Ipv4Addr, u8)> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let attached = interfaces.filter(|one| one.is_oper_up() && !one.is_loopback() && !one.is_p2p());
+    let ipv4 = attached.filter_map(|one| match one.addr {
+        if_addrs::IfAddr::V4(address) => Some((address.ip, address.prefixlen)),
+        if_addrs::IfAddr::V6(_) => None,
+    });
+    ipv4.collect()
+}
+
 /// Sends one datagram from a new socket, without waiting. Success does not mean that it arrived.
 ///
 /// # Errors
@@ -63,7 +77,7 @@ pub fn probe_send(address: SocketAddr) -> Result<(), SendError> {
         socket.set_nonblocking(true)?;
         socket.send_to(&PROBE_DATAGRAM, address)
     };
-    send().map(drop).map_err(|error| SendError { address, error, is_macos: cfg!(target_os = "macos") })
+    send().map(drop).map_err(|error| SendError { address, error, is_macos: is_macos() })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! What needs an operator's attention.
 
 use pomona_admin::attention::{self as api, Attention, Facts};
+use pomona_admin::network_check::NetworkCheck;
 use pomona_clocks::wall_s;
 use pomona_cluster_config::{HttpEndpoint, TlsConfig, TlsSource};
 use pomona_link::https::Certificates;
@@ -14,11 +15,15 @@ pub(super) fn routes() -> Routes {
 async fn attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attention, AdminError> {
     let (_, has_tls) = admin.listening.http();
     let tls = has_tls.then(|| admin.tls.clone());
-    let expiry = tokio::task::spawn_blocking(move || certificate_expires_s(&tls?));
-    let certificate_expires_s = expiry.await.ok().flatten();
+    let state = admin.state_folder.clone();
+    let files = move || (tls.as_ref().and_then(certificate_expires_s), NetworkCheck::read(&state));
+    let (certificate_expires_s, network) = tokio::task::spawn_blocking(files).await.unwrap_or_default();
+    // A killed process may have left its result.
+    let denial = network.filter(|check| check.pid == std::process::id()).and_then(|check| check.denial());
     let status = status::whole(&admin).await;
     let tickets = Vec::from(admin.backend.replica.known().gates.tickets.clone());
-    Ok(Attention::of(Facts { status: &status, tickets: &tickets, certificate_expires_s, now_s: wall_s() }))
+    let (denial, now_s) = (denial.as_ref(), wall_s());
+    Ok(Attention::of(Facts { status: &status, tickets: &tickets, certificate_expires_s, denial, now_s }))
 }
 
 /// Reads the files each time, as the endpoint reloads them when they change.

@@ -62,7 +62,7 @@ async fn answer(
     let is_own = request.method() == Method::GET && request.uri().path() == OWN_STATUS.route.path;
     // A revoked node is not away: it gets the error that says so.
     if !is_own || coordinators.is_revoked() {
-        return forward(coordinators, request).await;
+        return forward(coordinators, &own, request).await;
     }
     let status = serde_json::json!(own.read());
     Ok(pomona_api::json_response(StatusCode::OK, &status))
@@ -85,7 +85,11 @@ impl Miss {
     }
 }
 
-async fn forward(coordinators: Coordinators, request: Request) -> Result<Response, AdminError> {
+async fn forward(
+    coordinators: Coordinators,
+    own: &OwnStatus,
+    request: Request,
+) -> Result<Response, AdminError> {
     let is_read = request.method() == Method::GET;
     let route = Route::find(request.method().as_str(), request.uri().path()).map(|(route, _)| route);
     let call =
@@ -127,6 +131,9 @@ async fn forward(coordinators: Coordinators, request: Request) -> Result<Respons
     }
     if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {
         let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");
+        return Err(AdminError::new(ErrorCode::Unreachable, why));
+    }
+    if let Some(why) = own.network_denial().filter(|_| misses.is_empty()) {
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
     Err(explain(&misses, &coordinators.known_addresses(), is_read))

@@ -80,7 +80,8 @@ const NAMESPACES: Group = Group {
     name: "tests in network namespaces or on a tmpfs",
     filterset: "(binary(=cluster) and test(/^(lan_discovery|nodes_apart|paths|mdns_flood|rough_links)$/)) \
                 or (binary(=e2e) and test(/^disk_full::|without_a_default_route|that_other_machines_reach/)) \
-                or (binary(=e2e) and test(/public_endpoint_requires_a_key|^remedies::(network|services)::/))",
+                or (binary(=e2e) and test(/public_endpoint_requires_a_key|^remedies::(network|services)::/)) \
+                or (binary(=e2e) and test(/^remedies::local_network::|^node_add::denied::/))",
 };
 const CGROUPS: Group = Group {
     name: "scenarios under a memory limit",

@@ -96,6 +96,8 @@ pub(super) struct Facts {
     pub(super) has_prefix: bool,
     pub(super) has_state: bool,
     pub(super) is_coordinator: bool,
+    /// The version that an earlier run has installed, if that run ended with a denial of the local network.
+    pub(super) unfinished: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +137,7 @@ impl Facts {
             has_prefix: get("prefix").is_some(),
             has_state: get("state").is_some(),
             is_coordinator: get("coordinator").is_some(),
+            unfinished: get("unfinished").map(printable),
         }
     }
 

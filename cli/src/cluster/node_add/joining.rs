@@ -1,4 +1,4 @@
-//! Joins, installs and starts a new machine, or undoes all of that.
+//! Joins, installs and starts a new machine, or undoes all of that. Only a denial of the local network undoes nothing.
 //!
 //! The staged program joins before anything is installed, so a closed port replaces no earlier installation.
 
@@ -9,8 +9,9 @@ use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
 use pomona_link::LinkError;
 
 use super::checks::Sudo;
+use super::denied::{self, Denied};
 use super::{NewMachine, interrupt};
-use crate::arguments::{DRAIN_MINUTES, parse_dial_address};
+use crate::arguments::DRAIN_MINUTES;
 use crate::client::admin::call;
 use crate::cluster::{dial, leases};
 use crate::configure::listen;
@@ -33,15 +34,20 @@ struct Changes {
 
 pub(super) fn add(machine: &NewMachine<'_>, version: &str) -> anyhow::Result<NodeStatus> {
     let mut changes = Changes::default();
-    apply(machine, version, &mut changes).map_err(|error| match undo(machine, &changes) {
-        Ok(()) => error,
-        Err(left) => anyhow::anyhow!("{error:#}; {left:#}"),
+    apply(machine, version, &mut changes).map_err(|error| {
+        if error.is::<Denied>() {
+            machine.remote.postpone();
+            return error;
+        }
+        match undo(machine, &changes) {
+            Ok(()) => error,
+            Err(left) => anyhow::anyhow!("{error:#}; {left:#}"),
+        }
     })
 }
 
 fn apply(machine: &NewMachine<'_>, version: &str, changes: &mut Changes) -> anyhow::Result<NodeStatus> {
-    let (config, options) = (machine.config, machine.options);
-    let address = parse_dial_address(options.address.as_deref().unwrap_or(&machine.host))?;
+    let (config, options, address) = (machine.config, machine.options, machine.address()?);
     let request = TokenRequest {
         ttl_s: Some(TOKEN_LIFE_S),
         role: Some(options.role.unwrap_or(MachineRole::Rack).to_string()),
@@ -55,6 +61,7 @@ fn apply(machine: &NewMachine<'_>, version: &str, changes: &mut Changes) -> anyh
     {
         token.coordinator = listen::open_quic(config)?;
     }
+    denied::check_coordinator(config, &address)?;
     let node = join(machine, &token, &address)?;
     changes.node = Some(node);
     // The SSH login has shown which machine this is, as comparing its key's words would.

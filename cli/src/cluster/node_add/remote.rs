@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use pomona_admin::network_check::{Denial, NetworkCheck};
 use pomona_common::NodeId;
 
 use super::checks::{Facts, Sudo, fact};
@@ -101,6 +102,25 @@ impl Remote {
         let output = self.run("log", &[], Input::Nothing, STEP_TIMEOUT).ok()?;
         let line = printable(fact(&output.stdout, "log")?);
         Some(format!("its log ends with `{line}`"))
+    }
+
+    /// The local network that its service may not send to.
+    pub(super) fn denial(&self) -> Option<Denial> {
+        let output = self.run("network", &[], Input::Nothing, STEP_TIMEOUT).ok()?;
+        let check: NetworkCheck = serde_json::from_str(fact(&output.stdout, "network")?).ok()?;
+        let mut denial = check.denial()?;
+        denial.error = printable(&denial.error);
+        Some(denial)
+    }
+
+    /// Marks the installation as one that a later run completes. Without the mark, that run is an update.
+    pub(super) fn postpone(&self) {
+        let _ = self.run("postpone", &[], Input::Nothing, STEP_TIMEOUT);
+    }
+
+    /// Removes that mark.
+    pub(super) fn finish(&self) {
+        let _ = self.run("finish", &[], Input::Nothing, STEP_TIMEOUT);
     }
 
     /// Waits for a step that still runs there, and returns the id under which the machine may have joined.

@@ -68,6 +68,10 @@ probe() {
         [ -e "$state/node/membership" ] || fact node "$(content "$state/node/id")"
     else
         fact cluster "$(content "$state/node/membership/cluster")"
+        if cmp -s "$state/node/unfinished-add" "$state/node/membership/node"; then
+            version=$("$(installed)" --version 2>/dev/null || true)
+            fact unfinished "${version#pomona }"
+        fi
     fi
 }
 
@@ -122,6 +126,19 @@ log() {
     fact log "$("$unpacked" logs --lines 1 2>/dev/null | grep -v '^-- ' | tail -n 1)"
 }
 
+network() {
+    fact network "$(content "$state/network-check.json")"
+}
+
+# The mark names the node, so it does not count for a later membership.
+postpone() {
+    cp "$state/node/membership/node" "$state/node/unfinished-add"
+}
+
+finish() {
+    rm -f "$state/node/unfinished-add"
+}
+
 # A step outlives an SSH client that was interrupted.
 settle() {
     waited=0
@@ -150,7 +167,7 @@ undo() {
 }
 
 case "$step" in
-    probe | log | settle | undo | receive) "$step" "$@" ;;
+    probe | log | network | postpone | finish | settle | undo | receive) "$step" "$@" ;;
     unpack | join | install_programs | start | update)
         : >"$work/busy"
         trap 'rm -f "$work/busy"' EXIT

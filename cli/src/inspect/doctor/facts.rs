@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
@@ -67,6 +68,8 @@ pub(super) struct Facts {
     /// Why the system refuses to send multicast.
     pub(super) multicast_error: Option<String>,
     pub(super) mdns: bool,
+    /// The running Pomona's check of its own sends.
+    pub(super) network: Option<NetworkCheck>,
     /// Connections that the system queues, where a coordinator serves clients on the LAN.
     pub(super) listen_backlog: Option<u32>,
     /// Files of Pomona's services.

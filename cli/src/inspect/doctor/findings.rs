@@ -3,6 +3,7 @@
 mod cluster;
 mod long_inputs;
 mod membership;
+mod network;
 mod processes;
 mod tuning;
 
@@ -105,9 +106,13 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     }
     all.push(place(facts));
     all.extend(processes::stopped(facts).or_else(|| processes::unlisted(facts)));
-    all.extend(coordinators(facts));
-    all.extend(discovery(facts));
-    all.extend(cluster(facts));
+    all.extend(network::local_network(facts));
+    // This command is exempt from the denial, so its own probes would blame the coordinators.
+    if !network::is_cut_off(facts) {
+        all.extend(coordinators(facts));
+        all.extend(discovery(facts));
+        all.extend(cluster(facts));
+    }
     all.extend(processes::node_states(facts));
     all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));

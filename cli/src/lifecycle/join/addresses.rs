@@ -90,7 +90,7 @@ fn resolved(given: &[HostPort]) -> anyhow::Result<Vec<(SocketAddr, Option<HostPo
 /// The way out when nothing answers at an address. Two networks often use the same private range, so an address in
 /// this machine's own subnet proves nothing.
 pub(super) fn advice(silent: SocketAddr) -> String {
-    let listen = "run `pomona listen` on that coordinator, and let its firewall pass UDP";
+    let listen = "run `pomona listen` and `pomona doctor` on that coordinator, and let its firewall pass UDP";
     let dial = "run `pomona node add USER@HOST` or `pomona token create --dial HOST` there, with this machine as HOST";
     if silent.ip().is_loopback() {
         format!("{listen}; for a coordinator on another machine, give --coordinator HOST:PORT")

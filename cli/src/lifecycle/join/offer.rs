@@ -3,13 +3,14 @@
 use std::io::{BufRead, IsTerminal, Read};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::client::admin;
 use crate::host::machine::Machine;
+use crate::host::network_check;
 use crate::host::wait::wait_for;
 use crate::models::advice::suits_agents;
 use crate::models::fit::Hardware;
@@ -21,6 +22,8 @@ use crate::terminal::progress::Progress;
 const REQUESTED_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for an offer, which must not hold up a script.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a node that is denied the local network, and may have another way, such as a VPN.
+const DENIED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Models that the coordinator is asked about, best first.
 const MAX_CANDIDATES: usize = 16;
 
@@ -31,6 +34,13 @@ pub(super) fn bring(
     may_ask: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
+    if network_check::denial(config).is_some() && reported(config, DENIED_TIMEOUT).is_none() {
+        ensure!(
+            requested.is_empty(),
+            "joined and started, but no model is copied without the local network: apply the remedy above, then run this line again"
+        );
+        return Ok(());
+    }
     if requested.is_empty() {
         if let Err(error) = offer(config, may_ask, progress) {
             progress.inform(&format!("No model was copied: {error:#}"));

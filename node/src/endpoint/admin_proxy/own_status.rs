@@ -1,7 +1,9 @@
 //! The status that a node gives of itself, for commands on a machine that is away from its cluster.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::readiness::UnavailableModel;
 use pomona_admin::status::{ModelStatus, NodeStatus, Status, WrongClock};
 use pomona_common::{ClusterId, ModelRecord, NodeId};
@@ -19,6 +21,7 @@ pub(crate) struct OwnStatus {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) cluster: Option<ClusterId>,
+    pub(crate) state_folder: PathBuf,
     pub(crate) keys: Keys,
     pub(crate) store: Store,
     pub(crate) supervisor: Supervisor,
@@ -63,6 +66,13 @@ impl OwnStatus {
             restricted: true,
             ..Status::default()
         }
+    }
+
+    /// The problem and its remedy, if this process may not send to its coordinators' network.
+    pub(super) fn network_denial(&self) -> Option<String> {
+        let check = NetworkCheck::read(&self.state_folder).filter(|check| check.pid == std::process::id());
+        let denial = check?.denial()?;
+        Some(format!("{}: {}", denial.problem(&self.name), denial.remedy()))
     }
 
     fn node(&self) -> NodeStatus {
