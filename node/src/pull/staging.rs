@@ -35,6 +35,7 @@ impl Staging {
             });
         }
         check_name(models, name)?;
+        let _awake = pomona_clocks::stay_awake();
         let path = partial_folder(models, name);
         fs::create_dir_all(&path).map_err(io_error(&path))?;
         let staging = Self { _lock: lock(&path, name)?, path };

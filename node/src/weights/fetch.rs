@@ -77,6 +77,7 @@ pub async fn fetch(
     let name = record.name.to_string();
     let (sessions, manifest) =
         reach(sources, identity, record).await.map_err(|why| FetchError::NoSource(name.clone(), why))?;
+    let _awake = pomona_clocks::stay_awake();
     let folder = fetch_folder(models, &record.name);
     let (at, listed) = (folder.clone(), manifest.clone());
     let earlier = record.name.next_version_of().map(|_| folder_of_name(models, &record.name));
