@@ -40,7 +40,8 @@ pub(crate) struct HttpTls {
 
 impl HttpTls {
     fn apply(&mut self, config: &Config) -> Result<(), TlsError> {
-        let issued = || Tls::from_authority(self.authority.clone(), self.machine.clone());
+        let issued =
+            || Tls::from_authority(self.authority.clone(), pomona_probe::certified_names(&self.machine));
         let tls = config.tls.source_of(HttpEndpoint::Coordinator).map(|source| match source {
             TlsSource::Files { certificate, key } => match Tls::from_files(certificate, key) {
                 Err(error) if config.tls.configured().is_none() => {

@@ -1,6 +1,7 @@
 //! Readings of this machine. What cannot be measured is *unavailable*, never zero, and scripted readings say that they
 //! are.
 
+mod host_name;
 mod kills;
 #[cfg(any(target_os = "linux", clippy))]
 #[cfg_attr(target_os = "macos", allow(dead_code, reason = "only linted there"))]
@@ -25,6 +26,7 @@ mod xnu;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+pub use host_name::{bonjour_name, certified_names, host_name};
 pub use kills::{KillCause, KillTally};
 pub use open_files::allow_open_files;
 pub use processes::ProcessScope;
@@ -158,11 +160,6 @@ pub fn usable_memory() -> Option<u64> {
     Some(system.cgroup_limits().map_or(total, |limits| limits.total_memory.min(total)))
 }
 
-/// The name of this machine, for people; `node` when it has none.
-pub fn host_name() -> String {
-    System::host_name().unwrap_or_else(|_| "node".to_owned())
-}
-
 /// Free bytes on the disk of `path`, which need not exist yet; `None` if unknown.
 pub fn disk_free(path: &Path) -> Option<u64> {
     let there = path.ancestors().find(|ancestor| ancestor.exists())?;
@@ -183,6 +180,11 @@ pub fn has_battery(script: Option<&Path>) -> bool {
 /// Minutes without input after which a Mac sleeps; 0 for never, `None` elsewhere.
 pub fn sleep_minutes() -> Option<u32> {
     is_macos().then(tools::sleep_minutes).flatten()
+}
+
+/// Whether a Mac's `caffeinate` works.
+pub fn can_prevent_sleep() -> bool {
+    tools::output("caffeinate", &["-s", "true"]).is_some()
 }
 
 /// The process that listens on a TCP port of loopback or of all addresses, if the system tells, as it does for this

@@ -49,7 +49,7 @@ pub(crate) fn start(
     let is_member = membership_folder(&config.state.join("node")).exists();
     let tls = match (files, authority) {
         (Some(tls), _) => tls,
-        (None, Some(authority)) => Tls::from_authority(authority, machine)?,
+        (None, Some(authority)) => Tls::from_authority(authority, pomona_probe::certified_names(&machine))?,
         (None, None) if is_member => from_coordinator(config, node),
         (None, None) if is_configured => return Err(TlsError::NotIssued(NO_CLUSTER.into())),
         (None, None) if config.node_http.ip().is_loopback() => {

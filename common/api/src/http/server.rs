@@ -276,7 +276,7 @@ mod tests {
     async fn with_tls_plain_http_is_served_only_to_this_machine() {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
-        let tls = Tls::from_authority(Arc::new(authority), "studio".into()).unwrap();
+        let tls = Tls::from_authority(Arc::new(authority), vec!["studio".into()]).unwrap();
         let listener = listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let (_stop, stopped) = watch::channel(false);
         for (tls, is_local, status, body) in [

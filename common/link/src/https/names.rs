@@ -29,10 +29,14 @@ pub struct Names {
 }
 
 impl Names {
-    pub fn new(machine: Option<&str>, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+    /// `machine` has the names of one machine.
+    pub fn new<'a>(
+        machine: impl IntoIterator<Item = &'a str>,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) -> Self {
         let addresses = addresses.into_iter().map(|address| address.to_canonical());
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-        let hosts = machine.and_then(local_name).into_iter();
+        let hosts = BTreeSet::from_iter(machine.into_iter().filter_map(local_name)).into_iter();
         Self {
             hosts: hosts.chain(["localhost".to_owned()]).collect(),
             addresses: addresses

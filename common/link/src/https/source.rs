@@ -50,13 +50,13 @@ impl Tls {
         Ok(Self::with_task(acceptor.clone(), reload(acceptor, files, content)))
     }
 
-    /// Issues its own certificates, for this machine's name and addresses.
+    /// Issues its own certificates, for this machine's names and addresses.
     ///
     /// # Errors
     /// The system gives no randomness.
-    pub fn from_authority(authority: Arc<Authority>, machine: String) -> Result<Self, TlsError> {
+    pub fn from_authority(authority: Arc<Authority>, machine: Vec<String>) -> Result<Self, TlsError> {
         let issue = move |public_key: &[u8]| {
-            let names = Names::new(Some(&machine), own_addresses());
+            let names = Names::new(machine.iter().map(String::as_str), own_addresses());
             let issued = authority.certify_endpoint(&names, public_key);
             issued.map_err(|error| error.to_string())
         };

@@ -143,7 +143,7 @@ async fn a_replaced_symbolic_link_is_followed() {
 #[tokio::test(start_paused = true)]
 async fn the_root_of_one_coordinator_verifies_what_another_issued() {
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let tls = Tls::from_authority(authority(first.path()), "studio".into()).unwrap();
+    let tls = Tls::from_authority(authority(first.path()), vec!["studio".into()]).unwrap();
     for name in ["cluster", "ca.crt", "ca.key"] {
         fs::copy(first.path().join(name), second.path().join(name)).unwrap();
     }
@@ -195,7 +195,7 @@ async fn certificates_of_endpoints_and_of_members_are_not_interchangeable() {
     let member = authority.issue(Role::Node(NodeId::from_bits(7))).unwrap();
     let (certificate, key) = write(folder.path(), &member.certificate_pem, &member.key_pem);
     let of_member = Tls::from_files(&certificate, &key).unwrap();
-    let of_endpoint = Tls::from_authority(authority, "studio".into()).unwrap();
+    let of_endpoint = Tls::from_authority(authority, vec!["studio".into()]).unwrap();
     assert_eq!(connect(&of_endpoint, &root, "studio.local").await, Ok(()));
     for (tls, root) in [(&of_member, &root), (&of_endpoint, &member.authority_pem)] {
         let error = connect(tls, root, "studio.local").await.unwrap_err();
@@ -208,7 +208,7 @@ async fn a_silent_handshake_times_out_without_delaying_others() {
     let folder = tempfile::tempdir().unwrap();
     let authority = authority(folder.path());
     let root = authority.https_root(folder.path()).unwrap();
-    let tls = Tls::from_authority(authority, "studio".into()).unwrap();
+    let tls = Tls::from_authority(authority, vec!["studio".into()]).unwrap();
     let (_silent, socket) = duplex(64);
     let began = tokio::time::Instant::now();
     let other = async { (connect(&tls, &root, "localhost").await, began.elapsed()) };
