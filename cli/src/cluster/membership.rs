@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 
 use anyhow::{anyhow, bail};
 use pomona_admin::membership::{self as api, CreatedToken, NodeChange, Token, TokenRequest};
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::{HostPort, MachineRole};
 
@@ -118,7 +119,7 @@ fn instructions(token: &CreatedToken, dial: Option<&HostPort>, minutes: u64) -> 
     let listen = if is_coordinator && !is_local { " --listen" } else { "" };
     let route = match dial {
         Some(address) => dial::join_option(address),
-        None => format!("--coordinator {}{listen}", token.coordinator),
+        None => format!("--coordinator {}{listen}", shell_word(&token.coordinator.to_string())),
     };
     let line = format!("pomona join {} {route}", token.token);
     let grant = match operator {
@@ -250,6 +251,22 @@ mod tests {
             assert_eq!(Vec::from_iter(flags), [(true, false, listens), (false, true, listens)]);
             assert_eq!(text.contains("pomona listen"), warns, "{text}");
         }
+    }
+
+    #[test]
+    fn brackets_of_an_ipv6_address_are_quoted() {
+        let details = Token {
+            id: TokenId::from_bits(1),
+            role: "rack".into(),
+            name: String::new(),
+            expires_s: 0,
+            operator: None,
+            uses_left: None,
+        };
+        let coordinator = "[fd00::1]:7712".parse().unwrap();
+        let text =
+            instructions(&CreatedToken { details, token: "pomona-join-1-x".into(), coordinator }, None, 10);
+        assert!(text.contains("--coordinator '[fd00::1]:7712' --service"), "{text}");
     }
 
     #[test]

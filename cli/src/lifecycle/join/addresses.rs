@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::HostPort;
 use pomona_discovery::MDNS_GROUP;
@@ -36,7 +37,8 @@ impl Candidates {
         given.extend(used.filter(|name| !self.earlier.contains(name)));
         if let Err(error) = GivenAddresses::in_state(&config.state).write(&given) {
             tables::inform(&format!(
-                "warning: {error}; run `pomona node connect {joined}` to keep that address"
+                "warning: {error}; run `pomona node connect {}` to keep that address",
+                shell_word(&joined.to_string())
             ));
         }
     }
