@@ -51,6 +51,7 @@ mod metal_paths;
 mod model_search;
 mod model_settings;
 mod monitoring;
+mod name_case;
 mod node_add;
 mod offload;
 mod ollama_clients;

@@ -179,6 +179,12 @@ impl Vault {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
             let target = to.join(entry.file_name());
+            if super::opens_other_spelling(&target) {
+                return Err(io::Error::other(format!(
+                    "the encrypted volume ignores letter case, and has another spelling of {}: rename or remove that folder",
+                    entry.path().display()
+                )));
+            }
             if entry.file_type()?.is_dir() {
                 fs::create_dir_all(&target)?;
                 self.migrate_models(&entry.path(), &target)?;
