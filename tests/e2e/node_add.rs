@@ -41,7 +41,7 @@ impl Host {
              PidFile none\nStrictModes no\nPermitUserRC no\nPasswordAuthentication no\n\
              KbdInteractiveAuthentication no\nLogLevel INFO\n\
              SetEnv \"HOME={root}/a home\" PATH={root}/bin:/usr/bin:/bin:/usr/sbin:/sbin POMONA_ENGINE=echo \
-             POMONA_MDNS=false POMONA_NODE_HTTP=127.0.0.1:{} POMONA_NODE_QUIC=127.0.0.1:0 POMONA_PROBE_POWER=false\n",
+             POMONA_TEST_ROOT={root} POMONA_MDNS=false POMONA_NODE_HTTP=127.0.0.1:{} POMONA_NODE_QUIC=127.0.0.1:0 POMONA_PROBE_POWER=false\n",
             free_port()
         );
         let client = format!(

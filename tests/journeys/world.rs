@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use pomona_cluster_config::STARTER_MODEL;
-use pomona_tests::lan::{HelperProcess, Internet};
+use pomona_tests::lan::{Denial, HelperProcess, Internet};
 use pomona_tests::{SOON, case_insensitive, eventually, file_server, model_folder, programs};
 use serde_json::Value;
 
@@ -140,13 +140,9 @@ fn networks() -> Internet {
 
 /// Returns the folder of their package.
 fn equip_macs(macs: &[Computer], folder: &Path) -> PathBuf {
-    let (file_system, packages, denial) =
-        (folder.join("file-system"), folder.join("dist"), folder.join("denial.so"));
-    let mut compiler = std::process::Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-o"]).arg(&denial);
-    assert!(compiler.arg(pomona_tests::root().join("tests/src/lan/denial.c")).status().unwrap().success());
+    let (file_system, packages, denial) = (folder.join("file-system"), folder.join("dist"), Denial::build());
     case_insensitive::build(&file_system);
-    macs.iter().for_each(|mac| mac.equip_mac(&file_system, &denial));
+    macs.iter().for_each(|mac| mac.equip_mac(&file_system, &denial.library()));
     mac_package::pack(&packages, 1);
     packages
 }

@@ -100,7 +100,7 @@ fn facts(config: &Config) -> Facts {
     let serves_lan = is_coordinator && !config.coordinator_http.ip().is_loopback();
     let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
     Facts {
-        macos: cfg!(target_os = "macos"),
+        macos: pomona_common::platform::is_macos(),
         state: config.state.clone(),
         state_mode: metadata.map(|metadata| metadata.permissions().mode() & 0o777),
         disk_free: pomona_node::disk_free(&config.state),

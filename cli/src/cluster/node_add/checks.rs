@@ -26,13 +26,16 @@ pub(super) enum Platform {
 
 impl Platform {
     pub(super) const ALL: [Self; 3] = [Self::Mac, Self::LinuxX86, Self::LinuxArm];
-    pub(super) const OWN: Self = if cfg!(target_os = "macos") {
-        Self::Mac
-    } else if cfg!(target_arch = "aarch64") {
-        Self::LinuxArm
-    } else {
-        Self::LinuxX86
-    };
+
+    pub(super) fn own() -> Self {
+        if pomona_common::platform::is_macos() {
+            Self::Mac
+        } else if cfg!(target_arch = "aarch64") {
+            Self::LinuxArm
+        } else {
+            Self::LinuxX86
+        }
+    }
 
     /// The name that `cargo xtask dist` and `install.sh` use.
     pub(super) fn archive(self) -> &'static str {

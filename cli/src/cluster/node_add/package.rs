@@ -32,7 +32,7 @@ impl Package {
             return Self::open(&select(path, platform)?, platform);
         }
         let folder = program.parent().unwrap_or(program);
-        if folder.ends_with(PROGRAMS) && platform == Platform::OWN {
+        if folder.ends_with(PROGRAMS) && platform == Platform::own() {
             tables::inform("Packing this machine's installation.");
             let packed = Self::pack(folder);
             interrupt::check()?;
@@ -87,11 +87,11 @@ impl Package {
                 fs::copy(from, to)?;
             }
         }
-        let archive = folder.path().join(Platform::OWN.archive());
+        let archive = folder.path().join(Platform::own().archive());
         let mut tar = Command::new("tar");
         tar.env("COPYFILE_DISABLE", "1").arg("-czf").arg(&archive);
         run(tar.arg("-C").arg(folder.path()).arg("pomona"))?;
-        let package = Self::open(&archive, Platform::OWN)?;
+        let package = Self::open(&archive, Platform::own())?;
         Ok(Self {
             oldest_macos: mlx_build(programs).unwrap_or(OLDEST_MACOS),
             _folder: Some(folder),
@@ -156,7 +156,7 @@ mod tests {
         write(&prefix.path().join("share/man/pomona.1"), "");
         write(&prefix.path().join("share/man/other.1"), "");
 
-        let package = Package::find(None, &programs.join("pomona"), Platform::OWN).unwrap();
+        let package = Package::find(None, &programs.join("pomona"), Platform::own()).unwrap();
 
         let listed = Command::new("tar").arg("-tzf").arg(&package.archive).output();
         let listed = String::from_utf8(listed.unwrap().stdout).unwrap();

@@ -8,6 +8,8 @@ work="$HOME/${2:?}"
 shift 2
 state=${POMONA_STATE:-$HOME/.pomona}
 prefix="$HOME/.local"
+# A test sees only what lies below its own folder.
+root=${POMONA_TEST_ROOT:-}
 unpacked="$work/pomona/libexec/pomona/pomona"
 
 # The prefix tells facts from what a login script prints.
@@ -22,6 +24,7 @@ content() {
 # The PATH of an SSH command usually lacks these folders.
 installed() {
     for program in "$prefix/bin/pomona" "$(command -v pomona || true)" /usr/local/bin/pomona /opt/homebrew/bin/pomona; do
+        case "$program" in "$root"*) ;; *) continue ;; esac
         if [ -x "$program" ]; then
             printf '%s\n' "$program"
             return
@@ -30,7 +33,7 @@ installed() {
 }
 
 has_service() {
-    [ -e "/Library/LaunchDaemons/dev.pomona.$1.plist" ] || systemctl cat "pomona-$1.service" >/dev/null 2>&1
+    [ -e "$root/Library/LaunchDaemons/dev.pomona.$1.plist" ] || systemctl cat "pomona-$1.service" >/dev/null 2>&1
 }
 
 sudo_access() {
