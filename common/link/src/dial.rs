@@ -9,7 +9,7 @@ use crate::identity::{Identity, Role};
 use crate::purpose::Purpose;
 use crate::send_probe::probe_send;
 use crate::session::Session;
-use crate::{dial_back, farewell, tls};
+use crate::{dial_back, farewell, reply_address, tls};
 
 /// A port that only dials.
 pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
@@ -53,16 +53,26 @@ pub(crate) async fn connect(
 ) -> Result<quinn::Connection, LinkError> {
     let failed = |reason: String| LinkError::Connect { address, reason };
     let routed = dial_back::socket_toward(address);
-    let connecting =
-        routed.as_ref().unwrap_or(endpoint).connect_with(config, address, server_name).map_err(|error| {
-            match error {
-                quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
-                error => failed(error.to_string()),
-            }
-        })?;
+    let endpoint = routed.as_ref().unwrap_or(endpoint);
+    let start = |to: SocketAddr| {
+        endpoint.connect_with(config.clone(), to, server_name).map_err(|error| match error {
+            quinn::ConnectError::EndpointStopping => LinkError::SocketLost,
+            error => failed(error.to_string()),
+        })
+    };
+    let connecting = async {
+        let first = start(address)?;
+        let other = tokio::select! {
+            biased;
+            outcome = first => return Ok(outcome),
+            other = reply_address::other_than(address) => other,
+        };
+        tracing::debug!(%address, %other, "the peer replies from another address");
+        Ok::<_, LinkError>(start(other)?.await)
+    };
     tokio::time::timeout(limits::QUIC_HANDSHAKE_TIMEOUT, connecting)
         .await
-        .map_err(|_| explain_timeout(address))?
+        .map_err(|_| explain_timeout(address))??
         .map_err(|error| match error {
             quinn::ConnectionError::TimedOut => explain_timeout(address),
             error if is_about_validity(&error) => LinkError::ClocksDiffer(address),

@@ -48,6 +48,7 @@ mod paths;
 mod public_key;
 mod purpose;
 pub mod renew;
+mod reply_address;
 mod reset;
 mod send_probe;
 mod session;
