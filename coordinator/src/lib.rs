@@ -4,6 +4,7 @@
 
 mod activity;
 mod admin;
+mod awake;
 mod batches;
 mod control;
 mod coordinators;
@@ -319,6 +320,7 @@ impl Coordinator {
         };
         let listening = listeners.start(port.listener, tasks, stop.clone());
         self.listening = Some(listening.clone());
+        tasks.spawn(until_stop(stop, awake::run(replica.clone(), listening.clone(), config.node_http)));
         let admin = admin::Admin {
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),
             shed_history: start_shed_history(&backend.replica, tasks, stop),

@@ -132,7 +132,7 @@ impl Node {
         let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "").into_router();
         let http = HttpServer::start(listener, pomona_api::router(backend, &config.state, admin), tls);
         let view = services.supervisor.view();
-        tasks.spawn(machine::keep_awake(view.clone(), stop.clone()));
+        services.keep_awake(config, &mut tasks, stop.clone());
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
         let coordinators = services.coordinators.clone();
@@ -194,9 +194,18 @@ impl Node {
     }
 }
 
-/// Returns the configured node name, or the host name.
+/// Returns the configured node name, or the machine's own.
 pub fn default_name(config: &Config) -> String {
-    if config.node_name.is_empty() { pomona_probe::host_name() } else { config.node_name.clone() }
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    if !config.node_name.is_empty() {
+        return config.node_name.clone();
+    }
+    if pomona_common::platform::is_macos() && pomona_probe::bonjour_name().is_none() {
+        WARNING.call_once(|| {
+            tracing::warn!("scutil gives no LocalHostName, so this Mac goes by its host name: set node.name to choose another");
+        });
+    }
+    pomona_probe::host_name()
 }
 
 pub use endpoint::tls::issued_certificate;

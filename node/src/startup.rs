@@ -8,6 +8,7 @@ use std::sync::Arc;
 use pomona_api::{Access, IngressStats, UsageLog};
 use pomona_clocks::SleepWatch;
 use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::machine::awake::Duties;
 use pomona_common::{ClusterId, KnobSet, MachineRole, NodeId};
 use pomona_discovery::{Announcement, Discovery, PeerId, Sighting};
 use pomona_link::blobs::BlobFolder;
@@ -29,6 +30,7 @@ use crate::kv::disk_cache::Keeper;
 use crate::kv::fetcher::KvFetcher;
 use crate::kv::sockets::KvSockets;
 use crate::kv::standby::Standby;
+use crate::machine::has_work;
 use crate::machine::offload::Offload;
 use crate::machine::reporter::Reporter;
 use crate::membership::dial_back;
@@ -186,6 +188,29 @@ impl Services {
             ingress_stats,
             stop_writers,
         })
+    }
+
+    /// Keeps a Mac awake while this node works, or others depend on it.
+    pub(crate) fn keep_awake(&self, config: &Config, tasks: &mut JoinSet<()>, stop: CancellationToken) {
+        let (view, keys, coordinators) =
+            (self.supervisor.view(), self.keys.clone(), self.coordinators.clone());
+        let members = self.sharing.as_ref().map(|sharing| sharing.members.subscribe());
+        let (id, has_joined) = (self.state.id, members.is_some() && !self.state.on_coordinator);
+        let is_open = !config.node_http.ip().is_loopback();
+        let is_needed = move || {
+            let has_others = members.iter().any(|members| members.borrow().iter().any(|other| *other != id));
+            let duties = Duties {
+                role: keys.role().filter(|_| !coordinators.is_revoked()),
+                // A coordinator on this machine decides for itself.
+                is_coordinator: false,
+                is_shared: has_joined || has_others || is_open,
+                has_work: has_work(&view.borrow()),
+            };
+            duties.keep_awake()
+        };
+        tasks.spawn(async move {
+            stop.run_until_cancelled(pomona_clocks::keep_awake(is_needed)).await;
+        });
     }
 
     /// Builds the backend of the node's own `/v1`.

@@ -69,17 +69,11 @@ pub(crate) fn start(
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // Followers stay awake too: the leader needs their votes.
-        let has_work = || {
-            let state = replica.known();
-            state.batches.jobs.values().any(|job| !job.status.has_ended())
-        };
         tokio::select! {
             () = follow_leadership => {}
             () = observe(&backend, &members) => {}
             () = share_waits(&backend, &peers) => {}
             () = prune(replica) => {}
-            () = pomona_clocks::keep_awake(has_work) => {}
             () = stop.cancelled() => {}
         }
     });
