@@ -249,10 +249,14 @@ pub(crate) enum Command {
     },
     /// Find what keeps this machine from working in a cluster, and say how to fix it.
     Doctor,
-    /// Test the engine, a cluster, the sensors and the network on this machine; --json makes a bug report.
+    /// Test the engine, a cluster, the sensors and the network on this machine; --report makes a bug report.
     ///
     /// It downloads nothing, and uses a temporary folder and ports of its own.
-    Selftest,
+    Selftest {
+        /// Also write a bug report to this file, without prompts, addresses or names, even if the test fails.
+        #[arg(long, value_name = "FILE")]
+        report: Option<PathBuf>,
+    },
     /// Talk to a model; the answer streams into the terminal. POMONA_API_KEY is sent if it is set.
     Chat(Chat),
     /// Answer every row of a CSV or JSONL file, in a job that outlives this command.

@@ -73,8 +73,9 @@ fn main() -> ExitCode {
             min_prefill_tok_s,
         }));
     }
-    if let Command::Selftest = arguments.command {
-        return finish(selftest::run(arguments.config.as_deref(), &Process, arguments.json));
+    if let Command::Selftest { report } = &arguments.command {
+        let file = arguments.config.as_deref();
+        return finish(selftest::run(file, &Process, report.as_deref(), arguments.json));
     }
     if let Command::Config { command } = &arguments.command {
         let file = arguments.config.as_deref();
@@ -202,7 +203,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
         Command::EchoEngine { .. }
         | Command::AdoptedEngine { .. }
-        | Command::Selftest
+        | Command::Selftest { .. }
         | Command::Config { .. }
         | Command::Batch { .. } => Ok(()),
     }

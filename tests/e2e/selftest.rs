@@ -6,7 +6,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use pomona_tests::{Machine, SOON, eventually, get_from, greedy, post_to, programs, send};
+use pomona_tests::{
+    Machine, SOON, batches, eventually, get_from, greedy, model_folder, post_to, programs, send,
+};
 use serde_json::{Value, json};
 
 /// A run of `pomona selftest` in a process group and a temporary folder of its own.
@@ -45,6 +47,10 @@ fn report(machine: &Machine) -> Value {
     let report: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out} {errors}"));
     assert_eq!(code, Some(i32::from(report["passed"] != true)), "{report:#}");
     report
+}
+
+fn read_json(file: &Path) -> Value {
+    serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
 fn step<'a>(report: &'a Value, name: &str) -> &'a Value {
@@ -140,20 +146,91 @@ fn a_coordinator_that_does_not_answer_is_skipped() {
 }
 
 #[test]
+fn a_bug_report_of_a_failing_member_has_the_cause_and_no_name() {
+    let mut coordinator = Machine::empty();
+    coordinator.set("POMONA_NODE_NAME", "secret-hub");
+    coordinator.start_up("echo");
+    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
+    let key = batches::create_key(&coordinator, "secret-key", &[]);
+    let mut machine = Machine::empty();
+    let (model, home) = ("secret-org/secret-model", machine.path("secret home"));
+    model_folder::write(&home, 0);
+    assert!(machine.pomona(&["model", "pull", "--name", model, home.to_str().unwrap()]).0);
+    machine.join(&coordinator, &["token", "create", "--name", "secret-laptop"]);
+    machine.start_node("echo");
+    eventually("the model answers", SOON, || get_from(machine.node, "/v1/ready").0 == 200);
+    let record = json!({
+        "key": { "chip": "M5", "build": "b", "shape": "s" }, "models": [model], "in_use": [], "pending": [],
+        "verdicts": { "delta-kernel": { "result": "wrong", "reason": format!("NaN in {model}") } },
+        "running": null, "crashes": {},
+    });
+    fs::create_dir_all(machine.path("tuning")).unwrap();
+    fs::write(machine.path("tuning/s.json"), record.to_string()).unwrap();
+    let message = format!("secretary at $(uname -n) and 192.0.2.7 cannot open {}: no Metal", home.display());
+    wrap_engine(&mut machine, &format!("*) echo \"{message}\" >&2; exit 1 ;;"));
+    machine.set("POMONA_ENGINE", "none");
+    machine.set("POMONA_API_KEY", key.as_str());
+    machine.set("HOME", home.to_string_lossy());
+    machine.set("USER", "secretary");
+
+    let file = machine.path("report.json");
+    let (code, _, errors) = Run::start(&machine, &["selftest", "--report", file.to_str().unwrap()]).finish();
+    assert!(code == Some(1) && errors.contains("report.json"), "{errors}");
+    let (report, text) = (read_json(&file), fs::read_to_string(&file).unwrap());
+    for planted in ["secret", "127.0.0.1", &key, &machine.node_id(), machine.state.path().to_str().unwrap()] {
+        assert!(!text.contains(planted), "{planted}: {text}");
+    }
+    let (selftest, doctor, tuning) = (&report["selftest"], &report["doctor"], &report["tuning"][0]);
+    let cause = "<name> at <name> and <address> cannot open <path>: no Metal";
+    assert_eq!(step(selftest, "engine")["found"], cause);
+    assert_eq!(step(selftest, "coordinators")["verdict"], "passed");
+    assert!(
+        step(selftest, "sensors")["details"].as_array().unwrap().iter().any(|one| one["raw"].is_string())
+    );
+    assert_eq!(doctor["cluster"]["nodes"].as_array().map(Vec::len), Some(2), "{text}");
+    assert!(doctor["checks"].to_string().contains("engine tuning"), "{text}");
+    assert_eq!(tuning["verdicts"]["delta-kernel"]["reason"], "NaN in <name>");
+    assert_eq!(tuning["models"][0]["context"], model_folder::CONTEXT);
+}
+
+#[test]
+fn a_bug_report_is_written_when_nothing_can_run() {
+    let mut machine = Machine::empty();
+    machine.configure("secret = 1");
+    machine.set("TMPDIR", machine.path("secret/missing").to_string_lossy());
+    let run = |file: &Path| machine.pomona(&["selftest", "--report", file.to_str().unwrap()]);
+    let (ok, _, errors) = run(&machine.path("missing/report.json"));
+    assert!(!ok && errors.contains("cannot write the report to"), "{errors}");
+
+    let file = machine.path("report.json");
+    assert!(!run(&file).0);
+    let report = read_json(&file);
+    assert!(report["selftest"]["error"].to_string().contains("TMPDIR"), "{report:#}");
+    assert!(report["doctor"].is_null() && !report.to_string().contains("secret"), "{report:#}");
+}
+
+#[test]
 fn signal_aborts_selftest_and_cleans_up() {
     let mut machine = Machine::empty();
     // The engine never answers, so the run cannot end before the signal.
     wrap_engine(&mut machine, "selftest) exit 2 ;;\n'') exec sleep 600 ;;");
+    // The doctor then looks for no other servers.
+    machine.set("POMONA_ENGINE", "none");
     for signal in ["INT", "TERM"] {
-        let run = Run::start(&machine, &["selftest"]);
+        let file = machine.path(signal);
+        let run = Run::start(&machine, &["selftest", "--report", file.to_str().unwrap()]);
         let has_engine = |folder: &Path| folder.join("state/node/engine.json").exists();
         eventually("its cluster has an engine", SOON, || {
             let mut folders = fs::read_dir(run.temporary.path()).unwrap();
             folders.any(|folder| has_engine(&folder.unwrap().path()))
         });
+        assert_eq!(read_json(&file)["selftest"]["error"], "it has not ended");
         send(signal, run.child.id());
         let (code, _, errors) = run.finish();
         assert!(code == Some(1) && errors.contains("interrupted"), "{errors}");
+        let selftest = &read_json(&file)["selftest"];
+        assert!(selftest["passed"] == false && selftest["error"].to_string().contains("interrupted"));
+        assert_eq!(step(selftest, "system")["verdict"], "passed");
     }
 }
 

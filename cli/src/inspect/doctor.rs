@@ -5,6 +5,7 @@ mod facts;
 mod findings;
 mod model_settings;
 mod model_versions;
+mod summary;
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -35,19 +36,14 @@ use crate::terminal::format::counted;
 use crate::terminal::tables;
 use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, Unreached};
 use findings::{Level, findings};
+pub(crate) use summary::FIRST_START;
 
 /// Coordinators of a LAN answer within a second; some are slow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the findings, and fails if one is broken.
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
-    let coordinator = running_config(config, Part::Coordinator);
-    let running = Config {
-        quic: coordinator.quic,
-        coordinator_http: coordinator.coordinator_http,
-        ..running_config(&coordinator, Part::Node)
-    };
-    let found = findings(&facts(&running));
+    let found = findings(&facts(&running(config)));
     if json {
         tables::print_json(&found);
     } else {
@@ -72,6 +68,21 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
         bail!("{} failed: see the advice above", counted(broken, "check"));
     }
     Ok(())
+}
+
+/// The result without names and addresses.
+pub(crate) fn summary(config: &Config) -> serde_json::Value {
+    summary::of(&facts(&running(config)))
+}
+
+/// The configuration of what runs on this machine.
+fn running(config: &Config) -> Config {
+    let coordinator = running_config(config, Part::Coordinator);
+    Config {
+        quic: coordinator.quic,
+        coordinator_http: coordinator.coordinator_http,
+        ..running_config(&coordinator, Part::Node)
+    }
 }
 
 fn facts(config: &Config) -> Facts {

@@ -1,13 +1,15 @@
 //! `pomona selftest`: checks the engine, a cluster of its own, the sensors and the network of this machine.
 //!
-//! Of the user's configuration it reads only which engine to test, whether power may be read, and which network to probe.
+//! Of the user's configuration the steps read only which engine to test, whether power may be read, and which network to probe.
 
 mod answers;
+mod bug_report;
 mod cluster;
 mod engine;
 mod machine;
 pub(crate) mod model;
 mod network;
+mod redaction;
 mod report;
 mod serving;
 
@@ -22,16 +24,30 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::host::settings;
 use crate::terminal::tables;
+use bug_report::BugReport;
 use report::{Finding, Report, Step};
 
-/// Runs all steps, prints their results, and fails if one did.
-pub(crate) fn run(file: Option<&Path>, environment: &dyn Environment, json: bool) -> anyhow::Result<()> {
-    let config = settings::load(file, environment);
+/// Runs all steps, prints their results, and fails if one did. The bug report is written in any case.
+pub(crate) fn run(
+    file: Option<&Path>,
+    environment: &dyn Environment,
+    report_path: Option<&Path>,
+    json: bool,
+) -> anyhow::Result<()> {
+    let config = settings::load(file, environment).ok();
+    let bug_report =
+        report_path.map(|path| BugReport::begin(path, config.as_ref(), environment)).transpose()?;
     let runtime = crate::host::runtime::current_thread()?;
-    let report = runtime.block_on(until_signal(config.ok()));
+    let (began, mut steps) = (Instant::now(), Vec::new());
+    let outcome = runtime.block_on(until_signal(config, &mut steps));
     // Blocking requests of a step that timed out are not waited for.
     runtime.shutdown_background();
-    let report = report?.without_home(&environment.get("HOME").unwrap_or_default())?;
+    let report = Report::new(steps, began.elapsed());
+    if let Some(bug_report) = bug_report {
+        bug_report.finish(&report, outcome.as_ref().err())?;
+    }
+    outcome?;
+    let report = report.without_home(&environment.get("HOME").unwrap_or_default())?;
     match json {
         true => tables::print_json(&serde_json::to_value(&report)?),
         false => tables::table(&["", "STEP", "FOUND"], report.rows()),
@@ -43,7 +59,7 @@ pub(crate) fn run(file: Option<&Path>, environment: &dyn Environment, json: bool
 }
 
 /// A signal drops the steps, which ends their processes, and then their folder.
-async fn until_signal(config: Option<Config>) -> anyhow::Result<Report> {
+async fn until_signal(config: Option<Config>, steps: &mut Vec<Step>) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -54,13 +70,13 @@ async fn until_signal(config: Option<Config>) -> anyhow::Result<Report> {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
         _ = hangup.recv() => {}
-        report = Box::pin(steps(config, folder.path())) => return report,
+        outcome = Box::pin(run_steps(config, folder.path(), steps)) => return outcome,
     }
     bail!("the self-test was interrupted")
 }
 
 /// `config` is `None` if the user's does not load.
-async fn steps(config: Option<Config>, folder: &Path) -> anyhow::Result<Report> {
+async fn run_steps(config: Option<Config>, folder: &Path, steps: &mut Vec<Step>) -> anyhow::Result<()> {
     let began = Instant::now();
     let defaults = Config::load("", &BTreeMap::new())?;
     let of_user = config.as_ref().unwrap_or(&defaults);
@@ -68,7 +84,7 @@ async fn steps(config: Option<Config>, folder: &Path) -> anyhow::Result<Report> 
     let probe = Probe::new(of_user.probe_power, None);
     let program = pomona_node::engine_path(of_user);
 
-    let mut steps = vec![Step::run("system", machine::system(program.clone())).await];
+    steps.push(Step::run("system", machine::system(program.clone())).await);
     let (of_engine, working) = engine::steps(program, &of_user.engine).await;
     steps.extend(of_engine);
     steps.extend(serving::steps(working.as_deref(), folder).await);
@@ -84,5 +100,5 @@ async fn steps(config: Option<Config>, folder: &Path) -> anyhow::Result<Report> 
             steps.extend(["coordinators", "mDNS"].map(|name| Step::of(name, Finding::skipped(why))));
         }
     }
-    Ok(Report::new(steps, began.elapsed()))
+    Ok(())
 }
