@@ -221,7 +221,7 @@ impl Facts {
         );
         ensure!(
             macos >= needed,
-            "{name} has macOS {macos}, and this Mac's installation needs {needed}: give --package the published archive"
+            "{name} has macOS {macos}, and this Mac's installation needs {needed}: give --package the dist folder, which `cargo xtask dist` makes"
         );
         Ok(())
     }
@@ -340,7 +340,7 @@ mod tests {
             ("sudo=missing", true, OLDEST_MACOS, "as root"),
             ("", false, OLDEST_MACOS, "in a terminal"),
             ("macos=13.7", true, OLDEST_MACOS, "Software Update"),
-            ("macos=26.1", true, MacOs(26, 2), "--package"),
+            ("macos=26.1", true, MacOs(26, 2), "--package the dist folder"),
             ("free_kib=1500000", true, OLDEST_MACOS, "1.43 GiB of free disk"),
         ] {
             let error = check(changes, has_terminal, needed).unwrap_err().to_string();
