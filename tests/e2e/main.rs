@@ -9,6 +9,7 @@ mod agents;
 mod aliases;
 mod alone;
 mod api;
+mod awake;
 mod backups;
 mod batches;
 mod bench;

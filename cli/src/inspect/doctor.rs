@@ -34,7 +34,7 @@ use crate::host::settings::running_config;
 use crate::host::start::Setup;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
-use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, Unreached};
+use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, SleepPrevention, Unreached};
 use findings::{Level, findings};
 pub(crate) use summary::FIRST_START;
 
@@ -129,6 +129,7 @@ fn facts(config: &Config) -> Facts {
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),
+        sleep_prevention: sleep_prevention(config),
         listens_on_loopback: config.quic.ip().is_loopback(),
         node: joined.map(|joined| joined.node),
         expired: joined.is_some_and(ClusterMembership::has_expired)
@@ -148,12 +149,23 @@ fn facts(config: &Config) -> Facts {
     }
 }
 
+fn sleep_prevention(config: &Config) -> SleepPrevention {
+    if !config.keep_awake {
+        SleepPrevention::Off
+    } else if pomona_common::platform::is_macos() && !pomona_probe::can_prevent_sleep() {
+        SleepPrevention::Fails
+    } else {
+        SleepPrevention::Works
+    }
+}
+
 fn certificate(config: &Config, source: TlsSource<'_>) -> Result<Certificate, String> {
     let read = match source {
         TlsSource::Files { certificate, key } => Certificates::read(certificate, key),
         TlsSource::Cluster if Machine::of(config).has_coordinator() => {
-            let hosts = Vec::from_iter(local_name(&pomona_node::default_name(config)));
-            return Ok(Certificate { hosts, left: None });
+            let names = pomona_probe::certified_names(&pomona_node::default_name(config));
+            let hosts = BTreeSet::from_iter(names.iter().filter_map(|name| local_name(name)));
+            return Ok(Certificate { hosts: Vec::from_iter(hosts), left: None });
         }
         TlsSource::Cluster => match pomona_node::issued_certificate(config) {
             path if path.exists() => Certificates::read_issued(&path),

@@ -50,6 +50,7 @@ pub(super) struct Facts {
     pub(super) is_laptop: bool,
     /// Minutes after which the machine sleeps, where it does so by itself.
     pub(super) sleep_minutes: Option<u32>,
+    pub(super) sleep_prevention: SleepPrevention,
     /// Whether the coordinator's QUIC port is for this machine only.
     pub(super) listens_on_loopback: bool,
     /// The node that this machine joined as.
@@ -110,6 +111,15 @@ pub(super) struct Certificate {
     pub(super) hosts: Vec<String>,
     /// Time until it expires; `None` if this machine issues its own.
     pub(super) left: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum SleepPrevention {
+    #[default]
+    Works,
+    /// By `node.keep_awake`.
+    Off,
+    Fails,
 }
 
 /// State of a local TCP port.

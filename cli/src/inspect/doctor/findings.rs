@@ -5,6 +5,7 @@ mod long_inputs;
 mod membership;
 mod network;
 mod processes;
+mod sleep;
 mod tuning;
 
 use std::fmt;
@@ -95,7 +96,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
     all.extend(facts.model_problems.iter().map(model_setting));
     all.extend(facts.version_problems.iter().map(model_version));
-    all.extend(sleep(facts));
+    all.extend(sleep::sleep(facts));
     all.extend(facts.servers.iter().map(server));
     all.extend(ports(facts));
     all.extend(tls(facts));
@@ -276,20 +277,6 @@ fn backlog(facts: &Facts) -> Option<Finding> {
         "listen backlog",
         format!("the system queues {backlog} connections: a larger burst of clients loses some"),
         format!("`sudo sysctl {setting}=4096`, then restart the coordinator"),
-    ))
-}
-
-/// Laptops may sleep; a rack machine that sleeps is missing when the next request comes.
-fn sleep(facts: &Facts) -> Option<Finding> {
-    let minutes = facts.sleep_minutes.filter(|minutes| *minutes > 0 && !facts.is_laptop)?;
-    Some(finding(
-        Level::Warning,
-        "sleep",
-        format!(
-            "this machine sleeps after {} without input, unless it is answering",
-            counted(minutes, "minute")
-        ),
-        "`sudo pmset -c sleep 0` keeps it awake for the next request",
     ))
 }
 
