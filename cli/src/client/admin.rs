@@ -1,6 +1,6 @@
 //! Calls the admin API over this machine's socket.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
@@ -18,11 +18,39 @@ use crate::host::part::Part;
 use crate::host::start::Setup;
 
 /// When a call last found the peer frozen. The command's next calls then fail at once, so their waits do not add up.
-static FROZEN: Mutex<Option<(Instant, AdminError)>> = Mutex::new(None);
+static FROZEN: Mutex<Option<(Instant, Silent)>> = Mutex::new(None);
 /// Commands that poll try again after this time.
 const FROZEN_FOR: Duration = Duration::from_secs(5);
 /// A node that is not frozen answers about itself from memory.
 const OWN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// This machine's own process accepts connections, and does not respond.
+#[derive(Debug)]
+pub(crate) struct Unresponsive(String);
+
+impl Display for Unresponsive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Unresponsive {}
+
+/// The side that gave no response.
+#[derive(Clone)]
+enum Silent {
+    OwnProcess,
+    Coordinators(AdminError),
+}
+
+impl Silent {
+    fn into_error(self, config: &Config) -> anyhow::Error {
+        match self {
+            Self::OwnProcess => Unresponsive(unresponsive(config)).into(),
+            Self::Coordinators(error) => error.into(),
+        }
+    }
+}
 
 /// Calls an endpoint.
 pub(crate) fn call<Q: Serialize, R: DeserializeOwned, const N: usize>(
@@ -98,21 +126,27 @@ pub(crate) fn call_within<R: DeserializeOwned, const N: usize>(
 
 /// The code of a call that was refused.
 pub(crate) fn code(error: &anyhow::Error) -> Option<ErrorCode> {
+    if error.is::<Unresponsive>() {
+        return Some(ErrorCode::Unreachable);
+    }
     error.downcast_ref::<AdminError>().map(|error| error.code)
 }
 
 fn run<T>(config: &Config, call: impl AsyncFnOnce(&Client) -> Result<T, ClientError>) -> anyhow::Result<T> {
     let frozen = FROZEN.lock().clone();
-    if let Some((_, error)) = frozen.filter(|(found, _)| found.elapsed() < FROZEN_FOR) {
-        return Err(error.into());
+    if let Some((_, silent)) = frozen.filter(|(found, _)| found.elapsed() < FROZEN_FOR) {
+        return Err(silent.into_error(config));
     }
     let socket = Machine::of(config).admin_socket();
     let client = Client::new(&socket, user(config));
     let began = Instant::now();
-    let error = match BlockingClient::new(client)?.run(call) {
+    let silent = match BlockingClient::new(client)?.run(call) {
         Ok(value) => return Ok(value),
-        Err(ClientError::Refused(error)) => error,
-        Err(ClientError::Unresponsive) => AdminError::new(ErrorCode::Unreachable, unresponsive(config)),
+        Err(ClientError::Refused(error)) if error.code == ErrorCode::Unreachable => {
+            Silent::Coordinators(error)
+        }
+        Err(ClientError::Refused(error)) => return Err(error.into()),
+        Err(ClientError::Unresponsive) => Silent::OwnProcess,
         Err(ClientError::Connect(error)) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused => anyhow::bail!(not_running(config)),
             _ => anyhow::bail!(
@@ -123,10 +157,10 @@ fn run<T>(config: &Config, call: impl AsyncFnOnce(&Client) -> Result<T, ClientEr
         Err(error) => return Err(error.into()),
     };
     // A failure that came at once costs nothing to repeat.
-    if error.code == ErrorCode::Unreachable && began.elapsed() > Duration::from_secs(1) {
-        *FROZEN.lock() = Some((Instant::now(), error.clone()));
+    if began.elapsed() > Duration::from_secs(1) {
+        *FROZEN.lock() = Some((Instant::now(), silent.clone()));
     }
-    Err(error.into())
+    Err(silent.into_error(config))
 }
 
 fn unresponsive(config: &Config) -> String {

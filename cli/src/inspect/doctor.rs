@@ -144,7 +144,8 @@ fn facts(config: &Config) -> Facts {
         mdns: config.mdns,
         network: network_check::of_running(config),
         services: service::installed(),
-        status,
+        is_unresponsive: matches!(&status, Some(Err(error)) if error.is::<admin::Unresponsive>()),
+        status: status.map(|status| status.map_err(|error| format!("{error:#}"))),
         own,
     }
 }
@@ -182,7 +183,7 @@ fn result<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 }
 
 /// The cluster's status, and this machine's node in it. Away from the cluster, the node is asked about itself.
-fn statuses(config: &Config) -> (Option<Result<Status, String>>, Option<NodeStatus>) {
+fn statuses(config: &Config) -> (Option<anyhow::Result<Status>>, Option<NodeStatus>) {
     let machine = Machine::of(config);
     let (status, alone) = thread::scope(|scope| {
         let alone = scope.spawn(|| machine.is_member().then(|| admin::own_status(config)));
@@ -195,10 +196,10 @@ fn statuses(config: &Config) -> (Option<Result<Status, String>>, Option<NodeStat
 }
 
 /// `None` if nothing runs here, or if a coordinator before 0.3.0 refuses a rented machine.
-fn cluster_status(config: &Config) -> Option<Result<Status, String>> {
+fn cluster_status(config: &Config) -> Option<anyhow::Result<Status>> {
     match Machine::of(config).serves_admin().then(|| admin::status(config))? {
         Err(error) if admin::code(&error) == Some(ErrorCode::Forbidden) => None,
-        status => Some(status.map_err(|error| format!("{error:#}"))),
+        status => Some(status),
     }
 }
 

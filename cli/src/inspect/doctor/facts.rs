@@ -77,6 +77,8 @@ pub(super) struct Facts {
     pub(super) services: Vec<PathBuf>,
     /// The cluster's status, or why the admin socket gave none; `None` if there is no source to ask.
     pub(super) status: Option<Result<Status, String>>,
+    /// Whether `status` failed at this machine's own process, as opposed to a coordinator elsewhere.
+    pub(super) is_unresponsive: bool,
     /// This machine's node as the cluster lists it, or else as it knows itself.
     pub(super) own: Option<NodeStatus>,
 }

@@ -11,8 +11,6 @@ use crate::inspect::doctor::facts::{Facts, Unreached};
 
 /// A coordinator on the LAN answers sooner.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
-/// Begins the errors about a process on this machine, as opposed to a coordinator elsewhere.
-const OWN_PROCESS: &str = "this machine's";
 
 pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
     let what = "coordinators";
@@ -145,7 +143,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
         }
         // `coordinators` reports it.
         Some(Err(_)) if facts.dial_back.is_some() || clocks_differ(facts) => {}
-        Some(Err(why)) if why.starts_with(OWN_PROCESS) => {
+        Some(Err(why)) if facts.is_unresponsive => {
             let advice = format!("restart it: {}", facts.setup.restart_commands());
             all.push(finding(Level::Bad, what, why.clone(), advice));
         }

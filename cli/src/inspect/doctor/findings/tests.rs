@@ -246,6 +246,8 @@ fn only_a_reachable_coordinator_is_to_be_restarted() {
     assert!(advises_restart(&facts));
     facts.coordinators[0].1 = no_session("timed out");
     assert!(!advises_restart(&facts));
+    facts.is_unresponsive = true;
+    assert!(advises_restart(&facts), "this machine's own process is");
 }
 
 #[test]
