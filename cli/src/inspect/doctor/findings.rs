@@ -215,11 +215,11 @@ fn selftest(facts: &Facts) -> Vec<Finding> {
         let paths = FastPath::list(switched_off.iter().copied());
         all.push(warning(
             format!("fast paths gave wrong results and are switched off: {paths}"),
-            "answers are slower without them: report it, with the output of `pomona selftest --json`",
+            "answers are slower without them: report it, with the file from `pomona selftest --report pomona-report.json`",
         ));
     }
     if !failures.is_empty() {
-        let advice = "answers may be wrong: report it, with the output of `pomona selftest --json`";
+        let advice = "answers may be wrong: report it, with the file from `pomona selftest --report pomona-report.json`";
         all.push(finding(Level::Bad, what, failures.join("\n"), advice));
     }
     if all.is_empty() {

@@ -146,7 +146,7 @@ fn advice(wrong_paths: &BTreeSet<FastPath>, failures: usize) -> Vec<String> {
     }
     if failures > 0 {
         lines.push(format!(
-            "→ {failures} have no fallback, so answers may be wrong: report it, with the output of `pomona selftest --json`"
+            "→ {failures} have no fallback, so answers may be wrong: report it, with the file from `pomona selftest --report pomona-report.json`"
         ));
     }
     lines

@@ -37,7 +37,9 @@ pub enum EngineFault {
     /// The engine's own message.
     #[error("{0}")]
     Failed(String),
-    #[error("pomona-engine crashed ({0}): report it, with the output of `pomona selftest --json`")]
+    #[error(
+        "pomona-engine crashed ({0}): report it, with the file from `pomona selftest --report pomona-report.json`"
+    )]
     Crashed(String),
     #[error("pomona-engine gave no result within {0:?}: end other programs that use the GPU, and try again")]
     Timeout(Duration),

@@ -6,7 +6,8 @@ use pomona_common::machine::tuning::{TuningRecord, Verdict};
 use super::{Finding, Level, finding, good};
 
 const WHAT: &str = "engine tuning";
-const ADVICE: &str = "answers are not affected: report it, with the output of `pomona doctor --json`";
+const ADVICE: &str =
+    "answers are not affected: report it, with the file from `pomona selftest --report pomona-report.json`";
 
 /// The variants that the record's models use, and then each one that was not chosen.
 pub(super) fn findings(record: &TuningRecord) -> Vec<Finding> {
