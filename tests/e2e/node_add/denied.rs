@@ -58,6 +58,6 @@ fn a_denial_keeps_the_installation_and_the_next_run_goes_on() {
     assert_eq!(added.trim(), format!("mini has joined as a rack machine, and answers with {MODEL}."));
     assert_eq!(desk.json(&["nodes"]).as_array().unwrap().len(), 2);
     let calls = host.read("calls");
-    assert!(calls.matches("join -").count() == 1 && !calls.contains("update"), "{calls}");
+    assert!(calls.matches("join -").count() == 1 && !calls.contains(".tar.gz --yes"), "{calls}");
     assert!(!host.path("a home/.pomona/node/unfinished-add").exists());
 }
