@@ -72,6 +72,10 @@ impl Computer {
         fs::write(self.path(file), text).unwrap();
     }
 
+    pub(crate) fn run_macos(&self, version: &str) {
+        self.mac.as_ref().expect("a Mac").set("version", version);
+    }
+
     pub(crate) fn make_laptop(&self) {
         if let Some(mac) = &self.mac {
             mac.set("battery", "80");

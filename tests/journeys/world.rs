@@ -139,10 +139,13 @@ fn networks() -> Internet {
 }
 
 /// Returns the folder of their package.
-fn equip_macs(macs: &[Computer], folder: &Path) -> PathBuf {
+fn equip_macs(macs: &[Computer; 4], folder: &Path) -> PathBuf {
     let (file_system, packages, denial) = (folder.join("file-system"), folder.join("dist"), Denial::build());
     case_insensitive::build(&file_system);
     macs.iter().for_each(|mac| mac.equip_mac(&file_system, &denial.library()));
+    // The oldest macOS, which has no Local Network privacy: here the office's router is in this Mac's subnet.
+    let [.., hosted] = macs;
+    hosted.run_macos("14.0");
     mac_package::pack(&packages, 1);
     packages
 }
