@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pomona_common::platform::is_macos;
 
 use crate::host::settings::absolute;
 use crate::host::wait::wait_until;
@@ -39,7 +40,8 @@ pub(super) fn stage(package: &Path, installation: &Installation) -> anyhow::Resu
 
 /// A folder with the archive under the name that `install.sh` expects.
 fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
-    let own = format!("pomona-{OS}-{ARCH}.tar.gz");
+    let platform = if is_macos() { "macos-aarch64".to_owned() } else { format!("{OS}-{ARCH}") };
+    let own = format!("pomona-{platform}.tar.gz");
     let (shown, name) = (package.display(), package.file_name().unwrap_or_default());
     ensure!(package.exists(), "there is no {shown}: give an archive, or the folder that has it");
     ensure!(
