@@ -94,6 +94,8 @@ fn servers_stay_awake_once_they_are_shared_and_after_a_restart() {
 
     // Only serving the copy keeps a laptop without an engine awake after its pull.
     laptop.pull();
+    let place = ["model", "place", "tiny", "--replicas", "1"];
+    eventually("the model is placed", SOON, || desk.machine.pomona(&place).0);
     eventually("the mini has a copy", SOON, || {
         mini.machine.json(&["model", "list"]).as_array().is_some_and(|models| !models.is_empty())
     });
@@ -171,7 +173,7 @@ fn a_founders_certificate_gains_its_bonjour_name_and_keeps_the_host_name() {
     eventually("its node keeps its name", SOON, || seen(&desk.machine, system)["connected"] == true);
     let verifies = |name: &str, port: u16| {
         let mut curl = Command::new("curl");
-        curl.args(["-fs", "--noproxy", "*", "--resolve", &format!("{name}:{port}:127.0.0.1"), "--cacert"]);
+        curl.args(["-s", "--noproxy", "*", "--resolve", &format!("{name}:{port}:127.0.0.1"), "--cacert"]);
         curl.arg(&root).arg(format!("https://{name}:{port}/healthz")).output().unwrap().status.success()
     };
     for port in [desk.machine.coordinator, desk.machine.node] {
