@@ -2,6 +2,7 @@
 //! reports, with or without a leader.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
@@ -31,6 +32,10 @@ use crate::endpoint::router_slot::{AdminService, RouterSlot};
 use crate::nodes::connected::Connected;
 use crate::nodes::rented;
 use crate::nodes::sessions::Sessions;
+
+/// Longest wait for a node's report that it has promoted a model's next version.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct CoordinatorBackend {
     pub(crate) admin: AdminService,
@@ -125,11 +130,23 @@ impl CoordinatorBackend {
     pub(crate) async fn fetch_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
         let is_stored = || !self.holders(model).is_empty();
         self.dispatcher.expect_copy(&model.name, is_stored).await;
-        for (connected, name) in self.holders(model) {
-            match pomona_dispatch::fetch_text(&connected.session, &name).await {
-                Ok(bundle) => return Ok(bundle),
-                Err(error) => tracing::warn!(node = connected.name, %error, "failed to fetch the tokenizer"),
+        let deadline = Instant::now() + PROMOTION_TIMEOUT;
+        loop {
+            let holders = self.holders(model);
+            for (connected, name) in &holders {
+                match pomona_dispatch::fetch_text(&connected.session, name).await {
+                    Ok(bundle) => return Ok(bundle),
+                    Err(error) => {
+                        tracing::warn!(node = connected.name, %error, "failed to fetch the tokenizer")
+                    }
+                }
             }
+            // A node renames a next version when it promotes it, and reports that a moment later.
+            let may_be_promoted = holders.iter().any(|(_, name)| *name != model.name);
+            if !may_be_promoted || Instant::now() >= deadline {
+                break;
+            }
+            tokio::time::sleep(PROMOTION_POLL_INTERVAL).await;
         }
         Err(self.dispatcher.not_loaded(&model.name))
     }
