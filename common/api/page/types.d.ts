@@ -17,6 +17,8 @@ interface Endpoint {
   not_ready: string[];
   models: string[];
   encoders: string[];
+  /** Usable context of each model, in tokens. */
+  contexts: Record<string, number>;
   names: Record<string, string>;
   pull: Pull | null;
   usage: {

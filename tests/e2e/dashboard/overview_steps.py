@@ -83,6 +83,7 @@ def tools_get_their_settings(page: Page) -> None:
         "Continue's completion": [ORIGIN, "alias qwen2.5-coder"],
         "Neovim with minuet": [ORIGIN, "alias qwen2.5-coder"],
         "Xcode": [f"Port: {ORIGIN.rsplit(':', 1)[1]}"],
+        "Claude Code": [ORIGIN, f"pomona launch claude --model {MODEL}"],
         "Cursor": [MODEL, "cannot stay on your laptop"],
         "Open WebUI": [ORIGIN],
     }
