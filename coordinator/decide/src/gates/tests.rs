@@ -435,7 +435,7 @@ fn leader_change_does_not_repeat_a_gate_transition() {
     assert!(matches!(apply(&mut world.state, &again), Reply::Refused(_)));
 }
 
-/// The comfort and residency gates as the table of docs/concepts/gates.md says it, over a whole history: passed for so long
+/// The comfort and residency gates as the table of docs/reference/thresholds.md says it, over a whole history: passed for so long
 /// without a break, and calm for so long without one.
 fn reference(values: &[f32], limit: f32, trips_s: usize, clears_at: f32, clears_s: usize) -> Vec<bool> {
     let mut open = false;

@@ -1,5 +1,5 @@
 //! The gates as data: what each measures, when it trips and clears, and what it does and never does about
-//! it. The thresholds are the ones that Pomona promises (docs/concepts/gates.md).
+//! it. The thresholds are the ones that Pomona promises (docs/reference/thresholds.md).
 
 use std::fmt;
 use std::time::Duration;

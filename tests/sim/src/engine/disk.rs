@@ -1,4 +1,4 @@
-//! The files of a disk cache, with the default limits of docs/concepts/cache.md. It stands in for `node/store`.
+//! The files of a disk cache, with the default limits of docs/reference/configuration.md. It stands in for `node/store`.
 
 use std::collections::BTreeMap;
 

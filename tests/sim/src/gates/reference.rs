@@ -1,4 +1,4 @@
-//! Checks gates against the table in docs/concepts/gates.md, without any knowledge of their implementation. Not judged is what
+//! Checks gates against the table in docs/reference/thresholds.md, without any knowledge of their implementation. Not judged is what
 //! lies between what must trip and what must not: readings at the limit, times in which no leader heard the node, and
 //! swap with an unknown baseline.
 

@@ -10,7 +10,7 @@ use pomona_node_decide::{IngressTarget, Strain};
 use super::Node;
 use crate::engine::Requester;
 
-/// Milliseconds for which steps count while the Mac reports heat, as in docs/concepts/routing.md.
+/// Milliseconds for which steps count while the Mac reports heat, as in docs/reference/thresholds.md.
 const SLOW_STEPS: u64 = 300_000;
 /// How late a probe says that a build is over, in milliseconds.
 const PROBE_LAG_MS: u64 = 12_000;
