@@ -125,7 +125,8 @@ fn choose_model(stored: Vec<ModelRecord>, typed: Option<&str>) -> anyhow::Result
             .context("this machine stores no chat model: download one with `pomona pull OWNER/MODEL`");
     };
     let named = |name: &str| stored.iter().find(|model| model.name.as_str() == name);
-    let Some(model) = named(typed).or_else(|| named(store::default_name(typed)?.as_str())) else {
+    let exact = named(typed).or_else(|| named(store::default_name(typed)?.as_str()));
+    let Some(model) = exact.or_else(|| pomona_api::resolve_model(typed, &stored)) else {
         let names = Vec::from_iter(stored.iter().map(|model| model.name.to_string()));
         bail!("{} (only this machine's models count)", unknown_name("model", typed, names));
     };
