@@ -46,10 +46,10 @@ fn enter(at: &Machine, line: &str) -> String {
 
 /// The manual's request at this port, or at a path behind it; prints the response's head as well.
 fn request(port: u16, path: &str) -> String {
-    let command = documented("curl http://127.0.0.1:7711/v1/chat/completions");
+    let command = documented("curl http://127.0.0.1:7710/v1/chat/completions");
     let address = format!("127.0.0.1:{port}{path}");
     let short = "],\"max_tokens\":8}";
-    let command = filled(&command, &[("127.0.0.1:7711", address.as_str()), ("]}", short)]);
+    let command = filled(&command, &[("127.0.0.1:7710", address.as_str()), ("]}", short)]);
     format!("{command} -sSi --max-time 20")
 }
 
