@@ -13,6 +13,8 @@ pub struct LaptopConfig {
     pub max_slowdown: Option<f64>,
     /// Whether long turns go to a much faster machine, also while the laptop is cool.
     pub prefer_faster: bool,
+    /// Whether the engine rests between their steps to stay within the power budget.
+    pub pace_agents: bool,
 }
 
 pub(crate) fn read_slowdown(reader: &mut Reader<'_>, name: &str, value: &Value, target: &mut Option<f64>) {

@@ -43,6 +43,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("node.offload", &["POMONA_OFFLOAD"], |c| Field::Bool(&mut c.offload)),
     row("node.max_slowdown", &["POMONA_MAX_SLOWDOWN"], |c| Field::Slowdown(&mut c.laptop.max_slowdown)),
     row("node.prefer_faster", &["POMONA_PREFER_FASTER"], |c| Field::Bool(&mut c.laptop.prefer_faster)),
+    row("node.pace_agents", &["POMONA_PACE_AGENTS"], |c| Field::Bool(&mut c.laptop.pace_agents)),
     row("node.standby_copies", &["POMONA_STANDBY_COPIES"], |c| Field::Bool(&mut c.standby_copies)),
     row("node.coordinators", &["POMONA_COORDINATORS"], |c| Field::Coordinators(&mut c.coordinators)),
     row("disk_cache.max_mib", &["POMONA_DISK_CACHE_MIB"], |c| Field::U64(&mut c.disk_cache.max_mib)),

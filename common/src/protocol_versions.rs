@@ -108,3 +108,5 @@ pub const STAGES_SINCE: u16 = 26;
 pub const TURNS_SINCE: u16 = 27;
 /// Default reasoning efforts, in `CoordinatorMessage::Sampling`.
 pub const EFFORTS_SINCE: u16 = 27;
+/// The pace of agents (`EngineCommand::AgentPace`).
+pub const AGENT_PACE_SINCE: u16 = 27;

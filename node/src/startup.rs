@@ -385,6 +385,7 @@ fn supervisor_setup(config: &Config, state: &LocalState, disk_cache: &Keeper) ->
         program: engine_program(config)?,
         knobs: config.knobs.clone(),
         automatic_kv_budget: config.automatic_kv_budget,
+        paces_agents: config.laptop.pace_agents,
         features: Features::new(config, disk_cache.settings()),
         models: ModelSettings::new(config),
         slos: config.slos.clone(),

@@ -76,6 +76,8 @@ pub(crate) struct Setup {
     pub(crate) knobs: EngineKnobs,
     /// Whether the engine derives its KV budget from the machine.
     pub(crate) automatic_kv_budget: bool,
+    /// The setting `node.pace_agents`.
+    pub(crate) paces_agents: bool,
     pub(crate) features: Features,
     pub(crate) models: ModelSettings,
     pub(crate) slos: SloSet,

@@ -1,5 +1,6 @@
 //! A laptop under load sheds work: its batch answers go on in the rack, its person's stay.
 
+mod paced;
 mod slowdown;
 
 use std::io::{BufRead, BufReader};

@@ -44,6 +44,9 @@ struct Unmarked {
     offload: bool,
     limited: bool,
     running_here: usize,
+    /// Percent of the time that they get, while they are paced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pace_percent: Option<u32>,
 }
 
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
@@ -85,6 +88,7 @@ impl<'a> Explanation<'a> {
             offload: state.enabled,
             limited: state.limiting,
             running_here: state.unmarked_here,
+            pace_percent: state.agent_pace,
         });
         let offload = offload.unwrap_or_default();
         Self {
@@ -103,9 +107,11 @@ impl<'a> Explanation<'a> {
         let mut lines = vec![work_line(node, node.connected || self.unreachable.is_some())];
         if let Some(why) = &self.unreachable {
             lines.extend(power_line(node));
+            lines.extend(self.unmarked.and_then(pace_line));
             lines.push(format!("The cluster is unreachable, so all work stays here: {why}."));
         } else if node.connected {
             lines.extend(power_line(node));
+            lines.extend(self.unmarked.and_then(pace_line));
             lines.extend(node.stalled_line());
             lines.push(batch_line(node, now_s));
         }
@@ -186,6 +192,11 @@ fn power_line(node: &NodeStatus) -> Option<String> {
     })
 }
 
+fn pace_line(unmarked: Unmarked) -> Option<String> {
+    let percent = unmarked.pace_percent?;
+    Some(format!("Agents are paced for that budget: they get {percent} % of the time (`node.pace_agents`)."))
+}
+
 fn batch_line(node: &NodeStatus, now_s: u64) -> String {
     match node.shed.as_ref().filter(|_| shed_level(node) > ShedLevel::Normal) {
         Some(shed) => format!(
@@ -219,6 +230,7 @@ fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec
     if !node.connected {
         advice.push("`pomona doctor` says whether it runs, and how to start or connect it.".to_owned());
     }
+    let is_paced = unmarked.is_some_and(|unmarked| unmarked.pace_percent.is_some());
     match unmarked.filter(|unmarked| unmarked.running_here > 0) {
         Some(unmarked) if !unmarked.offload && is_stressed_laptop(node) => advice.push(
             "to let them move, remove `offload = false` or POMONA_OFFLOAD, and restart the node.".to_owned(),
@@ -226,16 +238,17 @@ fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec
         Some(unmarked) if unmarked.limited && unmarked.running_here > UNMARKED_SLOTS => {
             advice.push(rack_advice(status, node));
         }
-        Some(unmarked) if unmarked.limited => advice.push(
+        Some(unmarked) if unmarked.limited && !is_paced => advice.push(
             "an agent that keeps this laptop over its budget moves at its next turn. \
              With a base URL of /batch/v1 its requests go to the rack first."
                 .to_owned(),
         ),
         Some(_) | None => {}
     }
-    if is_over_budget(node) {
+    if is_paced || is_over_budget(node) {
+        let reason = if is_paced { "for faster agents" } else { "if this power draw is acceptable" };
         advice.push(format!(
-            "if this power draw is acceptable, raise the budget: `pomona node comfort {} --watts WATTS`.",
+            "{reason}, raise the budget: `pomona node comfort {} --watts WATTS`.",
             shell_word(&node.name)
         ));
     }
@@ -342,6 +355,7 @@ mod tests {
             enabled,
             limiting: enabled,
             unmarked_here: unmarked_here as usize,
+            agent_pace: None,
             running_elsewhere: counts(&[(2, 8)]),
             latest_turn: None,
         };

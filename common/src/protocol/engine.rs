@@ -85,6 +85,8 @@ pub enum EngineCommand {
         /// Unix sockets on which the node listens, one for each stage, in the order of their layers.
         sockets: Vec<String>,
     },
+    /// Work on unmarked interactive requests for so many percent of the time, from 1 to 100.
+    AgentPace(u32),
 }
 
 /// How an engine runs one model.

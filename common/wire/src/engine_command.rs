@@ -32,6 +32,7 @@ tagged! {
     22 => MayTune(is_allowed),
     24 => ReportSpeeds,
     25 => FetchStages { sequence, sockets },
+    26 => AgentPace(percent),
 }
 
 pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {

@@ -99,9 +99,11 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
     assert_eq!(hex::encode(encode(&EngineEvent::Speeds(speeds))?), "0f00000007010d01016d010203000104050607");
     assert_eq!(hex::encode(encode(&GenerationEvent::AwaitsStages)?), "0300000004010e");
     let fetch = EngineCommand::FetchStages { sequence: 9, sockets: vec!["a".into()] };
-    for (command, golden) in
-        [(EngineCommand::ReportSpeeds, "03000000060118"), (fetch, "0700000006011909010161")]
-    {
+    for (command, golden) in [
+        (EngineCommand::ReportSpeeds, "03000000060118"),
+        (fetch, "0700000006011909010161"),
+        (EngineCommand::AgentPace(20), "0400000006011a14"),
+    ] {
         let frame = encode(&command)?;
         assert_eq!(hex::encode(&frame), golden);
         assert_eq!(decode_body::<EngineCommand>(&frame[4..])?, command);

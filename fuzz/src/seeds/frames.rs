@@ -349,6 +349,7 @@ fn speed_messages() -> Vec<Vec<u8>> {
         framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
         framed(5, &EngineCommand::ReportSpeeds),
         framed(5, &fetch),
+        framed(5, &EngineCommand::AgentPace(20)),
         framed(6, &EngineEvent::Speeds(speeds)),
         framed(3, &GenerationEvent::AwaitsStages),
     ]

@@ -17,7 +17,7 @@ pub mod version_change;
 pub mod watchdog;
 
 pub use ingress::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
-pub use pace::{Pacer, Warmth};
+pub use pace::{AgentPacer, Pacer, Warmth};
 pub use promptness::{Promptness, Strain};
 pub use scarcity::Scarcity;
 pub use watchdog::Watchdog;

@@ -2,10 +2,14 @@
 //! power budget leaves room for, and none while other work such as a build exceeds the budget. The node decides this
 //! every second from its own sensors. The offload ladder acts later: it moves work off a machine that stays too warm.
 
+mod agents;
+
 use std::time::Duration;
 
 use pomona_common::Watts;
 use pomona_common::machine::report::{MachineReport, Thermal};
+
+pub use agents::{AgentPacer, is_agent};
 
 /// Target share of the power budget. It is below what the ladder calls calm (`COMFORT_LEFT`), so that a node can step
 /// down while it works on batch, and leaves room for its person's own requests.

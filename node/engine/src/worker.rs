@@ -195,6 +195,7 @@ impl Worker {
                 self.update_budget();
             }
             EngineCommand::Pace(percent) => self.scheduler.set_pace(percent),
+            EngineCommand::AgentPace(percent) => self.scheduler.set_agent_pace(percent),
             EngineCommand::Short(is_short) => self.set_memory_pressure(is_short),
             EngineCommand::Slos(slos) => self.scheduler.set_slos(&slos),
             EngineCommand::Speculation(is_on) => self.scheduler.set_speculation(is_on),
@@ -289,6 +290,9 @@ impl Worker {
             Decision::WaitUntil(at, _) => {
                 self.steps.rest();
                 self.tuner.leave_steps();
+                if self.scheduler.paces_agents() {
+                    self.send_progress(now)?;
+                }
                 return Ok(at.saturating_sub(now).min(max_sleep));
             }
             Decision::Encode(id) => {

@@ -19,6 +19,9 @@
 //! **Editors.** For 30 seconds after a request that is marked as interactive, the steps of unmarked requests run in slices
 //! too. Their answers still take part in every step of marked requests on the same model.
 //!
+//! **Pace.** Batch, and separately unmarked requests, may be limited to a share of the time ([`Scheduler::set_pace`],
+//! [`Scheduler::set_agent_pace`]). A marked interactive request ends any rest.
+//!
 //! **The bound.** A short interactive request that finds a free slot and memory waits for at most the slice, or the
 //! short interactive step, that is running before its own prompt is worked on; a long one also for the long step that
 //! is interrupted. A slice ends with a layer or a piece of one, so the second request on an idle GPU may wait for those. A prompt whose

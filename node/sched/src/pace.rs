@@ -1,26 +1,30 @@
-//! Limits batch to a share of the time, to keep a machine cool: after each turn of batch the machine rests in
-//! proportion. More urgent work is not affected.
+//! Limits a kind of work, batch or that of agents, to a share of the time, to keep a machine cool: after each of its
+//! turns the machine rests in proportion. More urgent work is not affected.
 
 use std::time::Duration;
 
 /// Poll interval while batch stands still.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest rest between turns of batch, so that no watchdog takes the engine for hung.
-const MAX_BATCH_REST: Duration = Duration::from_secs(20);
+/// Longest rest between turns, so that no watchdog takes the engine for hung.
+const MAX_REST: Duration = Duration::from_secs(20);
+/// Longest delay of a turn that the next rest makes up for: that of a timer, or a slice of other work.
+const MAX_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone)]
 pub(crate) struct DutyCycle {
     /// Percent of the time.
     percent: u32,
-    /// Start of the current turn, if it is batch.
+    /// Start of the current turn, if it is of this kind.
     turn: Option<Duration>,
-    /// End and length of the last turn of batch.
+    /// End and length of the last turn.
     ended: (Duration, Duration),
+    /// Time by which that turn began late, and its rest is shorter.
+    delay: Duration,
 }
 
 impl Default for DutyCycle {
     fn default() -> Self {
-        Self { percent: 100, turn: None, ended: Default::default() }
+        Self { percent: 100, turn: None, ended: Default::default(), delay: Duration::ZERO }
     }
 }
 
@@ -45,6 +49,12 @@ impl DutyCycle {
         self.turn = Some(now);
     }
 
+    /// Begins a turn of work that is owed its full share, also where rests last too long.
+    pub(crate) fn begin_owed(&mut self, now: Duration) {
+        self.delay = now.saturating_sub(self.rest_end()).min(MAX_DELAY);
+        self.begin(now);
+    }
+
     /// Ends the current turn, when the engine asks for the next step.
     pub(crate) fn end(&mut self, now: Duration) {
         if let Some(began) = self.turn.take() {
@@ -52,15 +62,18 @@ impl DutyCycle {
         }
     }
 
-    /// End of the current rest of batch, if any: by the present pace, not that at which the rest began.
+    /// End of the current rest, if any: by the present pace, not that at which the rest began.
     pub(crate) fn rest(&self, now: Duration) -> Option<Duration> {
         if self.percent == 0 {
             return Some(now + PAUSED_POLL_INTERVAL);
         }
+        Some(self.rest_end()).filter(|until| *until > now)
+    }
+
+    fn rest_end(&self) -> Duration {
         let (ended, took) = self.ended;
-        let rest = took * (100 - self.percent) / self.percent;
-        let until = ended + rest.min(MAX_BATCH_REST);
-        (until > now).then_some(until)
+        let rest = took * (100 - self.percent) / self.percent.max(1);
+        (ended + rest.min(MAX_REST)).saturating_sub(self.delay)
     }
 }
 
@@ -121,7 +134,7 @@ mod tests {
             prop_assert!(most >= (10 * percent).div_ceil(100), "{most}");
             prop_assert!(most <= (20 * percent).div_ceil(100).min((500 + 5 * percent).div_ceil(100)), "{most}");
             // The longest rest bounds how slow it gets.
-            let slowest = takes.as_secs_f64() / (takes + MAX_BATCH_REST).as_secs_f64();
+            let slowest = takes.as_secs_f64() / (takes + MAX_REST).as_secs_f64();
             let wanted = (f64::from(percent) / 100.0).max(slowest);
             let share = busy.as_secs_f64() / now.as_secs_f64();
             prop_assert!((share / wanted - 1.0).abs() < 0.1, "{share} of {wanted}");

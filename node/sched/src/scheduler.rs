@@ -5,6 +5,7 @@
 //! it as [interrupted](Scheduler::interrupt) or [complete](Scheduler::complete), until the sequence [ends](Scheduler::end).
 
 mod admission;
+mod agents;
 mod chunking;
 mod compose;
 mod disk;
@@ -101,6 +102,7 @@ pub struct Scheduler {
     pub(crate) turnover: PerClass<Turnover>,
     pub(crate) turns: Turns,
     pub(crate) pace: DutyCycle,
+    pub(crate) agent_pace: DutyCycle,
     chunks: BTreeMap<ModelName, ChunkSizes>,
     speculates: bool,
     depths: BTreeMap<ModelName, DepthChooser>,
@@ -143,6 +145,7 @@ impl Scheduler {
             turnover: Default::default(),
             turns: Turns::default(),
             pace: DutyCycle::default(),
+            agent_pace: DutyCycle::default(),
             chunks: BTreeMap::new(),
             speculates: false,
             depths: BTreeMap::new(),

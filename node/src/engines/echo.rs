@@ -16,6 +16,7 @@ use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, ModelName, Request, Task, Vectors, limits,
 };
+use pomona_node_decide::pace::is_agent;
 use pomona_wire::WireError;
 
 /// An answer that may be longer than this is open-ended: its client named no length, and the model's context is large.
@@ -30,6 +31,9 @@ struct Echo {
     step: Duration,
     knobs: EngineKnobs,
     pace: u32,
+    agent_pace: u32,
+    /// Percent of a step that paced agents have earned.
+    agent_credit: u32,
     models: BTreeMap<ModelName, LoadedModel>,
     /// Values of each model's vectors.
     widths: BTreeMap<ModelName, u32>,
@@ -59,6 +63,8 @@ pub fn run(step: Duration) -> Result<(), WireError> {
         step,
         knobs: EngineKnobs::default(),
         pace: 100,
+        agent_pace: 100,
+        agent_credit: 0,
         models: BTreeMap::new(),
         widths: BTreeMap::new(),
         running: BTreeMap::new(),
@@ -200,6 +206,10 @@ impl Echo {
                 self.pace = percent;
                 Ok(())
             }
+            EngineCommand::AgentPace(percent) => {
+                self.agent_pace = percent.min(100);
+                Ok(())
+            }
             // Nothing waits here, and nothing takes memory.
             EngineCommand::Slos(_)
             | EngineCommand::Short(_)
@@ -290,7 +300,21 @@ impl Echo {
         }
     }
 
+    /// Whether this step is left out for the pace of agents. None is while other requests run.
+    fn rests(&mut self) -> bool {
+        if !self.running.values().all(|(request, _)| is_agent(request)) {
+            return false;
+        }
+        self.agent_credit += self.agent_pace;
+        let rests = self.agent_credit < 100;
+        self.agent_credit %= 100;
+        rests
+    }
+
     fn step(&mut self) -> Result<(), WireError> {
+        if self.rests() {
+            return Ok(());
+        }
         self.steps += 1;
         let mut events = Vec::new();
         let is_stopped = |class| class == Class::Batch && self.pace == 0;

@@ -40,6 +40,8 @@ pub struct OffloadState {
     /// Whether unmarked requests are limited to [`UNMARKED_SLOTS`] now.
     pub limiting: bool,
     pub unmarked_here: usize,
+    /// Percent of the time for agents, while some run here and are paced.
+    pub agent_pace: Option<u32>,
     pub running_elsewhere: BTreeMap<NodeId, usize>,
     pub latest_turn: Option<LatestTurn>,
 }
@@ -171,7 +173,9 @@ impl Offload {
                 let now = instructions.borrow_and_update();
                 (now.comfort, now.shedding.shed_level)
             };
-            let reading = PowerReading::of(&reports.borrow_and_update().report.machine, budget);
+            let reported = reports.borrow_and_update().clone();
+            let reading = PowerReading::of(&reported.report.machine, budget);
+            let reading = reported.agent_pace.map_or(reading, |percent| reading.unpaced(percent));
             let applies = self.0.is_enabled && keys.role().is_none_or(|role| role == MachineRole::Laptop);
             let state = self.update(|offloader, now| {
                 offloader.observe(applies, reading, shed_level, now);
@@ -179,6 +183,7 @@ impl Offload {
                     enabled: self.0.is_enabled,
                     limiting: offloader.is_limiting(),
                     unmarked_here: offloader.unmarked_here(),
+                    agent_pace: reported.agent_pace,
                     running_elsewhere: offloader.elsewhere(),
                     latest_turn: offloader.latest_turn().map(LatestTurn::of),
                 }

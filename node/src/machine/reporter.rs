@@ -34,6 +34,8 @@ pub(crate) struct Reported {
     pub(crate) kill_causes: BTreeMap<ModelName, String>,
     pub(crate) progress: Vec<ModelProgress>,
     pub(crate) length_refusals: LengthRefusals,
+    /// See [`EngineView::agent_pace`]; for this node only.
+    pub(crate) agent_pace: Option<u32>,
 }
 
 impl Reporter {
@@ -80,6 +82,7 @@ impl Reporter {
                     let view = engine.borrow();
                     (gate_counters(&view, swapped_out), view.speeds, view.kill_causes.clone())
                 };
+                let agent_pace = engine.borrow().agent_pace;
                 let report = Arc::new(report);
                 publish.send_replace(Arc::new(Reported {
                     report,
@@ -88,6 +91,7 @@ impl Reporter {
                     kill_causes,
                     progress,
                     length_refusals: ingress_stats.length_refusals(),
+                    agent_pace,
                 }));
                 if stopped.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
                     return;

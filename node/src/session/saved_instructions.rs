@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::policy::plan::NodeTarget;
-use pomona_common::{ClusterId, ModelName, ModelRecord};
+use pomona_common::{ClusterId, ModelName, ModelRecord, Watts};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,7 @@ struct OnDisk {
     catalogue: Vec<ModelRecord>,
     /// Models that are pinned here or always kept.
     kept: Option<BTreeSet<ModelName>>,
+    power_budget: Option<Watts>,
     /// What the cluster agrees on.
     #[serde(flatten)]
     agreed: Agreed,
@@ -75,7 +76,7 @@ impl SavedInstructions {
 
     /// Follows the saved instructions until a coordinator sends others.
     pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor) {
-        let OnDisk { target, catalogue, kept, agreed, .. } = self.written.clone();
+        let OnDisk { target, catalogue, kept, power_budget, agreed, .. } = self.written.clone();
         let versions = (
             agreed.knobs.as_ref().map(|set| set.version),
             agreed.fallbacks.as_ref().map(|set| set.version),
@@ -83,6 +84,7 @@ impl SavedInstructions {
         );
         instructed.resume(agreed);
         instructed.set_catalogue(Arc::new(catalogue));
+        instructed.set_comfort(0, power_budget);
         if let Some(kept) = kept {
             instructed.set_kept(0, kept);
         }
@@ -128,6 +130,7 @@ impl SavedInstructions {
                     target: targets.borrow_and_update().clone().or(self.resumed.clone()),
                     catalogue: instructions.catalogue.to_vec(),
                     kept: instructions.kept.clone(),
+                    power_budget: instructions.comfort,
                     agreed: instructions.agreed.clone(),
                 }
             };

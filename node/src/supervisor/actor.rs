@@ -95,6 +95,7 @@ impl Actor {
                 setup.knobs,
                 setup.slos,
                 setup.automatic_kv_budget,
+                setup.paces_agents,
                 setup.features,
                 instructions,
             ),
@@ -314,6 +315,9 @@ impl Actor {
         let has_models = self.has_models();
         let is_running_batch = self.status.is_running_batch();
         self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
+        let has_agents = self.sequences.has_agents();
+        let agent_pace = self.settings.pace_agents(self.engine.process(), &self.shared.machine, has_agents);
+        self.sequences.set_agent_pace(agent_pace);
         if let Some(engine) = self.engine.process() {
             engine.ask_for_report();
             self.kills.on_engine_alive();

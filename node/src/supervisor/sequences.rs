@@ -11,6 +11,7 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
+use pomona_node_decide::pace::is_agent;
 use pomona_node_decide::turns::Activity;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -32,6 +33,8 @@ pub(super) struct Sequences {
     watchers: JoinSet<u64>,
     kv_sockets: KvSockets,
     stats: AnswerStats,
+    /// Percent of the time for agents, while they are paced.
+    agent_pace: Option<u32>,
 }
 
 /// A demand of a client or of another node.
@@ -50,6 +53,7 @@ impl Sequences {
             watchers: JoinSet::new(),
             kv_sockets,
             stats: AnswerStats::default(),
+            agent_pace: None,
         }
     }
 
@@ -82,6 +86,17 @@ impl Sequences {
         let submitted = self.active.values().filter(|active| !active.is_parked());
         let computed = submitted.filter(|active| !active.is_copy());
         computed.map(|active| &active.request)
+    }
+
+    pub(super) fn has_agents(&self) -> bool {
+        self.with_engine().any(is_agent)
+    }
+
+    pub(super) fn set_agent_pace(&mut self, percent: Option<u32>) {
+        self.agent_pace = percent;
+        for active in self.active.values_mut() {
+            active.was_paced |= percent.is_some() && is_agent(&active.request);
+        }
     }
 
     /// Whether the engine has granted a sequence that has not ended.
@@ -142,6 +157,7 @@ impl Sequences {
             // Only interactive answers count for the gates.
             active.request.class = Class::Background;
         }
+        active.was_paced = self.agent_pace.is_some() && is_agent(&active.request);
         self.active.insert(sequence, active);
         sequence
     }
@@ -193,7 +209,7 @@ impl Sequences {
         if !active.stop() {
             return;
         }
-        if let Some(waited) = active.waited_in_vain() {
+        if let Some(waited) = active.waited_in_vain().filter(|_| !active.was_paced) {
             self.stats.note_given_up(&active.request, waited);
         }
         let is_told = engine.is_some_and(|engine| engine.send(EngineCommand::Cancel { sequence }));
@@ -275,13 +291,18 @@ impl Sequences {
             return;
         };
         accounting.node = Some(self.node);
-        self.stats.note_answer(&active.request, accounting, slo);
+        if !active.was_paced {
+            self.stats.note_answer(&active.request, accounting, slo);
+        }
         // Prompts from other endpoints are in this cache too. Those of batch would displace conversations.
         if active.request.class != Class::Batch && !active.is_auxiliary() && accounting.completion_tokens > 0
         {
             prompts.note_answer(&active.request, accounting);
         }
-        if let Some(energy) = machine.energy(accounting.step_share_ms) {
+        // The watts are an average over steps and rests.
+        let percent = self.agent_pace.filter(|_| active.was_paced);
+        let stretch = percent.map_or(1.0, |percent| 100.0 / f64::from(percent));
+        if let Some(energy) = machine.energy(stretch * accounting.step_share_ms) {
             active.notify_energy(energy);
         }
     }
@@ -350,6 +371,7 @@ impl Sequences {
 
     pub(super) fn describe(&self, view: &mut EngineView) {
         self.stats.describe(view);
+        view.agent_pace = self.agent_pace.filter(|_| self.has_agents());
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so

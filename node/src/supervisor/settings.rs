@@ -6,11 +6,12 @@ mod features;
 use std::sync::Arc;
 
 use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol_versions::AGENT_PACE_SINCE;
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
-use pomona_node_decide::Pacer;
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
 use pomona_node_decide::turns::Target;
 use pomona_node_decide::watchdog::may_stand;
+use pomona_node_decide::{AgentPacer, Pacer};
 use tokio::sync::watch;
 
 use super::machine_now::MachineNow;
@@ -36,6 +37,9 @@ pub(super) struct Settings {
     pacer: Pacer,
     /// Pace that the engine was last told, in percent.
     pace: u32,
+    /// `None` unless the owner asks for it.
+    agent_pacer: Option<AgentPacer>,
+    agent_pace: u32,
     /// Whether it was last told that memory is short.
     is_short: bool,
     tuning_permit: TuningPermit,
@@ -53,6 +57,7 @@ impl Settings {
         knobs: EngineKnobs,
         slos: SloSet,
         automatic_kv_budget: bool,
+        paces_agents: bool,
         features: Features,
         instructions: watch::Receiver<Instructions>,
     ) -> Self {
@@ -64,6 +69,8 @@ impl Settings {
             features,
             pacer: Pacer::default(),
             pace: FULL_PACE,
+            agent_pacer: paces_agents.then(AgentPacer::default),
+            agent_pace: FULL_PACE,
             is_short: false,
             tuning_permit: TuningPermit::default(),
             is_laptop: pomona_probe::is_laptop(),
@@ -81,6 +88,7 @@ impl Settings {
     /// Configures a new engine.
     pub(super) fn on_engine_start(&mut self, engine: &EngineProcess, machine: &MachineNow) {
         self.pace = FULL_PACE;
+        self.agent_pace = FULL_PACE;
         self.is_short = false;
         self.features.start(engine);
         self.send_budget(engine);
@@ -130,6 +138,22 @@ impl Settings {
             // Without a target nothing is written: the folder may be about to be deleted.
             self.features.permit_tuning(engine, may_tune && has_models);
         }
+    }
+
+    /// Sends the share of the engine's time for agents, and returns it if they are paced.
+    pub(super) fn pace_agents(
+        &mut self,
+        engine: Option<&EngineProcess>,
+        machine: &MachineNow,
+        has_agents: bool,
+    ) -> Option<u32> {
+        let comfort = self.instructions.borrow().comfort;
+        let pace = self.agent_pacer.as_mut()?.look(machine.warmth(), comfort, has_agents, machine.read_at());
+        let engine = engine.filter(|engine| engine.protocol() >= AGENT_PACE_SINCE)?;
+        if pace != self.agent_pace && engine.send(EngineCommand::AgentPace(pace)) {
+            self.agent_pace = pace;
+        }
+        (self.agent_pace < FULL_PACE).then_some(self.agent_pace)
     }
 
     /// Why background or batch work is refused now. Batch work that was begun elsewhere is accepted unless it would be

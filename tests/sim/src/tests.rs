@@ -3,6 +3,7 @@
 mod kv;
 mod memory;
 mod offload;
+mod paced_agents;
 mod slowed;
 mod standstills;
 

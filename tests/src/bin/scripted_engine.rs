@@ -124,6 +124,7 @@ impl<W: Write> Scripted<W> {
             EngineCommand::AutomaticBudget { .. }
             | EngineCommand::Knobs(_)
             | EngineCommand::Pace(_)
+            | EngineCommand::AgentPace(_)
             | EngineCommand::Slos(_)
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)

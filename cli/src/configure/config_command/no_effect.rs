@@ -30,6 +30,7 @@ pub(super) struct MachineFacts {
     /// That name, if a coordinator responds.
     name: Option<String>,
     role: Option<MachineRole>,
+    lacks_power_budget: bool,
     catalogue: Option<Vec<ModelName>>,
     is_plain_node: bool,
     is_plain_coordinator: bool,
@@ -57,6 +58,7 @@ impl MachineFacts {
         Self {
             name: own.map(|own| own.name.clone()),
             role: own.map(|own| own.role),
+            lacks_power_budget: own.is_some_and(|own| own.connected && own.comfort_watts.is_none()),
             catalogue: whole.map(|status| status.models.iter().map(|one| one.record.name.clone()).collect()),
             node,
             is_plain_node,
@@ -120,6 +122,9 @@ fn of_other_setting(key: &str, config: &Config, machine: &MachineFacts) -> Optio
         }
         _ if is_of_engine && key != "engine.kind" && config.engine == EngineKind::None => {
             "engine.kind is `none`"
+        }
+        "node.pace_agents" if config.laptop.pace_agents && machine.lacks_power_budget => {
+            "this machine has no power budget, which `pomona node comfort --watts WATTS` sets"
         }
         _ if key.ends_with(".draft_model") && !config.speculation => "engine.speculation is false",
         _ => return of_missing_model(key, config, machine.catalogue.as_ref()?),

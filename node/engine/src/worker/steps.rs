@@ -249,7 +249,7 @@ impl Steps {
         }
         // More urgent work waits for the whole queued step, and a throttled machine rests after each.
         let is_short = self.layers_of_slice(step, step.rows.len(), scheduler) >= lane.decoder.layer_count();
-        let rests = step.class == Class::Batch && scheduler.is_throttled();
+        let rests = (step.class == Class::Batch && scheduler.is_throttled()) || scheduler.paces_agents();
         // Drafts continue the last token, so the host has to read it first.
         let drafts = step.drafted() > 0 || scheduler.expects_drafts(step);
         step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests && !drafts

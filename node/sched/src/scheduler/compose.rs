@@ -14,13 +14,16 @@ use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
 pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
-    // The pace of batch counts the time from the start of its turn to the next decision.
+    // A pace counts the time from the start of a turn to the next decision.
     scheduler.pace.end(now);
+    scheduler.agent_pace.end(now);
     let Some(turn) = turns::next(scheduler, now) else {
         return wait(scheduler, now);
     };
     if turn.tier() == Tier::Batch {
         scheduler.pace.begin(now);
+    } else if turn.tier().class() == Class::Interactive && scheduler.paces_agents() {
+        scheduler.agent_pace.begin_owed(now);
     }
     match turn {
         Turn::Resume(tier) => scheduler.unpark(tier).map_or(Decision::Idle, Decision::Resume),
@@ -29,7 +32,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     }
 }
 
-/// Nothing can run now: waits for the first batch window to close, or for the end of batch's rest.
+/// Nothing can run now: waits for the first batch window to close, or for the end of a rest.
 fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
     let mut wakes = Vec::new();
     for class in Class::ALL {
@@ -42,6 +45,7 @@ fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
     {
         wakes.push((at, "pace"));
     }
+    wakes.extend(scheduler.agent_rest(now).map(|at| (at, "pace of agents")));
     match wakes.into_iter().min() {
         Some((at, why)) => Decision::WaitUntil(at, why),
         None => Decision::Idle,

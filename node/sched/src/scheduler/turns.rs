@@ -181,9 +181,10 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     let top = claims.tiers().next()?;
     // An interactive request without its first token may overtake the tiers and models that are due.
     let first_token = top.class() == Class::Interactive && claims.of(top).owes_first_token();
+    let rests = top.class() == Class::Interactive && scheduler.agent_rest(now).is_some();
     let turns = &mut scheduler.turns;
     turns.drop_unused_credit(&claims, top);
-    let tier = turns.tier(top, first_token);
+    let tier = if rests { turns.tier_in_rest()? } else { turns.tier(top, first_token) };
     let claim = claims.of(tier);
     let encoding = turns.encoding(claim);
     if tier == top && turns.counts_for_others(top, claim, encoding.is_some()) {
@@ -266,6 +267,14 @@ impl Turns {
                 top
             }
         }
+    }
+
+    /// The tier that runs while agents rest: one of another class that has earned its turn.
+    fn tier_in_rest(&mut self) -> Option<Tier> {
+        let mut others = Tier::ALL.into_iter().filter(|tier| tier.class() != Class::Interactive);
+        let tier = others.find(|tier| self.credit[tier.index()] >= TURN_COST)?;
+        self.credit[tier.index()] -= TURN_COST;
+        Some(tier)
     }
 
     /// The sequence whose image gets this turn of a tier, if any.

@@ -175,6 +175,7 @@ impl Adapter {
             | EngineCommand::TuningFolder(_)
             | EngineCommand::MayTune(_)
             | EngineCommand::ReportSpeeds
+            | EngineCommand::AgentPace(_)
             | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Slos(slos) => {

@@ -22,6 +22,8 @@ pub(super) struct Active {
     /// The same for what it fetches from stages.
     pub(super) stage_fetch: Option<DropGuard>,
     pub(super) has_answered: bool,
+    /// Whether the pace of agents has slowed it, so that its times say nothing of this node.
+    pub(super) was_paced: bool,
     events: mpsc::Sender<GenerationEvent>,
     is_granted: bool,
     /// Only the last event is still needed.
@@ -52,6 +54,7 @@ impl Active {
             kv_fetch: None,
             stage_fetch: None,
             has_answered: false,
+            was_paced: false,
             events,
             is_granted: false,
             is_stopped: false,

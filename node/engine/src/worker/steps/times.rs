@@ -30,9 +30,15 @@ impl StepTimes {
         scheduler: &mut Scheduler,
         events: &Events,
     ) -> Result<(), Disconnected> {
+        let took = took.saturating_sub(finished.ahead).max(finished.computed);
         if finished.is_whole {
-            let took = (took - finished.ahead).max(finished.computed);
             scheduler.note_step_time(step, took, |id| finished.outputs[&id].accepted_drafts());
+        }
+        // A chip may lower its clock between rests, which says nothing of the machine's speed.
+        if scheduler.paces_agents() {
+            return Ok(());
+        }
+        if finished.is_whole {
             let accepted = finished.outputs.values().map(Output::accepted_drafts).sum();
             scheduler.note_speed(step, took, accepted, clock.now());
             self.steadiness.note(step, finished.computed, clock.now());
@@ -71,9 +77,12 @@ impl StepTimes {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::Sampling;
     use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
+    use pomona_common::{ClassReason, Request, Sampling};
 
+    use crate::runtime::backend::Backend;
+    use crate::runtime::emulation::Emulation;
+    use crate::runtime::timeline::{self, simulated};
     use crate::worker::harness::{Engine, letters, model_name, request, with_long_context};
 
     /// Whether the prefill and the decoding are measured; `None` if the model is not reported.
@@ -82,6 +91,28 @@ mod tests {
         let speeds = worker.models.speeds(&worker.scheduler, worker.clock.now());
         let speed = speeds.get(&model_name())?;
         Some([speed.prefill_ns_per_token, speed.decode_ns_per_token].map(|ns| ns > Some(0)))
+    }
+
+    #[test]
+    fn a_paced_agent_gets_its_share_of_a_gpu_and_measures_no_speed() {
+        const TOKENS: u32 = 100;
+        let folder = with_long_context("plain");
+        let runs = [(ClassReason::Default, 0.25, false), (ClassReason::Client, 1.0, true)];
+        let answers = runs.map(|(class_reason, expected, measures)| {
+            simulated::start();
+            let mut engine = Engine::on(Backend::emulated(Emulation::default()), false);
+            engine.load(folder.path(), ModelOptions::default()).unwrap();
+            engine.worker.handle_command(EngineCommand::AgentPace(25)).unwrap();
+            let asked =
+                Request { class_reason, max_tokens: TOKENS, ..request(&letters(3), Sampling::greedy()) };
+            let began = timeline::now();
+            let answer = engine.run(vec![asked]).remove(0);
+            let share = (TOKENS * simulated::STEP).div_duration_f64(timeline::now() - began);
+            assert!((share / expected - 1.0).abs() < 0.05, "{class_reason:?}: {share}");
+            assert_eq!(measured(&engine), Some([false, measures]), "{class_reason:?}");
+            answer.tokens
+        });
+        assert_eq!(answers[0], answers[1]);
     }
 
     #[test]
