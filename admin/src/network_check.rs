@@ -25,8 +25,9 @@ pub struct NetworkCheck {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetCheck {
     pub subnet: Subnet,
-    /// `None` if the process may send there.
     pub refusal: Option<Refusal>,
+    /// Whether a datagram left. With neither this nor a refusal, the probe proves nothing.
+    pub has_sent: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +63,11 @@ impl NetworkCheck {
     /// `None` if the file is missing or damaged.
     pub fn read(state: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(Self::path(state)).ok()?).ok()
+    }
+
+    /// The result of this process; a killed one may have left its own.
+    pub fn read_own(state: &Path) -> Option<Self> {
+        Self::read(state).filter(|check| check.pid == std::process::id())
     }
 
     pub fn denial(&self) -> Option<Denial> {
@@ -158,6 +164,7 @@ mod tests {
         let one = |&(address, prefix_bits, is_denied): &([u8; 4], u8, bool)| SubnetCheck {
             subnet: Subnet { address: address.into(), prefix_bits },
             refusal: is_denied.then(|| refusal.clone()),
+            has_sent: !is_denied,
         };
         NetworkCheck { pid: 1, is_macos, subnets: subnets.iter().map(one).collect() }
     }

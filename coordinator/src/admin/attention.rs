@@ -16,10 +16,9 @@ async fn attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attent
     let (_, has_tls) = admin.listening.http();
     let tls = has_tls.then(|| admin.tls.clone());
     let state = admin.state_folder.clone();
-    let files = move || (tls.as_ref().and_then(certificate_expires_s), NetworkCheck::read(&state));
+    let files = move || (tls.as_ref().and_then(certificate_expires_s), NetworkCheck::read_own(&state));
     let (certificate_expires_s, network) = tokio::task::spawn_blocking(files).await.unwrap_or_default();
-    // A killed process may have left its result.
-    let denial = network.filter(|check| check.pid == std::process::id()).and_then(|check| check.denial());
+    let denial = network.and_then(|check| check.denial());
     let status = status::whole(&admin).await;
     let tickets = Vec::from(admin.backend.replica.known().gates.tickets.clone());
     let (denial, now_s) = (denial.as_ref(), wall_s());

@@ -48,7 +48,7 @@ pub(super) fn of(facts: &Facts) -> Value {
 fn network(check: &NetworkCheck) -> Value {
     let results = check.subnets.iter().map(|subnet| {
         let refusal = subnet.refusal.as_ref();
-        json!({ "is_allowed": refusal.is_none(), "errno": refusal.and_then(|refusal| refusal.errno) })
+        json!({ "is_allowed": subnet.has_sent, "errno": refusal.and_then(|refusal| refusal.errno) })
     });
     Value::from_iter(results)
 }

@@ -138,10 +138,12 @@ fn probe(subnet: Subnet, is_macos: bool, send: impl Fn(Ipv4Addr) -> io::Result<(
         ErrorKind::PermissionDenied => !is_macos,
         _ => false,
     };
-    let refusals = targets(subnet, is_macos).into_iter().map(|target| send(target).err().filter(is_denial));
+    let results = Vec::from_iter(targets(subnet, is_macos).into_iter().map(send));
+    let has_sent = results.iter().any(Result::is_ok);
+    let refusals = results.into_iter().map(|result| result.err().filter(is_denial));
     let refusal = refusals.collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
     let refusal = refusal.map(|error| Refusal { errno: error.raw_os_error(), error: error.to_string() });
-    SubnetCheck { subnet, refusal }
+    SubnetCheck { subnet, refusal, has_sent }
 }
 
 /// macOS lets every process reach the machine's own address, and its exemption of a subnet does not cover multicast.
@@ -199,22 +201,23 @@ mod tests {
     fn an_absent_neighbour_or_a_lost_network_is_no_denial() {
         use ErrorKind::{HostUnreachable, NetworkUnreachable, PermissionDenied};
         let office = subnet([192, 168, 1, 20], 24);
-        for (is_macos, unicast, broadcast, is_denied) in [
-            (true, Some(HostUnreachable), Some(HostUnreachable), true),
-            (true, Some(HostUnreachable), None, false),
-            (true, None, Some(HostUnreachable), false),
-            (true, Some(NetworkUnreachable), Some(NetworkUnreachable), false),
-            (true, Some(PermissionDenied), Some(PermissionDenied), false),
-            (false, Some(PermissionDenied), None, true),
-            (false, None, None, false),
+        for (is_macos, unicast, broadcast, is_denied, has_sent) in [
+            (true, Some(HostUnreachable), Some(HostUnreachable), true, false),
+            (true, Some(HostUnreachable), None, false, true),
+            (true, None, Some(HostUnreachable), false, true),
+            (true, Some(NetworkUnreachable), Some(NetworkUnreachable), false, false),
+            (true, Some(PermissionDenied), Some(PermissionDenied), false, false),
+            (false, Some(PermissionDenied), None, true, false),
+            (false, None, None, false, true),
         ] {
             let send = |target: Ipv4Addr| -> io::Result<()> {
                 let error = if target == office.broadcast() { broadcast } else { unicast };
                 error.map_or(Ok(()), |kind| Err(kind.into()))
             };
+            let check = probe(office, is_macos, send);
             assert_eq!(
-                probe(office, is_macos, send).refusal.is_some(),
-                is_denied,
+                (check.refusal.is_some(), check.has_sent),
+                (is_denied, has_sent),
                 "{unicast:?} {broadcast:?}"
             );
         }

@@ -70,8 +70,7 @@ impl OwnStatus {
 
     /// The problem and its remedy, if this process may not send to its coordinators' network.
     pub(super) fn network_denial(&self) -> Option<String> {
-        let check = NetworkCheck::read(&self.state_folder).filter(|check| check.pid == std::process::id());
-        let denial = check?.denial()?;
+        let denial = NetworkCheck::read_own(&self.state_folder)?.denial()?;
         Some(format!("{}: {}", denial.problem(&self.name), denial.remedy()))
     }
 

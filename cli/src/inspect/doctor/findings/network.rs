@@ -11,7 +11,8 @@ pub(super) fn local_network(facts: &Facts) -> Option<Finding> {
     let check = facts.network.as_ref()?;
     let Some(denial) = check.denial() else {
         // Elsewhere the check sends nothing to other hosts.
-        let is_proof = check.is_macos && !check.subnets.is_empty();
+        let has_sent = !check.subnets.is_empty() && check.subnets.iter().all(|subnet| subnet.has_sent);
+        let is_proof = check.is_macos && has_sent;
         return is_proof.then(|| good(what, "macOS lets the running Pomona send there"));
     };
     let is_broken = is_cut_off(facts) || (facts.is_coordinator && denial.is_total);
@@ -37,6 +38,7 @@ mod tests {
         let one = |is_denied: &bool| SubnetCheck {
             subnet: Subnet { address: [10, 0, 0, 4].into(), prefix_bits: 24 },
             refusal: is_denied.then(|| Refusal { errno: Some(65), error: "No route to host".into() }),
+            has_sent: !is_denied,
         };
         for (is_coordinator, is_connected, denied, level) in [
             (false, false, vec![true], Some(Level::Bad)),
@@ -58,5 +60,13 @@ mod tests {
             };
             assert_eq!(local_network(&facts).map(|found| found.level), level, "{facts:?}");
         }
+    }
+
+    #[test]
+    fn a_probe_that_failed_for_another_reason_proves_nothing() {
+        let subnet = Subnet { address: [10, 0, 0, 4].into(), prefix_bits: 24 };
+        let subnets = vec![SubnetCheck { subnet, refusal: None, has_sent: false }];
+        let network = Some(NetworkCheck { pid: 1, is_macos: true, subnets });
+        assert!(local_network(&Facts { network, ..Facts::default() }).is_none());
     }
 }
