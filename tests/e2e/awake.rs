@@ -104,6 +104,8 @@ fn servers_stay_awake_once_they_are_shared_and_after_a_restart() {
     for host in [&mut mini, &mut desk] {
         host.machine.kill();
         host.becomes_awake(false);
+        let finding = host.finding("sleep");
+        assert!(!finding.to_string().contains("Pomona keeps"), "{finding}");
     }
     mini.machine.start_node("none");
     mini.becomes_awake(true);

@@ -15,7 +15,9 @@ pub(super) fn sleep(facts: &Facts) -> Option<Finding> {
     let set_power = "`sudo pmset -c sleep 0` keeps it awake on mains".to_owned();
     let (reason, advice) = match (duties.keep_awake(), facts.sleep_prevention) {
         (true, SleepPrevention::Works) => {
-            return Some(good(what, "Pomona keeps this machine awake on mains"));
+            // Another finding reports a part that is stopped.
+            let keeper = if duties.is_coordinator { facts.setup.coordinator } else { facts.setup.node };
+            return keeper.is_running.then(|| good(what, "Pomona keeps this machine awake on mains"));
         }
         (true, SleepPrevention::Fails) => ("caffeinate fails", set_power),
         (true, SleepPrevention::Off) => (
@@ -58,6 +60,7 @@ mod tests {
     use pomona_common::NodeId;
 
     use super::*;
+    use crate::host::start::{PartState, Setup};
 
     fn node(id: u128, role: MachineRole) -> NodeStatus {
         NodeStatus::without_session(NodeId::from_bits(id), "mac".to_owned(), role)
@@ -65,7 +68,9 @@ mod tests {
 
     fn member(role: MachineRole) -> Facts {
         let own = node(1, role);
-        Facts { sleep_minutes: Some(1), node: Some(own.id), own: Some(own), ..Facts::default() }
+        let running = PartState { is_running: true, ..PartState::default() };
+        let setup = Setup { coordinator: running, node: running, ..Setup::default() };
+        Facts { sleep_minutes: Some(1), node: Some(own.id), own: Some(own), setup, ..Facts::default() }
     }
 
     fn founder(machines: u128) -> Facts {
@@ -82,6 +87,8 @@ mod tests {
             (rack.clone(), Some((Level::Good, "keeps this machine awake"))),
             (member(MachineRole::Rented), Some((Level::Good, "keeps this machine awake"))),
             (Facts { is_laptop: true, ..founder(2) }, Some((Level::Good, "keeps this machine awake"))),
+            (Facts { setup: Setup::default(), ..rack.clone() }, None),
+            (Facts { setup: Setup { coordinator: PartState::default(), ..rack.setup }, ..founder(2) }, None),
             (founder(1), Some((Level::Good, "no other machine"))),
             (Facts { sleep_prevention: Off, ..founder(1) }, Some((Level::Good, "no other machine"))),
             (Facts { sleep_prevention: Off, ..founder(2) }, Some((Level::Warning, "node.keep_awake"))),
