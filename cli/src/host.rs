@@ -4,6 +4,7 @@ pub(crate) mod log_rotation;
 pub(crate) mod machine;
 pub(crate) mod network_check;
 pub(crate) mod part;
+pub(crate) mod platform;
 pub(crate) mod process;
 pub(crate) mod root;
 pub(crate) mod runtime;

@@ -6,6 +6,7 @@ use pomona_common::{MachineRole, NodeId, limits};
 
 use super::ssh::printable;
 use crate::arguments::{AddNode, parse_dial_address};
+use crate::host::platform::Platform;
 use crate::terminal::format;
 
 /// As in `install.sh`.
@@ -16,44 +17,6 @@ const DISK_PER_ARCHIVE_BYTE: u64 = 9;
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
 /// From more than the drain at a lease's end, to the ten years that coordinators accept.
 const LEASE_HOURS: std::ops::RangeInclusive<f64> = 0.25..=87_600.0;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Platform {
-    Mac,
-    LinuxX86,
-    LinuxArm,
-}
-
-impl Platform {
-    pub(super) const ALL: [Self; 3] = [Self::Mac, Self::LinuxX86, Self::LinuxArm];
-
-    pub(super) fn own() -> Self {
-        if pomona_common::platform::is_macos() {
-            Self::Mac
-        } else if cfg!(target_arch = "aarch64") {
-            Self::LinuxArm
-        } else {
-            Self::LinuxX86
-        }
-    }
-
-    /// The name that `cargo xtask dist` and `install.sh` use.
-    pub(super) fn archive(self) -> &'static str {
-        match self {
-            Self::Mac => "pomona-macos-aarch64.tar.gz",
-            Self::LinuxX86 => "pomona-linux-x86_64.tar.gz",
-            Self::LinuxArm => "pomona-linux-aarch64.tar.gz",
-        }
-    }
-
-    pub(super) fn label(self) -> &'static str {
-        match self {
-            Self::Mac => "macOS on Apple silicon",
-            Self::LinuxX86 => "Linux on x86-64",
-            Self::LinuxArm => "Linux on Arm",
-        }
-    }
-}
 
 /// Major and minor version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::{Context, bail, ensure};
 use tempfile::TempDir;
 
-use super::checks::{MacOs, OLDEST_MACOS, Platform};
+use super::checks::{MacOs, OLDEST_MACOS};
 use super::interrupt;
+use crate::host::platform::Platform;
 use crate::terminal::tables;
 
 const PROGRAMS: &str = "libexec/pomona";

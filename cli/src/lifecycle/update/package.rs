@@ -1,6 +1,5 @@
 //! Checks and unpacks a package. `install.sh` does that, into a prefix of the update's own.
 
-use std::env::consts::{ARCH, OS};
 use std::fs;
 use std::io::{Read, Seek};
 use std::os::unix::fs::symlink;
@@ -9,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pomona_common::platform::is_macos;
 
+use crate::host::platform::Platform;
 use crate::host::settings::absolute;
 use crate::host::wait::wait_until;
 use crate::lifecycle::update::decide;
@@ -40,8 +39,7 @@ pub(super) fn stage(package: &Path, installation: &Installation) -> anyhow::Resu
 
 /// A folder with the archive under the name that `install.sh` expects.
 fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
-    let platform = if is_macos() { "macos-aarch64".to_owned() } else { format!("{OS}-{ARCH}") };
-    let own = format!("pomona-{platform}.tar.gz");
+    let own = Platform::own().archive();
     let (shown, name) = (package.display(), package.file_name().unwrap_or_default());
     ensure!(package.exists(), "there is no {shown}: give an archive, or the folder that has it");
     ensure!(
@@ -49,11 +47,11 @@ fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
         "{shown} is for apt, so nothing was changed: give {own}, or install it with `sudo apt install`"
     );
     let archive = match package.is_dir() {
-        true => package.join(&own),
+        true => package.join(own),
         false => package.to_owned(),
     };
     ensure!(
-        archive.is_file() && !decide::is_for_another_platform(&name.to_string_lossy(), &own),
+        archive.is_file() && !decide::is_for_another_platform(&name.to_string_lossy(), own),
         "{shown} is for another platform, or no package, so nothing was changed: this machine needs {own}"
     );
     let sum = archive.with_added_extension("sha256");
@@ -63,7 +61,7 @@ fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
         sum.display()
     );
     require_space(work, fs::metadata(&archive)?.len().saturating_mul(SPACE_FACTOR))?;
-    if let Some(folder) = archive.parent().filter(|_| archive.ends_with(&own)) {
+    if let Some(folder) = archive.parent().filter(|_| archive.ends_with(own)) {
         return Ok(folder.to_owned());
     }
     let link = work.join(own);
