@@ -14,6 +14,7 @@ pub mod dials;
 pub mod fallback;
 pub mod gates;
 pub mod history;
+pub mod invitation;
 pub mod keys;
 pub mod knobs;
 pub mod leases;
@@ -30,6 +31,7 @@ pub mod sampling;
 pub mod slo;
 pub mod status;
 pub mod tls;
+pub mod tools;
 pub mod truncation;
 pub mod usage;
 pub mod versioned;
@@ -69,6 +71,7 @@ pub fn routes() -> impl Iterator<Item = &'static Route> {
         fallback::ROUTES,
         gates::ROUTES,
         history::ROUTES,
+        invitation::ROUTES,
         keys::ROUTES,
         knobs::ROUTES,
         dials::ROUTES,

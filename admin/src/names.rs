@@ -82,7 +82,7 @@ pub fn unknown_name<S: AsRef<str>>(kind: &str, typed: &str, known: impl IntoIter
 
 /// Quotes a name, a path or an address where a shell needs that, so that a command works as printed.
 pub fn shell_word(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "/._-:@".contains(c));
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "/._-:@".contains(c));
     if is_plain { word.to_owned() } else { shell_quoted(word) }
 }
 
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn words_that_zsh_would_expand_are_quoted() {
         for word in
-            ["[fd00::1]:7712", "https://hub/m.gguf?download=true", "Jo (2)", "=mini", "~jo", "hi!", "#1"]
+            ["[fd00::1]:7712", "https://hub/m.gguf?download=true", "Jo (2)", "=mini", "~jo", "hi!", "#1", ""]
         {
             assert_eq!(shell_word(word), format!("'{word}'"));
         }

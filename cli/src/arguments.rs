@@ -13,6 +13,7 @@ mod measure;
 mod membership;
 mod models;
 mod policy;
+mod remote;
 mod upkeep;
 
 pub(crate) use addresses::{Connect, parse_dial_address};
@@ -20,7 +21,7 @@ pub(crate) use batch::{BatchCommand, BatchOutput, BatchRun};
 pub(crate) use cloud::CloudCommand;
 pub(crate) use configure::{CacheCommand, ConfigCommand, EngineCommand, ImportCommand, Listen, TlsCommand};
 pub(crate) use documents::{Format, Output, Report, TicketCommand};
-pub(crate) use launch::{Launch, Tool};
+pub(crate) use launch::Launch;
 pub(crate) use machines::{AddNode, CoordinatorCommand, NodeCommand, ServiceOptions};
 pub(crate) use measure::{Accept, Bench};
 pub(crate) use membership::{CreateToken, DRAIN_MINUTES, Join, Leave, Logs, TokenCommand};
@@ -28,6 +29,7 @@ pub(crate) use models::{
     ModelCommand, Place, PlanCommand, Prune, PullArguments, Purpose, RemoveArguments, Rm, Stop,
 };
 pub(crate) use policy::{FallbackCommand, KnobsCommand, OperatorCommand, SloCommand};
+pub(crate) use remote::Remote;
 pub(crate) use upkeep::{Uninstall, Update};
 
 use std::path::PathBuf;
@@ -326,6 +328,8 @@ pub(crate) struct Chat {
     /// The model; a loaded one by default.
     #[arg(long, short)]
     pub(crate) model: Option<String>,
+    #[command(flatten)]
+    pub(crate) remote: Remote,
     #[command(flatten)]
     pub(crate) options: ChatOptions,
 }

@@ -15,6 +15,7 @@ mod fallback;
 mod gates;
 mod handover;
 mod history;
+mod invitation;
 mod keys;
 mod knobs;
 mod last_copies;
@@ -94,6 +95,7 @@ fn routes() -> Routes {
         .merge(fallback::routes())
         .merge(gates::routes())
         .merge(history::routes())
+        .merge(invitation::routes())
         .merge(keys::routes())
         .merge(knobs::routes())
         .merge(last_copies::routes())

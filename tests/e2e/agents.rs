@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, installed, programs, root};
 use serde_json::{Value, json};
 
-use crate::families;
+use crate::{families, invitation};
 
 /// Seconds for a whole task.
 const TASK_TIMEOUT_S: &str = "120";
@@ -18,6 +18,13 @@ const TASK_TIMEOUT_S: &str = "120";
 const EFFORT_LINE: &str = "{{ 'Effort: ' ~ (reasoning_effort | default('unset')) ~ '\n' }}";
 const BEFORE: &str = "A line with OLDWORD in it.\n";
 const AFTER: &str = "A line with NEWWORD in it.\n";
+const CODEX_EXEC: &[&str] = &["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"];
+/// Each agent of `launch`, its arguments for a task without questions, and its tool and field for shell commands.
+const UNATTENDED: [(&str, &[&str], &str, &str); 3] = [
+    ("claude", &["--allowedTools=Bash", "-p"], "Bash", "command"),
+    ("codex", CODEX_EXEC, "exec_command", "cmd"),
+    ("opencode", &["run"], "bash", "command"),
+];
 
 /// A node whose model has room for the prompts of agents, and says these turns.
 struct Scripted {
@@ -28,6 +35,12 @@ struct Scripted {
 impl Scripted {
     /// The turns may name the file.
     fn start(turns: impl FnOnce(&Path) -> Value) -> Self {
+        let mut scripted = Self::prepare(turns);
+        scripted.machine.start_node("mlx");
+        scripted
+    }
+
+    fn prepare(turns: impl FnOnce(&Path) -> Value) -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut machine = Machine::empty();
         machine.pull_model();
@@ -57,7 +70,6 @@ impl Scripted {
         machine.set("POMONA_TEST_SCRIPT", script.to_string_lossy());
         let engine = programs().join("scripted-engine");
         machine.set("POMONA_ENGINE_PROGRAM", engine.to_string_lossy());
-        machine.start_node("mlx");
         Self { machine, home }
     }
 
@@ -184,13 +196,7 @@ fn opencode_changes_a_file() {
 fn launched_agents_change_a_file_despite_their_own_settings() {
     let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
     let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
-    let codex = ["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"];
-    let cases: [(&str, &[&str], &str, &str); 3] = [
-        ("claude", &["--allowedTools=Bash", "-p"], "Bash", "command"),
-        ("codex", &codex, "exec_command", "cmd"),
-        ("opencode", &["run"], "bash", "command"),
-    ];
-    for (tool, arguments, shell, field) in cases {
+    for (tool, arguments, shell, field) in UNATTENDED {
         let agent = Scripted::start(|_| with_shell(shell, field));
         eventually("the node runs", SOON, || agent.machine.path("running-node.json").exists());
         let own =
@@ -202,6 +208,21 @@ fn launched_agents_change_a_file_despite_their_own_settings() {
         let launch = [&["launch", tool, "--"], arguments, &["Change hello.txt"]].concat();
         let variables = [("PATH", path.as_str()), ("POMONA_STATE", state)];
         agent.changes_the_file(&programs().join("pomona"), &launch, &variables);
+    }
+}
+
+#[test]
+#[ignore = "large: `cargo xtask test clients`"]
+fn invited_agents_change_a_file_over_tls() {
+    let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
+    for (tool, arguments, shell, field) in UNATTENDED {
+        let mut agent = Scripted::prepare(|_| with_shell(shell, field));
+        invitation::secure(&mut agent.machine);
+        agent.machine.start_up("mlx");
+        invitation::invite(&agent.machine, "agent", agent.home.path());
+        let program = tools.join(tool);
+        let line = [&[program.to_str().unwrap()], arguments, &["Change hello.txt"]].concat();
+        agent.changes_the_file(&agent.home.path().join("pomona-team/run"), &line, &[]);
     }
 }
 

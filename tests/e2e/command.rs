@@ -191,7 +191,7 @@ fn output_fits_80_columns_and_pipes() {
     assert!(on_terminal(&coordinator, &revoke, "y\n").contains("is revoked"));
 }
 
-fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
+pub(crate) fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
     let mut terminal = Command::new("python3")
         .arg(pomona_tests::root().join("tests/e2e/on_terminal.py"))
         .args(["sh", "-c"])

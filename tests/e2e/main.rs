@@ -39,6 +39,7 @@ mod golden;
 mod image_clients;
 mod images;
 mod install;
+mod invitation;
 mod join;
 mod journeys;
 mod keys;

@@ -22,6 +22,7 @@ pub mod encoder_folder;
 pub mod file_server;
 mod host;
 pub mod images;
+pub mod invitation;
 pub mod lan;
 pub mod linear;
 pub mod links;

@@ -1,7 +1,8 @@
-//! A client of this machine's `/v1`. It sends the API key of the environment, if there is one.
+//! A client of `/v1`, usually this machine's. It sends the API key of the environment, if there is one.
 
 pub(crate) mod batches;
 pub(crate) mod models;
+mod remote;
 
 use std::fmt;
 use std::io::{self, BufRead};
@@ -9,11 +10,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use pomona_admin::tools::API_KEY_VARIABLE;
 use pomona_cluster_config::{Config, STARTER_MODEL};
 use pomona_common::{ModelTask, sse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ureq::http::{Response, StatusCode};
+use ureq::tls::TlsConfig;
 use ureq::{Body, RequestBuilder};
 
 use crate::client::admin;
@@ -21,9 +24,6 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::host::start::Setup;
-
-/// In the environment and not among the settings, which services are installed with.
-const API_KEY_VARIABLE: &str = "POMONA_API_KEY";
 
 /// Guards against a hung endpoint only: a running one ends stalled answers itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -38,6 +38,8 @@ pub(crate) struct Endpoint {
     /// The process that serves it.
     server: Part,
     setup: Setup,
+    /// Whether another machine serves it.
+    is_remote: bool,
 }
 
 /// The body of `/v1/ready`.
@@ -115,12 +117,8 @@ impl Endpoint {
     pub(crate) fn new(config: &Config) -> Self {
         let key = std::env::var(API_KEY_VARIABLE).ok();
         let keyless = key.is_none().then(|| keyless_node(config)).flatten();
-        let agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .proxy(None);
         Self {
-            agent: agent.build().into(),
+            agent: agent(TlsConfig::default()),
             base: format!("http://{}/v1", keyless.unwrap_or_else(|| admin::endpoint(config))),
             key,
             server: if keyless.is_some() || Machine::of(config).is_member() {
@@ -129,6 +127,7 @@ impl Endpoint {
                 Part::Coordinator
             },
             setup: Setup::of(config),
+            is_remote: false,
         }
     }
 
@@ -146,6 +145,11 @@ impl Endpoint {
     /// The endpoint of a cluster that does not know the user's key.
     pub(crate) fn without_key(config: &Config) -> Self {
         Self { key: None, ..Self::new(config) }
+    }
+
+    /// Its URL without `/v1`.
+    pub(crate) fn origin(&self) -> &str {
+        self.base.strip_suffix("/v1").unwrap_or(&self.base)
     }
 
     /// Whether a node serves it, which knows only its own loaded models.
@@ -231,6 +235,9 @@ impl Endpoint {
     }
 
     fn failure(&self, error: ureq::Error) -> anyhow::Error {
+        if self.is_remote {
+            return self.remote_failure(&error);
+        }
         let (base, server, start) = (&self.base, self.server, self.setup.start_command());
         match error {
             ureq::Error::Timeout(_) => anyhow!(
@@ -251,6 +258,11 @@ impl Endpoint {
             bail!("{} answered {status}: is it Pomona's endpoint?", self.base);
         };
         match (status, &self.key) {
+            (StatusCode::UNAUTHORIZED, _) if self.is_remote => {
+                bail!(
+                    "{error} (ask its operator for a key, and put {API_KEY_VARIABLE}=KEY before this command)"
+                )
+            }
             (StatusCode::UNAUTHORIZED, None) => bail!(
                 "this endpoint needs an API key: create one with `pomona key create NAME`, and put {API_KEY_VARIABLE}=KEY before this command"
             ),
@@ -269,6 +281,11 @@ impl Endpoint {
             None => request,
         }
     }
+}
+
+fn agent(tls: TlsConfig) -> ureq::Agent {
+    let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+    agent.timeout_global(Some(REQUEST_TIMEOUT)).tls_config(tls).build().into()
 }
 
 /// The address of this machine's running node, if it needs no key while the coordinator beside it does.

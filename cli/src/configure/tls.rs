@@ -7,8 +7,7 @@ use crate::client::admin;
 use crate::terminal::tables;
 
 const HOW_TO_TRUST: &str = "\
-Save this as pomona.crt, and trust it on each client:
-  macOS    sudo security add-trusted-cert -d -p ssl -k /Library/Keychains/System.keychain pomona.crt
+Save this as pomona.crt, and trust it for one command at a time:
   Node     NODE_EXTRA_CA_CERTS=pomona.crt
   Python   SSL_CERT_FILE=pomona.crt (replaces the default roots: set it only for that program)
   curl     --cacert pomona.crt";
@@ -21,6 +20,9 @@ pub(crate) fn run(config: &Config, command: &TlsCommand, json: bool) -> anyhow::
     } else {
         tables::say(reply.value.certificate.trim_end());
         tables::inform(HOW_TO_TRUST);
+        if let Some(fingerprint) = pomona_link::https::key_fingerprint(&reply.value.certificate) {
+            tables::inform(&format!("SHA-256 of its public key: {fingerprint}"));
+        }
     }
     Ok(())
 }

@@ -69,7 +69,7 @@ impl ChatRequest {
 
 pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let image_urls = images::data_urls(&chat.options.images)?;
-    let endpoint = Endpoint::new(config);
+    let endpoint = Endpoint::remote(config, &chat.remote)?.unwrap_or_else(|| Endpoint::new(config));
     let model = match &chat.model {
         Some(model) => model.clone(),
         None => usual_model(config, &endpoint)?,

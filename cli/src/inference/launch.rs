@@ -1,9 +1,8 @@
-//! `pomona launch`: becomes a coding agent that uses this machine's endpoint.
+//! `pomona launch`: becomes a coding agent that uses this machine's endpoint, or that of `--url`.
 
 mod choice;
 #[cfg(test)]
 mod recipes;
-mod tool;
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -13,12 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pomona_admin::status::STATUS;
+use pomona_admin::tools::{API_KEY_VARIABLE, NO_KEY, OPENCODE_SETTINGS, Target, Tool};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
-use self::choice::{Facts, context_warning, ranked};
-use self::tool::{API_KEY_VARIABLE, NO_KEY, Target};
-use crate::arguments::{Launch, Tool};
+use self::choice::{Facts, ranked};
+use crate::arguments::Launch;
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
@@ -37,7 +36,7 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         true => None,
         false => Some(find_program(tool)?),
     };
-    let (endpoint, address) = Endpoint::for_tools(config);
+    let endpoint = Endpoint::remote(config, &options.remote)?.unwrap_or_else(|| Endpoint::for_tools(config));
     let facts = gather_facts(config, &endpoint)?;
     let listed = list_models(config, &endpoint, &facts)?;
     let mut model = match &options.model {
@@ -48,20 +47,29 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         model = load(&endpoint, model);
     }
     let target = Target {
-        address,
+        origin: endpoint.origin().to_owned(),
         model: model.id,
         context: model.context_window,
         has_vision: model.vision == Some(true),
     };
-    if let Some(warning) = context_warning(tool, &target.model, target.context) {
-        tables::inform(&warning);
+    if let Some(warning) = tool.context_warning(&target.model, target.context) {
+        tables::inform(&format!("warning: {warning}"));
     }
-    let mut invocation = tool.invocation(&target, &|name| std::env::var(name).ok())?;
+    let mut invocation = tool
+        .invocation(&target, &|name| std::env::var(name).ok())
+        .with_context(|| format!("{OPENCODE_SETTINGS} is not a JSON object: correct or unset it"))?;
+    if let Some(root) = &options.remote.cacert {
+        let root = std::path::absolute(root)?.to_string_lossy().into_owned();
+        invocation.variables.insert(tool.root_variable(), root);
+        if let Some(warning) = tool.address_warning(&target.origin) {
+            tables::inform(&format!("warning: {warning}"));
+        }
+    }
     invocation.arguments.extend(options.arguments.iter().cloned());
     let Some(program) = program else {
         match json {
             true => tables::print_json(&json!({
-                "endpoint": target.root(), "model": target.model, "context": target.context,
+                "endpoint": target.origin, "model": target.model, "context": target.context,
                 "vision": target.has_vision, "command": invocation,
             })),
             false => tables::say(&invocation.shell_line()),
@@ -73,7 +81,7 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         tool.title(),
         target.model,
         target.context,
-        target.root()
+        target.origin
     ));
     let key = std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty());
     let mut command = Command::new(&program);
@@ -104,9 +112,12 @@ fn find_program(tool: Tool) -> anyhow::Result<PathBuf> {
 }
 
 fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
+    let mut loaded = endpoint.readiness()?.loaded;
+    if endpoint.is_remote() {
+        return Ok(Facts { loaded, ..Facts::default() });
+    }
     // Away from the cluster there is no status, and this machine's models still answer.
     let status = admin::get(config, &STATUS).unwrap_or_default();
-    let mut loaded = endpoint.readiness()?.loaded;
     loaded.extend(status.loaded.iter().map(ToString::to_string));
     Ok(Facts {
         hardware: fleet::own_hardware(config, &status),

@@ -1,13 +1,15 @@
 //! API keys.
 
+use std::io::IsTerminal;
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use pomona_admin::invitation::INVITATION;
 use pomona_admin::keys::{self as api, Key, NewKey, Rotation, TermsChange};
 use pomona_admin::unknown_name;
 use pomona_cluster_config::Config;
 use pomona_common::policy::key::{KeyLimits, KeyTerms};
-use pomona_common::{Class, MachineRole, ModelName, limits};
+use pomona_common::{Class, KeyId, MachineRole, ModelName, limits};
 
 use crate::arguments::keys::{KeyCommand, KeyOptions};
 use crate::client::{admin, agreed};
@@ -21,6 +23,8 @@ use crate::terminal::tables;
 const ANY: &str = "any";
 const NO_KEY_LEFT: &str =
     "That was the last key: endpoints that require one admit no client until `pomona key create NAME`.";
+const ABOUT_INVITATION: &str =
+    "Your colleague pastes the block, from `sh` to `INVITATION`, into a terminal. It holds the key.";
 const HOUR_S: u64 = 3600;
 const DAY_S: u64 = 24 * HOUR_S;
 
@@ -40,7 +44,10 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
         KeyCommand::Rotate { key, grace_hours } => {
             let grace_s = seconds("--grace-hours", *grace_hours, HOUR_S)?;
             let reply = admin::reply(config, &api::ROTATE, [&named(key)?], &Rotation { grace_s })?;
-            agreed::print(&reply, json, |key| show_secret(&key.name, &key.secret, &grace(grace_s)));
+            agreed::print(&reply, json, |key| {
+                show_secret(&key.name, &key.secret, &grace(grace_s));
+                invite(config, key.id, &key.secret);
+            });
         }
         KeyCommand::Change { key, terms } => {
             let change = change(terms)?;
@@ -73,7 +80,10 @@ fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
         start_command(config)
     );
     let reply = admin::reply(config, &api::CREATE, [], new)?;
-    agreed::print(&reply, json, |key| show_secret(&new.name, &key.secret, "Keep it secret."));
+    agreed::print(&reply, json, |key| {
+        show_secret(&new.name, &key.secret, "Keep it secret.");
+        invite(config, key.record.id, &key.secret);
+    });
     warn_of_missing(&reply.value.missing_models);
     Ok(())
 }
@@ -148,6 +158,23 @@ fn show_secret(name: &str, secret: &str, note: &str) {
         "The key `{name}`, shown only once:\n\n  {secret}\n\nClients send it as `Authorization: Bearer KEY` or `x-api-key: KEY`; \
          `pomona chat` and `pomona accept` read it from POMONA_API_KEY.\n{note}"
     ));
+}
+
+/// Prints a key's invitation on a terminal. The key exists and is shown, so a failure only warns.
+fn invite(config: &Config, key: KeyId, secret: &str) {
+    if !std::io::stdout().is_terminal() {
+        return;
+    }
+    match admin::call(config, &INVITATION, [&key], &()) {
+        Ok(invitation) => {
+            let block = invitation.with_secret(secret);
+            tables::say(&format!(
+                "\nTo invite a colleague, send this block:\n\n{block}\n\n{ABOUT_INVITATION}"
+            ));
+            invitation.notes.iter().for_each(|note| tables::say(note));
+        }
+        Err(error) => tables::inform(&format!("This key comes without an invitation: {error:#}")),
+    }
 }
 
 fn show(keys: &[Key]) {

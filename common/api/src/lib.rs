@@ -74,6 +74,7 @@ pub use backend::model_cache::{ModelCache, SamplingCache, VisionCache};
 pub use backend::naming::{find_model, resolve_model, taken_name};
 pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};
 pub use backend::text_cache::TextCache;
+pub use backend::vision_lookup::sees;
 pub use backend::{Backend, GenerationStream};
 pub use batch::lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
 pub use batch::routes::{BatchCaller, batch_request, rented_endpoint};

@@ -14,7 +14,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-pub use certificates::Certificates;
+pub use certificates::{Certificates, key_fingerprint};
 pub use error::TlsError;
 pub use names::{Names, local_name, own_addresses};
 pub use source::Tls;

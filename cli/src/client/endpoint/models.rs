@@ -1,7 +1,5 @@
 //! What the endpoint that local tools use says of its models.
 
-use std::net::SocketAddr;
-
 use pomona_cluster_config::Config;
 use pomona_common::ModelTask;
 use serde::Deserialize;
@@ -35,15 +33,11 @@ struct Shown {
 
 impl Endpoint {
     /// The endpoint of this machine's running node, or of a coordinator that runs without one.
-    pub(crate) fn for_tools(config: &Config) -> (Self, SocketAddr) {
+    pub(crate) fn for_tools(config: &Config) -> Self {
         let machine = Machine::of(config);
         let is_only_coordinator = machine.runs(Part::Coordinator) && !machine.runs(Part::Node);
         let part = if is_only_coordinator { Part::Coordinator } else { Part::Node };
-        let address = machine.http(part);
-        let mut endpoint = Self::new(config);
-        endpoint.base = format!("http://{address}/v1");
-        endpoint.server = part;
-        (endpoint, address)
+        Self { base: format!("http://{}/v1", machine.http(part)), server: part, ..Self::new(config) }
     }
 
     pub(crate) fn model_entries(&self) -> anyhow::Result<Vec<ModelEntry>> {
@@ -58,7 +52,7 @@ impl Endpoint {
 
     /// Whether the model is known not to call tools, as one without a chat template.
     pub(crate) fn lacks_tools(&self, name: &str) -> bool {
-        let url = format!("{}/api/show", self.base.trim_end_matches("/v1"));
+        let url = format!("{}/api/show", self.origin());
         let request = self.with_key(self.agent.post(url));
         let request = request.config().timeout_global(Some(QUERY_TIMEOUT)).build();
         let response = request.send_json(json!({ "model": name }));

@@ -148,10 +148,11 @@ fn send(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::
             }
             outcome => return outcome,
         };
-        let status = admin::status(config).with_context(|| error.to_string())?;
-        let is_coming = status
-            .model(&request.model)
-            .is_some_and(|model| status.nodes.iter().any(|node| is_loading(node, &model.record.name)));
+        let is_coming = !endpoint.is_remote() && {
+            let status = admin::status(config).with_context(|| error.to_string())?;
+            let model = status.model(&request.model);
+            model.is_some_and(|model| status.nodes.iter().any(|node| is_loading(node, &model.record.name)))
+        };
         if began.elapsed() >= if is_coming { LOAD_TIMEOUT } else { PLANNING_TIMEOUT } {
             return Err(error);
         }

@@ -2,9 +2,9 @@
 
 use std::cmp::Reverse;
 
+use pomona_admin::tools::{Tool, is_chat_model};
 use pomona_common::ModelRecord;
 
-use crate::arguments::Tool;
 use crate::client::endpoint::models::ModelEntry;
 use crate::models::fit::Hardware;
 
@@ -43,11 +43,7 @@ fn find<'a>(records: &'a [ModelRecord], model: &str) -> Option<&'a ModelRecord> 
 
 /// The chat models, best first. An alias has no record, so it comes after its model.
 pub(super) fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEntry> {
-    models.retain(|model| match model.task {
-        Some(task) => task.is_chat(),
-        // An adopted server does not say what its models are for.
-        None => !["embed", "rerank"].iter().any(|word| model.id.to_lowercase().contains(*word)),
-    });
+    models.retain(|model| is_chat_model(&model.id, model.task));
     models.sort_by_key(|model| {
         let runs_here = facts.runs_here(&model.id);
         Reverse((
@@ -59,20 +55,6 @@ pub(super) fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> 
         ))
     });
     models
-}
-
-pub(super) fn context_warning(tool: Tool, model: &str, context: u32) -> Option<String> {
-    let (title, first, working) = (tool.title(), tool.first_prompt_tokens(), tool.working_context());
-    let outcome = match context > first {
-        true => "so the conversation will be shortened often",
-        false => "so it will probably be refused",
-    };
-    (context < working).then(|| {
-        format!(
-            "warning: {model} has a usable context of {context} tokens, and {title}'s first prompt takes about {first}, \
-             {outcome}. Use a model with {working} or more: `pomona models` shows their contexts."
-        )
-    })
 }
 
 #[cfg(test)]
@@ -140,20 +122,5 @@ mod tests {
             entry("nomic-Embed-text", 65_536, None),
         ];
         assert!(ranked(listed, &Facts::default(), Tool::Codex).is_empty());
-    }
-
-    #[test]
-    fn no_agent_fits_the_first_model() {
-        for tool in [Tool::Claude, Tool::Codex, Tool::OpenCode] {
-            assert!(context_warning(tool, "m", 8192).unwrap().contains("refused"), "{tool:?}");
-        }
-    }
-
-    #[test]
-    fn short_contexts_get_a_warning() {
-        let warning = |context| context_warning(Tool::Claude, "m", context);
-        assert!(warning(8192).unwrap().contains("refused"));
-        assert!(warning(32_768).unwrap().contains("shortened"));
-        assert_eq!(warning(65_536), None);
     }
 }

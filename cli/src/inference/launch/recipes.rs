@@ -1,21 +1,21 @@
 //! The settings of `launch` as the agents' own files. The manual has to hold exactly these, and the dashboard shows the
 //! manual's.
 
+use pomona_admin::tools::{
+    API_KEY_VARIABLE, CLAUDE_MANAGED, Invocation, NO_KEY, OPENCODE_SETTINGS, Target, Tool,
+};
 use serde_json::{Value, json};
-
-use super::tool::{API_KEY_VARIABLE, CLAUDE_MANAGED, Invocation, NO_KEY, OPENCODE_SETTINGS, Target};
-use crate::arguments::Tool;
 
 const MANUAL: &str = include_str!("../../../../docs/guides/clients.md");
 
 fn recipe(tool: Tool) -> String {
     let target = Target {
-        address: "127.0.0.1:7710".parse().unwrap(),
+        origin: "http://127.0.0.1:7710".into(),
         model: "my-model".into(),
         context: 64_000,
         has_vision: false,
     };
-    let invocation = tool.invocation(&target, &|_| None).unwrap();
+    let invocation = tool.default_invocation(&target);
     match tool {
         Tool::Claude => claude(&invocation),
         Tool::Codex => codex(&invocation),
@@ -56,10 +56,12 @@ fn opencode(invocation: &Invocation) -> String {
 
 #[test]
 fn the_manual_has_the_settings_of_launch() {
-    for tool in [Tool::Claude, Tool::Codex, Tool::OpenCode] {
+    for tool in Tool::ALL {
         let (_, section) = MANUAL.split_once(&format!("\n## {}\n", tool.title())).unwrap();
         let (_language, code) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
         let recipe = recipe(tool);
         assert!(code.trim_end() == recipe, "put this under {} in clients.md:\n{recipe}", tool.title());
+        let trust = format!("\n{}=~/Downloads/pomona.crt {}", tool.root_variable(), tool.program());
+        assert!(MANUAL.contains(&trust), "clients.md lacks{trust}");
     }
 }

@@ -2,9 +2,11 @@
 
 import { PREFIX } from "../api.js";
 import { h } from "../dom.js";
+import { number } from "../format.js";
 import { clusterStatus } from "../status.js";
 import { changed, state } from "../state.js";
 import { badge, choice, copyable, hint, noModel } from "../widgets.js";
+import { needsRoot, ROOT_FILE, rootCard } from "./connect/root.js";
 
 const manual = await (await fetch("page/files/clients.md")).text();
 const MANUAL_ADDRESS = "http://127.0.0.1:7710";
@@ -12,13 +14,16 @@ const MANUAL_PORT = "Port: 7710";
 /** A viewer who came through a proxy's prefix needs it in every URL, even on this machine. */
 const IS_LOCAL = !PREFIX && /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 
-/** Sections of the manual with a quoted note, or whose first block of code names the endpoint. */
-const TOOLS = manual.split("\n## ").map((section) => ({
+const SECTIONS = manual.split("\n## ").map((section) => ({
   name: section.split("\n")[0],
   note: section.match(/^> (.*)$/m)?.[1],
   file: section.match(/^`(~.*)`:$/m)?.[1],
   code: section.match(/```\w*\n(.*?)\n```/s)?.[1] ?? "",
-})).filter(({ note, code }) => note || code.includes(MANUAL_ADDRESS));
+  agent: section.match(/`pomona launch (\w+)`/)?.[1],
+}));
+const TRUST_LINES = SECTIONS.find(({ code }) => code.includes(ROOT_FILE))?.code ?? "";
+/** Sections of the manual with a quoted note, or whose first block of code names the endpoint. */
+const TOOLS = SECTIONS.filter(({ note, code }) => note || code.includes(MANUAL_ADDRESS));
 
 const chosen = { tool: "", model: "" };
 
@@ -38,18 +43,22 @@ export function connect(endpoint) {
       needsKey ? "Every tool needs an API key. An operator creates one under Keys." : "No API key is needed here.",
     ),
   );
+  const teamUrl = endpoint.is_operator && clusterStatus()?.team?.url;
+  const root = (needsRoot(origin) || (teamUrl && needsRoot(teamUrl))) && rootCard(TRUST_LINES);
   return h(
     "div",
     { key: "connect" },
     h("h2", {}, "Connect a tool"),
-    h("div", { class: "grid wide" }, h("div", {}, own, team(endpoint)), settings(endpoint.models, origin, needsKey)),
+    h("div", { class: "grid wide" }, h("div", {}, own, team(endpoint), root), settings(endpoint, origin, needsKey)),
   );
 }
 
-/** @param {string[]} models @param {string} origin @param {boolean} needsKey */
-function settings(models, origin, needsKey) {
-  const model = models.includes(chosen.model) ? chosen.model : models[0] ?? "my-model";
-  const { name, note, file, code } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
+/** @param {Endpoint} endpoint @param {string} origin @param {boolean} needsKey */
+function settings({ models, contexts }, origin, needsKey) {
+  // Agents' first prompts alone overflow a small context.
+  const [longest] = [...models].sort((a, b) => contexts[b] - contexts[a]);
+  const model = models.includes(chosen.model) ? chosen.model : longest ?? "my-model";
+  const { name, note, file, code, agent } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
   const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
   const filled = code.replaceAll(MANUAL_ADDRESS, origin)
     .replace(MANUAL_PORT, PREFIX ? `URL: ${origin}` : `Port: ${port}`)
@@ -64,10 +73,27 @@ function settings(models, origin, needsKey) {
       choice("Tool", { name: "tool", onchange }, TOOLS.map((tool) => tool.name), name),
       models.length > 0 ? choice("Model", { name: "model", onchange }, models, model) : noModel(),
     ),
+    hint(contexts[model] > 0 && `This model has a usable context of ${number(contexts[model])} tokens.`),
+    agent && [
+      hint("Where Pomona is installed, this starts it:"),
+      copyable(launchLine(agent, model, origin, needsKey), `the command that starts ${name}`),
+      hint("Elsewhere, save the settings below."),
+    ],
+    hint(needsRoot(origin) && `${name} has to trust the root certificate on this page.`),
     hint(note),
     hint(file),
     copyable(filled, `settings for ${name}`),
   );
+}
+
+/** @param {string} agent @param {string} model @param {string} origin @param {boolean} needsKey */
+function launchLine(agent, model, origin, needsKey) {
+  return [
+    needsKey && "POMONA_API_KEY=YOUR_KEY",
+    `pomona launch ${agent} --model ${model}`,
+    !IS_LOCAL && `--url '${origin.replaceAll("'", "%27")}'`,
+    !IS_LOCAL && needsRoot(origin) && `--cacert ~/Downloads/${ROOT_FILE}`,
+  ].filter(Boolean).join(" ");
 }
 
 /**
@@ -93,12 +119,12 @@ function team({ is_node, is_operator }) {
     { class: "card" },
     h("h3", {}, "The team"),
     known?.url ? copyable(known.url, "the team's URL") : false,
-    known?.url ? hint("For machines without Pomona. Every tool needs an API key there.") : known
+    known?.url ? hint("For machines outside the cluster. Each new key comes with an invitation.") : known
       ? hint(
         "Closed to other machines. To open it, run ",
         code("key create NAME"),
         " and ",
-        code("listen --http"),
+        code("listen --http --tls"),
         " on the coordinator's machine.",
       )
       : hint(code("status"), " shows the endpoint for machines without Pomona."),

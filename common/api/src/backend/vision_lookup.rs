@@ -11,7 +11,7 @@ use crate::backend::Backend;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the cluster's own engines show images to a model. An adopted server's abilities are unknown.
-pub(crate) async fn sees<B: Backend>(backend: &B, model: &ModelRecord) -> bool {
+pub async fn sees<B: Backend>(backend: &B, model: &ModelRecord) -> bool {
     if model.digests.is_adopted() || !model.task().is_chat() {
         return false;
     }

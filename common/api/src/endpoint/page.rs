@@ -5,6 +5,7 @@ mod events;
 mod files;
 mod markdown;
 mod pull;
+mod root;
 mod search;
 
 use std::path::{Path, PathBuf};
@@ -61,6 +62,7 @@ pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -
         .route("/page/pulls/{*id}", post(pull::start::<B>))
         .route("/page/pulls", delete(pull::cancel::<B>))
         .route("/page/search", post(search::search::<B>))
+        .route("/page/root", get(root::root::<B>))
         .route("/page/markdown", post(markdown::parse::<B>))
         .route("/page/events", get(events::events::<B>));
     for row in ROUTES.iter().filter(|row| row.path.starts_with(admin::PREFIX)) {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::limits;
+use pomona_common::{KeyPrint, limits};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -14,6 +14,7 @@ use rustls::sign::CertifiedKey;
 
 use super::advice;
 use super::error::TlsError;
+use crate::public_key::key_print;
 use crate::tls::provider;
 
 /// The year 10000, after every date of X.509.
@@ -88,6 +89,11 @@ impl ResolvesServerCert for Certificates {
             None => self.by_address.clone(),
         })
     }
+}
+
+/// The fingerprint of a certificate's public key, which the roots of all coordinators share.
+pub fn key_fingerprint(pem: &str) -> Option<KeyPrint> {
+    key_print(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)
 }
 
 pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {

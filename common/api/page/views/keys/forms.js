@@ -1,6 +1,7 @@
 // Creates, rotates and revokes keys, and shows a new secret once.
 
-import { admin } from "../../api.js";
+import { admin, messageOf } from "../../api.js";
+import { copyButton } from "../../copy.js";
 import { h } from "../../dom.js";
 import { changed, poll, report } from "../../state.js";
 import { button, choice, copyable, danger, field, form, hint, panel, primary, withCode } from "../../widgets.js";
@@ -9,8 +10,11 @@ const ANY = "any";
 const DEFAULT_GRACE_HOURS = 24;
 const MAX_GRACE_HOURS = 720;
 
+/** @typedef {{block?: string, notes: string[]}} Invitation */
+/** @typedef {{id: string, name: string, key: string, invitation?: Invitation}} Issued */
+
 /** The secret that was just issued. It is kept only in memory, until the viewer leaves the view.
- * @type {{id: string, name: string, key: string} | null} */
+ * @type {Issued | null} */
 let issued = null;
 /** The key whose rotation is being prepared. @type {Key | null} */
 let rotating = null;
@@ -31,8 +35,32 @@ export const secret = () =>
     h("h2", {}, `The secret of ${issued.name}`),
     hint("Copy it now. It is shown only once: the cluster keeps a hash of it."),
     copyable(issued.key, "the secret"),
+    h("div", {}, issued.invitation && invitation(issued.invitation)),
     h("div", { class: "actions" }, button("Done", dismiss)),
   );
+
+/** @param {Invitation} invitation */
+const invitation = ({ block, notes }) => [
+  h("h3", {}, "Invitation"),
+  block && [
+    hint("Send this block to a colleague, who pastes it into a terminal. It holds the key."),
+    h("div", { class: "actions" }, copyButton(block, "the invitation", "the invitation")),
+    h("details", {}, h("summary", {}, "Show the block"), h("div", { class: "code" }, h("pre", {}, block))),
+  ],
+  notes.map((note) => hint(withCode(note))),
+];
+
+/** Shows a secret at once, and its invitation when that arrives. @param {Issued} key */
+async function issue(key) {
+  issued = key;
+  try {
+    const { block, notes } = await admin("GET", `keys/${key.id}/invitation`);
+    key.invitation = { block: block.replace("YOUR_KEY", key.key), notes };
+  } catch (error) {
+    key.invitation = { notes: [`This key comes without an invitation: ${messageOf(error)}`] };
+  }
+  changed();
+}
 
 /** @param {string[]} models */
 export const creation = (models) =>
@@ -55,7 +83,7 @@ export const creation = (models) =>
 async function create({ name, class: fixedClass, model, days, ...limits }) {
   const given = Object.entries(limits).filter(([, limit]) => limit).map(([name, limit]) => [name, Number(limit)]);
   const terms = { class: fixedClass, models: model === ANY ? [] : [model], limits: Object.fromEntries(given) };
-  issued = await admin("POST", "keys", { name, terms, ends_in_s: days ? 86_400 * Number(days) : null });
+  issue(await admin("POST", "keys", { name, terms, ends_in_s: days ? 86_400 * Number(days) : null }));
 }
 
 /** @param {Key} key */
@@ -88,7 +116,7 @@ export function rotation() {
 
 /** @param {Key} key @param {number} hours */
 async function rotate({ id }, hours) {
-  issued = await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours });
+  issue(await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours }));
   rotating = null;
 }
 

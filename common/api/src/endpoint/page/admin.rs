@@ -30,7 +30,7 @@ pub(super) async fn forward<B: Backend>(
     let operator = operator.ok_or(NotOperator::NoSession)?;
     let (head, body) = request.into_parts();
     let path = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-    let (status, body) = call(&page.admin, &operator, head.method, path, body).await;
+    let (status, body) = call(&page.admin, &operator.name, head.method, path, body).await;
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     Ok((status, headers, body).into_response())
 }
@@ -38,16 +38,14 @@ pub(super) async fn forward<B: Backend>(
 /// Returns the status and the JSON of a path below `/admin/v1/`.
 pub(super) async fn call(
     admin: &Router,
-    operator: &Operator,
+    user: &str,
     method: Method,
     path: &str,
     body: Body,
 ) -> (StatusCode, Bytes) {
     let call = async {
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("/admin/v1/{path}"))
-            .header("x-pomona-user", &operator.name);
+        let request =
+            Request::builder().method(method).uri(format!("/admin/v1/{path}")).header("x-pomona-user", user);
         let response = admin.clone().call(request.body(body).ok()?).await.ok()?;
         let (head, body) = response.into_parts();
         Some((head.status, to_bytes(body, MAX_RESPONSE_BYTES).await.ok()?))

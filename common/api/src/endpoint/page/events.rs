@@ -19,6 +19,7 @@ use super::{OWN_NODE_FILE, Page, admin};
 use crate::access::Caller;
 use crate::access::operators::Operator;
 use crate::backend::Backend;
+use crate::backend::context_limit::usable_context;
 use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::Stopping;
 use crate::pipeline::respond::event_stream;
@@ -71,7 +72,8 @@ impl<B: Backend> Viewer<B> {
             Some(operator) if !access.operators().is_signed_in(operator) => return None,
             Some(operator) => {
                 let (_, overview) =
-                    admin::call(&self.page.admin, operator, Method::GET, "overview", Body::empty()).await;
+                    admin::call(&self.page.admin, &operator.name, Method::GET, "overview", Body::empty())
+                        .await;
                 (Caller::default(), overview)
             }
             None => (access.caller(&self.headers).ok()?, Bytes::new()),
@@ -90,6 +92,8 @@ impl<B: Backend> Viewer<B> {
             let of_task = models.iter().filter(|model| model.task().is_chat() == is_chat);
             of_task.map(|model| &model.name).collect::<Vec<_>>()
         };
+        let contexts: BTreeMap<_, _> =
+            models.iter().map(|model| (model.name.as_str(), usable_context(&**backend, model))).collect();
         // Machines' names are as private here as in metrics.
         let reports =
             backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();
@@ -110,6 +114,7 @@ impl<B: Backend> Viewer<B> {
             "not_ready": backend.not_ready(),
             "models": model_names(true),
             "encoders": model_names(false),
+            "contexts": contexts,
             "names": names,
             "pull": is_operator.then(|| json!(*self.page.pull.borrow())),
             "usage": backend.usage().recent(|key| is_operator || (key.is_some() && key == caller.key())),

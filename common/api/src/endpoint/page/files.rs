@@ -51,6 +51,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/chat/storage.js"),
     embed!("views/chat/turn.js"),
     embed!("views/connect.js"),
+    embed!("views/connect/root.js"),
     embed!("views/keys.js"),
     embed!("views/keys/forms.js"),
     embed!("views/keys/names.js"),

@@ -1,0 +1,109 @@
+//! The block of shell lines that connects a machine outside the cluster. It saves a script, which gives the URL, the key
+//! and the root certificate to one command at a time.
+
+use serde::{Deserialize, Serialize};
+
+use crate::tools::{API_KEY_VARIABLE, ROOT_VARIABLE, Target, Tool, URL_VARIABLE, host_of};
+use crate::{Access, Endpoint, Route, shell_word};
+
+/// The invitation for a key's holder, without the secret.
+pub const INVITATION: Endpoint<(), Invitation, 1> =
+    Endpoint::get("/admin/v1/keys/{key}/invitation", Access::Operator);
+
+pub(crate) const ROUTES: &[Route] = &[INVITATION.route];
+
+/// Stands for the secret, which the cluster does not keep.
+const PLACEHOLDER: &str = "YOUR_KEY";
+const FOLDER: &str = "~/pomona-team";
+/// For curl, Node and Python. All but Node's replace the usual roots.
+const ROOT_VARIABLES: [&str; 4] =
+    ["CURL_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// Shell lines, in which the first `YOUR_KEY` stands for the secret.
+    pub block: String,
+    /// Sentences for the operator, with commands in backticks.
+    pub notes: Vec<String>,
+}
+
+impl Invitation {
+    pub fn with_secret(&self, secret: &str) -> String {
+        self.block.replacen(PLACEHOLDER, secret, 1)
+    }
+}
+
+/// The lines for an endpoint, with its root certificate as PEM and the agents' model.
+pub fn block(origin: &str, root: Option<&str>, target: Option<&Target>) -> String {
+    // One command, so that its options and folder do not stay in the user's shell.
+    let mut lines =
+        vec!["sh <<'INVITATION'".to_owned(), format!("set -e; umask 077; mkdir -p {FOLDER}; cd {FOLDER}")];
+    if let Some(root) = root {
+        lines.push(format!("cat > root.crt <<'END'\n{}\nEND", root.trim_end()));
+    }
+    lines.push("cat > run <<'END'".to_owned());
+    // A line break in a name could end the file early.
+    let script = script(origin, root.is_some(), target).into_iter();
+    lines.extend(script.map(|line| line.replace(char::is_control, "")));
+    lines.extend(["END", "chmod 700 run; ./run", "INVITATION"].map(str::to_owned));
+    lines.join("\n")
+}
+
+fn script(origin: &str, has_root: bool, target: Option<&Target>) -> Vec<String> {
+    let mut lines = vec![
+        "#!/bin/sh".to_owned(),
+        "set -a".to_owned(),
+        format!("{API_KEY_VARIABLE}={PLACEHOLDER}"),
+        format!("{URL_VARIABLE}={}", shell_word(origin)),
+    ];
+    lines.extend(has_root.then(|| format!("{ROOT_VARIABLE}={FOLDER}/root.crt")));
+    let host = shell_word(host_of(origin));
+    lines.push(format!("no_proxy={host},${{no_proxy:-$NO_PROXY}}; NO_PROXY=$no_proxy"));
+    lines.push("case $1 in".to_owned());
+    lines.push(format!("'') echo {} ;;", shell_word(&usage(origin, target))));
+    lines.push("pomona | */pomona) exec \"$@\" ;;".to_owned());
+    if let Some(target) = target {
+        lines.extend(Tool::ALL.into_iter().flat_map(|tool| agent_case(tool, target, has_root)));
+    }
+    lines.extend([
+        "*)".to_owned(),
+        format!("  OPENAI_BASE_URL=${URL_VARIABLE}/v1 OPENAI_API_BASE=${URL_VARIABLE}/v1"),
+        format!("  OPENAI_API_KEY=${API_KEY_VARIABLE} ANTHROPIC_API_KEY=${API_KEY_VARIABLE}"),
+        format!("  ANTHROPIC_BASE_URL=${URL_VARIABLE}; unset ANTHROPIC_AUTH_TOKEN"),
+    ]);
+    let trust = ROOT_VARIABLES.map(|name| format!("{name}=${ROOT_VARIABLE}"));
+    lines.extend(has_root.then(|| format!("  {}", trust.join(" "))));
+    lines.extend(["  exec \"$@\" ;;", "esac"].map(str::to_owned));
+    lines
+}
+
+/// The settings of `pomona launch`. An agent's own variable for the root leaves the usual roots to its commands.
+fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
+    let (program, invocation) = (tool.program(), tool.default_invocation(target));
+    let mut lines = vec![format!("{program} | */{program})")];
+    if !invocation.unset.is_empty() {
+        lines.push(format!("  unset {}", invocation.unset.join(" ")));
+    }
+    let mut settings = invocation.assignments();
+    if invocation.key_variable != API_KEY_VARIABLE {
+        settings.push(format!("{}=${API_KEY_VARIABLE}", invocation.key_variable));
+    }
+    settings.extend(has_root.then(|| format!("{}=${ROOT_VARIABLE}", tool.root_variable())));
+    lines.extend((!settings.is_empty()).then(|| format!("  {}", settings.join(" "))));
+    lines.push(format!("  program=$1; shift; exec \"$program\"{} \"$@\" ;;", invocation.shell_arguments()));
+    lines
+}
+
+fn usage(origin: &str, target: Option<&Target>) -> String {
+    let sdk = "a program that uses the SDK of OpenAI or Anthropic";
+    let commands = match target {
+        Some(target) => {
+            format!("claude, codex, opencode, pomona chat, or {sdk}. The model is {}", target.model)
+        }
+        None => format!("pomona chat, or {sdk}"),
+    };
+    format!("To use {origin}, put {FOLDER}/run before {commands}.")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::*;
+
+const ORIGIN: &str = "https://desk.local:7711";
+const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+
+fn target(origin: &str) -> Target {
+    Target { origin: origin.into(), model: "org/coder".into(), context: 64_000, has_vision: false }
+}
+
+fn shell(home: &TempDir, lines: &str) -> String {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", lines]).env_clear().env("HOME", home.path()).current_dir(home.path());
+    shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.path().display()));
+    let output = shell.env("ANTHROPIC_API_KEY", "own-key").output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{lines}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A home with stand-ins for the agents, after the paste. Returns the variables that its shell then has.
+fn pasted(origin: &str, root: Option<&str>) -> (TempDir, String) {
+    let home = tempfile::tempdir().unwrap();
+    let stand_in = r#"printf '%s\n' '#!/bin/sh' 'printf "<%s>\n" "$@"; env' > bin/$name"#;
+    shell(
+        &home,
+        &format!("mkdir bin; for name in claude codex opencode; do {stand_in}; done; chmod +x bin/*"),
+    );
+    let invitation = Invitation { block: block(origin, root, Some(&target(origin))), notes: Vec::new() };
+    let printed = shell(&home, &format!("{}\nenv", invitation.with_secret("sk-secret")));
+    (home, printed)
+}
+
+#[test]
+fn key_and_root_reach_only_the_command_behind_the_script() {
+    let (home, printed) = pasted(ORIGIN, Some(PEM));
+    assert!(printed.contains("org/coder") && !printed.contains("sk-secret"), "{printed}");
+    assert!(!printed.contains("root.crt"), "{printed}");
+    let root = home.path().join("pomona-team/root.crt");
+    assert_eq!(fs::read_to_string(&root).unwrap(), PEM);
+    let mode = fs::metadata(home.path().join("pomona-team/run")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o700);
+    let got = shell(&home, "~/pomona-team/run env");
+    for line in [
+        format!("OPENAI_BASE_URL={ORIGIN}/v1"),
+        format!("SSL_CERT_FILE={}", root.display()),
+        "ANTHROPIC_API_KEY=sk-secret".to_owned(),
+        "no_proxy=desk.local,".to_owned(),
+    ] {
+        assert!(got.lines().any(|one| one == line), "{line}: {got}");
+    }
+}
+
+#[test]
+fn agents_get_the_settings_of_launch_and_their_commands_keep_the_usual_roots() {
+    let (home, _) = pasted(ORIGIN, Some(PEM));
+    for tool in Tool::ALL {
+        let got = shell(&home, &format!("~/pomona-team/run bin/{} 'a b'", tool.program()));
+        let launch = tool.default_invocation(&target(ORIGIN));
+        let arguments = Vec::from_iter(launch.arguments.iter().map(|argument| format!("<{argument}>\n")));
+        assert!(got.starts_with(&format!("{}<a b>\n", arguments.concat())), "{got}");
+        let mut variables = launch.variables;
+        variables.insert(launch.key_variable, "sk-secret".into());
+        variables.insert(tool.root_variable(), format!("{}/pomona-team/root.crt", home.path().display()));
+        for (name, value) in variables {
+            assert!(got.contains(&format!("\n{name}={value}\n")), "{name}: {got}");
+        }
+        assert!(!got.contains("SSL_CERT_FILE"), "{got}");
+        assert_eq!(got.contains("own-key"), tool != Tool::Claude, "{got}");
+    }
+}
+
+#[test]
+fn without_a_root_the_usual_ones_stay() {
+    let (home, _) = pasted("http://10.0.0.2:7711", None);
+    for command in ["env", "claude", "codex"] {
+        let got = shell(&home, &format!("~/pomona-team/run {command}"));
+        assert!(!got.contains("_CA") && !got.contains("SSL_"), "{got}");
+    }
+}
+
+#[test]
+fn names_stay_text() {
+    let names = ["Jo's Mac", "$(touch made)", "`touch made`", "a;touch made", "[fd00::1]", "YOUR_KEY"];
+    for name in names.into_iter().chain(["a\nEND\ntouch made\nINVITATION\ntouch made\n"]) {
+        let (home, _) = pasted(&format!("https://{name}:7711"), Some(PEM));
+        let url = format!("https://{}:7711", name.replace('\n', ""));
+        let got = shell(&home, "~/pomona-team/run claude");
+        assert!(got.contains(&format!("\nANTHROPIC_BASE_URL={url}\n")), "{got}");
+        assert!(got.contains(&format!("\nPOMONA_URL={url}\n")), "{got}");
+        assert_eq!(shell(&home, "find . -name made"), "", "{name}");
+    }
+}
