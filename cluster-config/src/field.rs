@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use pomona_common::HostPort;
 use pomona_common::request::stage::SharedPrefill;
+use pomona_common::{HostPort, Share};
 use serde_json::{Value as Json, json};
 use toml::Value;
 
@@ -35,6 +35,7 @@ pub(crate) enum Field<'a> {
     Approval(&'a mut bool),
     Issuer(&'a mut Issuer),
     SharedPrefill(&'a mut SharedPrefill),
+    Share(&'a mut Share),
     Slowdown(&'a mut Option<f64>),
     Engine(&'a mut EngineKind),
     /// MiB or `auto`, which set two fields.
@@ -62,6 +63,7 @@ impl Field<'_> {
             Self::KeyNames(target) => reader.key_names(key, value, target),
             Self::Issuer(target) => reader.word(key, value, "\"cluster\" or \"none\"", target),
             Self::SharedPrefill(target) => reader.word(key, value, "\"auto\", \"off\" or \"always\"", target),
+            Self::Share(target) => reader.word(key, value, "\"always\", \"mains\" or \"never\"", target),
             Self::Slowdown(target) => laptop::read_slowdown(reader, key, value, target),
             // These are the same text in the file as in a variable.
             Self::Approval(_) | Self::Engine(_) => {
@@ -98,6 +100,7 @@ impl Field<'_> {
             Self::Approval(target) => *target = is_manual(text)?,
             Self::Issuer(target) => *target = parse(text, "cluster or none")?,
             Self::SharedPrefill(target) => *target = parse(text, "auto, off or always")?,
+            Self::Share(target) => *target = parse(text, "always, mains or never")?,
             Self::Slowdown(target) => *target = Some(slowdown(text)?),
             Self::Engine(target) => *target = engine_kind(text)?,
             Self::KvBudget(config) => config.set_kv_budget(kv_budget_mib(text)?),
@@ -125,6 +128,7 @@ impl Field<'_> {
             Self::Issuer(Issuer::None) => json!("none"),
             Self::Issuer(Issuer::Cluster) => json!("cluster"),
             Self::SharedPrefill(mode) => json!(mode.as_str()),
+            Self::Share(share) => json!(share.as_str()),
             Self::Slowdown(factor) => json!(factor),
             Self::Engine(EngineKind::Mlx) => json!("mlx"),
             Self::Engine(EngineKind::None) => json!("none"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::stage::SharedPrefill;
-use pomona_common::{EngineKnobs, SloSet};
+use pomona_common::{EngineKnobs, Share, SloSet};
 use toml::{Table, Value};
 
 use crate::disk_cache::DiskCacheConfig;
@@ -39,6 +39,7 @@ pub(crate) fn default() -> Config {
         shared_prefill: SharedPrefill::default(),
         clouds: BTreeMap::new(),
         node_name: String::new(),
+        share: Share::default(),
         offload: true,
         laptop: LaptopConfig::default(),
         standby_copies: false,

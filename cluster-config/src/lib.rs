@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::stage::SharedPrefill;
-use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, SloSet};
+use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, Share, SloSet};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
@@ -74,6 +74,8 @@ pub struct Config {
     /// Services outside the cluster that answer when no machine does, once they are approved.
     pub clouds: BTreeMap<CloudName, CloudConfig>,
     pub node_name: String,
+    /// A running node follows changes of this one.
+    pub share: Share,
     /// Whether a Mac on mains is kept from sleeping while it works, or others depend on it.
     pub keep_awake: bool,
     /// Whether a laptop that sheds work moves unmarked requests to other machines.

@@ -39,6 +39,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("gates.swap.literal", &[], |c| Field::Bool(&mut c.literal_swap)),
     row("coordinator.shared_prefill", &["POMONA_SHARED_PREFILL"], |c| Field::SharedPrefill(&mut c.shared_prefill)),
     row("node.name", &["POMONA_NODE_NAME"], |c| Field::Name(&mut c.node_name)),
+    row("node.share", &["POMONA_SHARE"], |c| Field::Share(&mut c.share)),
     row("node.keep_awake", &["POMONA_KEEP_AWAKE"], |c| Field::Bool(&mut c.keep_awake)),
     row("node.offload", &["POMONA_OFFLOAD"], |c| Field::Bool(&mut c.offload)),
     row("node.max_slowdown", &["POMONA_MAX_SLOWDOWN"], |c| Field::Slowdown(&mut c.laptop.max_slowdown)),

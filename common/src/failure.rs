@@ -26,7 +26,7 @@ pub enum Failure {
         model: String,
     },
     /// The model is in the catalogue, and no node serves it at the moment.
-    #[error("the model `{model}` is not loaded on any node yet: {detail}")]
+    #[error("the model `{model}` is {}: {detail}", unavailability(.detail))]
     ModelNotLoaded { model: String, detail: String },
     /// Queue full or waited too long.
     #[error("the service is at capacity: {detail}")]
@@ -86,6 +86,8 @@ pub enum Failure {
 
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
 const TOO_OLD_FOR_IMAGES: &str = "too old for images";
+/// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal, likewise.
+const DECLINED: &str = "declined other people's requests";
 /// Most machines that a refusal names.
 const MAX_NAMED_MACHINES: usize = 8;
 
@@ -141,6 +143,12 @@ impl Failure {
     /// A model of the catalogue that cannot answer here at the moment.
     pub fn not_loaded(model: &ModelName, detail: impl Into<String>) -> Self {
         Failure::ModelNotLoaded { model: model.to_string(), detail: detail.into() }
+    }
+
+    /// The refusal of a request by the owner of the machine that has its model.
+    pub fn declined(model: &ModelName, machine: &str) -> Self {
+        let detail = format!("the owner of {machine} {DECLINED} (`node.share`); pull it on another machine");
+        Failure::not_loaded(model, detail)
     }
 
     /// A bug of ours. The detail must hold no secret and no prompt.
@@ -239,6 +247,10 @@ impl Failure {
             | Failure::CloudLost { .. } => false,
         }
     }
+}
+
+fn unavailability(detail: &str) -> &'static str {
+    if detail.contains(DECLINED) { "unavailable" } else { "not loaded on any node yet" }
 }
 
 fn with_no_cloud(detail: &str, why: &str) -> String {

@@ -48,6 +48,7 @@ pub use policy::role::{MachineRole, Pools};
 pub use policy::sampling::Sampling;
 pub use policy::sampling_defaults::SamplingDefaults;
 pub use policy::sampling_overrides::SamplingOverrides;
+pub use policy::share::Share;
 pub use policy::shedding::{ShedLevel, Shedding};
 pub use policy::slo::{SLO_NAMES, Slo, SloSet};
 pub use policy::truncation::{LengthRefusal, LengthRefusals, Truncation};

@@ -14,6 +14,7 @@ pub mod role;
 pub mod sampling;
 pub mod sampling_defaults;
 pub mod sampling_overrides;
+pub mod share;
 pub mod shedding;
 pub mod slo;
 pub mod spending;

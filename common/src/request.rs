@@ -159,6 +159,9 @@ pub struct Hints {
     /// For a [copy](Task::Copy): its conversation is idle, so no tail is left for a later turn.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_final_copy: bool,
+    /// The node on the client's machine. Without it, a node that does not share takes the request for another person's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<NodeId>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -220,6 +220,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
             }
         }
         NodeMessage::EngineProtocol(protocol) => connected.snapshot_mut().engine_protocol = Some(protocol),
+        NodeMessage::Declines(declines) => connected.snapshot_mut().declines = declines,
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
         NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),

@@ -1,6 +1,7 @@
 //! Dispatch of requests: asks the nodes in the order that `pomona_decide::dispatch` gives, and then the clouds.
 
 pub(crate) mod clouds;
+mod share;
 mod stages;
 mod standby;
 mod stops;
@@ -103,6 +104,11 @@ impl Dispatcher {
         Self { ingress: Some(node), ..self.clone() }
     }
 
+    /// The node on this coordinator's machine.
+    pub(crate) fn own_node(&self) -> Option<NodeId> {
+        own_node(&self.state_folder)
+    }
+
     /// Like [`generate`](Self::generate), for a client of this coordinator: clouds may answer what no machine does, and
     /// requests that find no free slot are held.
     pub(crate) async fn generate_held(
@@ -132,27 +138,27 @@ impl Dispatcher {
     }
 
     /// Waits until a node is connected that is planned to have the model. Demand for an unplanned model is recorded,
-    /// which may get it planned; nothing is ever downloaded for it.
-    pub(crate) async fn expect_replica(&self, model: &ModelName) {
-        if self.is_expected(model) {
+    /// which may get it planned; nothing is ever downloaded for it. Nodes in `except` do not count.
+    async fn expect_replica(&self, model: &ModelName, except: &[NodeId]) {
+        if self.is_expected(model, except) {
             return;
         }
         let asked = self.demand(model).await;
-        let timeout = if self.is_planned(model) { REPLICA_TIMEOUT } else { asked };
-        wait_until(timeout, || self.is_expected(model)).await;
+        let timeout = if self.is_planned(model, except) { REPLICA_TIMEOUT } else { asked };
+        wait_until(timeout, || self.is_expected(model, except)).await;
     }
 
     /// Whether a connected node is planned to have the model.
-    fn is_expected(&self, model: &ModelName) -> bool {
+    fn is_expected(&self, model: &ModelName, except: &[NodeId]) -> bool {
         let state = self.replica.known();
-        let mut nodes = state.plan.nodes.iter();
+        let mut nodes = state.plan.nodes.iter().filter(|(id, _)| !except.contains(id));
         nodes.any(|(id, target)| target.models.contains_key(model) && self.sessions.get(*id).is_some())
     }
 
-    fn is_planned(&self, model: &ModelName) -> bool {
+    fn is_planned(&self, model: &ModelName, except: &[NodeId]) -> bool {
         let state = self.replica.known();
-        let mut targets = state.plan.nodes.values();
-        targets.any(|target| target.models.contains_key(model))
+        let mut nodes = state.plan.nodes.iter().filter(|(id, _)| !except.contains(id));
+        nodes.any(|(_, target)| target.models.contains_key(model))
     }
 
     /// Records the demand for a model, and returns how long a new plan may take.
@@ -177,7 +183,8 @@ impl Dispatcher {
     fn not_loaded_for(&self, request: &Request) -> Failure {
         let state = self.replica.known();
         let cluster = self.snapshot(&state, request);
-        let refusal = cluster.restriction(request).or_else(|| cluster.refusal_of_images(request));
+        let refusal = self.refusal_of_owner(request).or_else(|| cluster.restriction(request));
+        let refusal = refusal.or_else(|| cluster.refusal_of_images(request));
         refusal.unwrap_or_else(|| self.with_obstacle(request, self.not_loaded(&request.model)))
     }
 
@@ -290,6 +297,10 @@ impl Targets for Dispatcher {
     type Target = NodeId;
 
     async fn select(&self, request: &Request, avoid: &[NodeId]) -> Result<(NodeId, GrantedStream), Failure> {
+        if self.is_withheld(&request.model, request.hints.origin) {
+            return Err(self.not_loaded_for(request));
+        }
+        let request = &*self.without_decliners(request);
         let search = Search { request, avoid, ingress: self.ingress };
         self.require_majority(request).await?;
         self.resume_at_ingress(request).await;
@@ -330,6 +341,10 @@ impl Targets for Dispatcher {
     }
 
     async fn expects_model(&self, request: &Request) -> bool {
+        if self.is_withheld(&request.model, request.hints.origin) {
+            return false;
+        }
+        let request = &*self.without_decliners(request);
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
         self.resume_if_unserved(request).await;

@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use pomona_api::HttpServer;
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, NodeId, durable};
+use pomona_common::{ModelName, NodeId, Share, durable};
 use pomona_discovery::Discovery;
 use pomona_link::https::TlsError;
 use pomona_link::{Authority, LinkError};
@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use cluster::coordinators::Coordinators;
+use machine::share::ShareGate;
 use membership::lease::Lease;
 use session::requests::Drain;
 use startup::{LocalState, Services};
@@ -95,6 +96,7 @@ pub struct Node {
     http: HttpServer,
     drain: Drain,
     lease: Lease,
+    share: ShareGate,
     vault: Arc<Vault>,
     view: watch::Receiver<EngineView>,
     discovery: Option<Discovery>,
@@ -135,15 +137,20 @@ impl Node {
         services.keep_awake(config, &mut tasks, stop.clone());
 
         let (drain, lease) = (services.drain.clone(), services.lease.clone());
-        let coordinators = services.coordinators.clone();
+        let (coordinators, share) = (services.coordinators.clone(), services.share.clone());
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
         pomona_dispatch::end_process_on_panic(&mut tasks);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
-        Ok(Self { id, http, drain, lease, vault, view, discovery, coordinators, tasks, stop })
+        Ok(Self { id, http, drain, lease, share, vault, view, discovery, coordinators, tasks, stop })
     }
 
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// Applies a new value of `node.share`.
+    pub fn set_share(&self, share: Share) {
+        self.share.set(share);
     }
 
     /// The addresses at which it expects coordinators.
@@ -211,7 +218,7 @@ pub fn default_name(config: &Config) -> String {
 pub use endpoint::tls::issued_certificate;
 pub use engines::{adopted, echo, engine_check, tuning};
 pub use kv::disk_cache;
-pub use machine::offload;
+pub use machine::{offload, share};
 pub use membership::dial_back::{dial_back_address, join_when_dialled};
 pub use membership::joining::{issue_own_membership, join_cluster, leave_cluster};
 pub use membership::reach;

@@ -1,7 +1,9 @@
-//! Watches this machine and acts on its readings: reports them, and moves load off a laptop.
+//! Watches this machine and acts on its readings: reports them, moves load off a laptop, and declines other
+//! people's requests.
 
 pub mod offload;
 pub(crate) mod reporter;
+pub mod share;
 
 use crate::supervisor::EngineView;
 

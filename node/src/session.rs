@@ -29,6 +29,7 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
 use crate::cluster::keys::Keys;
 use crate::machine::reporter::{Reported, Reporter};
+use crate::machine::share::ShareGate;
 use crate::membership::lease::Lease;
 use crate::store::vault::Vault;
 use crate::store::{Store, Versions};
@@ -248,7 +249,7 @@ impl SessionContext {
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
-                    send_report(send, &reported, &self.supervisor).await?;
+                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share).await?;
                 }
             }
         }
@@ -424,8 +425,11 @@ async fn send_report(
     send: &mut FrameSender,
     reported: &Reported,
     supervisor: &Supervisor,
+    share: &ShareGate,
 ) -> Result<(), LinkError> {
+    let declines = *share.declines().borrow();
     // First, because the planner acts on a session's first report.
+    send.send(&NodeMessage::Declines(declines)).await?;
     send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity()))).await?;
     send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol())).await?;
     send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds())).await?;

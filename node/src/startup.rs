@@ -33,6 +33,7 @@ use crate::kv::standby::Standby;
 use crate::machine::has_work;
 use crate::machine::offload::Offload;
 use crate::machine::reporter::Reporter;
+use crate::machine::share::ShareGate;
 use crate::membership::dial_back;
 use crate::membership::lease::{self, Lease};
 use crate::pull::Puller;
@@ -112,6 +113,7 @@ pub(crate) struct Services {
     pub(crate) supervisor: Supervisor,
     pub(crate) lease: Lease,
     pub(crate) drain: Drain,
+    pub(crate) share: ShareGate,
     state: LocalState,
     name: String,
     keys: Keys,
@@ -149,12 +151,13 @@ impl Services {
 
         let stop_writers = stop.child_token();
         tasks.spawn(disk_cache.run(store.clone(), stop_writers.clone()));
-        let share = |credentials: &Arc<Credentials>| {
+        let share = ShareGate::new(id, config.share);
+        let start_sharing = |credentials: &Arc<Credentials>| {
             let storage = (&store, state.models.clone(), state.vault.clone());
             let engine = (&supervisor, kv_queues);
-            Sharing::start(config, id, credentials, storage, engine, tasks, &stop_writers)
+            Sharing::start(config, (id, share.declines()), credentials, storage, engine, tasks, &stop_writers)
         };
-        let sharing = state.credentials.as_ref().map(share).transpose()?;
+        let sharing = state.credentials.as_ref().map(start_sharing).transpose()?;
 
         let ingress_stats = Arc::new(IngressStats::default());
         let fetcher = sharing.as_ref().map(|sharing| sharing.fetcher.clone());
@@ -169,6 +172,7 @@ impl Services {
             offload: Offload::new(config),
             coordinators: coordinators.clone(),
             standby,
+            share: share.clone(),
             keys: keys.clone(),
         };
         let ingress = Ingress::new(id, parts, config.timeouts);
@@ -176,6 +180,7 @@ impl Services {
             supervisor,
             lease,
             drain: Drain::default(),
+            share,
             state,
             name,
             keys,
@@ -242,6 +247,11 @@ impl Services {
         let inputs = (self.reporter.clone(), self.instructed.watch(), self.keys.clone());
         let offload = self.ingress.offload.clone();
         tasks.spawn(offload.run(inputs, self.state.folder.clone(), self.stop_writers.clone()));
+        tasks.spawn(self.share.clone().run(
+            self.reporter.clone(),
+            self.state.folder.clone(),
+            self.stop_writers.clone(),
+        ));
         let Some((credentials, sharing)) = self.state.credentials.take().zip(self.sharing.take()) else {
             self.supervisor.follow_store(self.store, tasks, stop.clone());
             return Ok(None);

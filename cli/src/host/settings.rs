@@ -179,7 +179,7 @@ pub(crate) fn default_file(environment: &dyn Environment) -> PathBuf {
     absolute(&config.state.join(FILE_NAME))
 }
 
-fn read_text(file: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<String> {
+pub(crate) fn read_text(file: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<String> {
     let path = file.map_or_else(|| default_file(environment), Path::to_path_buf);
     match fs::read_to_string(&path) {
         // A state folder that is missing or out of reach gets its own message from each command.

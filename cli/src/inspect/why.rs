@@ -1,5 +1,6 @@
 //! `pomona why`: where this machine's work runs, why, and what would change that.
 
+mod share;
 mod times;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::{Class, MachineRole, NodeId, ShedLevel, Watts};
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
+use pomona_node::share::ShareState;
 use serde::{Deserialize, Serialize};
 
 use crate::host::machine::Machine;
@@ -34,6 +36,8 @@ struct Explanation<'a> {
     unmarked: Option<Unmarked>,
     /// `None` before a laptop's first unmarked request to a measured model.
     latest_turn: Option<TurnTimes>,
+    /// `None` while the node is not running, or is of a version before 0.5.0.
+    share: Option<ShareState>,
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.
     unreachable: Option<String>,
@@ -62,9 +66,10 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
     let now_s = pomona_clocks::wall_s();
     let answered = answered_elsewhere(&folder.join("usage"), id, now_s.saturating_sub(RECENT_S))?;
     // A node that was killed leaves its last state behind.
-    let offload =
-        pomona_node::offload::read(&folder).filter(|_| node.connected || view.unreachable.is_some());
+    let is_running = node.connected || view.unreachable.is_some();
+    let offload = pomona_node::offload::read(&folder).filter(|_| is_running);
     let mut explanation = Explanation::new(status, node, offload, answered);
+    explanation.share = pomona_node::share::read(&folder).filter(|_| is_running);
     if let Some(why) = &view.unreachable {
         explanation.unreachable = Some(why.clone());
         explanation.advice = vec![AWAY_ADVICE.to_owned()];
@@ -98,6 +103,7 @@ impl<'a> Explanation<'a> {
             latest_turn: offload.latest_turn.map(|turn| TurnTimes::new(turn, status, node)),
             unmarked,
             advice: advice(status, node, unmarked),
+            share: None,
             unreachable: None,
         }
     }
@@ -105,6 +111,7 @@ impl<'a> Explanation<'a> {
     fn lines(&self, now_s: u64) -> Vec<String> {
         let node = self.node;
         let mut lines = vec![work_line(node, node.connected || self.unreachable.is_some())];
+        lines.extend(self.share.and_then(|state| share::line(state, node.role)));
         if let Some(why) = &self.unreachable {
             lines.extend(power_line(node));
             lines.extend(self.unmarked.and_then(pace_line));

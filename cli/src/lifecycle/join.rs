@@ -3,6 +3,7 @@
 mod addresses;
 mod offer;
 mod replace;
+mod share;
 
 use std::io::{BufRead, IsTerminal, Read};
 use std::net::SocketAddr;
@@ -73,6 +74,9 @@ pub(crate) fn run(
         pomona_coordinator::store_listen_choice(&config, request)
             .context("joined, but cannot store --listen")?;
         pomona_coordinator::apply_listen_choices(&mut config);
+    }
+    if parts == Parts::Node && !json {
+        share::offer(&mut config, file).context("joined, but node.share is not set")?;
     }
     if !options.start && !options.service {
         return Ok(());

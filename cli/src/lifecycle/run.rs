@@ -2,6 +2,7 @@
 
 mod clock;
 mod network;
+mod share;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -109,6 +110,7 @@ async fn run_parts(
         () = offer_store(config, authority.filter(|_| parts == Parts::Coordinator)) => {}
         () = clock::watch(&config.state) => {}
         () = checker.watch(need) => {}
+        () = share::follow(file, node.as_ref()) => {}
         () = show_loads(node.as_ref(), progress) => {}
         () = departed(node.as_ref()) => {
             tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");

@@ -18,8 +18,8 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Effort, Failure, ModelName, ModelRecord, Request, SamplingDefaults, Slo,
-    TextRequest,
+    Aliases, AnswerSource, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
+    Slo, TextRequest,
 };
 use pomona_text::ModelText;
 use tokio::sync::mpsc;
@@ -93,6 +93,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Whether an encoder cuts long inputs where a request does not decide.
     fn truncates(&self, model: &ModelName) -> bool;
+
+    /// The node on this endpoint's machine.
+    fn own_node(&self) -> Option<NodeId> {
+        None
+    }
 
     /// Starts an answer: comes back when a slot is granted or refused. `text` is the same request for a cloud, or
     /// why none may answer it.

@@ -25,8 +25,8 @@ use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
 use crate::protocol_versions::{
     ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
-    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SPEEDS_SINCE, TRUNCATION_SINCE, TURNS_SINCE,
-    VISION_SINCE,
+    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE, TRUNCATION_SINCE,
+    TURNS_SINCE, VISION_SINCE,
 };
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
@@ -92,6 +92,8 @@ pub enum NodeMessage {
     EngineProtocol(u16),
     /// Speeds of its loaded models, before each report. They replace the earlier ones.
     ModelSpeeds(ModelSpeeds),
+    /// Whether its owner declines other people's requests and copies of its models now; sent before each report.
+    Declines(bool),
 }
 
 impl NodeMessage {
@@ -104,6 +106,7 @@ impl NodeMessage {
             NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
             NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
             NodeMessage::ModelSpeeds(_) => Some(SPEEDS_SINCE),
+            NodeMessage::Declines(_) => Some(SHARE_SINCE),
             _ => None,
         }
     }

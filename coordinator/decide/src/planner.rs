@@ -178,10 +178,10 @@ impl<'a> Planning<'a> {
         self.add(model, &policy);
         self.let_go(model, &policy);
         self.remove_surplus(model, &policy);
-        if !self.has_place(model, &policy) {
+        if !self.has_place(model, &policy, &[]) {
             self.push_out_others(model, &policy);
         }
-        if !self.has_place(model, &policy) {
+        if !self.has_place(model, &policy, &[]) {
             // Better where memory was short, or the engine was killed with it, than nowhere.
             for site in self.sites.values_mut() {
                 site.homeless.insert(&model.name);
@@ -194,9 +194,10 @@ impl<'a> Planning<'a> {
         None
     }
 
-    /// Whether a node holds it. An unfinished copy on demand does not count: requests must not wait minutes for it.
-    fn has_place(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
-        self.sites.values().any(|site| {
+    /// Whether a node outside `except` holds it. An unfinished copy on demand does not count: requests must not wait
+    /// minutes for it.
+    fn has_place(&self, model: &ModelRecord, policy: &ModelPolicy, except: &[NodeId]) -> bool {
+        self.sites.values().filter(|site| !except.contains(&site.id)).any(|site| {
             let is_on_demand = !policy.copies_to(site.id);
             site.holds.contains(&model.name) && !(is_on_demand && site.awaits(model))
         })
@@ -233,14 +234,19 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Adds replicas until `count` of them stay.
+    /// Adds replicas until `count` of them stay on nodes that answer everybody.
     fn fill(&mut self, model: &'a ModelRecord, policy: &ModelPolicy, count: usize) {
-        let mut missing = count.saturating_sub(self.staying(model, policy).len());
+        let staying = self.staying(model, policy);
+        let mut missing = count.saturating_sub(self.shared(&staying).len());
         if missing == 0 {
             return;
         }
-        let candidates: Vec<NodeId> =
-            self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)).collect();
+        let able = Vec::from_iter(self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)));
+        let mut candidates = self.shared(&able);
+        if candidates.is_empty() && staying.is_empty() {
+            // Their owners can still use it.
+            candidates = able;
+        }
         let mut left = candidates.clone();
         while missing > 0 {
             // With spread, each replica changes the next one's score.
@@ -333,7 +339,7 @@ impl<'a> Planning<'a> {
             return;
         };
         let count = (count as usize).max(policy.pins.len());
-        let mut staying = self.staying(model, policy);
+        let mut staying = self.shared(&self.staying(model, policy));
         while staying.len() > count {
             let Some(id) = self.worst_replica(&staying, model, policy) else {
                 return;
@@ -369,6 +375,12 @@ impl<'a> Planning<'a> {
     fn staying(&self, model: &ModelRecord, policy: &ModelPolicy) -> Vec<NodeId> {
         let holders = self.sites.values().filter(|site| site.holds.contains(&model.name));
         holders.filter(|site| may_stay(site, model, policy)).map(|site| site.id).collect()
+    }
+
+    /// Those of these nodes whose owners do not decline other people's requests.
+    fn shared(&self, ids: &[NodeId]) -> Vec<NodeId> {
+        let sites = ids.iter().filter_map(|id| self.sites.get(id));
+        sites.filter(|site| !site.node.declines).map(|site| site.id).collect()
     }
 
     /// How many of these answer for a model already.

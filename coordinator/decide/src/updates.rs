@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pomona_common::model_versions::{ModelVersion, ModelVersions, TestLoad};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::planner::{Inventory, NodeInventory, RESERVE_DISK_BYTES};
+use crate::planner::{Inventory, NodeInventory, RESERVE_DISK_BYTES, Rejected};
 use crate::state::ClusterState;
 
 #[derive(Clone, Copy)]
@@ -88,12 +88,18 @@ impl<'a> Updates<'a> {
             let versions = node.versions.get(model);
             versions.is_some_and(|versions| versions.iter().any(|own| own.files == proposed.files))
         };
+        let sources = || self.inventory.values().filter(|node| has_proposed(node));
+        let is_withheld = sources().next().is_some() && sources().all(|node| node.declines);
+        let stage_of = |node: &NodeInventory| match holder_stage(node, proposed) {
+            HolderStage::Copying if is_withheld => HolderStage::Blocked(Rejected::Withheld.to_string()),
+            stage => stage,
+        };
         let mut holders = BTreeMap::new();
         let mut is_on_shared = false;
         for (id, node) in self.inventory {
             let is_holder = is_planned(id) && node.stored.iter().any(is_listed);
             if is_holder {
-                holders.insert(*id, holder_stage(node, proposed));
+                holders.insert(*id, stage_of(node));
             }
             is_on_shared |= !self.state.is_personal(*id) && (is_holder || has_proposed(node));
         }
@@ -104,7 +110,7 @@ impl<'a> Updates<'a> {
         for (id, record) in &self.state.nodes {
             let stage = match self.inventory.get(id) {
                 _ if record.role != MachineRole::Rack => continue,
-                Some(node) if node.stored.iter().any(is_listed) => holder_stage(node, proposed),
+                Some(node) if node.stored.iter().any(is_listed) => stage_of(node),
                 None if is_planned(id) => {
                     HolderStage::Blocked("it is away, and no other rack machine has the model".to_owned())
                 }

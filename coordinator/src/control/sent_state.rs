@@ -76,13 +76,13 @@ impl Sources {
                 Some(copy) => copy.sources.contains(&id),
                 None => other.snapshot().stores(record),
             };
-            if id == node || !has_it {
+            if id == node || !has_it || !other.gives_through() {
                 continue;
             }
             if may_dial(state, node, id) {
                 sources.direct.extend(other.gives_at(address));
             }
-            sources.is_relayed |= other.gives_through();
+            sources.is_relayed = true;
         }
         sources
     }

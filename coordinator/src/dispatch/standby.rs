@@ -98,7 +98,8 @@ impl Dispatcher {
 
     fn standby_targets(&self, turn: &Turn) -> Result<Vec<NodeId>, NoCopy> {
         let state = self.replica.known();
-        self.snapshot(&state, &turn.request).standby_targets(turn)
+        let request = self.without_decliners(&turn.request).into_owned();
+        self.snapshot(&state, &request).standby_targets(&Turn { request, ..*turn })
     }
 
     fn note_copy(&self, turn: &Turn, target: NodeId) {

@@ -31,13 +31,14 @@ impl Dispatcher {
         true
     }
 
-    /// Like [`expect_replica`](Self::expect_replica), but a stop may forbid a plan: then a stored copy suffices.
+    /// Like [`expect_replica`](Self::expect_replica), but a stop or an owner may forbid a plan: then a stored copy
+    /// suffices.
     pub(crate) async fn expect_copy(&self, model: &ModelName, is_stored: impl Fn() -> bool) {
         let is_stopped = self.replica.known().stops.contains_key(model);
-        if is_stopped {
+        if is_stopped || self.is_withheld(model, None) {
             wait_until(REPLICA_TIMEOUT, is_stored).await;
         } else {
-            self.expect_replica(model).await;
+            self.expect_replica(model, &[]).await;
         }
     }
 

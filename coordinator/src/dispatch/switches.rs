@@ -20,15 +20,15 @@ impl Dispatcher {
     /// Like [`expect_replica`](Self::expect_replica), but other models give way if there is no other place. Returns
     /// whether they did: a later switch may have overtaken this one already.
     pub(super) async fn expect_place(&self, request: &Request) -> bool {
-        let model = &request.model;
+        let (model, decliners) = (&request.model, self.decliners(request.hints.origin));
         // A planned node that is not connected may be about to return.
-        if self.is_planned(model) {
-            self.expect_replica(model).await;
+        if self.is_planned(model, &decliners) {
+            self.expect_replica(model, &decliners).await;
             return self.make_room(request).await;
         }
         let has_switched = self.make_room(request).await;
         if !has_switched {
-            self.expect_replica(model).await;
+            self.expect_replica(model, &decliners).await;
         }
         has_switched
     }
@@ -38,7 +38,7 @@ impl Dispatcher {
         let model = &request.model;
         let ingress = self.ingress.and_then(|node| self.sessions.get(node));
         let needs_plan = !request.seek.is_optional()
-            && !self.is_expected(model)
+            && !self.is_expected(model, &[])
             && ingress.is_some_and(|node| node.snapshot().find(model, &request.digests).is_some());
         if !needs_plan {
             return Ok(());
@@ -62,9 +62,9 @@ impl Dispatcher {
     /// Has a model unloaded from this machine's node once its answers have ended, or says why it stays.
     pub(crate) async fn unload(&self, model: &ModelName) -> Result<(), String> {
         let state = self.replica.known();
-        let own = own_node(&self.state_folder).filter(|node| state.is_planned_on(model, *node));
+        let own = self.own_node().filter(|node| state.is_planned_on(model, *node));
         let why = match own {
-            None if !self.is_expected(model) => return Ok(()),
+            None if !self.is_expected(model, &[]) => return Ok(()),
             None => {
                 return Err(format!("it is on other machines; `pomona stop {model} --all` unloads it"));
             }
@@ -107,14 +107,17 @@ impl Dispatcher {
 
     fn switch(&self, request: &Request) -> Option<Switch> {
         let (state, model) = (self.replica.known(), &request.model);
+        let decliners = self.decliners(request.hints.origin);
         // A node that is still copying the model is no place for a request.
         let has_place = self.sessions.all().iter().any(|(id, node)| {
-            state.is_planned_on(model, *id) && node.snapshot().find(model, &request.digests).is_some()
+            !decliners.contains(id)
+                && state.is_planned_on(model, *id)
+                && node.snapshot().find(model, &request.digests).is_some()
         });
         if has_place {
             return None;
         }
-        let own = self.ingress.or_else(|| own_node(&self.state_folder));
+        let own = self.ingress.or_else(|| self.own_node());
         switch(&state, &inventory(&self.sessions), request, own, wall_s())
     }
 }

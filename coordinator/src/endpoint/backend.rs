@@ -93,8 +93,10 @@ impl CoordinatorBackend {
     pub(crate) async fn generate_for_node(
         &self,
         node: NodeId,
-        request: Request,
+        mut request: Request,
     ) -> Result<GenerationStream, Failure> {
+        // A node speaks only for its own machine.
+        request.hints.origin.take_if(|origin| *origin != node);
         let span = tracing::error_span!(
             "request",
             id = %request.id,
@@ -270,6 +272,10 @@ impl Backend for CoordinatorBackend {
     fn model(&self, name: &str) -> Option<ModelRecord> {
         let name: ModelName = name.parse().ok()?;
         self.replica.known().catalogue.get(&name).cloned()
+    }
+
+    fn own_node(&self) -> Option<NodeId> {
+        self.dispatcher.own_node()
     }
 
     fn usable_context(&self, model: &ModelRecord) -> Option<u32> {

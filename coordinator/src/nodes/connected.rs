@@ -138,7 +138,8 @@ impl Connected {
 
     /// Whether it serves weights through a coordinator. A node that serves any has reported its port.
     pub(crate) fn gives_through(&self) -> bool {
-        self.snapshot().weights_port.is_some()
+        let snapshot = self.snapshot();
+        snapshot.weights_port.is_some() && !snapshot.declines
     }
 
     pub(crate) fn presence(&self, role: MachineRole) -> Presence {

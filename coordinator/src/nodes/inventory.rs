@@ -26,6 +26,7 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
         versions: snapshot.versions.clone(),
         removed: snapshot.removed.clone(),
         copying: copy.map(|progress| progress.model.clone()),
+        declines: snapshot.declines,
         copy_on_demand: sessions.copy_on_demand,
         lacks_encoders: protocol < ENCODINGS_SINCE,
         lacks_yes_no: protocol < YES_NO_SINCE,

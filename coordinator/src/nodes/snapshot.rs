@@ -43,6 +43,8 @@ pub(crate) struct Snapshot {
     pub(crate) configured: Option<KnobSet>,
     /// Port on which it serves weights.
     pub(crate) weights_port: Option<u16>,
+    /// Whether its owner declines other people's requests, and copies of its models.
+    pub(crate) declines: bool,
     /// Free bytes of the disk with its store.
     pub(crate) disk_free: Option<u64>,
     /// Latest usage of API keys at its endpoint, and when it was reported.

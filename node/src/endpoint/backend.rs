@@ -99,6 +99,10 @@ impl Backend for NodeBackend {
         true
     }
 
+    fn own_node(&self) -> Option<NodeId> {
+        Some(self.id)
+    }
+
     fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
         let usable = self.ingress.usable_context(&model.name)?;
         Some(usable.min(model.context))

@@ -34,6 +34,7 @@ use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::kv::standby::Standby;
 use crate::machine::offload::{EntryGuard, Offload};
+use crate::machine::share::ShareGate;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 use kv_sources::KvSources;
@@ -46,6 +47,7 @@ pub(crate) struct Ingress {
     supervisor: Supervisor,
     instructions: watch::Receiver<Instructions>,
     pub(crate) offload: Offload,
+    pub(crate) share: ShareGate,
     coordinators: Coordinators,
     standby: Standby,
     keys: Keys,
@@ -61,6 +63,7 @@ pub(crate) struct IngressParts {
     pub(crate) supervisor: Supervisor,
     pub(crate) instructions: watch::Receiver<Instructions>,
     pub(crate) offload: Offload,
+    pub(crate) share: ShareGate,
     pub(crate) coordinators: Coordinators,
     pub(crate) standby: Standby,
     pub(crate) keys: Keys,
@@ -68,13 +71,15 @@ pub(crate) struct IngressParts {
 
 impl Ingress {
     pub(crate) fn new(id: NodeId, parts: IngressParts, timeouts: ProgressTimeouts) -> Self {
-        let IngressParts { store, supervisor, instructions, offload, coordinators, standby, keys } = parts;
+        let IngressParts { store, supervisor, instructions, offload, share, coordinators, standby, keys } =
+            parts;
         Self {
             id,
             store,
             supervisor,
             instructions,
             offload,
+            share,
             coordinators,
             standby,
             keys,
@@ -134,6 +139,7 @@ impl Ingress {
     /// Starts an answer on this node's engine.
     pub(crate) async fn generate_here(&self, request: Request) -> Result<GenerationStream, Failure> {
         self.check_digests(&request)?;
+        self.share.check(&request)?;
         let (events, stop_handle) = self.supervisor.generate(request).await?;
         Ok(GenerationStream { source: AnswerSource::Node(self.id), events, stop_handle })
     }

@@ -122,16 +122,22 @@ impl Requests {
         let model = self.ingress.model(request.model.as_str());
         let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
         let is_copy = matches!(request.task, Task::Copy { .. });
+        let (other, mut declines) = (self.ingress.share.count(&request), self.ingress.share.declines());
         let answer = if self.drain.begun.is_cancelled() {
             // The coordinator tries elsewhere.
             Err(Failure::NodeLost)
         } else {
             self.ingress.generate_here(request).await
         };
+        // A refusal has to reach the coordinator.
+        let may_be_declined = other.is_some() && answer.is_ok();
+        let declined = async { declines.wait_for(|declines| *declines).await.is_ok() };
         tokio::select! {
             served = pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)) => served,
             // No client waits for it, so it does not delay a stop.
             () = self.drain.begun.cancelled(), if is_copy => Ok(()),
+            // The coordinator continues it elsewhere.
+            true = declined, if may_be_declined => Ok(()),
         }
     }
 

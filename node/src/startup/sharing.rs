@@ -47,7 +47,7 @@ impl Sharing {
     /// The port is taken, or the certificate is unusable.
     pub(crate) fn start(
         config: &Config,
-        id: NodeId,
+        (id, declines): (NodeId, watch::Receiver<bool>),
         credentials: &Arc<Credentials>,
         (store, models, vault): (&Store, PathBuf, Arc<Vault>),
         (supervisor, kv): (&Supervisor, KvQueues),
@@ -66,7 +66,7 @@ impl Sharing {
         let neighbours = Neighbours::new(id, reader.clone());
         let server = WeightsServer::new(endpoint.clone(), store.clone(), pace.clone(), reader);
         let kv_server = Arc::new(KvServer::new(kv.serves, config.node_quic));
-        let server = Arc::new(server.with_kv(kv_server.clone()));
+        let server = Arc::new(server.with_kv(kv_server.clone()).with_owner(declines));
         tasks.spawn(server.clone().run(stop.clone()));
         let pusher = WeightsPusher::start(id, credentials.clone(), server, tasks, stop.clone());
         tasks.spawn(renew(endpoint, id, credentials.clone(), stop.clone()));

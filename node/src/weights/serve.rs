@@ -35,6 +35,8 @@ pub struct WeightsServer {
     /// Nodes that may be served; empty until a coordinator has listed them.
     members: watch::Receiver<Arc<BTreeSet<NodeId>>>,
     kv: Option<Arc<KvServer>>,
+    /// Whether the owner declines copies now.
+    declines: watch::Receiver<bool>,
 }
 
 impl WeightsServer {
@@ -45,11 +47,15 @@ impl WeightsServer {
         pace: TransferThrottle,
         members: watch::Receiver<Arc<BTreeSet<NodeId>>>,
     ) -> Self {
-        Self { endpoint, store, pace, members, kv: None }
+        Self { endpoint, store, pace, members, kv: None, declines: watch::channel(false).1 }
     }
 
     pub(crate) fn with_kv(self, kv: Arc<KvServer>) -> Self {
         Self { kv: Some(kv), ..self }
+    }
+
+    pub(crate) fn with_owner(self, declines: watch::Receiver<bool>) -> Self {
+        Self { declines, ..self }
     }
 
     /// Runs until the stop.
@@ -107,6 +113,7 @@ impl WeightsServer {
             pace: self.pace.clone(),
             slots: Semaphore::new(MAX_STREAMS_PER_SESSION),
             kv: self.kv.clone(),
+            declines: self.declines.clone(),
         });
         let mut streams = JoinSet::new();
         loop {
@@ -139,6 +146,7 @@ struct Responder {
     /// For weights only, so that KV does not wait behind throttled chunks.
     slots: Semaphore,
     kv: Option<Arc<KvServer>>,
+    declines: watch::Receiver<bool>,
 }
 
 impl Responder {
@@ -147,7 +155,11 @@ impl Responder {
         let store = self.store.clone();
         // Dropping the stream without finishing it tells the peer that there is nothing.
         let nothing = |error: io::Error| LinkError::Closed(error.to_string());
+        let declines = *self.declines.borrow();
         match request {
+            WeightsRequest::Manifest(_) | WeightsRequest::Chunk { .. } if declines => {
+                return Err(LinkError::Closed("the owner declines copies".to_owned()));
+            }
             WeightsRequest::Manifest(model) => {
                 let _slot = self.slots.acquire().await;
                 let manifest = blocking(move || store.manifest(&model).map_err(io::Error::other)).await;

@@ -18,7 +18,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Beginnings of the keys that only one part reads.
 const OF_COORDINATOR: [&str; 7] =
     ["http.coordinator", "quic.listen", "security.approve", "placement.", "gates.", "coordinator.", "cloud."];
-const OF_NODE: [&str; 5] = ["http.node", "quic.node", "engine.", "models.", "disk_cache."];
+const OF_NODE: [&str; 6] = ["http.node", "quic.node", "node.share", "engine.", "models.", "disk_cache."];
 const OF_LAPTOP: [&str; 4] =
     ["node.offload", "node.max_slowdown", "node.prefer_faster", "node.standby_copies"];
 

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Amount, Batch};
-use pomona_common::{Class, KeyId, ModelName, Pools};
+use pomona_common::{Class, KeyId, ModelName, NodeId, Pools};
 use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
 
 pub(crate) use self::line::LineSink;
@@ -57,6 +57,8 @@ pub(crate) struct Caller {
     key: Option<(KeyId, Arc<KeyRecord>)>,
     /// Set if the request is a line of a batch job.
     line: Option<LineSink>,
+    /// Whether the client is on this machine, and no proxy or tunnel here has marked the request as another's.
+    pub(crate) is_direct: bool,
 }
 
 /// An admitted request; dropping it releases its reservation and counts its usage.
@@ -241,7 +243,7 @@ impl Access {
 
 impl Caller {
     fn with_key(id: KeyId, record: KeyRecord) -> Self {
-        Self { key: Some((id, Arc::new(record))), line: None }
+        Self { key: Some((id, Arc::new(record))), ..Self::default() }
     }
 
     /// The same caller for one line of a batch job.
@@ -256,6 +258,14 @@ impl Caller {
 
     pub(crate) fn is_line(&self) -> bool {
         self.line.is_some()
+    }
+
+    /// The node on the caller's machine, if it has one.
+    pub(crate) fn origin(&self, own_node: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
+        match &self.line {
+            Some(line) => line.origin(),
+            None => self.is_direct.then(own_node).flatten(),
+        }
     }
 
     /// Kinds of machine that may answer.

@@ -96,7 +96,7 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
     let fields = body.peek(EMPTY_REQUEST_BYTES).and_then(|bytes| object(bytes).ok());
     if let Some((model, answer)) = fields.and_then(|fields| answer_without_work(route, &fields)) {
         let outcome = match (authorize(&**backend, caller, &model), route) {
-            (Ok(record), Route::Chat | Route::Generate) if posted.is_direct() => {
+            (Ok(record), Route::Chat | Route::Generate) if caller.is_direct => {
                 unload(&**backend, &record).await
             }
             // Tools on other machines send this after their work, and must not fail for memory that is not theirs.

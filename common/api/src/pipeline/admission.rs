@@ -83,6 +83,7 @@ pub(crate) async fn begin<B: Backend>(
             model: &model,
             class: (class, class_reason),
             caller,
+            origin: caller.origin(|| backend.own_node()),
             pools: pools.clone(),
             is_spilled: headers.contains_key(SPILLED_HEADER),
             longest: u32::MAX,

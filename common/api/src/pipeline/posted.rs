@@ -24,17 +24,10 @@ pub(crate) struct Posted<B> {
     /// The endpoint's class, if it serves only one.
     pub(crate) class: Option<Class>,
     pub(crate) headers: HeaderMap,
-    is_from_this_machine: bool,
 }
 
-impl<B> Posted<B> {
-    /// Whether the client is on this machine, and no proxy or tunnel here has marked the request as another's.
-    pub(crate) fn is_direct(&self) -> bool {
-        let is_of_proxy = |name: &HeaderName| {
-            PROXY_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-")
-        };
-        self.is_from_this_machine && !self.headers.keys().any(is_of_proxy)
-    }
+fn is_of_proxy(name: &HeaderName) -> bool {
+    PROXY_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-")
 }
 
 /// A route whose handler gets the whole body. A body that cannot be read is refused in `dialect`.
@@ -44,7 +37,7 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
 ) -> MethodRouter<Arc<B>> {
     post(
         move |State(backend): State<Arc<B>>,
-              Extension(caller): Extension<Caller>,
+              Extension(mut caller): Extension<Caller>,
               class: Option<Extension<Class>>,
               local: Option<Extension<FromThisMachine>>,
               headers: HeaderMap,
@@ -54,8 +47,8 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
                 Err(failure) => return ErrorReply::of_body(&failure).respond(dialect),
             };
             let class = class.map(|Extension(class)| class);
-            let posted = Posted { backend, caller, class, headers, is_from_this_machine: local.is_some() };
-            handler(posted, body).await
+            caller.is_direct = local.is_some() && !headers.keys().any(is_of_proxy);
+            handler(Posted { backend, caller, class, headers }, body).await
         },
     )
 }

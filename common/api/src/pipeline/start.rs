@@ -33,6 +33,7 @@ pub(super) struct Start<'a> {
     pub(super) model: &'a ModelRecord,
     pub(super) class: (Class, ClassReason),
     pub(super) caller: &'a Caller,
+    pub(super) origin: Option<NodeId>,
     pub(super) pools: Pools,
     pub(super) is_spilled: bool,
     /// Longest answer where the client names none.
@@ -247,6 +248,7 @@ impl Start<'_> {
                 boundaries: prompt.boundaries.clone(),
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+                origin: self.origin,
                 ..Hints::default()
             },
         }

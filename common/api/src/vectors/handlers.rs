@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
 use pomona_common::failure::InvalidCode;
-use pomona_common::{Class, ClassReason, Failure, ModelName, ModelRecord, Pools, Request, RequestId};
+use pomona_common::{Class, ClassReason, Failure, Hints, ModelName, ModelRecord, Pools, Request, RequestId};
 use pomona_text::ModelText;
 use tracing::field::display;
 use tracing::{Instrument, Span};
@@ -274,7 +274,7 @@ async fn encode<B: Backend>(
     if let Some(reservation) = &admitted.reservation {
         reservation.reserve(prompt_tokens.into())?;
     }
-    let template = template(id, call.caller, &admitted);
+    let template = template(&**backend, id, call.caller, &admitted);
     let parts = sections.pop_front().unwrap_or_default();
     let spread = Spread::new(&**backend, template.clone(), &parts, spec.width);
     let first = spread.start(0).await.map_err(refuse)?;
@@ -347,7 +347,7 @@ async fn tokenize<B: Backend>(
 }
 
 /// The fields that all parts of a request share.
-fn template(id: RequestId, caller: &Caller, admitted: &Admitted) -> Request {
+fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &Admitted) -> Request {
     Request {
         id,
         digests: admitted.model.digests.clone(),
@@ -355,6 +355,7 @@ fn template(id: RequestId, caller: &Caller, admitted: &Admitted) -> Request {
         class_reason: admitted.class.1,
         cache_salt: caller.cache_salt(),
         pools: admitted.pools.clone(),
+        hints: Hints { origin: caller.origin(|| backend.own_node()), ..Hints::default() },
         ..Request::new(admitted.model.name.clone())
     }
 }

@@ -68,6 +68,7 @@ impl DueCopy {
             hints: Hints {
                 boundaries: turn.hints.boundaries.clone(),
                 is_final_copy: self.is_final,
+                origin: turn.hints.origin,
                 ..Hints::default()
             },
             ..turn.clone()

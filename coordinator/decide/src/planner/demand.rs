@@ -20,11 +20,12 @@ impl<'a> Planning<'a> {
         if self.now_s.saturating_sub(used_s) > DEMAND_S || policy.replicas == Replicas::Count(0) {
             return;
         }
-        // Recorded demand does not say whose it is, and a laptop's models give way only to its own requests.
+        // Recorded demand does not say whose it is, and the models of a laptop or of a declining node give way only
+        // to its own requests.
         let spares_laptops = self.has_several_machines();
         let places = self.sites.values().filter(|site| {
             site.may_take(model, policy).is_ok()
-                && !(spares_laptops && site.record.role == MachineRole::Laptop)
+                && !(spares_laptops && (site.record.role == MachineRole::Laptop || site.node.declines))
         });
         let best = places
             .filter_map(|site| Some((site.id, self.victims(site, model)?)))

@@ -40,8 +40,8 @@ pub(crate) struct Site<'a> {
     pub(crate) homeless: BTreeSet<&'a ModelName>,
     /// What is stored there, sorted by name.
     stored: Vec<&'a ModelRecord>,
-    /// Digests of the weights that some node gives to others.
-    offered: Rc<BTreeSet<&'a str>>,
+    /// Digests of the weights that other nodes could give, each with whether an owner allows it.
+    offered: Rc<BTreeMap<&'a str, bool>>,
     /// What it is to hold by the plan so far.
     pub(crate) holds: BTreeSet<&'a ModelName>,
     /// Bytes of weights of that.
@@ -58,7 +58,7 @@ impl<'a> Site<'a> {
         id: NodeId,
         record: &'a NodeRecord,
         node: &'a NodeInventory,
-        offered: Rc<BTreeSet<&'a str>>,
+        offered: Rc<BTreeMap<&'a str, bool>>,
         now_s: u64,
     ) -> Self {
         let mut stored: Vec<&ModelRecord> =
@@ -174,9 +174,12 @@ impl<'a> Site<'a> {
             {
                 Err(Rejected::NotCopied)
             }
-            // It fetches them from another node.
-            None if self.offered.contains(model.digests.weights.as_str()) => Ok(()),
-            None => Err(Rejected::NotStored),
+            None => match self.offered.get(model.digests.weights.as_str()) {
+                // It fetches them from another node.
+                Some(true) => Ok(()),
+                Some(false) => Err(Rejected::Withheld),
+                None => Err(Rejected::NotStored),
+            },
         }
     }
 
@@ -258,6 +261,7 @@ impl<'a> Site<'a> {
     /// Whether models in demand are copied to it.
     pub(crate) fn takes_copies(&self) -> bool {
         self.node.copy_on_demand
+            && !self.node.declines
             && self.record.role != MachineRole::Laptop
             && !self.availability.is_draining()
     }
@@ -480,11 +484,14 @@ pub(crate) fn sites<'a>(
     inventory: &'a BTreeMap<NodeId, NodeInventory>,
     now_s: u64,
 ) -> BTreeMap<NodeId, Site<'a>> {
-    let serving = inventory.values().filter(|node| node.serves);
-    let offered = serving.flat_map(|node| &node.stored);
-    // Nodes do not share the weights of other programs' servers.
-    let offered = offered.filter(|model| !model.digests.is_adopted());
-    let offered: Rc<BTreeSet<&str>> = Rc::new(offered.map(|model| model.digests.weights.as_str()).collect());
+    let mut offered: BTreeMap<&str, bool> = BTreeMap::new();
+    for node in inventory.values().filter(|node| node.serves) {
+        // Nodes do not share the weights of other programs' servers.
+        for model in node.stored.iter().filter(|model| !model.digests.is_adopted()) {
+            *offered.entry(&model.digests.weights).or_default() |= !node.declines;
+        }
+    }
+    let offered = Rc::new(offered);
     inventory
         .iter()
         .filter_map(|(id, node)| {

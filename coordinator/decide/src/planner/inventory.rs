@@ -46,6 +46,8 @@ pub struct NodeInventory {
     pub lacks_turns: bool,
     /// Whether it gives weights to other nodes.
     pub serves: bool,
+    /// Whether its owner declines other people's requests, and copies of its models.
+    pub declines: bool,
     /// Free bytes of the disk with its store.
     pub disk_free: Option<u64>,
     /// Whether the cluster's settings let models in demand be copied to it.
@@ -112,6 +114,7 @@ impl NodeInventory {
             stored: store.stored,
             versions: BTreeMap::new(),
             serves: store.serves,
+            declines: false,
             disk_free: store.disk_free,
             copy_on_demand: false,
             copying: None,

@@ -10,7 +10,7 @@ use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::fit::{Site, sites};
 use crate::planner::inventory::{Inventory, NodeInventory};
-use crate::planner::rejection::rank;
+use crate::planner::rejection::{Rejected, rank};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
@@ -135,7 +135,11 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
         if sources.is_empty() || is_safe {
             continue;
         }
-        let (destinations, blocked) = choose(state, &remaining, model, &mut assigned);
+        let is_offered = departing.iter().any(|site| site.stores_same(model) && !site.node.declines);
+        let (destinations, blocked) = match is_offered {
+            true => choose(state, &remaining, model, &mut assigned),
+            false => (Vec::new(), Some(Rejected::Withheld.to_string())),
+        };
         copies.push(LastCopy {
             model: model.name.clone(),
             bytes: model.weight_bytes,

@@ -34,6 +34,8 @@ pub enum Rejected {
     NoEncoders,
     /// The weights are not there.
     NotStored,
+    /// The weights are only on machines whose owners decline copies.
+    Withheld,
     /// `everywhere` copies nothing to this node.
     NotCopied,
     /// It would get a copy of a model in demand.
@@ -116,6 +118,9 @@ impl fmt::Display for Rejected {
             Rejected::NotStored => f.write_str(
                 "not in its store, and no other node can supply it: run `pomona model pull OWNER/MODEL` there",
             ),
+            Rejected::Withheld => f.write_str(
+                "the owner of the machine that has it declined copies (`node.share`): pull it from its source",
+            ),
             Rejected::NotCopied => {
                 f.write_str("not in its store: set a replica count or a pin to copy it there")
             }
@@ -165,6 +170,7 @@ impl fmt::Display for Gib {
 pub(crate) fn rank(rejected: &Rejected) -> u8 {
     match rejected {
         Rejected::NotStored
+        | Rejected::Withheld
         | Rejected::NotCopied
         | Rejected::NotInDemand
         | Rejected::CopyNotDue

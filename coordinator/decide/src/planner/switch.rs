@@ -91,7 +91,7 @@ impl<'a> Planning<'a> {
     /// The nodes that could answer the request once they have unloaded other models; none if any has room.
     fn crowded_sites(&mut self, model: &'a ModelRecord, request: &Request) -> Vec<NodeId> {
         let policy = self.state.placement.policy(&model.name);
-        if policy.replicas == Replicas::Count(0) || self.has_place(model, &policy) {
+        if policy.replicas == Replicas::Count(0) || self.has_place(model, &policy, &request.hints.excluded) {
             return Vec::new();
         }
         let list = self.state.fallback(request.class);
@@ -107,7 +107,7 @@ impl<'a> Planning<'a> {
             }
         }
         // The next plan gives a model without a place any node that has room, even one that it had to leave.
-        for site in self.sites.values_mut() {
+        for site in self.sites.values_mut().filter(|site| !request.hints.excluded.contains(&site.id)) {
             site.homeless.insert(&model.name);
             if site.stored(model).is_some() && site.could_take(model, &policy).is_ok() {
                 return Vec::new();

@@ -50,6 +50,7 @@ pub fn stage_request(answer: &Request, stage: Stage) -> Request {
         hints: Hints {
             boundaries: answer.hints.boundaries.clone(),
             stages: answer.hints.stages.clone(),
+            origin: answer.hints.origin,
             ..Hints::default()
         },
         ..Request::new(answer.model.clone())

@@ -133,3 +133,14 @@ fn nothing_gives_way_to_a_model_that_has_another_place_or_none() {
     apply(&mut world.state, &cordon);
     assert!(!switches(&world, 1), "the node takes no new models");
 }
+
+#[test]
+fn a_replica_that_the_request_may_not_use_prevents_no_switch() {
+    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+    world.add(2, MachineRole::Laptop, 16, [1]);
+    world.settle();
+    let mut request = Request::new(name(1));
+    assert_eq!(world.switch(&request, None), None);
+    request.hints.excluded = vec![node(2)];
+    assert!(matches!(world.switch(&request, None), Some(Switch::Step(_))));
+}

@@ -44,6 +44,7 @@ impl Ingress {
             && !is_draining
             && is_teams
             && is_target
+            && self.share.check(request).is_ok()
             && !request.seek.is_optional()
             && self.supervisor.killed_before.as_ref() != Some(&request.model)
             && self.check_digests(request).is_ok()

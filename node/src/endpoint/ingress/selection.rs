@@ -41,6 +41,7 @@ pub(super) async fn select(
     }
     ingress.load_if_alone(request).await?;
 
+    let own = ingress.share.remember(request);
     let (entry, here) = ingress.register(request);
     let mut selection = Selection { ingress, request, avoid, entry, here, refusals: Refusals::default() };
     let mut grant = selection.ask_in_rounds().await?;
@@ -51,7 +52,10 @@ pub(super) async fn select(
 
     let Selection { entry, refusals, .. } = selection;
     match grant {
-        Some((target, stream)) => Ok((target, stream.holding(entry))),
+        Some((target, stream)) => {
+            let other = ingress.share.count(request).filter(|_| target == IngressTarget::Here);
+            Ok((target, stream.holding((entry, own, other))))
+        }
         None => {
             entry.locate(Location::Pending);
             Err(refusals.into_failure().unwrap_or_else(|| ingress.not_answered(request)))

@@ -46,6 +46,8 @@ impl Drop for PendingCharge {
 pub struct LineOptions {
     /// Nodes that would cut its answer.
     pub excluded: Vec<NodeId>,
+    /// The node on the machine that submitted its job, if that is known.
+    pub origin: Option<NodeId>,
     /// Rises when a node has accepted it, and with each token.
     pub progress: Arc<AtomicU64>,
 }
@@ -69,6 +71,10 @@ impl LineSink {
 
     pub(crate) fn excluded(&self) -> Vec<NodeId> {
         self.0.lock().options.excluded.clone()
+    }
+
+    pub(crate) fn origin(&self) -> Option<NodeId> {
+        self.0.lock().options.origin
     }
 
     pub(crate) fn note_progress(&self) {
