@@ -1,6 +1,8 @@
 //! The first level of the command line: a short help for the first day, all commands in groups, and no trace of
 //! hidden ones.
 
+mod tips;
+
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -65,10 +67,7 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
     };
     match parsed {
         Ok(matches) => Arguments::from_arg_matches(&matches),
-        // clap suggests hidden commands too.
-        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
-            Err(without_hidden().try_get_matches_from(words).err().unwrap_or(error))
-        }
+        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => Err(tips::with_tip(error, words)),
         Err(error) => Err(error),
     }
 }

@@ -8,6 +8,7 @@ mod remote;
 mod remove;
 mod rm;
 mod show;
+mod tips;
 mod update;
 
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ pub(crate) use self::prune::prune;
 pub(crate) use self::remove::remove;
 pub(crate) use self::rm::rm;
 pub(crate) use self::show::show;
+pub(crate) use self::tips::hub_tip;
 use super::fit::Hardware;
 use super::fleet;
 use crate::arguments::PullArguments;
@@ -66,11 +68,7 @@ impl Source {
         } else if !is_url && text.contains("==") {
             text.parse().map(Self::Wheel).map_err(anyhow::Error::msg)
         } else if text.contains(':') && !text.contains('/') {
-            bail!(
-                "`{text}` is an Ollama model name: `ollama:{text}` imports what Ollama has on this machine, \
-                 and OWNER/MODEL or OWNER/MODEL:Q4_K_M downloads from the Hugging Face hub, which `pomona model search` \
-                 searches"
-            );
+            bail!("`{text}` is an Ollama model name: {}", tips::ollama_tip(text));
         } else {
             HubSource::parse(text, &hub().endpoint).map(Self::Hub).map_err(anyhow::Error::msg)
         }
@@ -160,10 +158,9 @@ pub(crate) fn store(
         refuse_misspelling(config, text)?;
     }
     match source.store(config, &source.name(text, name)?, progress) {
-        Err(error) if is_bare && matches!(error.downcast_ref(), Some(PullError::NoSuchModel(_))) => bail!(
-            "`{text}` was not found on the Hugging Face hub, whose names are OWNER/MODEL. `ollama:{text}` imports \
-             what Ollama has on this machine"
-        ),
+        Err(error) if is_bare && matches!(error.downcast_ref(), Some(PullError::NoSuchModel(_))) => {
+            bail!("`{text}` was not found, and names on the hub are OWNER/MODEL: {}", tips::ollama_tip(text))
+        }
         stored => stored,
     }
 }
@@ -174,12 +171,15 @@ fn refuse_misspelling(config: &Config, text: &str) -> anyhow::Result<()> {
     let records = listed.into_iter().map(|model| model.record);
     let records = records.chain(pomona_node::store::scan(&folder(config)));
     let known = Vec::from_iter(records.map(|record| record.name.to_string()));
-    match misspelling_of(text, &known) {
-        Some(near) if !known.iter().any(|name| name == text) => bail!(
-            "{} For a model of the hub, give OWNER/MODEL or its URL",
-            unknown_name("model", text, [near])
-        ),
-        _ => Ok(()),
+    if known.iter().any(|name| name == text) {
+        return Ok(());
+    }
+    if let Some(near) = misspelling_of(text, &known) {
+        bail!("{} For a model of the hub, give OWNER/MODEL or its URL", unknown_name("model", text, [near]));
+    }
+    match tips::built_in(text) {
+        Some(_) => bail!("`{text}` lacks its owner: {}", hub_tip(text)),
+        None => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 #[expect(unreachable_pub, reason = "it is public in the crate of the tests")]
 mod manual;
 
-fn refusal(line: &str) -> String {
+pub(super) fn refusal(line: &str) -> String {
     let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
     try_parse(&words).unwrap_err().to_string()
 }
@@ -55,7 +55,7 @@ fn help_all_lists_every_command_under_its_heading() {
 fn commands_outside_the_short_help_have_help_suggestions_and_completions() {
     assert!(refusal("pomona help model place").contains("--replicas"));
     assert!(refusal("pomona model remove --help --all").contains("--partial"));
-    assert!(refusal("pomona falback").contains("'fallback'"));
+    assert!(refusal("pomona falback").contains("`pomona fallback`"));
     let script = completions(clap_complete::Shell::Fish);
     for name in GROUPS.iter().flat_map(|(_, names)| names.iter()) {
         assert!(script.contains(&format!("-a \"{name}\"")), "{name}");
@@ -95,7 +95,7 @@ fn the_manual_is_found_beside_an_installed_or_a_built_program() {
 }
 
 /// A trailing `--help` lets clap check every word before it, also in commands with placeholders.
-fn assert_parses(command: &str) {
+pub(super) fn assert_parses(command: &str) {
     let words = command.split(['\'', '"']).enumerate().flat_map(|(index, part)| match index % 2 {
         0 => Vec::from_iter(part.split_whitespace()),
         _ => vec![part],
