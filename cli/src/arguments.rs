@@ -162,6 +162,8 @@ pub(crate) enum Command {
     /// Download or import a model, here or on other machines; the same as `model pull`.
     Pull(PullArguments),
     /// Chat with a model, and pull it first if the cluster lacks it.
+    ///
+    /// Piped input goes before the message. Without a message, each piped line is one.
     Run(Run),
     /// Unload a model to free its memory; the next request loads it again.
     ///
@@ -342,7 +344,7 @@ pub(crate) struct Run {
     pub(crate) options: ChatOptions,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ChatOptions {
     /// Message; without one, the chat continues until /bye or the end of input.
     pub(crate) message: Vec<String>,

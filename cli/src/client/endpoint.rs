@@ -1,6 +1,7 @@
 //! A client of `/v1`, usually this machine's. It sends the API key of the environment, if there is one.
 
 pub(crate) mod batches;
+mod connections;
 pub(crate) mod models;
 mod remote;
 

@@ -27,3 +27,18 @@ pub(crate) fn on_interrupt(action: impl FnOnce() + Send + 'static) -> anyhow::Re
     });
     Ok(())
 }
+
+/// Runs `action` on a thread of its own at each Ctrl-C, which then no longer ends the process.
+pub(crate) fn on_each_ctrl_c(mut action: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
+    let runtime = current_thread()?;
+    let mut interrupt = {
+        let _context = runtime.enter();
+        signal(SignalKind::interrupt())?
+    };
+    std::thread::spawn(move || {
+        while runtime.block_on(interrupt.recv()).is_some() {
+            action();
+        }
+    });
+    Ok(())
+}

@@ -1,9 +1,10 @@
 //! A conversation in the terminal.
 
 mod answer;
+mod conversation;
+mod editor;
 mod images;
-
-use std::io::{BufRead, IsTerminal, Write};
+mod piped;
 
 use pomona_cluster_config::Config;
 use serde::Serialize;
@@ -15,9 +16,6 @@ use crate::client::endpoint::{Endpoint, default_model};
 use crate::host::wait::try_wait_until;
 use crate::models::store;
 use crate::terminal::progress::Progress;
-use crate::terminal::tables;
-
-const COMMANDS: &str = "/clear forgets the conversation, /bye ends the chat";
 
 #[derive(Clone, Serialize)]
 struct ChatRequest {
@@ -38,9 +36,10 @@ struct Message {
 
 impl ChatRequest {
     fn new(model: String, options: &ChatOptions) -> Self {
+        let system = |text: &String| Message { role: "system", content: text.as_str().into() };
         Self {
             model,
-            messages: Vec::new(),
+            messages: options.system.iter().map(system).collect(),
             stream: true,
             temperature: options.temperature,
             max_tokens: options.max_tokens,
@@ -82,27 +81,41 @@ pub(crate) fn usual_model(config: &Config, endpoint: &Endpoint) -> anyhow::Resul
     default_model(endpoint.chat_models()?, &loaded_models(config, endpoint)?)
 }
 
-/// Pulls a model unless the cluster has it, and chats with it.
+/// Pulls a model unless the cluster has it, and chats with it. Piped input goes before the message.
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
     // Before a download, which may take an hour.
     let image_urls = images::data_urls(&run.options.images)?;
     let endpoint = Endpoint::new(config);
-    let stored_as = store::default_name(&run.model).map(|name| name.to_string());
-    for name in [run.model.clone()].into_iter().chain(stored_as) {
+    let model = find_or_pull(config, &endpoint, &run.model, progress)?;
+    endpoint.check_chat(&model)?;
+    let mut options = run.options.clone();
+    if !options.message.is_empty() {
+        options.message = vec![piped::before(options.message.join(" "))?];
+    }
+    converse(config, &endpoint, model, &options, image_urls)
+}
+
+/// Returns the name under which the endpoint serves a model.
+fn find_or_pull(
+    config: &Config,
+    endpoint: &Endpoint,
+    typed: &str,
+    progress: &Progress,
+) -> anyhow::Result<String> {
+    let stored_as = store::default_name(typed).map(|name| name.to_string());
+    for name in [typed.to_owned()].into_iter().chain(stored_as) {
         if endpoint.has_model(&name)? {
-            endpoint.check_chat(&name)?;
-            return converse(config, &endpoint, name, &run.options, image_urls);
+            return Ok(name);
         }
     }
-    if !run.model.contains(['/', ':']) {
-        let unknown = pomona_admin::unknown_name("model", &run.model, endpoint.models()?);
-        anyhow::bail!("{unknown} (OWNER/MODEL pulls one from the hub)");
+    if !typed.contains(['/', ':']) {
+        let unknown = pomona_admin::unknown_name("model", typed, endpoint.models()?);
+        anyhow::bail!("{unknown} ({})", store::hub_tip(typed));
     }
-    let name = store::store(config, &run.model, None, progress)?.name;
+    let name = store::store(config, typed, None, progress)?.name;
     let is_listed = try_wait_until(store::CATALOGUE_TIMEOUT, || endpoint.has_model(name.as_str()))?;
     anyhow::ensure!(is_listed, "the endpoint does not list {name} yet: see `pomona status`");
-    endpoint.check_chat(name.as_str())?;
-    converse(config, &endpoint, name.to_string(), &run.options, image_urls)
+    Ok(name.to_string())
 }
 
 /// A node's endpoint knows only its own loaded models, so without one the cluster is asked.
@@ -124,41 +137,14 @@ fn converse(
     endpoint: &Endpoint,
     model: String,
     options: &ChatOptions,
-    mut image_urls: Vec<String>,
+    image_urls: Vec<String>,
 ) -> anyhow::Result<()> {
     let mut request = ChatRequest::new(model, options);
-    if let Some(system) = &options.system {
-        request.push("system", system.clone());
+    if options.message.is_empty() {
+        return conversation::run(config, endpoint, request, image_urls);
     }
-    if !options.message.is_empty() {
-        request.ask(options.message.join(" "), image_urls);
-        return answer::stream(config, endpoint, &request).map(drop);
-    }
-    let preamble = request.messages.len();
-    let is_terminal = std::io::stdin().is_terminal();
-    if is_terminal {
-        tables::inform(&format!("Chatting with {}. {COMMANDS}.", request.model));
-    }
-    let mut lines = std::io::stdin().lock().lines();
-    loop {
-        if is_terminal {
-            let _ = write!(std::io::stderr(), "\n>>> ");
-        }
-        let Some(line) = lines.next().transpose()? else {
-            return Ok(());
-        };
-        match line.trim() {
-            "" => {}
-            "/bye" | "/exit" => return Ok(()),
-            "/clear" => request.messages.truncate(preamble),
-            "/?" | "/help" => tables::inform(COMMANDS),
-            _ => {
-                request.ask(line, std::mem::take(&mut image_urls));
-                let text = answer::stream(config, endpoint, &request)?;
-                request.push("assistant", text);
-            }
-        }
-    }
+    request.ask(options.message.join(" "), image_urls);
+    answer::stream(config, endpoint, &request, None).map(drop)
 }
 
 #[cfg(test)]

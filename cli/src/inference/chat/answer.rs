@@ -1,10 +1,13 @@
 //! Streams one answer. Silence may be a long prefill or a frozen process, so it starts a health check, not a timeout.
 
+use std::fmt;
 use std::io::BufReader;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use parking_lot::Mutex;
 use pomona_admin::status::NodeStatus;
 use pomona_admin::{nearest, unknown_name};
 use pomona_cluster_config::Config;
@@ -16,6 +19,7 @@ use ureq::http::Response;
 use super::ChatRequest;
 use crate::client::admin;
 use crate::client::endpoint::{ApiError, Endpoint, Readiness, chat_events};
+use crate::host::runtime;
 use crate::terminal::tables;
 
 /// Silence after which the endpoint's health is checked.
@@ -33,6 +37,34 @@ enum Event {
     End(anyhow::Result<Usage>),
     /// The reason for the silence, or why no answer can come.
     Checked(anyhow::Result<String>),
+    CtrlC,
+}
+
+/// Passes Ctrl-C to the latest answer, so that it no longer ends the process.
+pub(super) struct CtrlC(Arc<Mutex<Option<SyncSender<Event>>>>);
+
+impl CtrlC {
+    pub(super) fn watch() -> anyhow::Result<Self> {
+        let watcher = Self(Arc::default());
+        let latest = Arc::clone(&watcher.0);
+        runtime::on_each_ctrl_c(move || {
+            let answer = latest.lock().take();
+            if let Some(answer) = answer {
+                drop(answer.send(Event::CtrlC));
+            }
+        })?;
+        Ok(watcher)
+    }
+}
+
+/// Ctrl-C came before any text of the answer.
+#[derive(Debug)]
+pub(super) struct Interrupted;
+
+impl fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("interrupted")
+    }
 }
 
 #[derive(Deserialize)]
@@ -60,12 +92,21 @@ struct Delta {
     content: Option<String>,
 }
 
-/// Prints an answer as it arrives, and returns its text.
-pub(super) fn stream(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::Result<String> {
+/// Prints an answer as it arrives, and returns its text: after Ctrl-C, the part that was printed.
+pub(super) fn stream(
+    config: &Config,
+    endpoint: &Endpoint,
+    request: &ChatRequest,
+    ctrl_c: Option<&CtrlC>,
+) -> anyhow::Result<String> {
     let (sender, events) = sync_channel(EVENT_QUEUE_CAPACITY);
-    let (reader, sent, to_main) = (endpoint.clone(), request.clone(), sender.clone());
+    if let Some(CtrlC(latest)) = ctrl_c {
+        *latest.lock() = Some(sender.clone());
+    }
+    let connection = endpoint.with_own_connections();
+    let (reader, sent, to_main) = (connection.clone(), request.clone(), sender.clone());
     let own_config = config.clone();
-    // Not joined: a read from a frozen endpoint never returns, and the command then ends.
+    // Not joined: it ends with its connection.
     std::thread::spawn(move || {
         let outcome = send(&own_config, &reader, &sent).and_then(|response| read(response, &to_main));
         drop(to_main.send(Event::End(outcome)));
@@ -78,6 +119,8 @@ pub(super) fn stream(config: &Config, endpoint: &Endpoint, request: &ChatRequest
         });
     };
     let answer = follow(&events, check, tables::put);
+    // Also during a silent prefill, which would otherwise go on.
+    connection.disconnect();
     tables::say("");
     let (text, usage) = answer?;
     if let Some(warning) = unseen_warning(&request.model, &usage) {
@@ -116,6 +159,8 @@ fn follow(
                 }
             }
             Ok(Event::End(outcome)) => return outcome.map(|usage| (text, usage)),
+            Ok(Event::CtrlC) if text.is_empty() => return Err(anyhow::Error::msg(Interrupted)),
+            Ok(Event::CtrlC) => return Ok((text, Usage::default())),
             Ok(Event::Checked(health)) => {
                 is_checking = false;
                 match health {

@@ -1,0 +1,172 @@
+//! Reads standard input that is no terminal, within limits of size and time.
+
+use std::io::{self, BufRead, ErrorKind, IsTerminal, Read};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use pomona_common::limits::PROMPT_TEXT_BYTES;
+
+use crate::terminal::tables;
+
+/// Wait for the first byte. Many programs leave their children a pipe that they never write to or close.
+const SILENCE: Duration = Duration::from_secs(5);
+/// Wait for the end: a build's log takes minutes, and `tail -f` never ends.
+const END_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// One byte more than a prompt may have reveals a longer input.
+const READ_LIMIT: u64 = PROMPT_TEXT_BYTES as u64 + 1;
+const UNREADABLE: &str = "cannot read standard input";
+
+/// Puts all of standard input before a message.
+pub(super) fn before(message: String) -> anyhow::Result<String> {
+    if io::stdin().is_terminal() {
+        return Ok(message);
+    }
+    let input = Reader::start(io::stdin()).finish(SILENCE, END_TIMEOUT)?;
+    Ok(joined(&input, message))
+}
+
+fn joined(input: &str, message: String) -> String {
+    match input.trim_end() {
+        "" => message,
+        input => format!("{input}\n\n{message}"),
+    }
+}
+
+/// Reads the next line without its ending; `None` at the end of the input.
+pub(super) fn line(input: impl BufRead) -> anyhow::Result<Option<String>> {
+    let mut bytes = Vec::new();
+    input.take(READ_LIMIT).read_until(b'\n', &mut bytes).context(UNREADABLE)?;
+    Ok(text(bytes)?.lines().next().map(str::to_owned))
+}
+
+/// A thread that reads an input to its end. It is not joined: a read from a silent pipe never returns.
+struct Reader {
+    /// Tells that the input is not silent.
+    begun: Receiver<()>,
+    ended: Receiver<io::Result<Vec<u8>>>,
+}
+
+impl Reader {
+    fn start(input: impl Read + Send + 'static) -> Self {
+        let ((begin, begun), (end, ended)) = (sync_channel(1), sync_channel(1));
+        std::thread::spawn(move || {
+            let outcome = read_to_limit(input, &begin);
+            let _ = begin.try_send(());
+            drop(end.send(outcome));
+        });
+        Self { begun, ended }
+    }
+
+    /// Returns an empty text for an input that stays silent.
+    fn finish(self, silence: Duration, end_timeout: Duration) -> anyhow::Result<String> {
+        if self.begun.recv_timeout(silence).is_err() {
+            tables::inform(&format!(
+                "warning: standard input stayed silent for {} s, so only the message is sent. Save a slow \
+                 command's output, and add `< FILE`; `< /dev/null` skips this wait",
+                silence.as_secs()
+            ));
+            return Ok(String::new());
+        }
+        let outcome = self.ended.recv_timeout(silence).or_else(|_| {
+            tables::inform("waiting: standard input has not ended yet");
+            self.ended.recv_timeout(end_timeout)
+        });
+        let bytes = outcome.ok().with_context(|| {
+            format!(
+                "standard input did not end within {} minutes: save it to a file, and add `< FILE`",
+                end_timeout.as_secs() / 60
+            )
+        })?;
+        text(bytes.context(UNREADABLE)?)
+    }
+}
+
+fn read_to_limit(input: impl Read, begin: &SyncSender<()>) -> io::Result<Vec<u8>> {
+    let mut input = input.take(READ_LIMIT);
+    let (mut bytes, mut buffer) = (Vec::new(), [0; 8192]);
+    loop {
+        match input.read(&mut buffer) {
+            Ok(0) => return Ok(bytes),
+            Ok(count) => {
+                bytes.extend_from_slice(&buffer[..count]);
+                let _ = begin.try_send(());
+            }
+            // The pipe may be inherited from a program that made it non-blocking.
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn text(bytes: Vec<u8>) -> anyhow::Result<String> {
+    const NO_TEXT: &str = "standard input is not UTF-8 text: convert it, or attach a picture with --image";
+    ensure!(!bytes.contains(&0), NO_TEXT);
+    // Before decoding, because the limit may have cut a character.
+    ensure!(
+        bytes.len() <= PROMPT_TEXT_BYTES,
+        "standard input has more than the {} MiB that a prompt may have: send a part of it",
+        PROMPT_TEXT_BYTES >> 20
+    );
+    String::from_utf8(bytes).ok().context(NO_TEXT)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+    const SHORT: Duration = Duration::from_millis(50);
+
+    fn refusal(input: impl Read + Send + 'static) -> String {
+        Reader::start(input).finish(LONG, LONG).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn input_precedes_the_message_unless_it_is_blank() {
+        let sent = |input: &'static str| {
+            joined(&Reader::start(input.as_bytes()).finish(LONG, LONG).unwrap(), "Why?".into())
+        };
+        assert_eq!(sent("  a\n\tb ü\n"), "  a\n\tb ü\n\nWhy?");
+        assert_eq!([sent(""), sent(" \n")], ["Why?"; 2]);
+    }
+
+    #[test]
+    fn a_silent_pipe_is_skipped() {
+        for is_nonblocking in [false, true] {
+            let (input, _open) = UnixStream::pair().unwrap();
+            input.set_nonblocking(is_nonblocking).unwrap();
+            assert_eq!(Reader::start(input).finish(SHORT, LONG).unwrap(), "");
+        }
+    }
+
+    #[test]
+    fn a_pipe_that_has_begun_and_never_ends_is_an_error() {
+        let ((begin, begun), (_end, ended)) = (sync_channel(1), sync_channel(1));
+        begin.send(()).unwrap();
+        let error = Reader { begun, ended }.finish(SHORT, SHORT).unwrap_err().to_string();
+        assert!(error.contains("did not end"), "{error}");
+    }
+
+    #[test]
+    fn endless_and_binary_inputs_are_refused() {
+        assert!(refusal(io::repeat(b'y')).contains("8 MiB"));
+        assert!(refusal(io::Cursor::new("é".repeat(PROMPT_TEXT_BYTES))).contains("8 MiB"));
+        assert!(refusal(io::repeat(0)).contains("not UTF-8 text"));
+        assert!(refusal(&b"caf\xe9"[..]).contains("not UTF-8 text"));
+        let endless = line(io::BufReader::new(io::repeat(b'y')));
+        assert!(endless.unwrap_err().to_string().contains("8 MiB"));
+    }
+
+    #[test]
+    fn lines_lose_only_their_endings() {
+        let mut input = &b" a \r\n\nb"[..];
+        let lines = Vec::from_iter(std::iter::from_fn(|| line(&mut input).unwrap()));
+        assert_eq!(lines, [" a ", "", "b"]);
+    }
+}
