@@ -77,6 +77,7 @@ mod sampling;
 mod selftest;
 mod service;
 mod settings;
+mod share;
 mod sleep;
 mod slo;
 mod spans;

@@ -13,6 +13,7 @@ use crate::world::{COOL_WATTS, MODEL, World};
 
 const THIS_MAC: &str = "http://127.0.0.1:7710/v1/chat/completions";
 pub(crate) const ON_RACK: &str = "x-pomona-pools: rack";
+pub(crate) const ON_LAPTOP: &str = "x-pomona-pools: laptop";
 const AGENT: &str = "user-agent: claude-cli/2.1.353 (external, cli)";
 const EDITOR: &str = "user-agent: Zed/0.198.3";
 const HOT_WATTS: u32 = 70;
@@ -58,6 +59,21 @@ pub(crate) fn laptop_stays_cool(world: &World, outputs: &[String]) {
     let agent = ask(laptop, MODEL, AGENT, SOON);
     assert!(agent.contains(ANY_ANSWER) && !agent.contains(&answer_of(&id)), "{agent}");
     laptop.draw(COOL_WATTS);
+}
+
+/// The mini's user stands for a colleague.
+pub(crate) fn unplugged_laptop_answers_only_its_owner(world: &World) {
+    let (laptop, mini) = (world.at("laptop"), world.at("mini"));
+    let by_laptop = answer_of(&node_id(world, "laptop", "laptop"));
+    wait_for(mini, MODEL, ON_LAPTOP, &by_laptop);
+    laptop.unplug();
+    wait_for(mini, MODEL, ON_LAPTOP, "the owner of laptop declined");
+    for header in [EDITOR, AGENT, ON_LAPTOP] {
+        let (own, other) = (ask(laptop, MODEL, header, SOON), ask(mini, MODEL, header, SOON));
+        assert!(own.contains(&by_laptop) && !other.contains(&by_laptop), "{own}\n{other}");
+    }
+    laptop.draw(COOL_WATTS);
+    wait_for(mini, MODEL, ON_LAPTOP, &by_laptop);
 }
 
 pub(crate) fn hosted_answers(world: &World, _: &[String]) {

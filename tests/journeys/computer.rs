@@ -94,6 +94,13 @@ impl Computer {
         self.write("readings.json", &readings.to_string());
     }
 
+    /// Lasts until the next [`draw`](Self::draw).
+    pub(crate) fn unplug(&self) {
+        let mut readings: Value = serde_json::from_str(&self.read("readings.json")).unwrap();
+        readings["on_battery"] = true.into();
+        self.write("readings.json", &readings.to_string());
+    }
+
     /// Runs sshd from its next start, and lets the operator's user in. Returns the line for `known_hosts`.
     pub(crate) fn allow_ssh(&self, host: &str, operator: &Self) -> String {
         let configuration = format!(

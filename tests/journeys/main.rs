@@ -80,6 +80,8 @@ fn follow_the_guide() {
         promised.iter().for_each(|check| check(&world, &reader.outputs));
     }
 
+    println!("The laptop is unplugged, after {:.0?}", began.elapsed());
+    checks::unplugged_laptop_answers_only_its_owner(&world);
     println!("The laptop goes home, after {:.0?}", began.elapsed());
     let laptop_back_s = commute(&mut world);
     println!("The coordinator's address changes, after {:.0?}", began.elapsed());
@@ -132,7 +134,7 @@ fn commute(world: &mut World) -> f64 {
 fn renumber(world: &World) -> (f64, f64) {
     world.renumber_desk();
     let began = Instant::now();
-    wait_for(world.at("mini"), MODEL, "x-pomona-pools: laptop", ANY_ANSWER);
+    wait_for(world.at("mini"), MODEL, checks::ON_LAPTOP, ANY_ANSWER);
     wait_for(world.at("laptop"), MODEL, ON_RACK, ANY_ANSWER);
     let lan_s = began.elapsed().as_secs_f64();
     checks::hosted_answers(world, &[]);

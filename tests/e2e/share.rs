@@ -1,0 +1,139 @@
+//! `node.share`: an owner declines other people's requests.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use pomona_rig::http::agent;
+use pomona_tests::batches::{Client, input};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, root};
+use serde_json::{Value, json};
+
+const ECHO: &str = "echo:20";
+const CHAT: &str = "/v1/chat/completions";
+
+fn new_laptop() -> Machine {
+    let mut laptop = Machine::empty();
+    laptop.set("POMONA_PROBE_SCRIPT", laptop.path("readings.json").to_string_lossy());
+    laptop.set("POMONA_PROBE_INTERVAL_MS", "200");
+    set_battery(&laptop, false);
+    laptop
+}
+
+fn set_battery(laptop: &Machine, on_battery: bool) {
+    let readings = json!({ "on_battery": on_battery, "battery_percent": 80, "pressure_percent": 10 });
+    std::fs::write(laptop.path("readings.json"), readings.to_string()).unwrap();
+}
+
+fn office() -> Machine {
+    let mut office = Machine::empty();
+    office.start_coordinator();
+    eventually("it leads", SOON, || office.pomona(&["status"]).0);
+    office
+}
+
+fn share(machine: &Machine) -> Value {
+    let (_, printed, _) = machine.pomona(&["--json", "why"]);
+    serde_json::from_str::<Value>(&printed).unwrap_or_default()["share"].take()
+}
+
+fn answers(port: u16, path: &str) -> bool {
+    post_to(port, path, &greedy("Hi", 2)).0 == 200
+}
+
+#[test]
+fn unplugged_laptop_keeps_its_engine_and_its_model_to_its_owner() {
+    let (office, mut laptop, mut mini) = (office(), new_laptop(), Machine::empty());
+    laptop.pull_model();
+    laptop.join(&office, &["token", "create", "--role", "laptop", "--name", "ada"]);
+    assert!(laptop.pomona(&["config", "set", "node.share", "sometimes"]).2.contains("never"));
+    laptop.json(&["config", "set", "node.share", "mains"]);
+    laptop.start_node(ECHO);
+    eventually("a colleague is answered", SOON, || answers(office.coordinator, CHAT));
+    let _streams = [hold_stream(office.coordinator, "Count"), hold_stream(laptop.node, "Count too")];
+    eventually("only the colleague's is counted", SOON, || share(&laptop)["others"] == 1);
+    assert!(laptop.pomona(&["why"]).1.contains("Other people's requests here: 1."));
+
+    set_battery(&laptop, true);
+    let declining = json!({ "setting": "mains", "declines": true, "others": 0 });
+    eventually("the colleague's has left", SOON, || share(&laptop) == declining);
+    eventually("the refusal names the machine", SOON, || {
+        let (status, refusal) = post_to(office.coordinator, CHAT, &greedy("Hi", 2));
+        assert_eq!(status, 503, "{refusal}");
+        refusal.to_string().contains("is unavailable: the owner of ada declined")
+    });
+    assert!(answers(laptop.node, CHAT));
+    eventually("the owner's stream goes on", SOON, || office.json(&["ps"])[0]["running"] == 1);
+
+    mini.join(&office, &["token", "create", "--role", "rack", "--name", "mini"]);
+    mini.start_node(ECHO);
+    eventually("the copy is declined", SOON, || {
+        office.pomona(&["plan", "explain", MODEL]).1.contains("declined copies")
+    });
+    assert_eq!(laptop.json(&["config", "set", "node.share", "always"])["restart"], false);
+    eventually("the mini gets it", SOON, || office.json(&["ps"]).as_array().unwrap().len() == 2);
+}
+
+#[test]
+fn a_running_answer_continues_elsewhere_when_its_owner_declines() {
+    let (office, mut laptop, mut mini) = (office(), new_laptop(), Machine::empty());
+    laptop.pull_model();
+    laptop.join(&office, &["token", "create", "--role", "laptop"]);
+    laptop.start_node(ECHO);
+    eventually("a colleague is answered", SOON, || answers(office.coordinator, CHAT));
+    let mut stream = hold_stream(office.coordinator, "Count");
+    mini.pull_model();
+    mini.join(&office, &["token", "create", "--role", "rack"]);
+    mini.start_node(ECHO);
+    eventually("the mini has loaded it", SOON, || office.json(&["ps"]).as_array().unwrap().len() == 2);
+
+    laptop.json(&["config", "set", "node.share", "never"]);
+    eventually("the answer has moved", SOON, || {
+        assert!(std::io::BufRead::read_line(&mut stream, &mut String::new()).unwrap() > 0);
+        share(&mini)["others"] == 1 && share(&laptop)["others"] == 0
+    });
+}
+
+#[test]
+fn a_lone_mac_that_never_shares_runs_all_work_of_its_owner() {
+    let mut home = Machine::empty();
+    home.pull_model();
+    home.set("POMONA_SHARE", "never");
+    home.start_up(ECHO);
+    eventually("it is loaded", SOON, || home.pomona(&["ps"]).1.contains(MODEL));
+    for port in [home.node, home.coordinator] {
+        eventually("the owner is answered", SOON, || answers(port, CHAT));
+        assert!(answers(port, &format!("/batch{CHAT}")));
+        let client = Client { port, key: "none" };
+        client.wait_ready();
+        client.complete_output(&client.submit(&input([greedy("Hi", 2)])), 1);
+
+        let request = agent().post(format!("http://127.0.0.1:{port}{CHAT}")).header("via", "1.1 proxy");
+        let refusal = request.send_json(greedy("Hi", 2)).unwrap().body_mut().read_to_string().unwrap();
+        assert!(refusal.contains("declined other people's requests"), "{refusal}");
+    }
+}
+
+#[test]
+fn join_offers_mains_only_to_a_laptop_on_a_terminal() {
+    let (office, asked, unasked) = (office(), new_laptop(), new_laptop());
+    let join = |laptop: &Machine| {
+        let token = office.json(&["token", "create", "--role", "laptop"])["token"].take();
+        laptop.command(&["join", token.as_str().unwrap(), "--coordinator", &office.quic()])
+    };
+    let output = join(&unasked).output().unwrap();
+    assert!(output.status.success() && !unasked.path("config.toml").exists(), "{output:?}");
+
+    let command = join(&asked);
+    let mut terminal = Command::new("python3")
+        .arg(root().join("tests/e2e/on_terminal.py"))
+        .arg(command.get_program())
+        .args(command.get_args())
+        .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    terminal.stdin.take().unwrap().write_all(b"y\n").unwrap();
+    let shown = String::from_utf8(terminal.wait_with_output().unwrap().stdout).unwrap();
+    assert!(shown.contains("plugged in?") && shown.contains("node.share = mains"), "{shown}");
+}
