@@ -3,7 +3,7 @@
 import { may } from "./access.js";
 import { admin } from "./api.js";
 import { h } from "./dom.js";
-import { duration, number, size } from "./format.js";
+import { count, duration, number, size } from "./format.js";
 import { report } from "./state.js";
 import { clusterStatus } from "./status.js";
 import { button, danger, field, form, hint, panel, primary } from "./widgets.js";
@@ -49,17 +49,54 @@ export function availabilityActions(mac, nowS) {
 }
 
 /** @param {Mac} mac */
-async function evict({ id, name }) {
-  const loss = await admin("GET", `nodes/${id}/last-copies`).then(
-    /** @param {{last_copies: LastCopy[]}} holdings */
-    ({ last_copies }) =>
-      last_copies.map(({ model, bytes }) => `\nThe last copy of ${model} (${size(bytes)}) will be lost.`).join(""),
-    () => "\nCould not check whether it holds the last copy of a model.",
-  );
-  const advice = loss && "\nTo keep models, cancel and drain it first.";
-  if (!confirm(`Delete all cluster data on ${name}, and revoke it?${loss}${advice}`)) return;
+async function evict(mac) {
+  const { id, name } = mac;
+  if (!confirm(`Delete all cluster data on ${name}, and revoke it?${await modelLosses(mac)}`)) return;
   await report(admin("POST", `nodes/${id}/eviction`), `${name} deletes its cluster data and leaves.`);
 }
+
+/** Renames or removes a Mac. One with a lease is evicted instead, which also deletes its data. @param {Mac} mac */
+export function membershipForm(mac) {
+  const { id, name, lease } = mac;
+  /** @param {Record<string, string>} change */
+  const rename = (change) => report(admin("PATCH", `nodes/${id}`, change), `${name} is now called ${change.name}.`);
+  return may("PATCH", "nodes/{node}") && form(
+    rename,
+    field("Name", { name: "name", required: true, value: name }),
+    primary("Rename", null, name),
+    may("DELETE", "nodes/{node}") && !lease && danger("Remove", () => remove(mac), name),
+  );
+}
+
+/** @param {Mac} mac */
+async function remove(mac) {
+  const { id, name } = mac;
+  const losses = await Promise.all([jobLosses(mac), modelLosses(mac)]);
+  if (!confirm(`Remove ${name} from the cluster for good?${losses.join("")}`)) return;
+  await report(admin("DELETE", `nodes/${id}`), `${name} is removed. With a new token it joins as a new Mac.`);
+}
+
+/** Lines for a question, about the models that would leave the cluster with a Mac. @param {Mac} mac */
+const modelLosses = ({ id }) =>
+  admin("GET", `nodes/${id}/last-copies`).then(
+    /** @param {{connected?: boolean, last_copies: LastCopy[]}} holdings */
+    ({ connected, last_copies }) => {
+      const lost = last_copies.map(({ model, bytes }) => `\nThe last copy of ${model} (${size(bytes)}) will be lost.`);
+      if (connected === false) return `${lost.join("")}\nIt is not connected, so other last copies may be unknown.`;
+      return lost.length > 0 ? `${lost.join("")}\nTo keep models, cancel and drain it first.` : "";
+    },
+    () => "\nCould not check whether it holds the last copy of a model.",
+  );
+
+/** Lines for a question, about what was submitted on a Mac without a key. @param {Mac} mac */
+const jobLosses = ({ id }) =>
+  admin("GET", `nodes/${id}/batches`).then(
+    /** @param {{jobs: BatchJob[], uploads: number}} data */
+    ({ jobs, uploads }) =>
+      jobs.map((job) => `\nBatch job ${job.id} (${job.status}) is deleted with its results.`).join("") +
+      (uploads > 0 ? `\n${count(uploads, "uploaded file")} will be deleted.` : ""),
+    () => "\nBatch jobs that were submitted there without a key, if any, are deleted.",
+  );
 
 /** @param {Mac} mac */
 export function budgetForm(mac) {

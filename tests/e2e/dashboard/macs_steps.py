@@ -97,6 +97,7 @@ def it_is_extended_drained_and_evicted(page: Page) -> None:
     assert "Draining" in drained["availability"], drained
     expect(view.locator("script")).to_have_count(0)
     expect(view.get_by_role("button", name="Evict")).to_have_class("danger")
+    expect(view.get_by_role("button", name="Remove")).to_have_count(0)
     audit(page)
     page.route("**/last-copies", lambda route: route.fulfill(json={"last_copies": [LAST_COPY]}), times=1)
     with page.expect_event("dialog") as question:
@@ -104,6 +105,42 @@ def it_is_extended_drained_and_evicted(page: Page) -> None:
     assert f"The last copy of {MARKUP} (5\xa0GiB) will be lost" in question.value.message
     expect(view).to_contain_text("This Mac was removed from the cluster")
     expect(show(page, "Macs").locator(".mac")).to_have_count(2)
+
+
+def a_mac_is_renamed(page: Page) -> None:
+    view = open_mac(page, "mini-7")
+    for name, notice in (
+        ("laptop-4", "another node is called `laptop-4`"),
+        (MARKUP, f"mini-7 is now called {MARKUP}."),
+        ("mini-7", "is now called mini-7."),
+    ):
+        view.get_by_role("textbox", name="Name").fill(name)
+        page.keyboard.press("Enter")
+        expect(view.get_by_role("status")).to_contain_text(notice)
+        expect(view.get_by_role("heading", level=1)).to_have_text(MARKUP if name == MARKUP else "mini-7")
+
+
+def a_stopped_mac_is_removed(browser: Browser) -> None:
+    """Needs mini-1 to have joined the empty cluster, and to have stopped."""
+    page = open_page(browser, pomona("page", on="empty")["link"])
+    view = open_mac(page, "mini-1")
+    data = {"jobs": [{"id": "batch_7", "status": "completed"}], "uploads": 2}
+    page.route("**/nodes/*/batches", lambda route: route.fulfill(json=data), times=1)
+    page.evaluate("() => { window.confirm = (question) => { window.question = question; return false; }; }")
+    press(page, "Remove mini-1")
+    assert page.wait_for_function("() => window.question").json_value().splitlines() == [
+        "Remove mini-1 from the cluster for good?",
+        "Batch job batch_7 (completed) is deleted with its results.",
+        "2 uploaded files will be deleted.",
+        "It is not connected, so other last copies may be unknown.",
+    ]
+    page.reload()
+    with page.expect_event("dialog") as question:
+        press(page, "Remove mini-1")
+    assert "Batch job" not in question.value.message
+    expect(view).to_contain_text("This Mac was removed from the cluster")
+    assert pomona("status", on="empty")["nodes"] == []
+    page.close()
 
 
 def a_node_manages_itself_until_it_gets_a_grant(browser: Browser) -> None:

@@ -1,7 +1,7 @@
 // One Mac: its readings, models, lease, history, events and actions.
 
 import { may } from "../../access.js";
-import { approval, availabilityActions, budgetForm, leaseForm } from "../../actions.js";
+import { approval, availabilityActions, budgetForm, leaseForm, membershipForm } from "../../actions.js";
 import { h } from "../../dom.js";
 import { duration, number, size, time, words } from "../../format.js";
 import { poll, SLOW_POLL_INTERVAL_MS, state, total } from "../../state.js";
@@ -32,7 +32,7 @@ export function macPage(id, nowS) {
     approval(mac),
     h("div", { class: "grid" }, machine(mac), readings(mac), models(mac)),
     historyCharts(mac, nowS),
-    h("div", { class: "grid wide" }, budget(mac), lease(mac, nowS)),
+    h("div", { class: "grid wide" }, budget(mac), membership(mac), lease(mac, nowS)),
     may("GET", "gates") && [h("h2", {}, "Events"), eventTable(SHOWN_EVENTS, mac)],
     h("p", {}, h("a", { href: "#macs" }, "All Macs")),
   ];
@@ -108,6 +108,15 @@ function budget(mac) {
   const watts = mac.comfort_watts;
   const current = watts === null ? "It has no power budget." : `It aims to stay below ${number(watts, "W")}.`;
   return form && panel("Power budget", hint(current), form);
+}
+
+/** @param {Mac} mac */
+function membership(mac) {
+  const form = membershipForm(mac);
+  const leaving = mac.lease
+    ? "It leaves when its lease ends, or when you evict it."
+    : "Once removed, it needs a new token to join.";
+  return form && panel("Membership", hint(leaving), form);
 }
 
 /** @param {Mac} mac @param {number} nowS */
