@@ -127,10 +127,10 @@ function draw() {
   const problem = role === "rented" && state.isConnected ? "" : state.problem;
   const [chosen, subpath] = route();
   const [current, view] = VIEWS.find(([name]) => name === chosen) ?? VIEWS[0];
-  const links = VIEWS.map(([name, { label }]) =>
+  const offered = VIEWS.filter(([, { openTo }]) => !endpoint?.key || isOpen(openTo, endpoint));
+  const links = offered.map(([name, { label }]) =>
     h("a", { href: `#${name}`, "aria-current": name === current && "page" }, label)
   );
-  const isOpen = view.openTo === "all" || endpoint?.is_operator || (view.openTo === "key" && endpoint?.key);
   document.title = `${view.label} · Pomona`;
   const page = document.documentElement;
   const wasAtEnd = view.followsEnd && page.scrollHeight - page.scrollTop - page.clientHeight < 2;
@@ -148,7 +148,7 @@ function draw() {
       h("h1", {}, view.title?.(subpath) ?? view.label),
       h("p", { role: "alert" }, problem),
       h("p", { role: "status" }, notice),
-      endpoint && isOpen ? view.render(endpoint, subpath) : signInForm(view),
+      endpoint && isOpen(view.openTo, endpoint) ? view.render(endpoint, subpath) : closedView(view),
     ),
   ]);
   if (wasAtEnd) page.scrollTop = page.scrollHeight;
@@ -162,6 +162,21 @@ function route() {
   } catch {
     return [name, rest.join("/")];
   }
+}
+
+/** @param {View["openTo"]} openTo @param {Endpoint} endpoint */
+function isOpen(openTo, { is_operator, key }) {
+  return openTo === "all" || is_operator || (openTo === "key" && key !== null);
+}
+
+/** Asks only a viewer without credentials to sign in. @param {View} view */
+function closedView(view) {
+  if (!state.endpoint && Object.keys(credentials()).length > 0) return hint("Loading…");
+  if (!state.endpoint?.key) return signInForm(view);
+  return panel(
+    "Not open to API keys",
+    hint("On a Mac of the cluster, ", h("code", {}, "pomona page"), " opens this view."),
+  );
 }
 
 /** @param {View} view */

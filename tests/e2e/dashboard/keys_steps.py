@@ -70,7 +70,10 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     expect(page.get_by_role("cell", name="ci", exact=True)).to_be_visible()
     expect(show(page, "Keys")).to_contain_text("5 of 5,000")
     expect(page.get_by_role("button")).to_have_count(0)
-    expect(show(page, "Macs")).to_contain_text("pomona page")
+    expect(page.get_by_role("banner").get_by_role("link")).to_have_text(["Overview", "Chat", "Activity", "Keys"])
+    for closed in ("Macs", "Models"):
+        page.goto(f"{ORIGIN}/#{closed.lower()}")
+        expect(page.locator("main")).to_contain_text(f"{closed}Not open to API keys")
     assert page.evaluate("import('/page/files/state.js').then(({state}) => state.macs)") == []
     assert page.request.get(f"{ORIGIN}/page/admin/keys", headers={"x-api-key": key}).status == 401
 
