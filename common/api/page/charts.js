@@ -45,6 +45,17 @@ export const lineChart = (label, points, axes) =>
       ];
     }));
 
+/**
+ * The indices from the first to the last step with data. They are widened to `minSteps`, so that no bar fills a chart.
+ * @param {boolean[]} hasData Of each step, oldest first. @param {number} minSteps
+ * @returns {[first: number, end: number]} The end is exclusive.
+ */
+export function stepsWithData(hasData, minSteps) {
+  const first = hasData.indexOf(true);
+  const end = Math.max(minSteps, first < 0 ? hasData.length : hasData.lastIndexOf(true) + 1);
+  return [Math.min(first < 0 ? end : first, end - minSteps), end];
+}
+
 /** @param {Point[]} points @param {number} stepS */
 function unbrokenRuns(points, stepS) {
   /** @type {Point[][]} */

@@ -10,6 +10,7 @@ import keys_steps as keys
 import macs_steps as macs
 import models_steps as models
 import overview_steps as overview
+import simulated_steps as simulated
 from chat_steps import chat_steps
 from harness import SETUP, TIMEOUT_S, open_page, pomona, problems
 
@@ -38,5 +39,10 @@ with sync_playwright() as playwright:
     overview.an_older_coordinator_shows_its_warnings(tab)
     models.a_model_is_found_pulled_and_removed(tab)
     activity.events_keep_what_is_over(tab)
+    macs.a_mac_is_renamed(tab)
+    macs.a_stopped_mac_is_removed(chromium)
+    simulated.no_label_of_the_map_covers_another(tab)
+    simulated.charts_fit_the_time_with_data(tab)
+    simulated.a_team_at_work_is_pictured(tab)
     overview.time_frames(tab)
     assert problems == []

@@ -106,7 +106,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
     view = show(page, "Overview")
     complete(50, tier="priority")
     expect(view.get_by_role("region", name="Today")).to_contain_text(re.compile(r"in [1-9]\d* request.*\d\sm?s median"))
-    expect(view.get_by_role("img", name="Tokens each half hour: at most")).to_be_visible()
+    expect(view.get_by_role("img", name="Tokens in 15 minutes: at most")).to_be_visible()
     laptop, mini = (view.locator("article", has_text=name) for name in ("laptop-4", "mini-7"))
     with ThreadPoolExecutor(STREAMS) as clients:
         answers = clients.map(complete, [STREAM_TOKENS] * STREAMS)
@@ -115,9 +115,9 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         Path(SETUP["readings"]).write_text('{"power_watts": 60}')
         # First, because the arrows of moves fade.
         expect(view.get_by_role("img", name="batch moved from laptop-4 to mini-7")).to_be_visible()
-        expect(mini).to_contain_text(re.compile(rf"{MODEL}{STREAMS} batch\d+\stok/s"))
+        expect(mini).to_contain_text(re.compile(rf"{MODEL}\d+\stok/s{STREAMS} batch"))
         expect(laptop).to_contain_text(re.compile(r"shedding.*60\sW of 45\sW.*No requests"))
-        audit(page, "overview")
+        audit(page)
         a_hot_mac_shows_its_power(page)
         Path(SETUP["readings"]).write_text('{"power_watts": 14}')
         list(answers)

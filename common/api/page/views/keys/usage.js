@@ -1,7 +1,7 @@
 // The use of the cluster: by day, by key and by cloud.
 
 import { may } from "../../access.js";
-import { barChart } from "../../charts.js";
+import { barChart, stepsWithData } from "../../charts.js";
 import { h } from "../../dom.js";
 import { compact, energy, midnight, number, sentence } from "../../format.js";
 import { bucketTokens, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
@@ -9,6 +9,7 @@ import { gauge, hint, stat, table, withCode } from "../../widgets.js";
 import { keyName } from "./names.js";
 
 const DAYS = 30;
+const MIN_DAYS = 7;
 const DAY_S = 86_400;
 /** Days are summed from hours, because some have 23 or 25. */
 const HOUR_S = 3600;
@@ -17,10 +18,14 @@ const SERIES_POLL_INTERVAL_MS = 15_000;
 /** @param {number} nowS */
 export function dailyCharts(nowS) {
   if (!may("GET", "usage/series/{since_s}/{step_s}")) return null;
-  const startS = midnight(nowS, DAYS - 1);
-  const { value, error } = poll(`usage/series/${startS}/${HOUR_S}`, SERIES_POLL_INTERVAL_MS);
+  /** @param {number} nth */
+  const startOfDay = (nth) => midnight(nowS, DAYS - 1 - nth);
+  const { value, error } = poll(`usage/series/${startOfDay(0)}/${HOUR_S}`, SERIES_POLL_INTERVAL_MS);
   if (error) return hint(sentence(error));
   const hours = (value?.buckets ?? []).filter((bucket) => bucket.requests > 0);
+  const usedDays = new Set(hours.map((hour) => midnight(hour.at_s)));
+  const [first, end] = stepsWithData(Array.from({ length: DAYS }, (_, nth) => usedDays.has(startOfDay(nth))), MIN_DAYS);
+  const span = { startS: startOfDay(first), endS: startOfDay(end) - 1, stepS: DAY_S };
   /**
    * @param {string} label @param {(bucket: Bucket) => number | null} measure
    * @param {(value: number) => string} format @param {string} tone
@@ -37,7 +42,7 @@ export function dailyCharts(nowS) {
       "div",
       { class: "card" },
       stat(label, sum === null ? "–" : format(sum), value && sum === null ? "not measured" : `in ${DAYS} days`),
-      barChart(`${label} a day`, [...days], { startS, endS: midnight(nowS, -1) - 1, stepS: DAY_S, format, tone }),
+      barChart(`${label} a day`, [...days], { ...span, format, tone }),
     );
   };
   return h(

@@ -5,6 +5,8 @@ const ROW_PX = 160;
 const GAP_PX = 12;
 /** Macs beyond this share one row of their column. */
 const MAX_CARDS = 4;
+/** So many labels fit beside one row, so none covers another even if all arrows meet there. */
+const MAX_ROUTES = 7;
 const ARROW_SPACING_PX = 26;
 
 /** The id of the coordinators' endpoint on the map. */
@@ -12,8 +14,10 @@ export const TEAM = "team";
 
 /** @typedef {{side: "left" | "right", y: number}} Place */
 /** @typedef {{cards: Mac[], rest: Mac[]}} Column */
+/** @typedef {{id: string, name: string, members: string[]}} Row */
 /** @typedef {{from: string, to: string, class: string, isMove: boolean, requests: number}} Link */
-/** @typedef {Link & {start: Place, end: Place}} Arrow */
+/** @typedef {{from: Row, to: Row, classes: Map<string, number>, isMove: boolean, requests: number}} Route */
+/** @typedef {Route & {start: Place, end: Place}} Arrow */
 
 /** @param {number} row */
 const middleOf = (row) => row * (ROW_PX + GAP_PX) + ROW_PX / 2;
@@ -32,41 +36,57 @@ export function column(macs, rank) {
   return { cards: macs.filter((mac) => chosen.has(mac)), rest: macs.filter((mac) => !chosen.has(mac)) };
 }
 
-/** The ids in each row. @param {Column} column */
-export function rowsOf({ cards, rest }) {
-  const rows = cards.map((mac) => [mac.id]);
-  return rest.length > 0 ? [...rows, rest.map((mac) => mac.id)] : rows;
+/** @param {string} id @param {string} name @returns {Row} */
+export const rowOf = (id, name) => ({ id, name, members: [id] });
+
+/** @param {Column} column @param {string} restName @returns {Row[]} */
+export function rowsOf({ cards, rest }, restName) {
+  const rows = cards.map(({ id, name }) => rowOf(id, name));
+  return rest.length > 0 ? [...rows, { id: restName, name: restName, members: rest.map((mac) => mac.id) }] : rows;
 }
 
 /**
- * One arrow for each pair of rows, class and kind. Those that share a row end at different heights.
- * @param {Link[]} links @param {string[][]} left @param {string[][]} right @returns {Arrow[]}
+ * Sums the links of each pair of rows and kind, and keeps the moves and the busiest flows, in the order of the rows.
+ * @param {Link[]} links @param {Row[]} rows
+ * @returns {{routes: Route[], omitted: number}} The second counts the requests on no route.
  */
-export function arrows(links, left, right) {
-  const places = new Map([...placesOf(left, "left"), ...placesOf(right, "right")]);
-  /** @type {Map<string, Arrow>} */
+export function mainRoutes(links, rows) {
+  const rowsByMember = new Map(rows.flatMap((row) => row.members.map((id) => [id, row])));
+  /** @type {Map<string, Route>} */
   const merged = new Map();
-  for (const link of links) {
-    const start = places.get(link.from);
-    const end = places.get(link.to);
-    if (!start || !end || start === end) continue;
-    const key = [start.side, start.y, end.side, end.y, link.class, link.isMove].join();
-    merged.set(key, { ...link, start, end, requests: link.requests + (merged.get(key)?.requests ?? 0) });
+  for (const { class: name, isMove, requests, ...ends } of links) {
+    const [from, to] = [rowsByMember.get(ends.from), rowsByMember.get(ends.to)];
+    if (!from || !to || from === to) continue;
+    const key = [from.id, to.id, isMove].join();
+    const route = merged.get(key) ?? { from, to, isMove, classes: new Map(), requests: 0 };
+    route.classes.set(name, (route.classes.get(name) ?? 0) + requests);
+    merged.set(key, { ...route, requests: route.requests + requests });
   }
-  const all = [...merged.values()].sort((a, b) => a.start.y + a.end.y - b.start.y - b.end.y);
-  /** @param {Arrow} arrow @param {Place} place */
-  const spread = (arrow, place) => {
-    const sharing = all.filter(({ start, end }) => start === place || end === place);
-    const spacing = Math.min(ARROW_SPACING_PX, ROW_PX / (sharing.length + 1));
-    return { ...place, y: place.y + spacing * (sharing.indexOf(arrow) - (sharing.length - 1) / 2) };
-  };
-  return all.map((arrow) => ({ ...arrow, start: spread(arrow, arrow.start), end: spread(arrow, arrow.end) }));
+  /** @param {Route} a @param {Route} b */
+  const byRows = (a, b) =>
+    rows.indexOf(a.from) - rows.indexOf(b.from) || rows.indexOf(a.to) - rows.indexOf(b.to) || +b.isMove - +a.isMove;
+  const ranked = [...merged.values()].sort((a, b) => +b.isMove - +a.isMove || b.requests - a.requests || byRows(a, b));
+  const routes = ranked.slice(0, MAX_ROUTES).sort(byRows);
+  return { routes, omitted: requestsOf(links) - requestsOf(routes) };
 }
 
-/** @param {string[][]} rows @param {Place["side"]} side @returns {[string, Place][]} */
-function placesOf(rows, side) {
-  return rows.flatMap((ids, row) => {
-    const place = { side, y: middleOf(row) };
-    return ids.map((id) => /** @type {[string, Place]} */ ([id, place]));
-  });
+/** @param {{requests: number}[]} all */
+const requestsOf = (all) => all.reduce((sum, { requests }) => sum + requests, 0);
+
+/**
+ * Arrows that share a row meet it at different heights, in the order of their other ends, so that they do not cross.
+ * @param {Route[]} routes @param {Row[]} left @param {Row[]} right @returns {Arrow[]}
+ */
+export function arrows(routes, left, right) {
+  /** @param {Row} row */
+  const heightAt = (row) => middleOf(Math.max(left.indexOf(row), right.indexOf(row)));
+  /** @param {Route} route @param {Row} row @returns {Place} */
+  const placeAt = (route, row) => {
+    const sharing = routes.filter(({ from, to }) => from === row || to === row)
+      .sort((a, b) => heightAt(a.from) + heightAt(a.to) - heightAt(b.from) - heightAt(b.to));
+    const spacing = Math.min(ARROW_SPACING_PX, ROW_PX / sharing.length);
+    const offset = spacing * (sharing.indexOf(route) - (sharing.length - 1) / 2);
+    return { side: left.includes(row) ? "left" : "right", y: heightAt(row) + offset };
+  };
+  return routes.map((route) => ({ ...route, start: placeAt(route, route.from), end: placeAt(route, route.to) }));
 }

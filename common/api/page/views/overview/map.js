@@ -3,17 +3,17 @@
 import { may } from "../../access.js";
 import { h } from "../../dom.js";
 import { count, number } from "../../format.js";
-import { changed, nameOf, state, total, totalWatts } from "../../state.js";
+import { changed, state, total, totalWatts } from "../../state.js";
 import { badge, condition, hint } from "../../widgets.js";
 import { macLink, memoryGauge, powerGauge } from "../macs/parts.js";
-import { arrows, column, heightOf, rowsOf, TEAM } from "./layout.js";
+import { column, mainRoutes, rowOf, rowsOf, TEAM } from "./layout.js";
+import { arrowDiagram, CLASSES, MIXED, routeList } from "./traffic.js";
 
-const CLASSES = ["interactive", "background", "batch"];
 const MOVE_LIFETIME_S = 10;
-const GUTTER_PX = 190;
-const NARROW_GUTTER_PX = 44;
-/** Here the map has one column. */
-const narrow = matchMedia("(width < 720px)");
+/** So many names fit a row; more Macs become squares. */
+const MAX_NAMES = 20;
+/** Here the map has one column, as in overview.css. */
+const narrow = matchMedia("(width < 1000px)");
 
 narrow.addEventListener("change", changed);
 
@@ -25,11 +25,9 @@ export function map(nowS) {
   const rank = (mac) => (moving.has(mac.id) ? 4 : 0) + (needsALook(mac) ? 2 : 0) + Number(running(mac) > 0);
   const laptops = column(state.macs.filter((mac) => mac.role === "laptop"), rank);
   const rack = column(state.macs.filter((mac) => mac.role !== "laptop"), rank);
-  const sources = [...rowsOf(laptops), [TEAM]];
-  const [left, right] = narrow.matches ? [[], [...sources, ...rowsOf(rack)]] : [sources, rowsOf(rack)];
-  const width = narrow.matches ? NARROW_GUTTER_PX : GUTTER_PX;
-  const drawn = arrows(links, left, right);
-  const gutter = { width, height: heightOf(Math.max(left.length, right.length)), role: "img" };
+  const left = [...rowsOf(laptops, "other laptops"), rowOf(TEAM, "the team's endpoint")];
+  const right = rowsOf(rack, "other Macs");
+  const { routes, omitted } = mainRoutes(links, [...left, ...right]);
   return h(
     "section",
     { class: "card", "aria-label": "Map" },
@@ -38,14 +36,18 @@ export function map(nowS) {
       "div",
       { class: "map" },
       h("div", {}, cards(laptops, "laptop"), teamCard()),
-      h("svg", { ...gutter, "aria-label": describe(drawn) }, drawn.map((one) => arrow(one, width))),
+      !narrow.matches && arrowDiagram(routes, left, right),
       h("div", {}, cards(rack, "Mac"), rack.cards.length === 0 && vacancy()),
     ),
+    narrow.matches && routeList(routes),
     h(
       "p",
       { class: "hint legend" },
-      CLASSES.map((name) => badge(name, name)),
-      "Dashed: answers that run on another Mac. Solid: answers that just moved.",
+      !narrow.matches && [
+        [...CLASSES, MIXED].map((name) => badge(name, name)),
+        h("span", {}, "Dashed: answers that run on another Mac. Solid: answers that just moved."),
+      ],
+      omitted > 0 && h("span", {}, `Not shown: ${count(omitted, "more answer")}.`),
     ),
   );
 }
@@ -58,7 +60,11 @@ const needsALook = (mac) => ["bad", "warn"].includes(condition(mac)[1]);
 
 /** @param {number} nowS @returns {import("./layout.js").Link[]} */
 const linksAt = (nowS) => [
-  ...state.flows.map((flow) => ({ ...flow, from: flow.from ?? TEAM, isMove: false })),
+  ...state.flows.filter(({ from, to }) => from !== to).map((flow) => ({
+    ...flow,
+    from: flow.from ?? TEAM,
+    isMove: false,
+  })),
   ...state.moves.filter((move) => nowS - move.at_s < MOVE_LIFETIME_S).map((move) => ({
     ...move,
     requests: 1,
@@ -91,7 +97,7 @@ function card(mac) {
     { class: `place mac ${tone && `is-${tone}`}`, key: id },
     h(
       "h3",
-      {},
+      { title: mac.name },
       h("i", { class: `device ${role === "laptop" ? "laptop" : "mini"}` }),
       macLink(mac),
       h("small", {}, [role, report?.chip].filter(Boolean).join(" · ")),
@@ -103,9 +109,13 @@ function card(mac) {
 
 /** @param {Mac} mac @param {Readings} report */
 function readings(mac, report) {
-  const load = report.classes.filter((of) => of.running + of.waiting > 0).map((of) =>
-    badge(`${of.running} ${of.class}${of.waiting ? `, ${of.waiting} waiting` : ""}`, of.class)
-  );
+  const load = report.classes.filter((of) => of.running > 0).map((of) => badge(`${of.running} ${of.class}`, of.class));
+  const waiting = total(report, "waiting");
+  const models = report.models === 0 ? "No model loaded" : report.loaded?.join(", ") || count(report.models, "model");
+  const pace = [
+    waiting > 0 && `${number(waiting)} waiting`,
+    load.length > 0 && number(state.tokenRates.get(mac.id), "tok/s"),
+  ];
   return [
     h(
       "div",
@@ -113,23 +123,25 @@ function readings(mac, report) {
       h("div", {}, hint("Power"), powerGauge(mac)),
       h("div", {}, hint("Memory"), memoryGauge(mac)),
     ),
-    hint(report.models === 0 ? "No model loaded" : report.loaded?.join(", ") || count(report.models, "model")),
-    h("p", { class: "load" }, load.length > 0 ? [load, number(state.tokenRates.get(mac.id), "tok/s")] : "No requests"),
+    h("p", { class: "hint serves" }, h("span", { title: models }, models), pace.filter(Boolean).join(" · ")),
+    h("p", { class: "load" }, load.length > 0 ? load : waiting > 0 ? "None running" : "No requests"),
   ];
 }
 
-/** The Macs without a card, a square each. @param {Mac[]} macs @param {string} noun */
+/** The Macs without a card: a square each, with its name if all names fit. @param {Mac[]} macs @param {string} noun */
 function crowd(macs, noun) {
-  const square = (/** @type {Mac} */ mac) => {
+  const hasNames = macs.length <= MAX_NAMES;
+  const entry = (/** @type {Mac} */ mac) => {
     const [word, tone] = condition(mac);
-    return h("i", { class: `mac ${tone} ${running(mac) > 0 ? "busy" : ""}`, title: `${mac.name}: ${word}` });
+    const props = { class: `mac ${tone} ${running(mac) > 0 ? "busy" : ""}`, title: `${mac.name}: ${word}` };
+    return hasNames ? h("a", { ...props, href: `#macs/${mac.id}` }, mac.name) : h("i", props);
   };
   const busy = macs.filter((mac) => running(mac) > 0).length;
   return h(
     "article",
     { class: "place", key: "crowd" },
-    h("h3", {}, h("a", { href: "#macs" }, count(macs.length, `more ${noun}`)), h("small", {}, `${busy} working`)),
-    h("div", { class: "squares", "aria-hidden": "true" }, macs.map(square)),
+    h("h3", {}, h("a", { href: "#macs" }, count(macs.length, `other ${noun}`)), h("small", {}, `${busy} working`)),
+    h("div", { class: hasNames ? "crowd names" : "crowd", "aria-hidden": !hasNames && "true" }, macs.map(entry)),
   );
 }
 
@@ -156,35 +168,3 @@ const vacancy = () =>
     hint("A mini takes agents' and batch work off hot laptops."),
     may("POST", "tokens") && h("a", { href: "#macs/add" }, "Add a Mac"),
   );
-
-/** @param {import("./layout.js").Arrow} arrow @param {number} width Of the gutter. */
-function arrow({ start, end, isMove, requests, class: tone }, width) {
-  const [fromX, toX] = [start, end].map(({ side }) => side === "left" ? 0 : width);
-  const turn = start.side === end.side ? Math.abs(fromX - Math.min(width, GUTTER_PX / 2)) : width / 2;
-  const head = end.side === "left" ? 7 : -7;
-  const label = isMove && !narrow.matches ? `${requests} moved` : number(requests);
-  const half = 8 + 3.6 * label.length;
-  // The middle of the curve.
-  const at = `translate(${(fromX + toX + 6 * turn) / 8} ${(start.y + end.y) / 2})`;
-  return h(
-    "g",
-    { class: `${tone} ${isMove ? "move" : "flow"}` },
-    h("path", { d: `M${fromX} ${start.y}C${turn} ${start.y} ${turn} ${end.y} ${toX + head} ${end.y}` }),
-    h("polygon", { points: `${toX},${end.y} ${toX + head},${end.y - 5} ${toX + head},${end.y + 5}` }),
-    h(
-      "g",
-      { transform: at },
-      h("rect", { x: -half, y: -10, width: 2 * half, height: 20, rx: 10 }),
-      h("text", {}, label),
-    ),
-  );
-}
-
-/** The arrows in words. @param {import("./layout.js").Arrow[]} arrows */
-function describe(arrows) {
-  const lines = arrows.map(({ from, to, isMove, requests, class: name }) => {
-    const source = from === TEAM ? "the team's endpoint" : nameOf(from);
-    return `${requests} ${name} ${isMove ? "moved " : ""}from ${source} to ${nameOf(to)}`;
-  });
-  return lines.join("; ") || "No answer runs on another Mac";
-}

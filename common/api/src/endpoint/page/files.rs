@@ -72,6 +72,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/overview/layout.js"),
     embed!("views/overview/map.js"),
     embed!("views/overview/today.js"),
+    embed!("views/overview/traffic.js"),
     // The page shows the manual's own settings for each tool.
     ("clients.md", include_str!("../../../../../docs/guides/clients.md")),
 ];
