@@ -128,6 +128,7 @@ fn a_missing_server_or_model_gives_one_sentence() {
         ("--against nonsense".to_owned(), "not a valid URL"),
         ("absent".to_owned(), "only this machine's models"),
         ("--contexts 9000".to_owned(), "model's context"),
+        (format!("{}:latest --contexts 9000", MODEL.to_uppercase()), "model's context"),
         // A name is read as in a request.
         (format!("{}:latest --contexts 9000", MODEL.to_uppercase()), "model's context"),
     ] {

@@ -90,6 +90,7 @@ mod sticky;
 mod stop;
 mod switch;
 mod telemetry;
+mod terminal;
 mod tiny;
 mod tls;
 mod tool_clients;

@@ -1,0 +1,70 @@
+//! `chat` and `run` with a terminal, a file or a pipe as their input.
+
+use std::io::{Seek, Write};
+use std::process::{Command, Output, Stdio};
+
+use pomona_tests::{Cluster, MODEL, Machine, programs, root};
+
+fn file_with(bytes: &[u8]) -> std::fs::File {
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(bytes).unwrap();
+    file.rewind().unwrap();
+    file
+}
+
+fn errors(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn a_conversation_has_history_takes_a_paste_whole_and_survives_ctrl_c() {
+    let state = tempfile::tempdir().unwrap();
+    let output = Command::new("python3")
+        .arg(root().join("tests/e2e/conversation.py"))
+        .arg(programs().join("pomona"))
+        .env("POMONA_STATE", state.path())
+        .env("POMONA_TEST_ROOT", state.path().join("root"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", errors(&output));
+}
+
+#[test]
+fn run_reads_piped_input_and_chat_leaves_it_alone() {
+    let cluster = Cluster::start("echo");
+    let (run, chat) =
+        (["run", MODEL, "--max-tokens=2", "Summarise"], ["chat", "--max-tokens=2", "Summarise"]);
+    // It stays open and silent until the end of the test.
+    let (silent, _open) = std::io::pipe().unwrap();
+    let mut waiting = cluster.command(&run);
+    let waiting = waiting.stdin(silent).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    let mut notes = file_with("One more line of notes.\n".repeat(3000).as_bytes());
+    let alone = cluster.command(&chat).stdin(notes.try_clone().unwrap()).output().unwrap();
+    assert!(alone.status.success() && notes.stream_position().unwrap() == 0, "{alone:?}");
+    let too_long = cluster.command(&run).stdin(notes).output().unwrap();
+    assert!(!too_long.status.success() && errors(&too_long).contains("context"), "{too_long:?}");
+
+    let lines = cluster.command(&run[..3]).stdin(file_with(b"Hi\n/help\n/bye\n/help\n")).output().unwrap();
+    assert!(lines.status.success() && !lines.stdout.is_empty(), "{lines:?}");
+    assert!(errors(&lines).matches("/clear").count() == 1 && !errors(&lines).contains(">>>"), "{lines:?}");
+
+    let skipped = waiting.wait_with_output().unwrap();
+    assert!(skipped.status.success() && errors(&skipped).contains("stayed silent"), "{skipped:?}");
+}
+
+#[test]
+fn a_pull_without_an_owner_names_the_next_command() {
+    let hub = pomona_tests::file_server::Hub::with_model("team/coder");
+    let mut machine = Machine::empty();
+    machine.set("HF_ENDPOINT", &hub.url);
+    machine.set("no_proxy", "127.0.0.1");
+    for (typed, tip) in [
+        ("qwen3:8b", "`pomona model search qwen 3 8b`"),
+        ("llama3.2", "`pomona model search llama 3.2`"),
+        ("Qwen3.5-9B-4bit", "`pomona pull mlx-community/Qwen3.5-9B-4bit`"),
+    ] {
+        let (ok, _, errors) = machine.pomona(&["pull", typed]);
+        assert!(!ok && errors.contains(tip), "{errors}");
+    }
+}
