@@ -133,15 +133,27 @@ pub(crate) enum Command {
     /// Drain this machine, remove it from its cluster, and stop its node.
     Leave(Leave),
     /// Stop the node and the coordinator of this machine. A service starts again at the next boot.
-    Down,
+    Down {
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Show the log of this machine's node or coordinator.
     Logs(Logs),
-    /// Show the cluster's state: leader, nodes, models, and what is not ready.
-    Status,
+    /// Show the cluster's state: machines, models, URLs, and what is not ready.
+    Status {
+        /// Show everything, as without a terminal.
+        #[arg(long)]
+        all: bool,
+    },
     /// List the loaded models by machine, with context and running requests.
     Ps,
     /// Explain what runs on this machine, what was sent elsewhere, and which sensor reading caused it.
-    Why,
+    Why {
+        /// Show everything, as without a terminal.
+        #[arg(long)]
+        all: bool,
+    },
     /// Open the cluster's page in a browser, as an operator.
     Page {
         /// Only print the link.
@@ -153,6 +165,9 @@ pub(crate) enum Command {
         /// Refresh every second until Ctrl-C, with the power of the last minute.
         #[arg(long)]
         watch: bool,
+        /// Show everything, as without a terminal.
+        #[arg(long)]
+        all: bool,
     },
     /// List the models of the cluster.
     Models,

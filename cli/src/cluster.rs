@@ -2,6 +2,7 @@
 
 mod connect;
 pub(crate) mod coordinators;
+pub(crate) mod cut_off;
 pub(crate) mod dial;
 mod handover;
 pub(crate) mod job_losses;

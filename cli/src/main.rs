@@ -37,7 +37,7 @@ use pomona_cluster_config::Config;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
 use arguments::{Arguments, Command, ModelCommand, NodeCommand, help};
-use cluster::{coordinators, membership, node_commands};
+use cluster::{coordinators, cut_off, membership, node_commands};
 use configure::{cache, config_command, engines, import, listen, tls};
 use host::log_rotation;
 use host::settings::{self, Process};
@@ -145,6 +145,7 @@ fn start_log(command: &Command, progress: Progress) {
 fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyhow::Result<()> {
     let json = arguments.json;
     let file = arguments.config.as_deref();
+    cut_off::confirm(config, &arguments.command, json)?;
     match arguments.command {
         Command::Up { service: false } => run::run(config, file, run::Parts::Both, progress),
         Command::Up { service: true } => up_service::run((config, file), json, progress),
@@ -167,17 +168,17 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Join(options) => join::run((config, file), &options, json, progress),
         Command::Listen(options) => listen::run(config, &options, json),
         Command::Leave(options) => leave::run(config, &options),
-        Command::Down => run::down(config),
+        Command::Down { .. } => run::down(config),
         Command::Logs(options) => logs::run(config, &options),
         Command::Backup { file } => backup::back_up(config, &file, json),
         Command::Restore { file } => backup::restore(config, &file, json),
         Command::Doctor => doctor::run(config, json),
-        Command::Status => status::show(config, json),
+        Command::Status { all } => status::show(config, all, json),
         Command::Ps => status::ps(config, json),
         Command::Page { print } => page::open(config, print, json),
-        Command::Why => why::run(config, json),
-        Command::Nodes { watch: false } => nodes::list_once(config, json),
-        Command::Nodes { watch: true } => nodes::watch(config, json),
+        Command::Why { all } => why::run(config, all, json),
+        Command::Nodes { watch: false, all } => nodes::list_once(config, all, json),
+        Command::Nodes { watch: true, all } => nodes::watch(config, all, json),
         Command::Models | Command::List => status::models(config, json),
         Command::Fallback { command } => fallback::run(config, &command, json),
         Command::Knobs { command } => knobs::run(config, &command, json),

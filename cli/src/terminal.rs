@@ -3,4 +3,5 @@
 pub(crate) mod format;
 pub(crate) mod progress;
 pub(crate) mod prompt;
+pub(crate) mod screen;
 pub(crate) mod tables;

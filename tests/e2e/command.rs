@@ -174,8 +174,8 @@ fn output_fits_80_columns_and_pipes() {
     let node = crate::offload::node(&coordinator, NAME, "rented", "echo", None);
     eventually("it has its model", SOON, || coordinator.json(&["node", "list"])[0]["state"] == "idle");
     let table = on_terminal(&coordinator, "nodes", "");
-    assert!(table.lines().count() == 2 && table.lines().all(|line| line.chars().count() <= 80), "{table}");
-    assert!([NAME, "VERSION", "LEASE ENDS"].iter().all(|word| table.contains(word)), "{table}");
+    assert!(table.lines().count() == 3 && table.lines().all(|line| line.chars().count() <= 80), "{table}");
+    assert!([NAME, "VERSION"].iter().all(|word| table.contains(word)), "{table}");
     for (command, value) in
         [(["slo", "show"], " 800 "), (["knobs", "show"], " 256 "), (["gates", "rules"], " 2.8 ")]
     {
@@ -191,13 +191,15 @@ fn output_fits_80_columns_and_pipes() {
     assert!(on_terminal(&coordinator, &revoke, "y\n").contains("is revoked"));
 }
 
+/// Runs a command on a terminal of 80 columns, and returns what that shows.
 pub(crate) fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
+    let settings = machine.command(&[]);
     let mut terminal = Command::new("python3")
         .arg(pomona_tests::root().join("tests/e2e/on_terminal.py"))
         .args(["sh", "-c"])
         .arg(format!("stty cols 80 rows 24; \"$0\" {arguments}"))
         .arg(programs().join("pomona"))
-        .env("POMONA_STATE", machine.state.path())
+        .envs(settings.get_envs().filter_map(|(name, value)| Some((name, value?))))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

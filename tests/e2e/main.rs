@@ -78,6 +78,7 @@ mod selftest;
 mod service;
 mod settings;
 mod share;
+mod short_views;
 mod sleep;
 mod slo;
 mod spans;

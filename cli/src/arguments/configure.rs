@@ -43,6 +43,9 @@ pub(crate) struct Listen {
     /// Serve plain HTTP again. Without this, an endpoint that has served TLS keeps it.
     #[arg(long, requires = "http")]
     pub(crate) no_tls: bool,
+    /// Do not ask for confirmation on a terminal.
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Subcommand)]

@@ -40,6 +40,9 @@ pub(crate) struct Report {
     /// Share of a month in which another mini could be kept busy.
     #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=100))]
     pub(crate) busy_percent: u32,
+    /// Show everything, as without a terminal.
+    #[arg(long)]
+    pub(crate) all: bool,
     #[command(flatten)]
     pub(crate) output: Output,
 }

@@ -13,7 +13,7 @@ use clap::{Command, CommandFactory, FromArgMatches};
 use crate::arguments::Arguments;
 
 /// The commands of the short help, with summaries that fit one line.
-const FIRST_DAY: [(&str, &str); 12] = [
+const FIRST_DAY: [(&str, &str); 14] = [
     ("up", "Start Pomona on this machine"),
     ("down", "Stop Pomona on this machine"),
     ("status", "Show the machines, the models and the URLs for clients"),
@@ -25,6 +25,8 @@ const FIRST_DAY: [(&str, &str); 12] = [
     ("ps", "List the loaded models"),
     ("stop", "Unload a model until its next request"),
     ("rm", "Delete models"),
+    ("token", "Add a Mac: `pomona token create` prints the line to run there"),
+    ("key", "Give a colleague access: `pomona key create NAME`"),
     ("doctor", "Find what does not work, and say how to fix it"),
 ];
 
@@ -83,11 +85,11 @@ fn short_help(command: &Command) -> String {
     let styles = command.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    let mut help = format!("{about}\n\n{header}Usage:{header:#} pomona [--json] COMMAND\n\n");
+    let mut help = format!("{about}\n{header}Usage:{header:#} pomona [--json] COMMAND\n\n");
     for (name, summary) in FIRST_DAY {
         let _ = writeln!(help, "  {literal}{name:8}{literal:#}{summary}");
     }
-    let _ = writeln!(help, "\n{header}Example:{header:#} {EXAMPLE_SUMMARY}\n{EXAMPLE}\n");
+    let _ = writeln!(help, "\n{header}Example:{header:#} {EXAMPLE_SUMMARY}\n{EXAMPLE}");
     help.push_str("`pomona help --all` lists every command; `pomona help COMMAND` explains one.\n");
     help + &manual_line()
 }

@@ -36,6 +36,9 @@ pub(crate) enum KeyCommand {
     Revoke {
         /// Its name or id.
         key: String,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
     },
 }
 

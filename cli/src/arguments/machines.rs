@@ -24,6 +24,9 @@ pub(crate) enum NodeCommand {
         /// Stop dialling it.
         #[arg(long, group = "dial")]
         off: bool,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
     },
     /// Place no more models on a node; it keeps those it has, and still answers requests.
     Cordon {
@@ -56,7 +59,11 @@ pub(crate) enum NodeCommand {
         yes: bool,
     },
     /// Show all nodes, as `pomona nodes` does.
-    List,
+    List {
+        /// Show everything, as without a terminal.
+        #[arg(long)]
+        all: bool,
+    },
     /// Set what kind of machine a node is: batch work goes to rack machines before laptops.
     Role {
         /// Its name or id, as `pomona nodes` shows it.
@@ -151,9 +158,16 @@ pub(crate) enum CoordinatorCommand {
     Remove {
         /// Its number, as `pomona coordinator list` shows it.
         number: u64,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
     },
     /// Remove this machine's coordinator: the others take over.
-    Move,
+    Move {
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Continue without the other coordinators, when a majority is lost for good.
     ///
     /// Stop this machine's coordinator first. Afterwards it is the only one, and refuses the others. Changes that only
@@ -166,7 +180,11 @@ pub(crate) enum CoordinatorCommand {
     /// Run the coordinator of this machine as a service: a launchd daemon, or a systemd unit.
     InstallService(ServiceOptions),
     /// Stop the service and remove it.
-    UninstallService,
+    UninstallService {
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]

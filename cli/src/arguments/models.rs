@@ -135,6 +135,9 @@ pub(crate) struct RemoveArguments {
     /// Delete it from every connected node and from the catalogue.
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all: bool,
+    /// Do not ask on a terminal before deleting a last copy.
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -212,4 +215,7 @@ pub(crate) struct Rm {
     /// Delete them from every connected node and from the catalogue; for operators.
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all: bool,
+    /// Do not ask on a terminal before deleting a last copy.
+    #[arg(long)]
+    pub(crate) yes: bool,
 }

@@ -44,8 +44,8 @@ pub(crate) fn run(
         CoordinatorCommand::InstallService(options) => {
             service::install((config, file), Part::Coordinator, options)
         }
-        CoordinatorCommand::UninstallService => service::uninstall(config, Part::Coordinator),
-        CoordinatorCommand::Remove { number } => {
+        CoordinatorCommand::UninstallService { .. } => service::uninstall(config, Part::Coordinator),
+        CoordinatorCommand::Remove { number, .. } => {
             remove(config, *number, false)?;
             tables::say(&format!(
                 "Coordinator {number} is removed, and the others refuse it. It had the cluster's CA key: if you no longer\n\
@@ -54,7 +54,7 @@ pub(crate) fn run(
             note_closed_endpoint(config);
             Ok(())
         }
-        CoordinatorCommand::Move => hand_over(config),
+        CoordinatorCommand::Move { .. } => hand_over(config),
         CoordinatorCommand::Recover { yes } => recover(config, *yes),
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn run(
             drain(config, &node, *within, wait)
         }
         NodeCommand::Approve { node, yes } => membership::approve(config, node, *yes),
-        NodeCommand::List => nodes::list_once(config, json),
+        NodeCommand::List { all } => nodes::list_once(config, *all, json),
         NodeCommand::Revoke { node, yes } => membership::revoke(config, node, *yes),
         NodeCommand::Rename { node, name } => membership::rename(config, node, name),
         NodeCommand::Role { node, role } => membership::set_role(config, node, *role),

@@ -8,6 +8,7 @@ mod model_versions;
 mod summary;
 
 use std::collections::BTreeSet;
+use std::io::IsTerminal;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::thread::{self, ScopedJoinHandle};
@@ -43,7 +44,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the findings, and fails if one is broken.
 pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
-    let found = findings(&facts(&running(config)));
+    let is_on_terminal = !json && std::io::stdout().is_terminal();
+    let found = findings(&Facts { is_on_terminal, ..facts(&running(config)) });
     if json {
         tables::print_json(&found);
     } else {
@@ -147,6 +149,7 @@ fn facts(config: &Config) -> Facts {
         is_unresponsive: matches!(&status, Some(Err(error)) if error.is::<admin::Unresponsive>()),
         status: status.map(|status| status.map_err(|error| format!("{error:#}"))),
         own,
+        is_on_terminal: false,
     }
 }
 

@@ -1,5 +1,7 @@
 //! The nodes of the cluster, once or every second.
 
+mod brief;
+
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
@@ -14,7 +16,9 @@ use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::Reading;
 
 use crate::client::admin;
+use crate::inspect::status::by_urgency;
 use crate::terminal::format::{gib, or_dash, until};
+use crate::terminal::screen::{Column, Screen, column_widths};
 use crate::terminal::tables;
 
 /// Refresh interval of `--watch`.
@@ -24,18 +28,18 @@ const DRAWN_S: u64 = 60;
 const CELL_S: u64 = 5;
 
 /// Lists the nodes once.
-pub(crate) fn list_once(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(crate) fn list_once(config: &Config, all: bool, json: bool) -> anyhow::Result<()> {
     let status = admin::reply(config, &STATUS, [], &())?;
     if json {
         tables::print_json(&status.json.get("nodes"));
     } else {
-        tables::say(&listed(&status.value, None));
+        tables::say(&listed(&status.value, None, Screen::unless(all)));
     }
     Ok(())
 }
 
 /// Lists them every second until Ctrl-C: in place on a terminal, one JSON array a line for scripts.
-pub(crate) fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(crate) fn watch(config: &Config, all: bool, json: bool) -> anyhow::Result<()> {
     let in_place = !json && std::io::stdout().is_terminal();
     let mut out = std::io::stdout().lock();
     loop {
@@ -44,10 +48,10 @@ pub(crate) fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
             serde_json::to_string(&status.json.get("nodes"))?
         } else if status.value.restricted {
             // The history covers all nodes, so a rented machine may not read it.
-            listed(&status.value, None)
+            listed(&status.value, None, Screen::unless(all))
         } else {
             let power = admin::call(config, &HISTORY, [&"power", &DRAWN_S], &())?;
-            listed(&status.value, Some(&power))
+            listed(&status.value, Some(&power), Screen::unless(all))
         };
         // Home, then clear what is left of the last picture: no flicker.
         let home = if in_place { "\x1b[H\x1b[J" } else { "" };
@@ -57,8 +61,8 @@ pub(crate) fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
     }
 }
 
-/// Columns with their importance: a narrow terminal loses the least important ones.
-const COLUMNS: [(&str, u8); 16] = [
+/// The short view leaves out those of no importance.
+const COLUMNS: [Column; 16] = [
     ("ID", 0),
     ("NAME", 5),
     ("ROLE", 2),
@@ -77,22 +81,29 @@ const COLUMNS: [(&str, u8); 16] = [
     ("LEASE ENDS", 4),
 ];
 
-fn listed(status: &Status, power: Option<&History>) -> String {
+/// Positions among the columns.
+const ID: usize = 0;
+const NAME: usize = 1;
+
+fn listed(status: &Status, power: Option<&History>, screen: Option<Screen>) -> String {
     let mut columns = COLUMNS.to_vec();
     columns.extend(power.map(|_| ("POWER, LAST MINUTE", 5)));
     let cells = |node: &NodeStatus| {
         let history = power.map(|power| sparkline(power.nodes.get(&node.id).map_or(&[], Vec::as_slice)));
         row(node).into_iter().chain(history).collect()
     };
-    let mut rows: Vec<Vec<String>> = status.nodes.iter().map(cells).collect();
-    if let Some(width) = tables::terminal_width() {
-        fit(&mut columns, &mut rows, width.into());
-    }
-    let header: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
-    let mut parts = vec![tables::laid_out(&header, rows)];
-    parts.extend(status.nodes.iter().filter_map(explanation));
-    parts.extend(mixed_versions(status).map(|item| item.problem));
-    parts.join("\n")
+    let nodes = if screen.is_some() { by_urgency(status) } else { Vec::from_iter(&status.nodes) };
+    let rows: Vec<Vec<String>> = nodes.iter().copied().map(cells).collect();
+    let mut notes = Vec::from_iter(nodes.iter().copied().filter_map(explanation));
+    notes.extend(mixed_versions(status).map(|item| item.problem));
+    let lines = match screen {
+        Some(screen) => brief::lines(screen, &nodes, (&columns, &rows), &notes),
+        None => {
+            let width = tables::terminal_width().map_or(usize::MAX, usize::from);
+            [vec![split_table(&columns, &rows, width)], notes].concat()
+        }
+    };
+    lines.join("\n")
 }
 
 /// Says why a node does not serve as usual, if it does not.
@@ -104,20 +115,23 @@ fn explanation(node: &NodeStatus) -> Option<String> {
     }
 }
 
-/// Drops columns until no row wraps.
-fn fit(columns: &mut Vec<(&str, u8)>, rows: &mut [Vec<String>], width: usize) {
-    const PADDING: usize = 2;
-    while columns.len() > 2 {
-        let widest = |nth: usize| {
-            rows.iter().map(|row| row[nth].chars().count()).fold(columns[nth].0.len(), usize::max)
-        };
-        if (0..columns.len()).map(|nth| widest(nth) + PADDING).sum::<usize>() <= width {
-            return;
+/// Continues a table that is too wide below itself, again with the nodes' names.
+fn split_table(columns: &[Column], rows: &[Vec<String>], width: usize) -> String {
+    let widths = column_widths(columns, rows);
+    let (mut parts, mut part) = (Vec::new(), vec![ID, NAME]);
+    for next in NAME + 1..columns.len() {
+        if part.iter().map(|nth| widths[*nth]).sum::<usize>() + widths[next] > width {
+            parts.push(std::mem::replace(&mut part, vec![NAME]));
         }
-        let least = (0..columns.len()).rev().min_by_key(|nth| columns[*nth].1).unwrap_or(0);
-        columns.remove(least);
-        rows.iter_mut().for_each(|row| drop(row.remove(least)));
+        part.push(next);
     }
+    parts.push(part);
+    let laid_out = |part: &Vec<usize>| {
+        let header = Vec::from_iter(part.iter().map(|nth| columns[*nth].0));
+        let cells = |row: &Vec<String>| part.iter().map(|nth| row[*nth].clone()).collect();
+        tables::laid_out(&header, rows.iter().map(cells).collect())
+    };
+    Vec::from_iter(parts.iter().map(laid_out)).join("\n\n")
 }
 
 fn row(node: &NodeStatus) -> [String; COLUMNS.len()] {
@@ -201,7 +215,39 @@ mod tests {
     use pomona_common::Percent;
 
     use super::*;
-    use crate::inspect::status::fixtures::node;
+    use crate::inspect::status::fixtures::{fleet, node};
+    use crate::terminal::screen::assert_fits;
+
+    #[test]
+    fn any_cluster_fits_one_screen_and_a_lost_node_comes_first() {
+        for (count, name_chars, width, left_out) in
+            [(3, 8, 100, false), (12, 64, 100, false), (30, 12, 100, true), (30, 64, 80, true)]
+        {
+            let screen = Screen { width };
+            let text = listed(&fleet(count, name_chars), None, Some(screen));
+            let lines = Vec::from_iter(text.lines().map(str::to_owned));
+            assert_fits(screen, &lines);
+            assert!(lines[1].contains(&format!("m{} ", count - 1)) && lines[1].contains(" lost"), "{text}");
+            assert_eq!(text.contains(" more: "), left_out, "{text}");
+            assert!(!lines[0].contains(" ID ") && !lines[0].contains("LEASE"), "{text}");
+        }
+    }
+
+    #[test]
+    fn nodes_that_look_alike_are_shown_with_their_ids() {
+        let long = |nth| format!("{0}{nth}{0}", "m".repeat(30));
+        for names in [["mini".to_owned(), "mini".to_owned()], [long(1), long(2)]] {
+            let status = Status { nodes: names.map(|name| node(&name, &[])).into(), ..Status::default() };
+            assert!(listed(&status, None, Some(Screen { width: 80 })).contains(" ID "));
+        }
+    }
+
+    #[test]
+    fn the_whole_table_keeps_every_column_on_a_narrow_terminal() {
+        let text = split_table(&COLUMNS, &[row(&node("studio", &[])).into()], 60);
+        assert!(text.lines().all(|line| line.len() <= 60), "{text}");
+        assert!(COLUMNS.iter().all(|(heading, _)| text.contains(heading)), "{text}");
+    }
 
     #[test]
     fn sparkline_is_right_aligned_and_shows_gaps() {

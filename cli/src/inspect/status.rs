@@ -1,5 +1,6 @@
 //! `pomona status`, `models` and `ps`: views of the cluster's status.
 
+mod brief;
 mod view;
 
 use pomona_admin::attention::clocks;
@@ -17,10 +18,12 @@ use crate::host::machine::Machine;
 use crate::host::start::Setup;
 use crate::inspect::{urls, voters};
 use crate::terminal::format::{gib, or_dash};
+use crate::terminal::screen::Screen;
 use crate::terminal::tables;
+pub(crate) use brief::{by_urgency, is_one_machine};
 pub(crate) use view::View;
 
-pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()> {
     let mut view = View::fetch(config)?;
     let node_url = urls::node_url(config);
     if json {
@@ -33,19 +36,34 @@ pub(crate) fn show(config: &Config, json: bool) -> anyhow::Result<()> {
     }
     let address = admin::endpoint(config);
     let url = node_url.unwrap_or_else(|| format!("{}://{address}/v1", config.scheme(address)));
-    let (lines, of_cluster) = match &view.unreachable {
-        Some(why) => (away_summary(&view.status, why), None),
-        None => (summary(&view.status, &url), Some(&view.status)),
-    };
-    tables::say(&lines.join("\n"));
-    for item in clocks::wrong(&view.status) {
-        tables::say(&format!("warning: {}: {}", item.problem, item.remedy));
-    }
+    let status = &view.status;
+    let mut notes = Vec::from_iter(
+        clocks::wrong(status).map(|item| format!("warning: {}: {}", item.problem, item.remedy)),
+    );
     if Machine::of(config).has_removed_coordinator() {
         let remedy = Setup::of(config).removed_coordinator_remedy();
-        tables::say(&format!("warning: this machine's coordinator was removed: {remedy}"));
+        notes.push(format!("warning: this machine's coordinator was removed: {remedy}"));
     }
-    tables::say(&urls::endpoint_lines(config, of_cluster));
+    let (summary, of_cluster) = match &view.unreachable {
+        Some(why) => (away_summary(status, why), None),
+        None => (summary(status, &url), Some(status)),
+    };
+    let endpoints = urls::endpoint_lines(config, of_cluster);
+    let lines = match Screen::unless(all) {
+        None => [summary, notes, vec![endpoints]].concat(),
+        Some(screen) if of_cluster.is_none() || status.restricted => {
+            brief::own_lines(screen, &[summary, notes].concat(), &endpoints)
+        }
+        Some(screen) => {
+            let warnings = [notes, urgent_warnings(status)].concat();
+            brief::lines(
+                screen,
+                status,
+                &brief::Texts { readiness: readiness(status, &url), warnings, endpoints },
+            )
+        }
+    };
+    tables::say(&lines.join("\n"));
     Ok(())
 }
 
@@ -78,9 +96,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         lines.push("A rented machine sees only its own state.".to_owned());
         return lines;
     }
-    if let Some(why) = &status.raft.stopped {
-        lines.push(format!("STOPPED   the coordinator cannot write its state: {why}; {MEND_DISK}"));
-    }
+    lines.extend(stopped_line(status));
     let connected = status.nodes.iter().filter(|node| node.connected).count();
     lines.extend([
         format!("raft      {}", raft(&status.raft)),
@@ -89,13 +105,31 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         loaded,
         format!("ready     {}", readiness(status, url)),
     ]);
-    // `alerts` has the stalled ones.
-    let is_troubled =
-        |node: &&NodeStatus| node.stopped || (of_state(node).is_some() && node.state() != NodeState::Stalled);
-    lines.extend(status.nodes.iter().filter(is_troubled).map(node_line));
+    lines.extend(status.nodes.iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(alerts(status));
     lines.extend(voters::warnings(&status.coordinators));
     lines
+}
+
+/// The warnings of the summary for a screen that may not hold all: those of the whole cluster come first.
+fn urgent_warnings(status: &Status) -> Vec<String> {
+    let mut lines = Vec::from_iter(stopped_line(status));
+    if !is_one_machine(status) {
+        lines.extend(voters::warnings(&status.coordinators));
+    }
+    lines.extend(by_urgency(status).into_iter().filter(|node| is_troubled(node)).map(node_line));
+    lines.extend(alerts(status));
+    lines
+}
+
+fn stopped_line(status: &Status) -> Option<String> {
+    let why = status.raft.stopped.as_ref()?;
+    Some(format!("STOPPED   the coordinator cannot write its state: {why}; {MEND_DISK}"))
+}
+
+/// `alerts` has the stalled nodes.
+fn is_troubled(node: &NodeStatus) -> bool {
+    node.stopped || (of_state(node).is_some() && node.state() != NodeState::Stalled)
 }
 
 /// Paused batch work, and models that are about to lose their last copy.
@@ -247,6 +281,16 @@ pub(crate) mod fixtures {
             ..NodeReport::default()
         };
         NodeStatus { report: Some(Arc::new(report)), ..serde_json::from_value(node).unwrap() }
+    }
+
+    /// Idle nodes with names of this length, and a lost one at the end.
+    pub(crate) fn fleet(count: usize, name_chars: usize) -> Status {
+        let mut nodes =
+            Vec::from_iter((0..count).map(|nth| node(&format!("{nth:m>name_chars$}"), &["coder"])));
+        let lost = nodes.last_mut().unwrap();
+        (lost.connected, lost.presence) = (false, pomona_decide::Presence::Lost);
+        lost.target = serde_json::from_value(json!({ "generation": 1, "models": {} })).unwrap();
+        Status { nodes, ..Status::default() }
     }
 
     pub(crate) fn model(name: &str, weight_bytes: u64, context: u32) -> ModelStatus {

@@ -1,5 +1,6 @@
 //! `pomona why`: where this machine's work runs, why, and what would change that.
 
+mod brief;
 mod share;
 mod times;
 
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::machine::Machine;
 use crate::inspect::status::View;
 use crate::terminal::format::counted;
+use crate::terminal::screen::Screen;
 use crate::terminal::tables;
 use times::TurnTimes;
 
@@ -41,6 +43,8 @@ struct Explanation<'a> {
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.
     unreachable: Option<String>,
+    #[serde(skip)]
+    is_brief: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -53,7 +57,7 @@ struct Unmarked {
     pace_percent: Option<u32>,
 }
 
-pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(crate) fn run(config: &Config, all: bool, json: bool) -> anyhow::Result<()> {
     let view = View::fetch(config)?;
     let status = &view.status;
     let machine = Machine::of(config);
@@ -78,7 +82,13 @@ pub(crate) fn run(config: &Config, json: bool) -> anyhow::Result<()> {
         tables::print_json(&explanation);
         return view.require_cluster();
     }
-    tables::say(&explanation.lines(now_s).join("\n"));
+    let mut lines = explanation.lines(now_s);
+    if let Some(screen) = Screen::unless(all) {
+        explanation.is_brief = true;
+        let short = explanation.lines(now_s);
+        lines = brief::fitted(screen, &short, short != lines);
+    }
+    tables::say(&lines.join("\n"));
     Ok(())
 }
 
@@ -105,6 +115,7 @@ impl<'a> Explanation<'a> {
             advice: advice(status, node, unmarked),
             share: None,
             unreachable: None,
+            is_brief: false,
         }
     }
 
@@ -120,18 +131,24 @@ impl<'a> Explanation<'a> {
             lines.extend(power_line(node));
             lines.extend(self.unmarked.and_then(pace_line));
             lines.extend(node.stalled_line());
-            lines.push(batch_line(node, now_s));
+            let is_news = is_over_budget(node) || shed_level(node) > ShedLevel::Normal;
+            lines.extend((is_news || !self.is_brief).then(|| batch_line(node, now_s)));
         }
         let unmarked = self.unmarked.filter(|_| self.unreachable.is_none());
-        lines.extend(unmarked.and_then(|unmarked| unmarked_line(node, unmarked)));
-        let turn = self.latest_turn.as_ref().filter(|_| self.unreachable.is_none());
+        lines.extend(unmarked.and_then(|unmarked| {
+            let line = unmarked_line(node, unmarked)?;
+            Some(if self.is_brief { brief::agents_line(unmarked.limited) } else { line })
+        }));
+        let turn = self.latest_turn.as_ref().filter(|_| self.unreachable.is_none() && !self.is_brief);
         lines.extend(turn.into_iter().flat_map(TurnTimes::lines));
         for (heading, counts) in [
             ("Running elsewhere now", &self.running_elsewhere),
             ("Answered elsewhere in the last ten minutes", &self.answered_elsewhere),
         ] {
-            let counts: Vec<String> =
-                counts.iter().map(|(name, count)| format!("{count} on {name}")).collect();
+            let counts = match self.is_brief {
+                true => brief::counts(counts),
+                false => counts.iter().map(|(name, count)| format!("{count} on {name}")).collect(),
+            };
             if !counts.is_empty() {
                 lines.push(format!("{heading}: {}.", counts.join(", ")));
             }

@@ -1,5 +1,7 @@
 //! `pomona report`: a month's usage with the user's prices.
 
+mod brief;
+
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -13,9 +15,10 @@ use pomona_report::finance;
 use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
 
-use crate::arguments::{Format, Report};
+use crate::arguments::{Format, Output, Report};
 use crate::client::admin;
 use crate::measure::documents;
+use crate::terminal::screen::Screen;
 use crate::terminal::tables;
 
 const MAX_PRICE_LIST_BYTES: u64 = 1 << 20;
@@ -34,7 +37,13 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
         }
     }
     let assumptions = Assumptions { life_months: report.life_months, busy_percent: report.busy_percent };
-    documents::write(finance::report(&summary, &prices, &assumptions), &report.output, json, Format::Text)
+    let document = finance::report(&summary, &prices, &assumptions);
+    let is_plain = !json && matches!(report.output, Output { file: None, format: None, table: None });
+    let Some(screen) = Screen::unless(report.all).filter(|_| is_plain) else {
+        return documents::write(document, &report.output, json, Format::Text);
+    };
+    tables::say(&brief::lines(screen, &document, &[]).join("\n"));
+    Ok(())
 }
 
 pub(crate) fn read_prices(path: &Path) -> anyhow::Result<PriceList> {

@@ -1,5 +1,6 @@
 //! Pulls and lists the models of this machine's store.
 
+mod last_copy;
 pub(crate) mod local;
 mod own_copy;
 mod page_pull;

@@ -59,7 +59,7 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             tables::say(&format!("Changed the key `{key}`: see `pomona key list`."));
             warn_of_missing(&changed.missing_models);
         }
-        KeyCommand::Revoke { key } => {
+        KeyCommand::Revoke { key, .. } => {
             let removal = admin::call(config, &api::REVOKE, [&named(key)?], &())?;
             tables::say(&format!("Revoked the key `{key}`."));
             job_losses::report(&removal);

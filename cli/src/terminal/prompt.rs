@@ -2,7 +2,21 @@
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
+
+/// Whether a person sees a question and can answer it. Scripts of releases pass no `--yes`, and must not be asked.
+pub(crate) fn can_ask(json: bool) -> bool {
+    !json
+        && std::io::stdin().is_terminal()
+        && std::io::stdout().is_terminal()
+        && std::io::stderr().is_terminal()
+}
+
+/// States a consequence, and fails unless the user accepts it.
+pub(crate) fn confirm(consequence: &str) -> anyhow::Result<()> {
+    ensure!(confirmed(&format!("{consequence}\nContinue? [y/N] "))?, "cancelled: nothing was changed");
+    Ok(())
+}
 
 /// Asks a yes-or-no question on the terminal.
 pub(crate) fn confirmed(question: &str) -> anyhow::Result<bool> {

@@ -11,7 +11,7 @@ use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Sta
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
 use pomona_common::{ModelName, NodeId};
-use pomona_decide::planner::switchable;
+use pomona_decide::planner::{Rejected, switchable};
 use pomona_decide::{
     ClusterState, DialTarget, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
@@ -158,6 +158,13 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
     for node in nodes.iter_mut().filter(|node| is_empty(node)) {
         node.state_reason = Some(match (model, verdicts.get(&node.id)) {
             (None, _) => "the cluster has no model yet: `pomona model pull OWNER/MODEL` adds one".to_owned(),
+            // The planner's own remedies need an operator.
+            (
+                Some(model),
+                Some(Verdict::Cannot(Rejected::NotCopied | Rejected::NotInDemand | Rejected::CopyNotDue)),
+            ) => {
+                format!("{model} is not placed on it: `pomona pull {model}` there copies it")
+            }
             (Some(model), Some(Verdict::Cannot(why))) => {
                 format!("{model} is not placed on it: {why} (`pomona plan explain {model}`)")
             }

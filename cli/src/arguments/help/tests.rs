@@ -33,6 +33,10 @@ fn short_help_fits_one_screen_and_names_real_commands() {
         assert_parses(&format!("pomona {name}"));
     }
     EXAMPLE.lines().for_each(assert_parses);
+    for command in ["pomona token create", "pomona key create NAME"] {
+        assert!(help.contains(command), "{help}");
+        assert_parses(command);
+    }
     let means_nothing_to_a_shell = |sign: char| sign.is_ascii_alphanumeric() || " -\n".contains(sign);
     assert!(EXAMPLE.chars().all(means_nothing_to_a_shell), "{EXAMPLE}");
 }

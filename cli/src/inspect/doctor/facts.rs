@@ -12,6 +12,7 @@ use pomona_node::engine_check::Outcome;
 use pomona_store::links::DanglingLink;
 
 use crate::host::start::Setup;
+use crate::inspect::status::is_one_machine;
 
 pub(super) const NODE_PORT: &str = "node's HTTP port";
 pub(super) const COORDINATOR_PORT: &str = "coordinator's HTTP port";
@@ -81,9 +82,17 @@ pub(super) struct Facts {
     pub(super) is_unresponsive: bool,
     /// This machine's node as the cluster lists it, or else as it knows itself.
     pub(super) own: Option<NodeStatus>,
+    pub(super) is_on_terminal: bool,
 }
 
 impl Facts {
+    /// Whether to leave out the warnings that matter only to other machines. Scripts get them, as they did in releases.
+    pub(super) fn is_single_mac(&self) -> bool {
+        let serves_others = self.ports.iter().any(|(_, address, _)| !address.ip().is_loopback());
+        let is_whole_cluster = self.is_coordinator && self.status.iter().flatten().any(is_one_machine);
+        self.is_on_terminal && is_whole_cluster && !serves_others
+    }
+
     /// Whether this machine is a node without a coordinator.
     pub(super) fn is_plain_node(&self) -> bool {
         self.node.is_some() && !self.is_coordinator

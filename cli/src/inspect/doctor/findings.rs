@@ -312,6 +312,9 @@ fn place(facts: &Facts) -> Finding {
         return finding(Level::Bad, what, format!("its membership is damaged: {why}"), advice);
     }
     match (facts.node, facts.is_coordinator) {
+        _ if facts.is_single_mac() && !facts.expired => {
+            good(what, "this machine is the whole cluster; `pomona token create --listen` adds a Mac")
+        }
         (Some(node), _) if facts.expired => finding(
             Level::Warning,
             what,
@@ -348,6 +351,9 @@ fn services(facts: &Facts) -> Vec<Finding> {
             // Unlike `install-service`, it takes over from a process in the foreground.
             false => "`pomona up --service`",
         };
+        if facts.is_single_mac() {
+            return vec![good(what, format!("none; {advice} starts Pomona with the machine"))];
+        }
         return vec![finding(Level::Warning, what, "none: nothing starts with the machine", advice)];
     }
     let of_path = |path: &PathBuf| {

@@ -10,12 +10,13 @@ use pomona_common::ModelName;
 use pomona_node::pull::{self, HubSource};
 use pomona_node::store::is_stored;
 
+use super::last_copy::{self, Scope};
 use super::{CATALOGUE_TIMEOUT, default_name, folder, hub};
 use crate::arguments::RemoveArguments;
 use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::wait::try_wait_until;
-use crate::terminal::{format, tables};
+use crate::terminal::{format, prompt, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_secs(2);
@@ -34,6 +35,10 @@ pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelN
 
 pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -> anyhow::Result<()> {
     let name = stored_name(&arguments.name, arguments.partial)?;
+    if !arguments.yes && !arguments.partial && prompt::can_ask(json) {
+        let scope = Scope { all: arguments.all, nodes: &arguments.nodes };
+        last_copy::confirm(config, std::slice::from_ref(&name), scope)?;
+    }
     if arguments.all {
         remove_in_cluster(config, &name, &RemovalScope::All, json)
     } else if !arguments.nodes.is_empty() {

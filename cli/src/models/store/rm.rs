@@ -11,11 +11,12 @@ use pomona_node::pull;
 use serde::Serialize;
 
 use super::folder;
+use super::last_copy::{self, Scope};
 use super::remove::{remove, stored_name};
 use crate::arguments::{RemoveArguments, Rm};
 use crate::client::admin;
 use crate::models::untagged;
-use crate::terminal::tables;
+use crate::terminal::{prompt, tables};
 
 #[derive(Debug, Serialize)]
 struct Removed {
@@ -25,13 +26,18 @@ struct Removed {
 }
 
 pub(crate) fn rm(config: &Config, options: &Rm, json: bool) -> anyhow::Result<()> {
+    let models = checked_names(config, options)?;
+    if !options.yes && prompt::can_ask(json) {
+        last_copy::confirm(config, &models, Scope { all: options.all, nodes: &options.nodes })?;
+    }
     let mut removed = Vec::new();
-    for model in checked_names(config, options)? {
+    for model in models {
         let arguments = RemoveArguments {
             name: model.to_string(),
             partial: false,
             nodes: options.nodes.clone(),
             all: options.all,
+            yes: true,
         };
         tables::aside(json, || remove(config, &arguments, false))?;
         if json {

@@ -100,6 +100,9 @@ pub(super) fn discovery(facts: &Facts) -> Option<Finding> {
     if !facts.mdns {
         return Some(good(what, "switched off: coordinators are known by address"));
     }
+    if facts.is_single_mac() && facts.listens_on_loopback {
+        return None;
+    }
     if let Some(why) = &facts.multicast_error {
         let advice = "until then, `coordinators` in the configuration names them";
         return Some(finding(Level::Warning, what, why.clone(), advice));
@@ -121,7 +124,7 @@ pub(super) fn discovery(facts: &Facts) -> Option<Finding> {
 pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
     let what = if facts.is_coordinator { COORDINATOR_HERE } else { CLUSTER };
     let mut all = Vec::new();
-    if facts.is_coordinator && facts.listens_on_loopback {
+    if facts.is_coordinator && facts.listens_on_loopback && !facts.is_single_mac() {
         all.push(finding(
             Level::Warning,
             what,
@@ -136,7 +139,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
                 let subject = if facts.is_coordinator { "it runs" } else { "a coordinator responds" };
                 all.push(good(what, format!("{subject}, and there is a leader")));
             }
-            all.extend(only_coordinator(status));
+            all.extend(only_coordinator(status).filter(|_| !facts.is_single_mac()));
             all.extend(models(status));
             all.extend(clocks::wrong(status).map(|item| of_item("clock", item)));
             all.extend(rules::mixed_versions(status).map(|item| of_item("versions", item)));

@@ -282,6 +282,32 @@ fn a_laptop_as_the_only_coordinator_is_a_warning() {
 }
 
 #[test]
+fn a_single_mac_is_warned_only_once_others_depend_on_it() {
+    let mut status = with_leader();
+    status.nodes[0].address = Some(([127, 0, 0, 1], 9).into());
+    status.coordinators.push(CoordinatorStatus { laptop: true, this: true, ..CoordinatorStatus::default() });
+    let single = Facts {
+        is_on_terminal: true,
+        is_coordinator: true,
+        is_laptop: true,
+        listens_on_loopback: true,
+        sightings: Some(Vec::new()),
+        services: Vec::new(),
+        status: Some(Ok(status.clone())),
+        ..healthy()
+    };
+    assert_eq!(worst(&single), []);
+    status.nodes.push(node("mini", &[]));
+    for facts in [
+        Facts { status: Some(Ok(status)), ..single.clone() },
+        Facts { ports: vec![(COORDINATOR_PORT, ([0, 0, 0, 0], 7711).into(), Port::Ours)], ..single.clone() },
+        Facts { is_on_terminal: false, ..single },
+    ] {
+        assert_eq!(worst(&facts).len(), 4, "{:?}", worst(&facts));
+    }
+}
+
+#[test]
 fn json_names_the_cluster_check_as_0_1_0_did() {
     let facts = Facts { status: Some(Ok(with_leader())), ..healthy() };
     let json = serde_json::to_string(&findings(&facts)).unwrap();

@@ -1,0 +1,97 @@
+//! Asks on a terminal before the last copy of a model is deleted.
+
+use pomona_admin::models::{self as api, Copies};
+use pomona_cluster_config::Config;
+use pomona_common::ModelName;
+use pomona_node::store::is_stored;
+
+use super::folder;
+use crate::client::admin;
+use crate::client::nodes::find_node;
+use crate::host::machine::Machine;
+use crate::terminal::format::some_of;
+use crate::terminal::prompt;
+
+/// The copies that a removal deletes, in the terms of its options.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub(super) all: bool,
+    /// Names or ids; none for this machine.
+    pub(super) nodes: &'a [String],
+}
+
+/// Fails unless the user agrees, or every model keeps a copy.
+pub(super) fn confirm(config: &Config, models: &[ModelName], scope: Scope<'_>) -> anyhow::Result<()> {
+    let is_local = !scope.all && scope.nodes.is_empty();
+    let listed = admin::status(config).ok().map(|status| status.nodes);
+    let mut targets = scope.nodes.to_vec();
+    targets.extend(Machine::of(config).node_id().ok().filter(|_| is_local));
+    let found = targets.iter().filter_map(|text| find_node(listed.as_deref()?, text).ok());
+    let cleared = Vec::from_iter(found.map(|node| node.name.clone()));
+    let loss = |model: &ModelName| {
+        let copies = listed.as_ref().and_then(|_| admin::call(config, &api::COPIES, [model], &()).ok());
+        match is_local {
+            true if is_stored(&folder(config), model) => loss_here(model, copies.as_ref(), &cleared),
+            true => None,
+            false => loss_on_nodes(model, &copies?, (!scope.all).then_some(&cleared[..])),
+        }
+    };
+    let losses = Vec::from_iter(models.iter().filter_map(loss));
+    if losses.is_empty() { Ok(()) } else { prompt::confirm(&losses.join("\n")) }
+}
+
+/// `copies` is `None` if the cluster does not tell.
+fn loss_here(model: &ModelName, copies: Option<&Copies>, own: &[String]) -> Option<String> {
+    let Some(copies) = copies else {
+        return Some(format!("This may delete the last copy of {model}: the cluster cannot be asked."));
+    };
+    let is_last = copies.nodes.iter().all(|node| own.contains(node));
+    is_last.then(|| last_copy_on(model, copies, "this machine"))
+}
+
+/// `cleared` is `None` for every node.
+fn loss_on_nodes(model: &ModelName, copies: &Copies, cleared: Option<&[String]>) -> Option<String> {
+    let is_cleared = |node: &String| cleared.is_none_or(|cleared| cleared.contains(node));
+    let is_last = !copies.nodes.is_empty() && copies.nodes.iter().all(is_cleared);
+    is_last.then(|| last_copy_on(model, copies, &some_of(&copies.nodes)))
+}
+
+fn last_copy_on(model: &ModelName, copies: &Copies, place: &str) -> String {
+    let which = if copies.nodes.len() > 1 { "every copy" } else { "the last copy" };
+    let unknown = match copies.disconnected.is_empty() {
+        true => String::new(),
+        false => format!(" Not connected, and not checked: {}.", some_of(&copies.disconnected)),
+    };
+    format!("This deletes {which} of {model}, on {place}.{unknown}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_removal_that_leaves_no_known_copy_is_a_loss() {
+        let model = "coder".parse().unwrap();
+        let names = |names: &str| Vec::from_iter(names.split_whitespace().map(str::to_owned));
+        let on = |nodes| Copies { nodes: names(nodes), disconnected: names("away"), ..Copies::default() };
+        for (holders, cleared, is_loss) in [
+            ("a", Some("a"), true),
+            ("a b", Some("a"), false),
+            ("a b", Some("b a"), true),
+            ("a", Some("b"), false),
+            ("a b", None, true),
+            ("", None, false),
+        ] {
+            let loss = loss_on_nodes(&model, &on(holders), cleared.map(names).as_deref());
+            assert_eq!(loss.is_some(), is_loss, "{holders} {cleared:?}");
+        }
+        // A stopped node's copy is not among the cluster's.
+        for (copies, is_loss) in [(Some("a"), true), (Some(""), true), (Some("a b"), false), (None, true)] {
+            assert_eq!(
+                loss_here(&model, copies.map(on).as_ref(), &names("a")).is_some(),
+                is_loss,
+                "{copies:?}"
+            );
+        }
+    }
+}
