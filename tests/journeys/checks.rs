@@ -85,11 +85,11 @@ pub(crate) fn endpoint_needs_tls_and_a_key(world: &World, outputs: &[String]) {
     let key = transcript::completed("--header 'authorization: Bearer sk-pomona-…'", outputs);
     let post = |scheme: &str, options: &str| {
         let line = format!(
-            "curl --silent --show-error --include --max-time 60 --cacert pomona.crt {options} --data '{}' \
+            "curl --silent --show-error --include --max-time 60 --cacert pomona-team/root.crt {options} --data '{}' \
              {scheme}://desk.local:7711/v1/chat/completions",
             chat(MODEL, "Hello", 1)
         );
-        world.at("laptop").run(&line).1
+        world.at("anna").run(&line).1
     };
     wait_until_it_has("the team's endpoint", ANY_ANSWER, |_| post("https", &key));
     let without_key = post("https", "");

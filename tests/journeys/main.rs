@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod checks;
+mod colleague;
 mod computer;
 mod mac_package;
 mod macs;
@@ -74,6 +75,9 @@ fn follow_the_guide() {
         if let Some(check) = check {
             check(&world, &reader.outputs);
             promised.push(check);
+        }
+        if heading == "Serve the team" {
+            colleague::curl_and_the_sdk_get_answers(&world);
         }
         println!("All machines restart, after {:.0?}", began.elapsed());
         world.restart();

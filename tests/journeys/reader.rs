@@ -3,6 +3,7 @@
 use pomona_tests::root;
 use pomona_tests::transcript::{self, Section, Shown};
 
+use crate::colleague;
 use crate::world::World;
 
 pub(crate) fn sections() -> Vec<Section> {
@@ -20,7 +21,10 @@ impl Reader {
     /// Runs a command: whether it succeeded, and what it printed.
     pub(crate) fn enter(&self, world: &World, shown: &Shown) -> (bool, String) {
         let line = transcript::completed(&shown.line, &self.outputs);
-        let (has_succeeded, printed) = world.at(&shown.machine).run(&line);
+        let (has_succeeded, printed) = match line.starts_with("pomona key create") {
+            true => colleague::invite(world, &shown.machine, &line),
+            false => world.at(&shown.machine).run(&line),
+        };
         println!("{}$ {}\n{printed}", shown.machine, shown.line);
         (has_succeeded, printed)
     }

@@ -1,4 +1,4 @@
-//! The guide's machines: three in an office, one at a hosting company, and a home for the laptop.
+//! The guide's machines: four in an office, one at a hosting company, and a home for the laptop.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -40,7 +40,7 @@ const fn public(host: u8) -> Ipv4Addr {
 
 /// Its fields end in this order.
 pub(crate) struct World {
-    computers: [Computer; 4],
+    computers: [Computer; 5],
     _hub: HelperProcess,
     internet: Internet,
     _folder: tempfile::TempDir,
@@ -55,9 +55,9 @@ impl World {
         let hub = start_hub(system, &folder.path().join("hub"), &hub_address);
         let variables =
             [format!("POMONA_ENGINE={engine}"), format!("HF_ENDPOINT=http://{}", Internet::GATEWAY)];
-        let names = ["desk", "mini", "laptop", "hosted"];
+        let names = ["desk", "mini", "laptop", "anna", "hosted"];
         let mut computers = names.map(|name| Computer::new(name, system, folder.path(), &variables));
-        let [desk, mini, laptop, hosted] = &computers;
+        let [desk, mini, laptop, _, hosted] = &computers;
         laptop.make_laptop();
         let packages = match system {
             System::Linux => programs().join("dist"),
@@ -121,7 +121,7 @@ impl World {
     fn publish_names(&self, desk: Ipv4Addr) {
         let hosts =
             format!("127.0.0.1 localhost\n{desk} desk.local\n{MINI} mini.local\n{HOSTED} {HOSTED_NAME}\n");
-        for name in ["desk", "mini", "laptop"] {
+        for name in ["desk", "mini", "laptop", "anna"] {
             self.at(name).write("etc/hosts", &hosts);
         }
     }
@@ -134,12 +134,13 @@ fn networks() -> Internet {
     internet.add_host("desk", OFFICE, DESK);
     internet.add_host("mini", OFFICE, MINI);
     internet.add_host("laptop", OFFICE, in_office(22));
+    internet.add_host("anna", OFFICE, in_office(23));
     internet.add_host("hosted", Internet::PUBLIC, HOSTED);
     internet
 }
 
 /// Returns the folder of their package.
-fn equip_macs(macs: &[Computer; 4], folder: &Path) -> PathBuf {
+fn equip_macs(macs: &[Computer; 5], folder: &Path) -> PathBuf {
     let (file_system, packages, denial) = (folder.join("file-system"), folder.join("dist"), Denial::build());
     case_insensitive::build(&file_system);
     macs.iter().for_each(|mac| mac.equip_mac(&file_system, &denial.library()));

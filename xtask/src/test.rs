@@ -274,7 +274,7 @@ fn long_journeys(built: &Built, report: &mut Report) -> anyhow::Result<Command> 
     let packages = built.programs.join("dist");
     report.step("packages", || dist::pack(&built.programs, &packages, None))?;
     let mut command = alone(built, selection::JOURNEYS.filterset)?;
-    command.env("POMONA_TEST_CLUSTER", "full");
+    command.env("POMONA_TEST_CLUSTER", "full").env("POMONA_TEST_CLIENTS", python::install("clients")?);
     Ok(command)
 }
 
