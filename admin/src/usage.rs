@@ -11,7 +11,7 @@ use crate::{Access, Endpoint, Route};
 /// Covers fetching records from all machines, and reading a full ledger.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The current month by key, from the ledger as it is.
+/// The current month by key and by sender, from the ledger as it is.
 pub const CURRENT: Endpoint<(), CurrentUsage> =
     Endpoint::get("/admin/v1/usage", Access::Operator).timeout(SUMMARY_TIMEOUT);
 /// Fetches new records from all machines, and sums up a month such as `2026-12`.
@@ -26,6 +26,9 @@ pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route, SERIES.route];
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CurrentUsage {
     pub month: Vec<Totals>,
+    /// The month's requests without a key, by the machine that sent them. Coordinators before 0.5.0 send none.
+    #[serde(default)]
+    pub senders: Vec<Totals>,
     /// The newest usage records of each class, as their endpoints wrote them.
     pub latest: Vec<Value>,
 }

@@ -173,7 +173,7 @@ impl Coordinator {
         let endpoint = Endpoint::server_with_resets(config.quic, identity, authority.reset_key(id))?;
         let endpoint = Arc::new(endpoint);
         let known = coordinator_credentials::read_coordinators(&cluster_folder)?;
-        let ledger = Ledger::new(folder.join("ledger"), config.state.join(USAGE_FOLDER));
+        let ledger = Ledger::new(id, folder.join("ledger"), config.state.join(USAGE_FOLDER));
         let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "handover");
         let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;

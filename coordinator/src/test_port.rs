@@ -53,7 +53,7 @@ impl Port {
     /// Starts the replica of coordinator 1, whose blobs are in the subfolder `blobs`.
     pub(crate) async fn start_replica(&self) -> (Peers, Replica) {
         let folder = self.folder.path().to_owned();
-        let ledger = Ledger::new(folder.join("ledger"), folder.join("usage"));
+        let ledger = Ledger::new(1, folder.join("ledger"), folder.join("usage"));
         let blobs = BlobFolder::open(&folder.join("blobs"), |_| None).unwrap();
         let peers =
             Peers::new(1, self.endpoint.clone(), &[], ledger, blobs, pomona_admin::Client::new("", ""));

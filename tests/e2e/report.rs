@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pomona_tests::batches::{Client, input};
 use pomona_tests::{Machine, SOON, agent, eventually, greedy, post_to, root};
 use serde_json::{Value, json};
 
@@ -128,4 +129,34 @@ fn outage_counts_as_a_missed_slo_minute() {
         summary,
         "Requests: 0, tokens: 0, missed minutes: 1; records may be missing, since mini is not connected."
     );
+}
+
+#[test]
+fn requests_without_a_key_are_booked_to_the_macs_that_sent_them() {
+    let coordinator = founder();
+    let _rack = node(&coordinator, "mini", "rack", "echo", None);
+    let laptops = ["ada", "bob"].map(|name| {
+        let mut laptop = Machine::empty();
+        laptop.join(&coordinator, &["token", "create", "--name", name]);
+        laptop.start_node("echo");
+        laptop
+    });
+    eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
+    let [ada, bob] = &laptops;
+    for (port, tokens) in [(ada.node, 1), (bob.node, 2), (coordinator.coordinator, 4)] {
+        ask(port, "none", tokens);
+    }
+    let client = Client { port: bob.node, key: "none" };
+    client.wait_ready();
+    client.complete_output(&client.submit(&input([greedy("Hi", 8)])), 1);
+    coordinator.json(&["node", "rename", "bob", "007"]);
+
+    let written = || [&coordinator, ada, bob].map(records).concat();
+    eventually("they are written", SOON, || sum(rows(&written(), "answers"))[1] == 7);
+    let reports = reports(&coordinator, &written());
+    let tokens = |table, name: &str| sum(rows(&reports, table).filter(|row| row["name"] == name));
+    assert_eq!([tokens("senders", "ada")[1], tokens("senders", "007")[1]], [1, 10], "{reports:?}");
+    assert_eq!(tokens("senders", "(unknown)"), [0, 0]);
+    assert_eq!(sum(rows(&reports, "senders")), tokens("keys", "(no key)"));
+    assert_eq!(tokens("keys", "(no key)")[1], 15);
 }

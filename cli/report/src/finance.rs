@@ -1,6 +1,6 @@
 //! The monthly report: what was used, and what it cost.
 
-use pomona_ledger::{Machine, Summary, Totals};
+use pomona_ledger::{Machine, NO_KEY, Summary, Totals, UNKNOWN};
 
 use crate::costs::{Bill, cloud_cost, cost_elsewhere, energy_cost, hours, kwh, rent, rented};
 use crate::document::{Bar, Cell, Chart, Document, INCOMPLETE, Row, Table, count, grouped, number, text};
@@ -14,15 +14,19 @@ const NOTES: [&str; 4] = [
     "A missed minute is one in which a request arrived that missed a budget, failed, or found no machine although it had a TTFT budget. Acceptance runs count too.",
     "Clouds cost what the coordinator's configuration says today, in the same currency. Elsewhere is the same tokens at the prices of the list.",
 ];
+const UNKNOWN_SENDER: &str =
+    "The sender (unknown) has the requests that a coordinator before 0.5.0 collected.";
 
 pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) -> Document {
     let machines: Vec<Totals> = summary.machines.iter().map(|machine| machine.totals.clone()).collect();
     let usage = |name, rows: &[Totals]| Table::new(name, rows.iter().map(|totals| usage_row(totals, prices)));
     let bill = Bill::of(summary, prices);
+    let senders = senders(summary);
     let mut tables = vec![
         bill.table(),
         usage("total", std::slice::from_ref(&summary.total)),
         usage("keys", &summary.keys),
+        Table::new("senders", senders.iter().map(|totals| sender_row(totals, prices))),
         usage("models", &summary.models),
         usage("machines", &machines),
         usage("clouds", &summary.clouds),
@@ -33,6 +37,7 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     tables.push(price_table(prices));
     tables.push(Table::new(INCOMPLETE, summary.incomplete.iter().map(|why| vec![("reason", text(why))])));
     let mut notes = NOTES.map(String::from).to_vec();
+    notes.extend(senders.iter().any(|totals| totals.name == UNKNOWN).then(|| UNKNOWN_SENDER.to_owned()));
     notes.extend(price_notes(summary, prices));
     notes.extend(options::missing_inputs(summary, prices));
     Document {
@@ -81,6 +86,22 @@ fn usage_row(totals: &Totals, prices: &PriceList) -> Row {
         ("cloud_cost", number(cloud_cost(totals), 2)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
     ]
+}
+
+/// An older coordinator names no senders, so all its requests without a key are of an unknown one.
+fn senders(summary: &Summary) -> Vec<Totals> {
+    match summary.keys.iter().find(|totals| totals.name == NO_KEY) {
+        Some(keyless) if summary.senders.is_empty() => {
+            vec![Totals { name: UNKNOWN.into(), ..keyless.clone() }]
+        }
+        _ => summary.senders.clone(),
+    }
+}
+
+fn sender_row(totals: &Totals, prices: &PriceList) -> Row {
+    let mut row = usage_row(totals, prices);
+    row.push(("joules", number(totals.joules, 0)));
+    row
 }
 
 fn rent_row(machine: &Machine, prices: &PriceList) -> Row {

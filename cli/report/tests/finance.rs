@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use pomona_common::{MachineRole, Money, NodeId, Prices};
-use pomona_ledger::{Fact, Month, SummaryBuilder};
+use pomona_ledger::{Fact, Month, Summary, SummaryBuilder, Totals};
 use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 const ASSUMPTIONS: Assumptions = Assumptions { life_months: 36, busy_percent: 20 };
 
 /// Half a month: a rented mini works for 73 hours, and a cloud and a laptop get the same tokens each.
-fn report(prices: &PriceList) -> Value {
+fn summary() -> Summary {
     let month: Month = "2026-12".parse().unwrap();
     let [mini, laptop] = [1, 2].map(NodeId::from_bits);
     let cloud = Prices { input: Money::ONE, output: Money::ONE };
@@ -35,8 +35,11 @@ fn report(prices: &PriceList) -> Value {
         let record = json!({ "at_ms": 0, "model": "m", "class": "batch", "outcome": "finished", "cloud": cloud, "answers": [answer] });
         builder.add(&serde_json::from_value(record).unwrap());
     }
-    let summary = builder.finish(month.seconds().start + 365 * 3600);
-    pomona_report::finance::report(&summary, prices, &ASSUMPTIONS).json()
+    builder.finish(month.seconds().start + 365 * 3600)
+}
+
+fn report(prices: &PriceList) -> Value {
+    pomona_report::finance::report(&summary(), prices, &ASSUMPTIONS).json()
 }
 
 fn column(table: &Value, name: &str) -> Value {
@@ -95,4 +98,28 @@ fn rented_utilisation_is_capped_at_100_percent() {
     let summary = builder.finish(month.seconds().start + 3600);
     let report = pomona_report::finance::report(&summary, &PriceList::default(), &ASSUMPTIONS).json();
     assert_eq!(report["rent"][0]["used_percent"], 100.0);
+}
+
+#[test]
+fn senders_have_joules_and_costs_also_from_an_older_coordinator() {
+    let prices = PriceList::parse(b"item,name,price\nenergy,,0.3").unwrap();
+    let mut sent = json!(summary());
+    sent.as_object_mut().unwrap().remove("senders").unwrap();
+    let summary = serde_json::from_value(sent).unwrap();
+    let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
+    let row =
+        ["name", "requests", "joules", "energy_cost", "cloud_cost"].map(|name| &report["senders"][0][name]);
+    assert_eq!(json!(row), json!(["(unknown)", 3, 108_000_000, 6.0, 100.0]));
+    assert!(report["notes"].to_string().contains("The sender (unknown)"));
+}
+
+#[test]
+fn names_of_senders_stay_text_in_a_spreadsheet() {
+    let names = ["=1+1", "@SUM(A1)", "-2", "007", "mar-1", "1e500000"];
+    let senders = names.map(|name| Totals { name: name.into(), ..Totals::default() }).into();
+    let summary = Summary { senders, ..summary() };
+    let csv = pomona_report::finance::report(&summary, &PriceList::default(), &ASSUMPTIONS).csv().unwrap();
+    for name in names {
+        assert!(csv.contains(&format!("\n'{name},0,")), "{name}: {csv}");
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{KeyId, MachineRole, NodeId};
 
 use crate::month::Month;
@@ -14,6 +15,9 @@ const LOSS_REACH_S: u64 = 62 * 86_400;
 pub(crate) struct Context {
     pub(crate) members: BTreeMap<Option<NodeId>, Membership>,
     pub(crate) key_names: BTreeMap<KeyId, String>,
+    coordinator_names: BTreeMap<u64, String>,
+    /// Kept after the node's removal.
+    nodes_of_coordinators: BTreeMap<u64, NodeId>,
     /// Several coordinators may have noted the same one.
     pub(crate) losses: BTreeSet<String>,
 }
@@ -44,6 +48,10 @@ impl Context {
                     let member = context.members.entry(Some(id)).or_default();
                     (member.name, member.left_s) = (Some(name), Some(at_s));
                 }
+                Fact::Coordinator { number, name, node } => {
+                    context.coordinator_names.insert(number, name);
+                    context.nodes_of_coordinators.extend(node.map(|node| (number, node)));
+                }
                 Fact::Gap { name, at_s } if reach.contains(&at_s) => {
                     context.losses.insert(format!("{name} deleted unread records"));
                 }
@@ -64,5 +72,31 @@ impl Context {
                 .insert(format!("{name} could not write {records} of its records (full or failing disk)"));
         }
         context
+    }
+
+    /// Both endpoints of one machine give the same id.
+    pub(crate) fn machine_of(&self, ingress: IngressId) -> IngressId {
+        match ingress {
+            IngressId::Coordinator(number) => {
+                self.nodes_of_coordinators.get(&number).map_or(ingress, |node| IngressId::Node(*node))
+            }
+            IngressId::Node(_) => ingress,
+        }
+    }
+
+    /// Known only for nodes.
+    pub(crate) fn joined_s(&self, machine: IngressId) -> Option<u64> {
+        match machine {
+            IngressId::Node(id) => self.members.get(&Some(id))?.joined_s,
+            IngressId::Coordinator(_) => None,
+        }
+    }
+
+    pub(crate) fn name_of(&self, machine: IngressId) -> Option<String> {
+        let name = match machine {
+            IngressId::Node(id) => self.members.get(&Some(id))?.name.clone(),
+            IngressId::Coordinator(number) => self.coordinator_names.get(&number).cloned(),
+        };
+        name.filter(|name| !name.is_empty())
     }
 }

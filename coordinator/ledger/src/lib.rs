@@ -1,4 +1,4 @@
-//! A coordinator's copy of the cluster's records: usage by month, names, and the steps of acceptance runs.
+//! A coordinator's copy of the cluster's records: usage and its senders by month, names, and the steps of acceptance runs.
 //!
 //! Each book is a set of lines that only grows. Lines are delivered at least once and stored at most once, so ledgers
 //! converge in any order, and need no consensus.
@@ -8,6 +8,7 @@ mod context;
 mod latest;
 mod month;
 mod records;
+mod senders;
 mod series;
 mod store;
 mod summary;
@@ -19,5 +20,5 @@ pub use month::Month;
 pub use records::{Fact, Record};
 pub use series::{Bucket, SeriesIndex, Steps, UsageSeries};
 pub use store::{Book, Cursors, Ledger, Origin, Source};
-pub use summary::{Machine, Summary, SummaryBuilder};
+pub use summary::{Machine, NO_KEY, Summary, SummaryBuilder, UNKNOWN};
 pub use totals::{Tokens, Totals};

@@ -1,5 +1,6 @@
 //! The lines of the books.
 
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{Class, CloudName, KeyId, MachineRole, ModelName, NodeId};
 use pomona_journal::{LossesByDay, MAX_LOSS_DAYS};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,9 @@ pub struct Record {
     #[serde(default)]
     pub(crate) missed: Vec<String>,
     pub(crate) answers: Vec<AnswerRecord>,
+    /// From the book of senders, never from the record's own text.
+    #[serde(skip)]
+    pub(crate) sender: Option<IngressId>,
 }
 
 /// Counts have 32 bits, so that no sum of them overflows.
@@ -52,6 +56,12 @@ pub enum Fact {
         id: NodeId,
         name: String,
         at_s: u64,
+    },
+    /// A coordinator, with the node on its machine.
+    Coordinator {
+        number: u64,
+        name: String,
+        node: Option<NodeId>,
     },
     /// A machine was removed from the cluster while its records could not be read.
     RemovedUnread {

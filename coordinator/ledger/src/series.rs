@@ -239,9 +239,9 @@ mod tests {
     }
 
     fn ledger_with(root: &Path, records: impl IntoIterator<Item = Value>) -> Ledger {
-        let ledger = Ledger::new(root.join("ledger"), root.join("own"));
+        let ledger = Ledger::new(1, root.join("ledger"), root.join("own"));
         let lines = records.into_iter().map(|record| record.to_string());
-        ledger.add_records(lines.collect()).unwrap();
+        ledger.add_records(lines.collect(), None).unwrap();
         ledger
     }
 
@@ -296,10 +296,10 @@ mod tests {
         // A second reading would miss this record.
         let file = root.path().join("ledger/2026-12/00000001.jsonl");
         fs::write(&file, fs::read_to_string(&file).unwrap().replacen('{', "?", 1)).unwrap();
-        ledger.add_records(vec![nth(3).to_string()]).unwrap();
+        ledger.add_records(vec![nth(3).to_string()], None).unwrap();
         assert_eq!(first_hour(&mut index, &ledger).requests, 4);
         fs::remove_dir_all(root.path().join("ledger/2026-12")).unwrap();
-        ledger.add_records(vec![nth(4).to_string()]).unwrap();
+        ledger.add_records(vec![nth(4).to_string()], None).unwrap();
         assert_eq!(first_hour(&mut index, &ledger).requests, 1);
     }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{CloudName, ModelName, NodeId, Prices};
 use pomona_journal::{Bounds, Journal, Page, for_each_line};
 use serde::de::DeserializeOwned;
@@ -17,20 +18,25 @@ use serde_json::Value;
 use crate::latest::Latest;
 use crate::month::Month;
 use crate::records::{Fact, Record};
+use crate::senders::{Attribution, SenderIndex};
 use crate::summary::{Summary, SummaryBuilder};
 
 /// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
 const MAX_BYTES: u64 = 8 << 30;
 const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 /// Each open book has a hash of every line in memory.
-const MAX_OPEN_BOOKS: usize = 4;
+const MAX_OPEN_BOOKS: usize = 6;
 /// The name of an endpoint's only cursor.
 const USAGE: &str = "usage";
+/// A cursor of this name asks for the books of senders, which ledgers before 0.5.0 cannot decode.
+const WITH_SENDERS: &str = "senders";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Book {
     Facts,
     Steps,
+    /// Written and sent before the month's usage, so that a record does not appear without its sender.
+    Senders(Month),
     Usage(Month),
 }
 
@@ -39,6 +45,7 @@ impl Book {
         match self {
             Book::Facts => "facts".into(),
             Book::Steps => "steps".into(),
+            Book::Senders(month) => format!("{month}/senders"),
             Book::Usage(month) => month.to_string(),
         }
     }
@@ -65,6 +72,7 @@ pub type Cursors = BTreeMap<String, String>;
 /// A handle on the books; clones share them.
 #[derive(Debug, Clone)]
 pub struct Ledger {
+    number: u64,
     own_usage: PathBuf,
     folder: PathBuf,
     /// The most recently used one first.
@@ -91,26 +99,37 @@ impl OpenBook {
     }
 }
 
-/// The lines that are valid records, each with its time in seconds since 1970.
-fn dated(lines: Vec<String>, knows_keys: bool) -> Vec<(u64, String)> {
+/// A line that is a valid record.
+struct RecordLine {
+    /// In seconds since 1970.
+    at_s: u64,
+    has_key: bool,
+    text: String,
+}
+
+fn valid_records(lines: Vec<String>, knows_keys: bool) -> Vec<RecordLine> {
     let records = lines.into_iter().filter_map(|line| {
         let record = serde_json::from_str::<Record>(&line).ok()?;
         let is_valid = (knows_keys || record.key.is_none()) && !line.contains('\n');
-        is_valid.then_some((record.at_ms / 1000, line))
+        is_valid.then_some(RecordLine {
+            at_s: record.at_ms / 1000,
+            has_key: record.key.is_some(),
+            text: line,
+        })
     });
     records.collect()
 }
 
 impl Ledger {
-    /// `own_usage` is the journal of this coordinator's endpoint.
-    pub fn new(folder: PathBuf, own_usage: PathBuf) -> Self {
-        Self { own_usage, folder, open: Arc::default(), latest: Arc::default() }
+    /// The ledger of the coordinator with this number. `own_usage` is the journal of its endpoint.
+    pub fn new(number: u64, folder: PathBuf, own_usage: PathBuf) -> Self {
+        Self { number, own_usage, folder, open: Arc::default(), latest: Arc::default() }
     }
 
     /// Adds the lines that the book lacks, durably, and returns their number.
     pub fn add(&self, book: Book, lines: &[String]) -> io::Result<usize> {
         let mut books = self.open.lock();
-        if matches!(book, Book::Usage(_)) && self.bytes()? >= MAX_BYTES {
+        if matches!(book, Book::Senders(_) | Book::Usage(_)) && self.bytes()? >= MAX_BYTES {
             return Err(io::Error::other(format!(
                 "it is full; move old months out of {}",
                 self.folder.display()
@@ -146,29 +165,51 @@ impl Ledger {
         if page.lines.is_empty() {
             return Ok(());
         }
-        let records = dated(page.lines, source.knows_keys);
+        let records = valid_records(page.lines, source.knows_keys);
+        let sender = match source.origin {
+            Origin::Own => IngressId::Coordinator(self.number),
+            Origin::Coordinator(number) => IngressId::Coordinator(number),
+            Origin::Node(node) => IngressId::Node(node),
+        };
+        self.add_senders(&records, sender)?;
         // A record that a peer has brought shows that the peer read on in time.
-        if let Some((at_s, line)) = records.first().filter(|_| page.follows_gap)
-            && self.add(Book::Usage(Month::of(*at_s)), std::slice::from_ref(line))? > 0
+        if let Some(RecordLine { at_s, text, .. }) = records.first().filter(|_| page.follows_gap)
+            && self.add(Book::Usage(Month::of(*at_s)), std::slice::from_ref(text))? > 0
         {
             self.add_facts(&[Fact::Gap { name: source.name.clone(), at_s: *at_s }])?;
         }
-        self.add_by_month(records)?;
+        self.add_by_month(Book::Usage, records.into_iter().map(|record| (record.at_s, record.text)))?;
         self.advance(source.origin, USAGE.into(), page.cursor)
     }
 
     /// Files usage records that are in no endpoint's journal, such as those of batch jobs.
-    pub fn add_records(&self, lines: Vec<String>) -> io::Result<()> {
-        self.add_by_month(dated(lines, true))
+    pub fn add_records(&self, lines: Vec<String>, sender: Option<IngressId>) -> io::Result<()> {
+        let records = valid_records(lines, true);
+        if let Some(sender) = sender {
+            self.add_senders(&records, sender)?;
+        }
+        self.add_by_month(Book::Usage, records.into_iter().map(|record| (record.at_s, record.text)))
     }
 
-    fn add_by_month(&self, records: Vec<(u64, String)>) -> io::Result<()> {
+    fn add_senders(&self, records: &[RecordLine], sender: IngressId) -> io::Result<()> {
+        let mut lines = Vec::new();
+        for record in records.iter().filter(|record| !record.has_key) {
+            lines.push((record.at_s, Attribution::line(&record.text, sender)?));
+        }
+        self.add_by_month(Book::Senders, lines)
+    }
+
+    fn add_by_month(
+        &self,
+        book: fn(Month) -> Book,
+        lines: impl IntoIterator<Item = (u64, String)>,
+    ) -> io::Result<()> {
         let mut months: BTreeMap<Month, Vec<String>> = BTreeMap::new();
-        for (at_s, line) in records {
+        for (at_s, line) in lines {
             months.entry(Month::of(at_s)).or_default().push(line);
         }
         for (month, lines) in months {
-            self.add(Book::Usage(month), &lines)?;
+            self.add(book(month), &lines)?;
         }
         Ok(())
     }
@@ -207,7 +248,8 @@ impl Ledger {
             };
             pages.push((Book::Facts, notice));
         }
-        for book in self.books()? {
+        let is_wanted = |book: &Book| !matches!(book, Book::Senders(_)) || cursors.contains_key(WITH_SENDERS);
+        for book in self.books()?.into_iter().filter(is_wanted) {
             if pages.last().is_some_and(|(_, page)| page.is_full()) {
                 break;
             }
@@ -218,13 +260,20 @@ impl Ledger {
         Ok(pages)
     }
 
-    /// A file that is lost or damaged only has the source read again.
+    /// The cursors to send to another ledger. The request for senders is not stored, or a downgrade would repeat it.
     pub fn cursors(&self, origin: Origin) -> Cursors {
+        let mut cursors = self.stored_cursors(origin);
+        cursors.insert(WITH_SENDERS.into(), String::new());
+        cursors
+    }
+
+    /// A file that is lost or damaged only has the source read again.
+    pub(crate) fn stored_cursors(&self, origin: Origin) -> Cursors {
         serde_json::from_slice(&fs::read(self.cursor_file(origin)).unwrap_or_default()).unwrap_or_default()
     }
 
     pub fn usage_cursor(&self, origin: Origin) -> String {
-        self.cursors(origin).remove(USAGE).unwrap_or_default()
+        self.stored_cursors(origin).remove(USAGE).unwrap_or_default()
     }
 
     /// Sums up a month. `facts` are those that may not be stored yet.
@@ -237,14 +286,25 @@ impl Ledger {
     ) -> io::Result<Summary> {
         let mut builder = SummaryBuilder::new(month, [self.facts()?, facts].concat(), cloud_prices);
         let mut damaged = 0_u64;
-        for_each_line(&self.path(Book::Usage(month)), |line| match serde_json::from_str::<Record>(&line) {
-            Ok(record) => {
-                builder.add(&record);
-                self.latest.lock().add(&record, line);
+        let mut senders = SenderIndex::new(self.path(Book::Senders(month)));
+        let folder = self.path(Book::Usage(month));
+        let mut page = pomona_journal::read_after(&folder, "")?;
+        while !page.lines.is_empty() {
+            // Both books may grow meanwhile.
+            senders.catch_up(&builder.context)?;
+            for line in page.lines {
+                match serde_json::from_str::<Record>(&line) {
+                    Ok(record) => {
+                        let record = Record { sender: senders.sender_of(&line), ..record };
+                        builder.add(&record);
+                        self.latest.lock().add(&record, line);
+                    }
+                    // The record of a torn write is fetched and stored again.
+                    Err(error) => damaged += u64::from(!error.is_eof()),
+                }
             }
-            // The record of a torn write is fetched and stored again.
-            Err(error) => damaged += u64::from(!error.is_eof()),
-        })?;
+            page = pomona_journal::read_after(&folder, &page.cursor)?;
+        }
         let mut summary = builder.finish(now_s);
         if damaged > 0 {
             summary.incomplete.push(format!("the ledger has corrupt lines ({damaged})"));
@@ -279,7 +339,7 @@ impl Ledger {
     }
 
     fn advance(&self, origin: Origin, name: String, cursor: String) -> io::Result<()> {
-        let mut cursors = self.cursors(origin);
+        let mut cursors = self.stored_cursors(origin);
         cursors.insert(name, cursor);
         fs::create_dir_all(self.folder.join("cursors"))?;
         fs::write(self.cursor_file(origin), serde_json::to_vec(&cursors)?)
@@ -297,7 +357,8 @@ impl Ledger {
         fs::create_dir_all(&self.folder)?;
         let months =
             fs::read_dir(&self.folder)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        Ok(months.map(Book::Usage).chain([Book::Facts, Book::Steps]).collect())
+        let books = months.flat_map(|month| [Book::Senders(month), Book::Usage(month)]);
+        Ok(books.chain([Book::Facts, Book::Steps]).collect())
     }
 
     fn bytes(&self) -> io::Result<u64> {

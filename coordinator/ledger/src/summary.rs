@@ -1,7 +1,9 @@
 //! A month of usage, grouped. The rows of each grouping add up to the total; machines and clouds do so together.
+//! Senders add up to the row of requests without a key.
 
 use std::collections::BTreeMap;
 
+use pomona_common::policy::spending::IngressId;
 use pomona_common::{Class, CloudName, KeyId, MachineRole, ModelName, Money, NodeId, Prices};
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +11,11 @@ use crate::context::Context;
 use crate::month::Month;
 use crate::records::{AnswerRecord, Fact, Record};
 use crate::totals::{Accumulator, Totals};
+
+/// Name of the row of requests without a key.
+pub const NO_KEY: &str = "(no key)";
+/// Name of the row of records whose machine or sender is not known.
+pub const UNKNOWN: &str = "(unknown)";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
@@ -19,6 +26,9 @@ pub struct Summary {
     pub total: Totals,
     pub classes: Vec<Totals>,
     pub keys: Vec<Totals>,
+    /// Requests without a key, by the machine whose endpoint was called. Coordinators before 0.5.0 send none.
+    #[serde(default)]
+    pub senders: Vec<Totals>,
     pub models: Vec<Totals>,
     pub machines: Vec<Machine>,
     pub clouds: Vec<Totals>,
@@ -38,10 +48,11 @@ pub struct Machine {
 pub struct SummaryBuilder {
     month: Month,
     cloud_prices: BTreeMap<(CloudName, ModelName), Prices>,
-    context: Context,
+    pub(crate) context: Context,
     total: Accumulator,
     classes: BTreeMap<Class, Accumulator>,
     keys: BTreeMap<Option<KeyId>, Accumulator>,
+    senders: BTreeMap<Option<IngressId>, Accumulator>,
     models: BTreeMap<ModelName, Accumulator>,
     machines: BTreeMap<Option<NodeId>, Accumulator>,
     clouds: BTreeMap<CloudName, Accumulator>,
@@ -60,6 +71,7 @@ impl SummaryBuilder {
             total: Accumulator::default(),
             classes: BTreeMap::new(),
             keys: BTreeMap::new(),
+            senders: BTreeMap::new(),
             models: BTreeMap::new(),
             machines: BTreeMap::new(),
             clouds: BTreeMap::new(),
@@ -83,9 +95,14 @@ impl SummaryBuilder {
         }
     }
 
-    fn groups(&mut self, record: &Record, answer: Option<&AnswerRecord>) -> [&mut Accumulator; 5] {
+    fn groups(
+        &mut self,
+        record: &Record,
+        answer: Option<&AnswerRecord>,
+    ) -> impl Iterator<Item = &mut Accumulator> {
         let node = answer.and_then(|answer| answer.node).or(record.first_node);
-        [
+        let sender = record.key.is_none().then(|| self.senders.entry(record.sender).or_default());
+        let groups = [
             &mut self.total,
             self.classes.entry(record.class).or_default(),
             self.keys.entry(record.key).or_default(),
@@ -94,12 +111,14 @@ impl SummaryBuilder {
                 Some(cloud) => self.clouds.entry(cloud.clone()).or_default(),
                 None => self.machines.entry(node).or_default(),
             },
-        ]
+        ];
+        groups.into_iter().chain(sender)
     }
 
     pub fn finish(mut self, now_s: u64) -> Summary {
         let span = self.month.seconds();
-        let Context { mut members, mut key_names, losses } = self.context;
+        let senders = sender_rows(self.senders, &self.context);
+        let Context { mut members, mut key_names, losses, .. } = self.context;
         key_names.retain(|id, _| self.keys.contains_key(&Some(*id)));
         for id in self.machines.keys() {
             members.entry(*id).or_default();
@@ -112,7 +131,7 @@ impl SummaryBuilder {
         let observed_s = overlap(members.values().filter_map(|member| member.joined_s).min(), None);
         let mut machines = Vec::new();
         for (id, member) in members {
-            let name = member.name.or(id.map(String::from)).unwrap_or_else(|| "(unknown)".into());
+            let name = member.name.or(id.map(String::from)).unwrap_or_else(|| UNKNOWN.into());
             let member_s = overlap(member.joined_s, member.left_s);
             let used = self.machines.remove(&id);
             if member_s > 0 || used.is_some() {
@@ -132,8 +151,9 @@ impl SummaryBuilder {
             classes: rows(self.classes, Class::to_string),
             keys: rows(self.keys, |key| match key {
                 Some(id) => key_name(&key_names, *id),
-                None => "(no key)".into(),
+                None => NO_KEY.into(),
             }),
+            senders,
             models: rows(self.models, ModelName::to_string),
             machines,
             clouds: rows(self.clouds, CloudName::to_string),
@@ -151,6 +171,26 @@ fn key_name(names: &BTreeMap<KeyId, String>, id: KeyId) -> String {
         Some(name) => name.clone(),
         None => id.to_string(),
     }
+}
+
+/// A new machine may have the name of a removed one.
+fn sender_rows(groups: BTreeMap<Option<IngressId>, Accumulator>, context: &Context) -> Vec<Totals> {
+    let names = Vec::from_iter(groups.keys().flatten().filter_map(|sender| context.name_of(*sender)));
+    let is_unique = |name: &str| name != UNKNOWN && names.iter().filter(|other| *other == name).count() == 1;
+    rows(groups, |sender| {
+        let Some(sender) = *sender else {
+            return UNKNOWN.into();
+        };
+        let id = match sender {
+            IngressId::Node(id) => id.short(),
+            IngressId::Coordinator(number) => format!("coordinator {number}"),
+        };
+        match context.name_of(sender) {
+            Some(name) if is_unique(&name) => name,
+            Some(name) => format!("{name} ({id})"),
+            None => id,
+        }
+    })
 }
 
 fn rows<K>(groups: BTreeMap<K, Accumulator>, name: impl Fn(&K) -> String) -> Vec<Totals> {

@@ -1,3 +1,5 @@
+mod senders;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +39,7 @@ fn copy(from: &Ledger, to: &Ledger) {
 }
 
 fn open(folder: PathBuf) -> Ledger {
-    Ledger::new(folder.clone(), folder.with_extension("own"))
+    Ledger::new(1, folder.clone(), folder.with_extension("own"))
 }
 
 fn december(ledger: &Ledger) -> Summary {
@@ -50,9 +52,9 @@ fn records_of_a_batch_count_once_when_two_leaders_add_them() {
     let root = tempfile::tempdir().unwrap();
     let [old, new] = ["a", "b"].map(|name| open(root.path().join(name)));
     let lines = [1, 10, 100].map(|tokens| record(DECEMBER_S, tokens).to_string());
-    old.add_records(lines[..2].to_vec()).unwrap();
-    new.add_records(lines.to_vec()).unwrap();
-    new.add_records(lines.to_vec()).unwrap();
+    old.add_records(lines[..2].to_vec(), None).unwrap();
+    new.add_records(lines.to_vec(), None).unwrap();
+    new.add_records(lines.to_vec(), None).unwrap();
     copy(&old, &new);
     copy(&new, &old);
     for ledger in [old, new] {
@@ -95,7 +97,9 @@ proptest! {
         }
         gather(&ledgers[0], &endpoint);
         copy(&ledgers[1], &ledgers[0]);
-        let total = december(&ledgers[0]).total;
+        let Summary { total, senders, .. } = december(&ledgers[0]);
+        let senders = Vec::from_iter(senders.into_iter().map(|row| (row.name, row.requests)));
+        prop_assert_eq!(senders, Vec::from_iter((written > 0).then(|| (NODE.short(), written))));
         prop_assert_eq!((total.requests, total.tokens.completion), (written, (1..=written).sum()));
     }
 }
@@ -222,7 +226,7 @@ fn the_latest_records_outlast_a_batch_job_and_a_restart() {
     let job = (1..=200).map(|nth| record(DECEMBER_S + nth, 1));
     let lines = [chat.clone()].into_iter().chain(job).map(|line| line.to_string());
     let before = open(root.path().join("ledger"));
-    before.add_records(lines.collect()).unwrap();
+    before.add_records(lines.collect(), None).unwrap();
     let after = open(root.path().join("ledger"));
     december(&after);
     for latest in [before.latest(), after.latest()] {

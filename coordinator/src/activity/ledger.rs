@@ -56,7 +56,7 @@ mod tests {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.max_blocking_threads(MAX_THREADS + 1).build().unwrap();
         let _context = runtime.enter();
-        let ledger = AsyncLedger::new(Ledger::new("unused".into(), "unused".into()));
+        let ledger = AsyncLedger::new(Ledger::new(1, "unused".into(), "unused".into()));
         let disk = Arc::new(RwLock::new(()));
         let _stuck = disk.write().unwrap();
         for disk in vec![disk.clone(); 8] {

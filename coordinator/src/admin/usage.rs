@@ -14,10 +14,11 @@ use crate::endpoint::gather::facts;
 /// The page's summary lasts this many times as long as it took, which bounds its share of a core.
 const CACHE_FACTOR: u32 = 200;
 
-/// This month's totals by key.
+/// This month's totals.
 #[derive(Default)]
 struct Cache {
-    totals: Vec<Totals>,
+    keys: Vec<Totals>,
+    senders: Vec<Totals>,
     expires: Option<Instant>,
     last_duration: Duration,
 }
@@ -28,8 +29,7 @@ impl Cache {
     }
 
     /// The faster of the last two summaries counts, or one stall of 5 s would freeze the totals for 17 minutes.
-    fn renew(&mut self, totals: Vec<Totals>, began: Instant, duration: Duration) {
-        self.totals = totals;
+    fn renew(&mut self, began: Instant, duration: Duration) {
         self.expires = Some(began + duration.min(self.last_duration) * CACHE_FACTOR);
         self.last_duration = duration;
     }
@@ -56,10 +56,15 @@ async fn present(admin: AdminCaller, cache: Arc<Mutex<Cache>>) -> Result<Current
     let mut cache = cache.lock().await;
     let began = Instant::now();
     if cache.is_expired(began) {
-        let totals = summarise(&admin, Month::of(wall_s())).await?.keys;
-        cache.renew(totals, began, began.elapsed());
+        let summary = summarise(&admin, Month::of(wall_s())).await?;
+        (cache.keys, cache.senders) = (summary.keys, summary.senders);
+        cache.renew(began, began.elapsed());
     }
-    Ok(CurrentUsage { month: cache.totals.clone(), latest: admin.peers.ledger().latest() })
+    Ok(CurrentUsage {
+        month: cache.keys.clone(),
+        senders: cache.senders.clone(),
+        latest: admin.peers.ledger().latest(),
+    })
 }
 
 async fn series(
@@ -102,7 +107,7 @@ mod tests {
         let (mut cache, began) = (Cache::default(), Instant::now());
         assert!(cache.is_expired(began));
         for (duration_ms, lifetime_s) in [(5000, 0), (10, 2), (5000, 2), (5000, 1000), (10, 2)] {
-            cache.renew(Vec::new(), began, Duration::from_millis(duration_ms));
+            cache.renew(began, Duration::from_millis(duration_ms));
             let end = began + Duration::from_secs(lifetime_s);
             assert_eq!(cache.expires, Some(end));
             assert_eq!(cache.is_expired(began), lifetime_s == 0);

@@ -137,7 +137,8 @@ async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec
 
 async fn add_records(ledger: AsyncLedger, records: &[u8]) -> std::io::Result<Vec<u8>> {
     let records = serde_json::from_slice(records)?;
-    let added = ledger.call(move |ledger| ledger.add_records(records).map(|()| Vec::new()));
+    // Their sender comes with the next reading of the leader's ledger.
+    let added = ledger.call(move |ledger| ledger.add_records(records, None).map(|()| Vec::new()));
     tokio::time::timeout(CALL_TIMEOUT, added).await?
 }
 

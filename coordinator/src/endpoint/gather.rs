@@ -200,5 +200,10 @@ pub(crate) fn facts(state: &ClusterState) -> Vec<Fact> {
         name: node.name.clone(),
         at_s: node.revoked_s,
     });
-    keys.chain(joined).chain(left).collect()
+    let coordinators = state.coordinators.iter().map(|(&number, coordinator)| Fact::Coordinator {
+        number,
+        name: coordinator.name.clone(),
+        node: state.node_beside(number),
+    });
+    keys.chain(joined).chain(left).chain(coordinators).collect()
 }

@@ -52,8 +52,8 @@ impl Recorder {
     pub(super) fn new(context: &Arc<Context>, id: BatchId, job: &JobRecord) -> Result<Self, RunError> {
         let open = OpenSegment::new(context)?;
         let mut commits = JoinSet::new();
-        let (shared, segments) = (context.clone(), job.segments.clone());
-        commits.spawn(async move { Ok(usage::replay(&shared, &segments).await.is_ok()) });
+        let (shared, resumed) = (context.clone(), job.clone());
+        commits.spawn(async move { Ok(usage::replay(&shared, &resumed).await.is_ok()) });
         Ok(Self {
             context: context.clone(),
             id,
@@ -122,7 +122,7 @@ impl Recorder {
         let job = self.context.job_at(self.id, self.sealed)?;
         // The results do not wait for a ledger that stays full.
         if !self.is_usage_stored
-            && let Err(error) = usage::replay(&self.context, &job.segments).await
+            && let Err(error) = usage::replay(&self.context, &job).await
         {
             tracing::warn!(
                 batch = self.id.public(job.spec.dialect), %error,
@@ -163,5 +163,5 @@ async fn commit(
     // The endpoint must know the charge from the state before it stops counting it as pending.
     keys::learn(context.backend.access(), context.replica());
     drop(open.charge);
-    Ok(usage::store(&context, &open.records).await.is_ok())
+    Ok(usage::store(&context, job.spec.owner, &open.records).await.is_ok())
 }

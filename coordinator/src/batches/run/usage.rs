@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pomona_batch::StoredLine;
-use pomona_common::MachineRole;
-use pomona_decide::{ClusterState, JobTotals, Segment};
+use pomona_common::{BatchOwner, MachineRole};
+use pomona_decide::{ClusterState, JobRecord, JobTotals};
 use pomona_ledger::Record;
 use tokio::task::spawn_blocking;
 
@@ -43,10 +43,14 @@ pub(super) fn line_totals(succeeded: bool, record: Option<&str>, state: &Cluster
 
 /// Adds records to the ledgers of a majority of coordinators, this one included. The others would fetch them only
 /// after seconds, and a job's segments are gone with its end.
-pub(super) async fn store(context: &Context, records: &[String]) -> io::Result<()> {
+pub(super) async fn store(context: &Context, owner: BatchOwner, records: &[String]) -> io::Result<()> {
+    let sender = match owner {
+        BatchOwner::Key(_) => None,
+        BatchOwner::Keyless(ingress) => Some(ingress),
+    };
     for page in records.chunks(PAGE_RECORDS) {
         let lines = page.to_vec();
-        let own = context.peers.ledger().call(move |ledger| ledger.add_records(lines));
+        let own = context.peers.ledger().call(move |ledger| ledger.add_records(lines, sender));
         let (own, others) = tokio::join!(own, send_to_peers(context, page));
         own.and(others)?;
     }
@@ -76,16 +80,16 @@ async fn send_to_peers(context: &Context, records: &[String]) -> io::Result<()> 
     Err(io::Error::other("too few coordinators have stored them"))
 }
 
-/// Stores the records of all these segments, which an earlier leader may have left out.
-pub(super) async fn replay(context: &Context, segments: &[Segment]) -> Result<(), RunError> {
-    for segment in segments {
+/// Stores the records of all of a job's segments, which an earlier leader may have left out.
+pub(super) async fn replay(context: &Context, job: &JobRecord) -> Result<(), RunError> {
+    for segment in &job.segments {
         let file = Arc::new(context.blobs.open(&segment.blob).await?);
         let mut reader = file.clone();
         let lines = spawn_blocking(move || pomona_batch::scan(&mut reader)).await??;
         for page in lines.chunks(PAGE_RECORDS) {
             let (mut reader, page) = (file.clone(), page.to_vec());
             let records = spawn_blocking(move || read_records(&page, &mut reader)).await??;
-            store(context, &records).await?;
+            store(context, job.spec.owner, &records).await?;
         }
     }
     Ok(())
