@@ -277,7 +277,7 @@ interface AdminData {
   };
   "whoami": Identity;
   "shedding": { at_s: number; name: string; level: string; reason: string }[];
-  "usage": { latest: UsageRecord[]; month: Totals[] };
+  "usage": { latest: UsageRecord[]; month: Totals[]; senders?: Totals[] };
   "plan": { models: PlannedModel[] };
   "plan/moves": { history: { at_s: number; moves: { model: string; name: string; do: string; reason: string }[] }[] };
   /** The start and the step are in seconds, and multiples of 900. */

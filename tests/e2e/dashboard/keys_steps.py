@@ -90,6 +90,9 @@ def usage_has_charts(page: Page) -> None:
     month = view.get_by_role("region", name="Month")
     # The coordinator keeps the month's totals for longer on a slower machine.
     expect(month.get_by_role("row", name="ci 5 1")).to_be_visible(timeout=3000 * TIMEOUT_S)
+    senders = view.get_by_role("region", name="Senders")
+    expect(senders.locator("tbody tr").first).to_be_visible()
+    expect(senders).not_to_contain_text("unknown")
     for chart in ("Tokens", "Requests"):
         expect(view.get_by_role("img", name=re.compile(rf"{chart} a day: at most \d"))).to_be_visible()
     expect(view).not_to_contain_text("Clouds")

@@ -1,4 +1,4 @@
-// The use of the cluster: by day, by key and by cloud.
+// The use of the cluster: by day, by key, by sender and by cloud.
 
 import { may } from "../../access.js";
 import { barChart, stepsWithData } from "../../charts.js";
@@ -56,9 +56,24 @@ export function dailyCharts(nowS) {
 
 export function month() {
   const { value, error } = poll("usage", SLOW_POLL_INTERVAL_MS);
+  const whenEmpty = error ? sentence(error) : value ? "No request has ended this month." : "Loading…";
+  const senders = value?.senders ?? [];
+  return [
+    h("h2", {}, "This month by key"),
+    totalsTable("Month", "Key", value?.month ?? [], whenEmpty),
+    senders.length > 0 && [
+      h("h2", {}, "This month without a key, by sender"),
+      totalsTable("Senders", "Sender", senders, ""),
+    ],
+    hint(withCode("`pomona report` adds models, machines, rent and your prices.")),
+  ];
+}
+
+/** @param {string} label @param {string} firstColumn @param {Totals[]} groups @param {string} whenEmpty */
+function totalsTable(label, firstColumn, groups, whenEmpty) {
   /** @param {Totals} totals */
   const tokensOf = ({ tokens }) => tokens.prompt + tokens.completion;
-  const byUse = (value?.month ?? []).toSorted((a, b) => tokensOf(b) - tokensOf(a));
+  const byUse = groups.toSorted((a, b) => tokensOf(b) - tokensOf(a));
   const hasClouds = byUse.some(({ cloud_cost }) => cloud_cost !== 0);
   const rows = byUse.map((totals) => [
     totals.name,
@@ -69,18 +84,14 @@ export function month() {
     ...hasClouds ? [totals.cloud_cost === null ? "–" : (totals.cloud_cost / 1e6).toFixed(2)] : [],
   ]);
   const columns = [
-    "Key",
+    firstColumn,
     "Tokens",
     "Requests",
     "Missed minutes",
     "Measured energy",
     ...hasClouds ? ["Cost of clouds"] : [],
   ];
-  return [
-    h("h2", {}, "This month by key"),
-    table("Month", columns, rows, error ? sentence(error) : value ? "No request has ended this month." : "Loading…"),
-    hint(withCode("`pomona report` adds models, machines, rent and your prices.")),
-  ];
+  return table(label, columns, rows, whenEmpty);
 }
 
 export function clouds() {
