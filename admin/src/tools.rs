@@ -154,7 +154,7 @@ impl Tool {
     /// addresses.
     pub fn address_warning(self, origin: &str) -> Option<&'static str> {
         (self == Self::OpenCode && host_of(origin).parse::<IpAddr>().is_ok()).then_some(
-            "OpenCode refuses the cluster's certificate at an address: for it, put the machine's `.local` name into the URL.",
+            "OpenCode refuses the cluster's certificate at an address: replace the address by the machine's `.local` name.",
         )
     }
 

@@ -62,6 +62,9 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     let (has_answer, printed) = run("pomona-team/run pomona chat --max-tokens 3 Hello");
     assert!(has_answer && !printed.trim().is_empty(), "{printed}");
 
+    let (_, refusal) = run("pomona-team/run pomona chat --model nothing Hello");
+    assert!(refusal.contains(MODEL), "{refusal}");
+
     let piped = desk.pomona(&["key", "create", "piped"]).1;
     assert!(piped.ends_with("Keep it secret.\n"), "{piped}");
     let key = piped.split_whitespace().find(|word| word.starts_with("sk-pomona-")).unwrap();
@@ -88,6 +91,7 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     for (key, flags, remedy) in [
         (key, "", "--cacert FILE"),
         (key, "--cacert pomona-team/run", "has no certificate"),
+        (key, "--cacert pomona.crt --model nothing", MODEL),
         ("", "--cacert pomona.crt", "ask its operator for a key"),
     ] {
         let (is_planned, printed) = launch(key, flags);

@@ -144,6 +144,9 @@ fn list_models(config: &Config, endpoint: &Endpoint, facts: &Facts) -> anyhow::R
 
 fn named(endpoint: &Endpoint, name: &str) -> anyhow::Result<ModelEntry> {
     let Some(model) = endpoint.model_entry(name)? else {
+        if endpoint.is_remote() {
+            bail!(pomona_admin::unknown_name("model", name, endpoint.models()?));
+        }
         bail!("no model `{name}`: `pomona models` lists them, `pomona pull OWNER/MODEL` downloads one");
     };
     if !model.task.unwrap_or_default().is_chat() || endpoint.lacks_tools(name) {

@@ -75,9 +75,19 @@ def a_new_cluster_shows_next_steps_and_remedies(browser: Browser) -> None:
     page.close()
 
 
+WITH_TWO_MODELS_AND_TLS = """async () => {
+  const { connect } = await import("/page/files/views/connect.js");
+  const { state } = await import("/page/files/state.js");
+  const models = { models: ["demo", "large"], contexts: { demo: 8192, large: 65536 } };
+  return JSON.stringify(connect({ ...state.endpoint, ...models, own_node: { origin: "https://desk.local:7710" } }));
+}"""
+
+
 def tools_get_their_settings(page: Page) -> None:
     expect(page.get_by_role("banner").get_by_role("link")).to_have_count(6)
     expect(page.get_by_text("ready", exact=True)).to_be_visible()
+    drawn = page.evaluate(WITH_TWO_MODELS_AND_TLS)
+    assert "pomona launch claude --model large" in drawn and "Root certificate" in drawn, drawn
     chats = ("Claude Code", "Codex", "OpenCode", "Continue", "aider", "SDKs", "Zed", "VS Code", "Neovim with llama.vim")
     expected = {tool: [ORIGIN, MODEL] for tool in chats} | {
         "Continue's completion": [ORIGIN, "alias qwen2.5-coder"],

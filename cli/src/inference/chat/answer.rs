@@ -206,8 +206,11 @@ fn send(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::
 }
 
 fn with_nearest_model(error: anyhow::Error, endpoint: &Endpoint, typed: &str) -> anyhow::Error {
-    match nearest(typed, endpoint.models().unwrap_or_default()) {
+    let models = endpoint.models().unwrap_or_default();
+    match nearest(typed, &models) {
         Some(near) if near != typed => anyhow!(unknown_name("model", typed, [near])),
+        // The endpoint's advice is `pomona models`, which needs a member.
+        None if endpoint.is_remote() => anyhow!(unknown_name("model", typed, &models)),
         _ => error,
     }
 }

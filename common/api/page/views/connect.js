@@ -79,7 +79,7 @@ function settings({ models, contexts }, origin, needsKey) {
       copyable(launchLine(agent, model, origin, needsKey), `the command that starts ${name}`),
       hint("Elsewhere, save the settings below."),
     ],
-    hint(needsRoot(origin) && `${name} has to trust the root certificate on this page.`),
+    hint(needsRoot(origin) && filled.includes(origin) && `${name} has to trust the root certificate on this page.`),
     hint(note),
     hint(file),
     copyable(filled, `settings for ${name}`),
