@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn each_variable_changes_the_key_that_it_is_listed_for() {
-        let texts = ["200", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "http://a"];
+        let texts = ["200", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "never", "http://a"];
         for row in SETTINGS {
             let default = setting("", &[], row.key).0;
             for name in row.variables {
@@ -148,7 +148,8 @@ mod tests {
     #[test]
     fn no_two_keys_share_a_field() {
         let defaults = Config::inspect("", &BTreeMap::<String, String>::new()).0;
-        let texts = ["201", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "http://a", "manual"];
+        let texts =
+            ["201", "true", "false", "127.0.0.1:9", "cluster", "echo", "off", "never", "http://a", "manual"];
         for row in SETTINGS {
             let changed = texts.iter().find_map(|text| {
                 let mut config = defaults.clone();

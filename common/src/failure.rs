@@ -26,7 +26,7 @@ pub enum Failure {
         model: String,
     },
     /// The model is in the catalogue, and no node serves it at the moment.
-    #[error("the model `{model}` is {}: {detail}", unavailability(.detail))]
+    #[error("the model `{model}` {}: {detail}", unavailability(.detail))]
     ModelNotLoaded { model: String, detail: String },
     /// Queue full or waited too long.
     #[error("the service is at capacity: {detail}")]
@@ -250,7 +250,7 @@ impl Failure {
 }
 
 fn unavailability(detail: &str) -> &'static str {
-    if detail.contains(DECLINED) { "unavailable" } else { "not loaded on any node yet" }
+    if detail.contains(DECLINED) { "is unavailable" } else { "is not loaded on any node yet" }
 }
 
 fn with_no_cloud(detail: &str, why: &str) -> String {

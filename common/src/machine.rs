@@ -9,5 +9,6 @@ pub mod line;
 pub mod plausible;
 pub mod report;
 pub mod selftest;
+pub mod share;
 pub mod speed;
 pub mod tuning;

@@ -14,7 +14,6 @@ pub mod role;
 pub mod sampling;
 pub mod sampling_defaults;
 pub mod sampling_overrides;
-pub mod share;
 pub mod shedding;
 pub mod slo;
 pub mod spending;

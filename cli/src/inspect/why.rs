@@ -132,7 +132,8 @@ impl<'a> Explanation<'a> {
             lines.extend(self.unmarked.and_then(pace_line));
             lines.extend(node.stalled_line());
             let is_news = is_over_budget(node) || shed_level(node) > ShedLevel::Normal;
-            lines.extend((is_news || !self.is_brief).then(|| batch_line(node, now_s)));
+            let declines = self.share.is_some_and(|share| share.declines);
+            lines.extend((is_news || !(self.is_brief || declines)).then(|| batch_line(node, now_s)));
         }
         let unmarked = self.unmarked.filter(|_| self.unreachable.is_none());
         lines.extend(unmarked.and_then(|unmarked| {

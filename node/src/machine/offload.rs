@@ -2,15 +2,15 @@
 //! should move, and keeps its state in a file for `pomona why`, which may have no API key.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use pomona_cluster_config::Config;
 use pomona_common::machine::speed::ModelSpeed;
-use pomona_common::{MachineRole, ModelName, NodeId, Request, durable};
+use pomona_common::{MachineRole, ModelName, NodeId, Request};
 pub use pomona_node_decide::offload::UNMARKED_SLOTS;
 use pomona_node_decide::offload::{
     AnswerId, EntryId, LocalEngine, Location, Offloader, PowerReading, SpeedRules, TurnEstimate, is_unmarked,
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
+use crate::files;
 use crate::machine::reporter::Reporter;
 
 const STATE_FILE: &str = "offload.json";
@@ -85,14 +86,6 @@ fn milliseconds(time: Duration) -> u64 {
 /// Reads the state that the node in this folder wrote last; `None` if it wrote none, as versions before 0.3.0 do.
 pub fn read(folder: &Path) -> Option<OffloadState> {
     serde_json::from_slice(&fs::read(folder.join(STATE_FILE)).ok()?).ok()
-}
-
-/// Writes without `fsync`: the file may change every second, and means nothing after a restart.
-fn write(folder: &Path, state: &OffloadState) -> io::Result<()> {
-    let path = folder.join(STATE_FILE);
-    let partial = path.with_extension("partial");
-    fs::write(&partial, serde_json::to_vec(state)?)?;
-    durable::rename_unsynced(&partial, &path)
 }
 
 /// Clones share the state.
@@ -189,7 +182,7 @@ impl Offload {
                 }
             });
             if written.as_ref() != Some(&state) || has_failed {
-                let outcome = write(&folder, &state);
+                let outcome = files::write_json_unsynced(&folder.join(STATE_FILE), &state);
                 if !has_failed && let Err(error) = &outcome {
                     tracing::warn!(%error, "failed to write {STATE_FILE}; `pomona why` will be out of date");
                 }
