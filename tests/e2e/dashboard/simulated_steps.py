@@ -3,11 +3,10 @@
 import math
 import re
 from itertools import product
-from pathlib import Path
 
 from playwright.sync_api import Page, expect
 
-from harness import DESKTOP_PX, PHONE_PX, PICTURES, audit, set_look, show
+from harness import DESKTOP_PX, PHONE_PX, audit, set_look, show
 from simulation import CLASSES, Json, feed, flow, mac, moves, open_simulated
 
 HOUR = 17
@@ -141,8 +140,7 @@ def a_team_at_work_is_pictured(operator: Page) -> None:
     today = page.get_by_role("region", name="Today")
     expect(today.get_by_role("img", name="at most")).to_have_count(3)
     expect(page.get_by_role("status")).to_contain_text("Simulated")
-    if PICTURES:
-        height = today.evaluate("(charts) => charts.getBoundingClientRect().bottom")
-        clip = {"x": 0, "y": 0, "width": DESKTOP_PX, "height": height}
-        page.screenshot(path=Path(PICTURES, "overview.png"), full_page=True, clip=clip)
+    height = today.evaluate("(charts) => Math.ceil(charts.getBoundingClientRect().bottom)")
+    page.set_viewport_size({"width": DESKTOP_PX, "height": height})
+    audit(page, "overview")
     page.close()

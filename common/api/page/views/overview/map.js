@@ -11,7 +11,7 @@ import { arrowDiagram, CLASSES, MIXED, routeList } from "./traffic.js";
 
 const MOVE_LIFETIME_S = 10;
 /** So many names fit a row; more Macs become squares. */
-const MAX_NAMES = 20;
+const MAX_NAMES = 18;
 /** Here the map has one column, as in overview.css. */
 const narrow = matchMedia("(width < 1000px)");
 
