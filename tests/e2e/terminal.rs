@@ -1,6 +1,6 @@
 //! `chat` and `run` with a terminal, a file or a pipe as their input.
 
-use std::io::{Seek, Write};
+use std::io::{BufRead, BufReader, Seek, Write};
 use std::process::{Command, Output, Stdio};
 
 use pomona_tests::{Cluster, MODEL, Machine, programs, root};
@@ -51,6 +51,21 @@ fn run_reads_piped_input_and_chat_leaves_it_alone() {
 
     let skipped = waiting.wait_with_output().unwrap();
     assert!(skipped.status.success() && errors(&skipped).contains("stayed silent"), "{skipped:?}");
+}
+
+#[test]
+fn a_conversation_that_outlives_pomona_says_how_to_start_it() {
+    let cluster = Cluster::start("echo");
+    let mut chat = cluster.command(&["chat", "--max-tokens=1"]);
+    let mut chat = chat.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut input = chat.stdin.take().unwrap();
+    writeln!(input, "Hello").unwrap();
+    BufReader::new(chat.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    assert!(cluster.pomona(&["down"]).0);
+    writeln!(input, "Hello").unwrap();
+    drop(input);
+    let ended = chat.wait_with_output().unwrap();
+    assert!(!ended.status.success() && errors(&ended).contains("`pomona up`"), "{ended:?}");
 }
 
 #[test]

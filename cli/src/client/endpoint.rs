@@ -24,7 +24,7 @@ use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
-use crate::host::start::Setup;
+use crate::host::start::start_command;
 
 /// Guards against a hung endpoint only: a running one ends stalled answers itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -38,7 +38,8 @@ pub(crate) struct Endpoint {
     key: Option<String>,
     /// The process that serves it.
     server: Part,
-    setup: Setup,
+    /// A failure looks up what runs by then, since a conversation may outlive the server.
+    config: Config,
     /// Whether another machine serves it.
     is_remote: bool,
 }
@@ -127,7 +128,7 @@ impl Endpoint {
             } else {
                 Part::Coordinator
             },
-            setup: Setup::of(config),
+            config: config.clone(),
             is_remote: false,
         }
     }
@@ -239,7 +240,7 @@ impl Endpoint {
         if self.is_remote {
             return self.remote_failure(&error);
         }
-        let (base, server, start) = (&self.base, self.server, self.setup.start_command());
+        let (base, server, start) = (&self.base, self.server, start_command(&self.config));
         match error {
             ureq::Error::Timeout(_) => anyhow!(
                 "this machine's {server} does not answer at {base}: it is frozen or overloaded. See `pomona logs`, or restart it"

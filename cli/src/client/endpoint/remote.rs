@@ -12,7 +12,6 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use super::{Endpoint, agent};
 use crate::arguments::Remote;
 use crate::host::part::Part;
-use crate::host::start::Setup;
 
 impl Endpoint {
     /// `None` without a URL.
@@ -27,7 +26,7 @@ impl Endpoint {
             key: std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty()),
             // Unlike this machine's node, it has no admin API here to ask.
             server: Part::Coordinator,
-            setup: Setup::of(config),
+            config: config.clone(),
             is_remote: true,
         }))
     }
