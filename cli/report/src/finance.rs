@@ -139,7 +139,8 @@ fn price_table(prices: &PriceList) -> Table {
     Table::new("prices", rows)
 }
 
-fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
+/// Says that there is no price list, or which of its names match nothing.
+pub fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
     if prices.prices.is_empty() {
         return vec!["For costs, give a price list with --prices.".into()];
     }

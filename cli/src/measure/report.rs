@@ -42,7 +42,7 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     let Some(screen) = Screen::unless(report.all).filter(|_| is_plain) else {
         return documents::write(document, &report.output, json, Format::Text);
     };
-    tables::say(&brief::lines(screen, &document, &[]).join("\n"));
+    tables::say(&brief::lines(screen, &document, &finance::price_notes(&summary, &prices)).join("\n"));
     Ok(())
 }
 
