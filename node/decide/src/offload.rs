@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use pomona_common::machine::report::{EngineReport, REPORT_LAG};
 use pomona_common::machine::speed::ModelSpeed;
-use pomona_common::{Class, NodeId, Request, RequestId, ShedLevel};
+use pomona_common::{Class, NodeId, Request, RequestId, ShedLevel, Watts};
 use pomona_routing::{PromptMemory, Work};
 
 use conversations::{Conversations, Outcome, Turn};
@@ -103,6 +103,8 @@ pub struct Offloader {
     is_enabled: bool,
     rules: SpeedRules,
     shed_level: ShedLevel,
+    /// Percent of the time for agents, while they are paced.
+    agent_pace: Option<u32>,
     overload: Overload,
     entries: BTreeMap<EntryId, Entry>,
     next_id: u64,
@@ -116,12 +118,23 @@ impl Offloader {
         Self { rules, ..Self::default() }
     }
 
+    pub fn set_agent_pace(&mut self, percent: Option<u32>) {
+        self.agent_pace = percent;
+    }
+
+    fn agent_percent(&self) -> u32 {
+        self.agent_pace.map_or(100, |percent| percent.max(1))
+    }
+
     /// Takes in a reading of the machine. `is_enabled` is true on laptops, unless their configuration says otherwise.
     pub fn observe(&mut self, is_enabled: bool, reading: PowerReading, shed_level: ShedLevel, now: Duration) {
         (self.is_enabled, self.shed_level) = (is_enabled, shed_level);
         let has_run = self.just_ended(now).any(|ended| ended.is_unmarked);
         let unmarked = self.unmarked_here().max(has_run.into());
-        self.overload.observe(reading, unmarked, now);
+        // Pacing keeps a laptop within its budget, but must not keep agents from a rack that has room.
+        let stretch = if unmarked > 0 { 100.0 / self.agent_percent() as f32 } else { 1.0 };
+        let watts = reading.watts.map(|watts| Watts(stretch * watts.get()));
+        self.overload.observe(PowerReading { watts, ..reading }, unmarked, now);
         for entry in self.entries.values_mut().filter(|entry| entry.is_unmarked_here()) {
             entry.is_blamed |= self.overload.blames(entry.tokens);
         }
@@ -260,11 +273,12 @@ impl Offloader {
         });
         let work = Work::of(request);
         let cached = cached.max(engine.stored_tokens).min(work.prompt);
+        let unpaced = work.time(&engine.speed?, cached, rivals.count() as u32)?;
         Some(TurnEstimate {
             model: request.model.clone(),
             work,
             cached,
-            here: work.time(&engine.speed?, cached, rivals.count() as u32)?,
+            here: unpaced.saturating_mul(100) / self.agent_percent(),
             within: None,
         })
     }

@@ -41,7 +41,7 @@ pub struct OffloadState {
     /// Whether unmarked requests are limited to [`UNMARKED_SLOTS`] now.
     pub limiting: bool,
     pub unmarked_here: usize,
-    /// Percent of the time for agents, while some run here and are paced.
+    /// Percent of the time for agents, while they are paced.
     pub agent_pace: Option<u32>,
     pub running_elsewhere: BTreeMap<NodeId, usize>,
     pub latest_turn: Option<LatestTurn>,
@@ -168,9 +168,9 @@ impl Offload {
             };
             let reported = reports.borrow_and_update().clone();
             let reading = PowerReading::of(&reported.report.machine, budget);
-            let reading = reported.agent_pace.map_or(reading, |percent| reading.unpaced(percent));
             let applies = self.0.is_enabled && keys.role().is_none_or(|role| role == MachineRole::Laptop);
             let state = self.update(|offloader, now| {
+                offloader.set_agent_pace(reported.agent_pace);
                 offloader.observe(applies, reading, shed_level, now);
                 OffloadState {
                     enabled: self.0.is_enabled,

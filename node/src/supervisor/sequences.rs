@@ -371,7 +371,7 @@ impl Sequences {
 
     pub(super) fn describe(&self, view: &mut EngineView) {
         self.stats.describe(view);
-        view.agent_pace = self.agent_pace.filter(|_| self.has_agents());
+        view.agent_pace = self.agent_pace;
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so

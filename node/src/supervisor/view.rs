@@ -25,7 +25,7 @@ pub(crate) struct EngineView {
     pub(crate) report: Option<Arc<EngineReport>>,
     /// Since when its batch work has had no time.
     pub(crate) stalled_since: Option<tokio::time::Instant>,
-    /// Percent of the time for agents, while some run and are paced.
+    /// Percent of the time for agents, while they are paced.
     pub(crate) agent_pace: Option<u32>,
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,

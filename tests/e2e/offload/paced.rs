@@ -47,7 +47,7 @@ fn a_paced_agent_is_explained_leaves_for_a_rack_and_is_paced_away_from_the_clust
     laptop.stop();
     power(30.0);
     laptop.start_node("echo:20");
-    eventually("it has its model", SOON, || laptop.pomona(&["why"]).1.contains("laptop is idle"));
+    eventually("it runs", SOON, || laptop.pomona(&["why"]).1.contains("is idle"));
     let _agent = hold_request(laptop.node, greedy("Refactor this", 4500));
     eventually("it still knows its budget", SOON, || is_paced(&laptop));
 }

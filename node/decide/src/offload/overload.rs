@@ -38,13 +38,6 @@ impl PowerReading {
         }
     }
 
-    /// The reading as if agents that work for `percent` of the time did not rest. Pacing keeps a laptop within its
-    /// budget, and must not keep agents from a rack that has room.
-    #[must_use]
-    pub fn unpaced(self, percent: u32) -> Self {
-        Self { watts: self.watts.map(|watts| Watts(watts.get() * 100.0 / percent.max(1) as f32)), ..self }
-    }
-
     fn exceeds(self, share: f32) -> bool {
         let known = self.watts.zip(self.budget);
         known.is_some_and(|(watts, budget)| watts.get() > share * budget.get())

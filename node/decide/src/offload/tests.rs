@@ -1,7 +1,7 @@
 mod slowdown;
 
 use pomona_common::machine::report::EngineBuild;
-use pomona_common::{ClassReason, EngineKnobs, Hints, MachineRole, Pools, Task, Watts};
+use pomona_common::{ClassReason, EngineKnobs, Hints, MachineRole, Pools, Task};
 use proptest::prelude::*;
 
 use super::*;

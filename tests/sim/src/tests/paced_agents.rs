@@ -162,10 +162,15 @@ impl Laptop {
         }
     }
 
-    /// The lowest and highest share of the budget over 20 s, once it has settled.
+    /// Shares of the budget after the start: the lowest over a minute, and the highest over 20 s. Power dips for some
+    /// seconds when a long prefill ends.
     fn settled(&self) -> (f64, f64) {
-        let means = self.readings[SETTLING_S..].windows(20).map(|some| some.iter().sum::<f64>() / 20.0);
-        means.fold((f64::MAX, 0.0), |(least, most), mean| (mean.min(least), mean.max(most)))
+        let means = |seconds: usize| {
+            self.readings[SETTLING_S..]
+                .windows(seconds)
+                .map(move |some| some.iter().sum::<f64>() / seconds as f64)
+        };
+        (means(60).fold(f64::MAX, f64::min), means(20).fold(0.0, f64::max))
     }
 }
 

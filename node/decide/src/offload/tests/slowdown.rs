@@ -54,6 +54,16 @@ fn an_agent_leaves_a_hot_laptop_under_a_bound_on_its_cached_time() {
 }
 
 #[test]
+fn a_paced_agent_leaves_a_cool_laptop_under_a_bound_on_its_paced_time() {
+    let (report, mut laptop) = (roomy_report(), laptop_with(BOUND_2, COOL));
+    laptop.offloader.set_agent_pace(Some(25));
+    laptop.draw(COOL, 10);
+    assert!(!laptop.offloader.is_limiting(), "no agent runs");
+    assert!(!laptop.turn(&turn(1, 4000), COOL, 30));
+    assert_eq!(offer(&mut laptop, &turn(1, 5000), measured(&report)), (true, Some(48_000)));
+}
+
+#[test]
 fn own_time_counts_running_answers_and_the_disk() {
     let (report, mut laptop) = (roomy_report(), laptop_with(BOUND_2, HOT));
     laptop.start(&turn(1, 9000));
