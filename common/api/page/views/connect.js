@@ -19,7 +19,7 @@ const SECTIONS = manual.split("\n## ").map((section) => ({
   note: section.match(/^> (.*)$/m)?.[1],
   file: section.match(/^`(~.*)`:$/m)?.[1],
   code: section.match(/```\w*\n(.*?)\n```/s)?.[1] ?? "",
-  agent: section.match(/`pomona launch (\w+)`/)?.[1],
+  agent: section.match(/pomona launch (\w+)/)?.[1],
 }));
 const TRUST_LINES = SECTIONS.find(({ code }) => code.includes(ROOT_FILE))?.code ?? "";
 /** Sections of the manual with a quoted note, or whose first block of code names the endpoint. */
