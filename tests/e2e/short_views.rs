@@ -10,7 +10,8 @@ fn single(configuration: &str) -> Machine {
     machine.configure(configuration);
     machine.pull_model();
     machine.start_up("echo");
-    eventually("it answers", SOON, || machine.pomona(&["chat", "--max-tokens", "2", "Hi"]).0);
+    eventually("it is ready", SOON, || machine.pomona(&["status"]).1.contains("ready     yes"));
+    assert!(machine.pomona(&["chat", "--max-tokens", "2", "Hi"]).0);
     machine
 }
 

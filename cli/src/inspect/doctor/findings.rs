@@ -313,7 +313,7 @@ fn place(facts: &Facts) -> Finding {
     }
     match (facts.node, facts.is_coordinator) {
         _ if facts.is_single_mac() && !facts.expired => {
-            good(what, "this machine is the whole cluster; `pomona token create --listen` adds a Mac")
+            good(what, "the whole cluster; `pomona token create --listen` adds a Mac")
         }
         (Some(node), _) if facts.expired => finding(
             Level::Warning,
