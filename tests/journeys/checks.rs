@@ -89,7 +89,7 @@ pub(crate) fn endpoint_needs_tls_and_a_key(world: &World, outputs: &[String]) {
              {scheme}://desk.local:7711/v1/chat/completions",
             chat(MODEL, "Hello", 1)
         );
-        world.at("anna").run(&line).1
+        world.at("guest").run(&line).1
     };
     wait_until_it_has("the team's endpoint", ANY_ANSWER, |_| post("https", &key));
     let without_key = post("https", "");

@@ -1,4 +1,4 @@
-//! Anna's machine, which has no Pomona and gets only the invitation.
+//! The colleague's machine, which has no Pomona and gets only the invitation.
 
 use pomona_tests::lan::{Internet, command_on};
 use pomona_tests::{installed, interpreter, invitation};
@@ -6,7 +6,7 @@ use pomona_tests::{installed, interpreter, invitation};
 use crate::checks::ANY_ANSWER;
 use crate::world::{MODEL, World};
 
-pub(crate) const NAME: &str = "anna";
+pub(crate) const NAME: &str = "guest";
 const SDK: &str = "import sys, openai
 messages = [{'role': 'user', 'content': 'Hello'}]
 print(openai.OpenAI().chat.completions.create(model=sys.argv[1], messages=messages, max_tokens=1).to_json())";
@@ -20,16 +20,16 @@ pub(crate) fn invite(world: &World, from: &str, line: &str) -> (bool, String) {
 }
 
 pub(crate) fn curl_and_the_sdk_get_answers(world: &World) {
-    let anna = world.at(NAME);
-    assert!(anna.read("home/admin/pomona-team/run").contains("POMONA_URL=https://"));
+    let guest = world.at(NAME);
+    assert!(guest.read("home/admin/pomona-team/run").contains("POMONA_URL=https://"));
     let body = format!(r#"{{"model":"{MODEL}","prompt":"Hello","max_tokens":1}}"#);
     let curl =
         r#"curl -sS -m 60 -H "Authorization: Bearer $OPENAI_API_KEY" -d "$0" $OPENAI_BASE_URL/completions"#;
-    let (_, answer) = anna.run(&format!("~/pomona-team/run sh -c '{curl}' '{body}'"));
+    let (_, answer) = guest.run(&format!("~/pomona-team/run sh -c '{curl}' '{body}'"));
     assert!(answer.contains(ANY_ANSWER), "{answer}");
 
-    // On her network, but with this machine's files, which have the package.
-    let (packages, home) = (installed("POMONA_TEST_CLIENTS"), anna.path("home/admin"));
+    // On that machine's network, but with this machine's files, which have the package.
+    let (packages, home) = (installed("POMONA_TEST_CLIENTS"), guest.path("home/admin"));
     let mut python = command_on(&Internet::namespace(NAME), "sh");
     python.arg(home.join("pomona-team/run")).arg(interpreter(&packages)).args(["-B", "-c", SDK, MODEL]);
     let output = python.env("HOME", &home).env("PYTHONPATH", &packages).output().unwrap();

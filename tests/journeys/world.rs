@@ -55,7 +55,7 @@ impl World {
         let hub = start_hub(system, &folder.path().join("hub"), &hub_address);
         let variables =
             [format!("POMONA_ENGINE={engine}"), format!("HF_ENDPOINT=http://{}", Internet::GATEWAY)];
-        let names = ["desk", "mini", "laptop", "anna", "hosted"];
+        let names = ["desk", "mini", "laptop", "guest", "hosted"];
         let mut computers = names.map(|name| Computer::new(name, system, folder.path(), &variables));
         let [desk, mini, laptop, _, hosted] = &computers;
         laptop.make_laptop();
@@ -121,7 +121,7 @@ impl World {
     fn publish_names(&self, desk: Ipv4Addr) {
         let hosts =
             format!("127.0.0.1 localhost\n{desk} desk.local\n{MINI} mini.local\n{HOSTED} {HOSTED_NAME}\n");
-        for name in ["desk", "mini", "laptop", "anna"] {
+        for name in ["desk", "mini", "laptop", "guest"] {
             self.at(name).write("etc/hosts", &hosts);
         }
     }
@@ -134,7 +134,7 @@ fn networks() -> Internet {
     internet.add_host("desk", OFFICE, DESK);
     internet.add_host("mini", OFFICE, MINI);
     internet.add_host("laptop", OFFICE, in_office(22));
-    internet.add_host("anna", OFFICE, in_office(23));
+    internet.add_host("guest", OFFICE, in_office(23));
     internet.add_host("hosted", Internet::PUBLIC, HOSTED);
     internet
 }

@@ -120,21 +120,21 @@ def working_day(hour: float) -> int:
 
 def a_team_at_work_is_pictured(operator: Page) -> None:
     nodes = [
-        mac("ana-macbook", "laptop", (1, 0, 0), "hot", watts=41),
-        mac("ben-macbook", "laptop", (1, 0, 0), chip="Apple M3 Max"),
+        mac("macbook-1", "laptop", (1, 0, 0), "hot", watts=41),
+        mac("macbook-2", "laptop", (1, 0, 0), chip="Apple M3 Max"),
         mac("mini-1", "rack", (3, 0, 2)),
         mac("mini-2", "rack", (0, 2, 3)),
         mac("studio", "rack", (2, 0, 8), chip="Apple M3 Ultra", loaded=["qwen3.5-9b", "gpt-oss-20b"]),
     ]
     flows = [
-        flow("ana-macbook", "mini-1", "interactive", 3),
-        flow("ben-macbook", "mini-2", "background", 2),
+        flow("macbook-1", "mini-1", "interactive", 3),
+        flow("macbook-2", "mini-2", "background", 2),
         flow(None, "mini-1", "batch", 2),
         flow(None, "mini-2", "batch", 3),
         flow(None, "studio", "batch", 8),
         flow(None, "studio", "interactive", 2),
     ]
-    cluster = {"nodes": nodes, "flows": flows, "moves": moves("ana-macbook", "mini-1", "interactive", 2)}
+    cluster = {"nodes": nodes, "flows": flows, "moves": moves("macbook-1", "mini-1", "interactive", 2)}
     page = open_simulated(operator, working_day, HOUR)
     feed(page, cluster, HOUR, "Simulated: these Macs and all their figures are made up.")
     today = page.get_by_role("region", name="Today")
