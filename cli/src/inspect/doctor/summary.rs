@@ -88,7 +88,11 @@ mod tests {
         let address: SocketAddr = "192.0.2.7:7712".parse().unwrap();
         let own = NodeStatus { address: Some(address), ..fixtures::node("secret-mini", &[]) };
         let models = vec![fixtures::model("secret-model", 1, 1)];
-        let refused = json!({ "subnet": { "address": "192.0.2.7", "prefix_bits": 24 }, "refusal": { "errno": 65, "error": "No route" } });
+        let refused = json!({
+            "subnet": { "address": "192.0.2.7", "prefix_bits": 24 },
+            "refusal": { "errno": 65, "error": "No route" },
+            "has_sent": false,
+        });
         let network = json!({ "pid": 1, "is_macos": true, "subnets": [refused] });
         let facts = Facts {
             state: "/Users/secret/state".into(),
