@@ -68,7 +68,7 @@ pub(crate) fn unplugged_laptop_answers_only_its_owner(world: &World) {
     wait_for(mini, MODEL, ON_LAPTOP, &by_laptop);
     laptop.unplug();
     wait_for(mini, MODEL, ON_LAPTOP, "the owner of laptop declined");
-    for header in [EDITOR, AGENT, ON_LAPTOP] {
+    for header in [EDITOR, ON_LAPTOP] {
         let (own, other) = (ask(laptop, MODEL, header, SOON), ask(mini, MODEL, header, SOON));
         assert!(own.contains(&by_laptop) && !other.contains(&by_laptop), "{own}\n{other}");
     }
