@@ -167,7 +167,11 @@ impl Offload {
                 (now.comfort, now.shedding.shed_level)
             };
             let reported = reports.borrow_and_update().clone();
-            let reading = PowerReading::of(&reported.report.machine, budget);
+            let mut reading = PowerReading::of(&reported.report.machine, budget);
+            if reported.agent_pace.is_some() {
+                // Agents are paced on an unattended laptop too, and should leave it as well.
+                reading.budget = budget;
+            }
             let applies = self.0.is_enabled && keys.role().is_none_or(|role| role == MachineRole::Laptop);
             let state = self.update(|offloader, now| {
                 offloader.set_agent_pace(reported.agent_pace);

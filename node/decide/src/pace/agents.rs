@@ -27,8 +27,9 @@ pub struct AgentPacer {
 
 impl AgentPacer {
     /// As [`Pacer::look`]; `works` tells whether the engine has requests of agents.
-    pub fn look(&mut self, warmth: Warmth, comfort: Option<Watts>, works: bool, at: Duration) -> u32 {
-        let budget = comfort.filter(|_| !warmth.is_alone);
+    pub fn look(&mut self, warmth: Warmth, budget: Option<Watts>, works: bool, at: Duration) -> u32 {
+        // A person who waits for an agent does not type, and so looks absent.
+        let warmth = Warmth { is_alone: false, ..warmth };
         if works {
             self.worked = at;
         }
@@ -78,14 +79,16 @@ mod tests {
     }
 
     #[test]
-    fn pacing_ends_without_a_budget_a_person_or_a_sensor() {
+    fn pacing_ends_without_a_budget_or_a_sensor_but_not_without_input() {
         let hot = Warmth { watts: Some(Watts(90.0)), ..Warmth::default() };
-        for (warmth, budget) in
-            [(hot, None), (Warmth { is_alone: true, ..hot }, BUDGET), (Warmth::default(), BUDGET)]
-        {
+        for (warmth, budget, pace) in [
+            (hot, None, 100),
+            (Warmth::default(), BUDGET, 100),
+            (Warmth { is_alone: true, ..hot }, BUDGET, MIN_AGENT_PACE),
+        ] {
             let mut pacer = AgentPacer::default();
             assert_eq!(after(&mut pacer, 0..5, 90.0, true), MIN_AGENT_PACE);
-            assert_eq!(pacer.look(warmth, budget, true, Duration::from_secs(20)), 100, "{warmth:?}");
+            assert_eq!(pacer.look(warmth, budget, true, Duration::from_secs(20)), pace, "{warmth:?}");
         }
     }
 }
