@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal;
 
+use unicode_width::UnicodeWidthChar;
+
 use crate::terminal::tables;
 
 /// A terminal of 24 rows, less the command's line and the next prompt.
@@ -148,9 +150,8 @@ fn width(text: &str) -> usize {
     text.chars().map(sign_width).sum()
 }
 
-/// East Asian scripts and emoji take two columns. Counting some narrow signs among them only leaves room.
 fn sign_width(sign: char) -> usize {
-    if sign >= '\u{2300}' && !('▁'..='█').contains(&sign) { 2 } else { 1 }
+    sign.width().unwrap_or(0)
 }
 
 #[cfg(test)]
