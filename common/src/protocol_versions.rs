@@ -102,7 +102,7 @@ pub const SPEEDS_SINCE: u16 = 26;
 /// `GenerationEvent::AwaitsStages`).
 pub const STAGES_SINCE: u16 = 26;
 
-// 27: 3463c768, aab123f3
+// 27: 3463c768, aab123f3, 2e8bf34e, be2276bd
 /// Models that take turns, and those that never give way (`CoordinatorMessage::Kept`). A node lets a replaced model
 /// finish its answers.
 pub const TURNS_SINCE: u16 = 27;
