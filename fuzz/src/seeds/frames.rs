@@ -48,6 +48,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         super::upkeep::frames(),
         vision_messages(),
         speed_messages(),
+        owner_messages(),
     ]
     .concat()
 }
@@ -349,10 +350,13 @@ fn speed_messages() -> Vec<Vec<u8>> {
         framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
         framed(5, &EngineCommand::ReportSpeeds),
         framed(5, &fetch),
-        framed(5, &EngineCommand::AgentPace(20)),
         framed(6, &EngineEvent::Speeds(speeds)),
         framed(3, &GenerationEvent::AwaitsStages),
     ]
+}
+
+fn owner_messages() -> Vec<Vec<u8>> {
+    vec![framed(5, &EngineCommand::AgentPace(20)), framed(0, &NodeMessage::Declines(true))]
 }
 
 /// A request as 0.3.0 sends it to a peer.
