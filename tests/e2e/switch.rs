@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use pomona_common::machine::capacity::RESERVE_BYTES;
 use pomona_tests::{
-    Machine, SOON, StopOnDrop, agent, eventually, get_from, hold_request, model_folder, post_to, try_stream,
+    MODEL, Machine, SOON, StopOnDrop, agent, eventually, get_from, hold_request, model_folder, post_to,
+    try_stream,
 };
 use serde_json::{Value, json};
 
@@ -189,6 +190,18 @@ fn keep_alive_zero_unloads_for_direct_clients_once_the_answers_have_ended() {
     assert!(!desk.log().contains("continues on another target"));
     drop(answer);
     eventually("it is unloaded after the answer", SOON, || loaded(desk.node).is_empty());
+}
+
+#[test]
+fn keep_alive_zero_unloads_on_a_node_outside_any_cluster() {
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    machine.start_node("echo:1");
+    eventually("it answers", SOON, || try_stream(machine.node, &chat(MODEL, 2)).is_ok());
+    let (status, answer) = unload(machine.node, MODEL);
+    assert_eq!(status, 200, "{answer}");
+    eventually("it is unloaded", SOON, || loaded(machine.node).is_empty());
+    assert_answers(machine.node, MODEL, 2);
 }
 
 #[test]

@@ -20,7 +20,8 @@ impl Ingress {
             return Ok(());
         }
         let is_kept = self.instructions.borrow().kept.as_ref().map(|kept| kept.contains(model));
-        let why = match is_kept {
+        // A node outside any cluster has no pins.
+        let why = match is_kept.or((!self.coordinators.any()).then_some(false)) {
             Some(false) => {
                 // First, because the planner does not see an answer that has just begun. It also needs no majority.
                 self.supervisor.unload_alone(model.clone()).await;
