@@ -43,8 +43,6 @@ struct Explanation<'a> {
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.
     unreachable: Option<String>,
-    #[serde(skip)]
-    is_brief: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -82,10 +80,9 @@ pub(crate) fn run(config: &Config, all: bool, json: bool) -> anyhow::Result<()> 
         tables::print_json(&explanation);
         return view.require_cluster();
     }
-    let mut lines = explanation.lines(now_s);
+    let mut lines = explanation.lines(now_s, false);
     if let Some(screen) = Screen::unless(all) {
-        explanation.is_brief = true;
-        let short = explanation.lines(now_s);
+        let short = explanation.lines(now_s, true);
         lines = brief::fitted(screen, &short, short != lines);
     }
     tables::say(&lines.join("\n"));
@@ -115,11 +112,10 @@ impl<'a> Explanation<'a> {
             advice: advice(status, node, unmarked),
             share: None,
             unreachable: None,
-            is_brief: false,
         }
     }
 
-    fn lines(&self, now_s: u64) -> Vec<String> {
+    fn lines(&self, now_s: u64, is_brief: bool) -> Vec<String> {
         let node = self.node;
         let mut lines = vec![work_line(node, node.connected || self.unreachable.is_some())];
         lines.extend(self.share.and_then(|state| share::line(state, node.role)));
@@ -131,22 +127,21 @@ impl<'a> Explanation<'a> {
             lines.extend(power_line(node));
             lines.extend(self.unmarked.and_then(pace_line));
             lines.extend(node.stalled_line());
-            let is_news = is_over_budget(node) || shed_level(node) > ShedLevel::Normal;
             let declines = self.share.is_some_and(|share| share.declines);
-            lines.extend((is_news || !(self.is_brief || declines)).then(|| batch_line(node, now_s)));
+            lines.extend((is_stressed(node) || !(is_brief || declines)).then(|| batch_line(node, now_s)));
         }
         let unmarked = self.unmarked.filter(|_| self.unreachable.is_none());
         lines.extend(unmarked.and_then(|unmarked| {
             let line = unmarked_line(node, unmarked)?;
-            Some(if self.is_brief { brief::agents_line(unmarked.limited) } else { line })
+            Some(if is_brief { brief::agents_line(unmarked.limited) } else { line })
         }));
-        let turn = self.latest_turn.as_ref().filter(|_| self.unreachable.is_none() && !self.is_brief);
+        let turn = self.latest_turn.as_ref().filter(|_| self.unreachable.is_none() && !is_brief);
         lines.extend(turn.into_iter().flat_map(TurnTimes::lines));
         for (heading, counts) in [
             ("Running elsewhere now", &self.running_elsewhere),
             ("Answered elsewhere in the last ten minutes", &self.answered_elsewhere),
         ] {
-            let counts = match self.is_brief {
+            let counts = match is_brief {
                 true => brief::counts(counts),
                 false => counts.iter().map(|(name, count)| format!("{count} on {name}")).collect(),
             };
@@ -189,8 +184,12 @@ fn shed_level(node: &NodeStatus) -> ShedLevel {
     node.shed.as_ref().map_or(ShedLevel::Normal, |shed| shed.shedding.shed_level)
 }
 
+fn is_stressed(node: &NodeStatus) -> bool {
+    is_over_budget(node) || shed_level(node) > ShedLevel::Normal
+}
+
 fn is_stressed_laptop(node: &NodeStatus) -> bool {
-    node.role == MachineRole::Laptop && (is_over_budget(node) || shed_level(node) > ShedLevel::Normal)
+    node.role == MachineRole::Laptop && is_stressed(node)
 }
 
 fn work_line(node: &NodeStatus, is_running: bool) -> String {
@@ -385,7 +384,7 @@ mod tests {
             latest_turn: None,
         };
         let answered = counts(&[(2, 3), (8, 4), (9, 1)]);
-        Explanation::new(&status, &status.nodes[0], Some(offload), answered).lines(0).join("\n")
+        Explanation::new(&status, &status.nodes[0], Some(offload), answered).lines(0, false).join("\n")
     }
 
     #[test]
@@ -429,7 +428,7 @@ mod tests {
         };
         let answered = BTreeMap::from([(NodeId::from_bits(2), 3)]);
         assert_eq!(
-            Explanation::new(&status, &status.nodes[0], None, answered).lines(0),
+            Explanation::new(&status, &status.nodes[0], None, answered).lines(0, false),
             [
                 "mini-9 is idle.",
                 "It draws 60 W, and has no power budget.",
