@@ -1,12 +1,11 @@
 //! `node.share`: an owner declines other people's requests.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-
 use pomona_rig::http::agent;
 use pomona_tests::batches::{Client, input};
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, root};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to};
 use serde_json::{Value, json};
+
+use crate::command::on_terminal;
 
 const ECHO: &str = "echo:20";
 const CHAT: &str = "/v1/chat/completions";
@@ -116,24 +115,13 @@ fn a_lone_mac_that_never_shares_runs_all_work_of_its_owner() {
 #[test]
 fn join_offers_mains_only_to_a_laptop_on_a_terminal() {
     let (office, asked, unasked) = (office(), new_laptop(), new_laptop());
-    let join = |laptop: &Machine| {
+    let join = || {
         let token = office.json(&["token", "create", "--role", "laptop"])["token"].take();
-        laptop.command(&["join", token.as_str().unwrap(), "--coordinator", &office.quic()])
+        format!("join {} --coordinator {}", token.as_str().unwrap(), office.quic())
     };
-    let output = join(&unasked).output().unwrap();
+    let output = unasked.command(&Vec::from_iter(join().split(' '))).output().unwrap();
     assert!(output.status.success() && !unasked.path("config.toml").exists(), "{output:?}");
 
-    let command = join(&asked);
-    let mut terminal = Command::new("python3")
-        .arg(root().join("tests/e2e/on_terminal.py"))
-        .arg(command.get_program())
-        .args(command.get_args())
-        .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    terminal.stdin.take().unwrap().write_all(b"y\n").unwrap();
-    let shown = String::from_utf8(terminal.wait_with_output().unwrap().stdout).unwrap();
+    let shown = on_terminal(&asked, &join(), "y\n");
     assert!(shown.contains("plugged in?") && shown.contains("node.share = mains"), "{shown}");
 }
