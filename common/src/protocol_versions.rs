@@ -110,5 +110,5 @@ pub const TURNS_SINCE: u16 = 27;
 pub const EFFORTS_SINCE: u16 = 27;
 /// The pace of agents (`EngineCommand::AgentPace`).
 pub const AGENT_PACE_SINCE: u16 = 27;
-/// Owners who decline other people's requests (`NodeMessage::Declines`, `Hints::origin`).
+/// A node declines requests from other machines (`NodeMessage::Declines`, `Hints::origin`).
 pub const SHARE_SINCE: u16 = 27;

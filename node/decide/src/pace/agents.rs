@@ -28,7 +28,7 @@ pub struct AgentPacer {
 impl AgentPacer {
     /// As [`Pacer::look`]; `works` tells whether the engine has requests of agents.
     pub fn look(&mut self, warmth: Warmth, budget: Option<Watts>, works: bool, at: Duration) -> u32 {
-        // A person who waits for an agent does not type, and so looks absent.
+        // The machine counts as unattended while its user waits for an agent without typing.
         let warmth = Warmth { is_alone: false, ..warmth };
         if works {
             self.worked = at;
