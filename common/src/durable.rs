@@ -46,6 +46,16 @@ pub fn write(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
     written
 }
 
+/// Replaces a file that a power cut may lose or damage. Readers never see half of it. It takes one writer at a time.
+///
+/// # Errors
+/// It cannot be written.
+pub fn write_unsynced(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
+    let partial = path.with_extension("partial");
+    fs::write(&partial, contents)?;
+    rename_unsynced(&partial, path)
+}
+
 /// Publishes a folder in the place of another, which is deleted only then. [`recover`] undoes a half-done change.
 ///
 /// # Errors

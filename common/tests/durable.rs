@@ -44,6 +44,18 @@ fn concurrent_writers_succeed_and_leave_one_whole_file() {
 }
 
 #[test]
+fn an_unsynced_write_does_not_change_the_file_that_a_reader_has_open() {
+    let root = folder("unsynced", &[]);
+    let path = root.join("state.json");
+    durable::write_unsynced(&path, "old").unwrap();
+    let reader = File::open(&path).unwrap();
+    durable::write_unsynced(&path, "new").unwrap();
+    assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
+    assert_eq!(fs::read_to_string(&path).unwrap(), "new");
+    assert_eq!(fs::read_dir(root).unwrap().count(), 1);
+}
+
+#[test]
 fn a_failed_replacement_keeps_the_old_folder() {
     let root = folder("failed", &[("m", "old"), ("m/inner", "new")]);
     // The second fails only at its rename: it has moved along with the old folder.

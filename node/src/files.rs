@@ -27,9 +27,7 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> 
 
 /// The same without `fsync`, for a file that may change every second and means nothing after a restart.
 pub(crate) fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    fs::write(&partial, serde_json::to_vec(value)?)?;
-    durable::rename_unsynced(&partial, path)
+    durable::write_unsynced(path, serde_json::to_vec(value)?)
 }
 
 /// Reads such a value. A missing or damaged one is the default: coordinators send it again.

@@ -107,10 +107,8 @@ impl Checker {
     }
 
     fn write(&self, check: &NetworkCheck) -> io::Result<()> {
-        let partial = self.path.with_extension("partial");
-        std::fs::write(&partial, serde_json::to_vec(check)?)?;
         // It counts only while this process runs.
-        durable::rename_unsynced(&partial, &self.path)
+        durable::write_unsynced(&self.path, serde_json::to_vec(check)?)
     }
 
     fn withdraw(&mut self) {

@@ -213,11 +213,9 @@ impl Tuner {
             return;
         }
         let file = folder.join(format!("{}.json", record.key.shape));
-        let partial = file.with_extension("partial");
         // Between two steps there is no time for a sync. A damaged record is measured again.
         let written = fs::create_dir_all(folder)
-            .and_then(|()| fs::write(&partial, serde_json::to_vec_pretty(record)?))
-            .and_then(|()| durable::rename_unsynced(&partial, &file));
+            .and_then(|()| durable::write_unsynced(&file, serde_json::to_vec_pretty(record)?));
         if let Err(error) = written {
             // A variant that crashes could not be remembered, and would end every engine.
             tracing::warn!(%error, file = %file.display(), "tuning is off: its record cannot be written");
