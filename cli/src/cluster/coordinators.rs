@@ -23,7 +23,7 @@ use crate::host::settings::running_config;
 use crate::host::wait::try_wait_until;
 use crate::inspect::voters::warnings;
 use crate::terminal::format::or_dash;
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
@@ -132,8 +132,8 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
         }));
     }
     let question = "The other coordinators are removed permanently, and changes that only they have are lost. Continue? [y/N] ";
-    if !yes && !confirmed(question)? {
-        bail!("nothing was changed");
+    if !yes {
+        require_yes(question)?;
     }
     let lost = pomona_coordinator::recover(config, &user(config))?;
     let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();

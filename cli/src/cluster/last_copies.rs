@@ -11,7 +11,7 @@ use pomona_decide::planner::copy_duration_s;
 
 use crate::client::admin;
 use crate::client::nodes::find_node;
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
 /// Time after a drain's deadline in which a node unloads, and for which a copy may be blocked.
@@ -68,8 +68,8 @@ pub(crate) fn confirm_loss(
             shell_word(name)
         ));
     }
-    if ask && !confirmed(question)? {
-        bail!("cancelled: nothing was changed");
+    if ask {
+        require_yes(question)?;
     }
     Ok(holdings.last_copies)
 }

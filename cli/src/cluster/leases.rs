@@ -2,13 +2,12 @@
 
 use std::io::IsTerminal;
 
-use anyhow::bail;
 use pomona_admin::leases::{self as api, LeaseTerms};
 use pomona_cluster_config::Config;
 
 use crate::client::admin;
 use crate::cluster::last_copies::{confirm_loss, holdings};
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
 pub(crate) fn terms(hours: f64, drain_minutes: u64) -> LeaseTerms {
@@ -37,8 +36,8 @@ pub(crate) fn set(
     }
     // Scripts written for versions before 0.3.0 have no `--yes`.
     let asks = !has_time && !at_risk.is_empty() && !yes && std::io::stdin().is_terminal();
-    if asks && !confirmed("The lease may end before they are copied. Set it anyway? [y/N] ")? {
-        bail!("cancelled: nothing was changed");
+    if asks {
+        require_yes("The lease may end before they are copied. Set it anyway? [y/N] ")?;
     }
     admin::call(config, &api::SET, [&node], &terms)?;
     tables::say(&format!("{node} leaves in {hours} hours; it is drained {drain_minutes} minutes before."));

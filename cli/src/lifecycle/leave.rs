@@ -18,7 +18,7 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::{process, service};
 use crate::lifecycle::join::is_accepted;
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::{confirmed, require_yes};
 use crate::terminal::tables;
 
 /// A call that fails later than this met a frozen coordinator, and a probe would only add to the wait.
@@ -38,8 +38,8 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     job_losses::announce_of_node(config, &node);
     let question =
         "Leave the cluster? Joining again needs a new token, and a rented machine deletes its models. [y/N] ";
-    if !options.yes && !confirmed(question)? {
-        bail!("cancelled: nothing was changed");
+    if !options.yes {
+        require_yes(question)?;
     }
     if is_graceful {
         empty(config, &node, options)?;

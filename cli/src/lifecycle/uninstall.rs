@@ -1,6 +1,6 @@
 //! `pomona uninstall`: takes a node out of its cluster, and removes the services and the programs.
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use pomona_cluster_config::Config;
 
 use crate::arguments::Uninstall;
@@ -12,7 +12,7 @@ use crate::host::service::control::{self, Installed};
 use crate::lifecycle::leave;
 use crate::lifecycle::update::installation::{Installation, or_absent};
 use crate::lifecycle::update::saved_state;
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
 pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::Result<()> {
@@ -36,7 +36,9 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
             "The inputs and results of these jobs will be deleted",
         ),
     }
-    ensure!(options.yes || confirmed(question(config))?, "cancelled: nothing was changed");
+    if !options.yes {
+        require_yes(question(config))?;
+    }
     if !services.is_empty() {
         control::authorize()?;
     }

@@ -28,7 +28,7 @@ use crate::host::root;
 use crate::host::service;
 use crate::host::service::control::{self, Installed};
 use crate::host::settings::absolute;
-use crate::terminal::prompt::confirmed;
+use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 use answers::AnswerTest;
 use drain::Drain;
@@ -188,7 +188,9 @@ impl Updater<'_> {
         }
         question.push_str(" [y/N] ");
         saved_state::require_space(&config.state, saved_state::bytes(&config.state)?.saturating_mul(2))?;
-        ensure!(yes || confirmed(&question)?, "cancelled: nothing was changed");
+        if !yes {
+            require_yes(&question)?;
+        }
         if !services.is_empty() {
             control::authorize()?;
         }

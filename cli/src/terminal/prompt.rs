@@ -14,7 +14,12 @@ pub(crate) fn can_ask(json: bool) -> bool {
 
 /// States a consequence, and fails unless the user accepts it.
 pub(crate) fn confirm(consequence: &str) -> anyhow::Result<()> {
-    ensure!(confirmed(&format!("{consequence}\nContinue? [y/N] "))?, "cancelled: nothing was changed");
+    require_yes(&format!("{consequence}\nContinue? [y/N] "))
+}
+
+/// Asks before a command's first change, and fails unless the user agrees.
+pub(crate) fn require_yes(question: &str) -> anyhow::Result<()> {
+    ensure!(confirmed(question)?, "cancelled: nothing was changed");
     Ok(())
 }
 
