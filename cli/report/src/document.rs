@@ -105,7 +105,12 @@ pub fn heading(name: &str) -> String {
 
 /// One line that cannot steer a terminal.
 pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    text.replace(steers_terminal, " ")
+}
+
+/// Whether a character is a control character, or can reverse the rest of its line.
+pub fn steers_terminal(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 impl Cell {
@@ -223,6 +228,20 @@ mod tests {
         assert!(document.markdown().contains("| a | 2.8 |  |"));
         assert!(document.html().contains(">2.8</td><td></td>"));
         assert_eq!(document.csv().unwrap(), "\u{feff}name,ms,joules\r\na,2.8,\r\n");
+    }
+
+    #[test]
+    fn a_name_cannot_reverse_its_row() {
+        for character in ['\u{202a}', '\u{202e}', '\u{2067}', '\u{1b}'] {
+            let document = document(&format!("a{character}b"));
+            for content in [document.markdown(), document.html(), document.csv().unwrap()] {
+                assert!(content.contains("a b") && !content.contains(character), "{content:?}");
+            }
+        }
+        assert_eq!(
+            printable("\u{5d0}\u{5d1} é \u{1f469}\u{200d}\u{1f4bb}"),
+            "\u{5d0}\u{5d1} é \u{1f469}\u{200d}\u{1f4bb}"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Sizes, times and counts as text.
 
 use pomona_clocks::wall_s;
+use pomona_report::document;
 
 pub(crate) fn gib(bytes: f64) -> String {
     format!("{:.2} GiB", bytes / (1u64 << 30) as f64)
@@ -53,7 +54,5 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 /// Another server's text as one short line, without the characters that steer a terminal or reverse the line.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 400;
-    let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let chars = text.chars().take(MAX_CHARS);
-    chars.map(|c| if steers(c) { ' ' } else { c }).collect()
+    document::printable(text).chars().take(MAX_CHARS).collect()
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
+use pomona_report::document::steers_terminal;
 use tempfile::TempDir;
 
 use super::interrupt;
@@ -243,7 +244,7 @@ fn command_line(words: &[&str]) -> String {
 
 /// Removes what would control the terminal from another machine's text.
 pub(super) fn printable(text: &str) -> String {
-    let shown = text.trim().chars().filter(|c| !c.is_control());
+    let shown = text.trim().chars().filter(|c| !steers_terminal(*c));
     shown.take(MAX_REASON_CHARS).collect()
 }
 
@@ -326,7 +327,7 @@ mod tests {
 
     #[test]
     fn the_reason_is_the_error_line_without_control_characters() {
-        let stderr = "Welcome\nerror: no \u{1b}[2Jspace.\nlogout\n";
+        let stderr = "Welcome\nerror: no \u{1b}[2J\u{202e}space.\nlogout\n";
         assert_eq!(reason(stderr).as_deref(), Some("no [2Jspace"));
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pomona_cluster_config::server_address;
+use pomona_report::document::printable;
 use serde_json::{Value, json};
 use ureq::http::Response;
 use ureq::{Body, RequestBuilder};
@@ -172,8 +173,7 @@ fn reason(error: &Value) -> anyhow::Error {
         Value::Null => "no reason given".to_owned(),
         other => other.to_string(),
     };
-    let line = text.replace(char::is_control, " ");
-    anyhow::Error::msg(String::from_iter(line.chars().take(MAX_MESSAGE_CHARS)))
+    anyhow::Error::msg(String::from_iter(printable(&text).chars().take(MAX_MESSAGE_CHARS)))
 }
 
 fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> anyhow::Result<Answer> {
