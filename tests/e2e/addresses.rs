@@ -57,7 +57,7 @@ fn forwarded_address_outlasts_the_clusters_list_and_a_restart() {
     wait_for_session(&hosted);
     hosted.stop();
 
-    // The folder as a released version leaves it after a join.
+    // The folder as versions before 0.4.0 leave it after a join.
     fs::remove_file(hosted.path(GIVEN)).unwrap();
     fs::write(hosted.path(STORED), format!("{forwarded}\n{}", first.quic())).unwrap();
     hosted.start_node("echo");

@@ -60,7 +60,7 @@ fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
     let (id, files) = (studio.node_id(), ["new.backup", "released.backup"].map(|name| studio.path(name)));
     studio.json(&["backup", files[0].to_str().unwrap()]);
     studio.stop();
-    // Released versions wrote the same archive without the node's id.
+    // Versions before 0.3.0 wrote the same archive without the node's id.
     std::fs::remove_file(studio.path("node/id")).unwrap();
     studio.json(&["backup", files[1].to_str().unwrap()]);
     for file in files {

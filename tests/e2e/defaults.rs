@@ -51,7 +51,7 @@ fn a_first_machine_without_a_battery_takes_a_hot_laptops_streams() {
     drop(streams);
     laptop.stop();
 
-    // As in a cluster that a released version has founded.
+    // As in a cluster that a version before 0.4.0 has founded.
     first.json(&["node", "role", "first", "laptop"]);
     first.stop();
     start(&mut first, SLOW_ECHO);

@@ -207,7 +207,7 @@ async fn bad_frames(member: &Member) {
     assert!(talk.session.is_open());
 }
 
-/// Released nodes still read with `AdminQuery`, and a call that the node does not confirm is not run.
+/// Nodes before 0.3.0 still read with `AdminQuery`, and a call that the node does not confirm is not run.
 async fn admin_streams(member: &Member) {
     let talk = member.taken_in().await;
     let (mut send, mut receive) = talk.session.open().await.unwrap();

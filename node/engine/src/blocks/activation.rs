@@ -31,7 +31,7 @@ impl Form {
 }
 
 /// e to the power of every number, for CPUs: MLX's own `exp` takes three times as long there,
-/// because the released binaries call a function for each fused multiply-add.
+/// because its published binaries call a function for each fused multiply-add.
 ///
 /// # Errors
 /// MLX fails.
