@@ -32,9 +32,6 @@ def build(title: str) -> nn.Module:
 def main(title: str, context: int, turn: int) -> None:
     # mlx-lm takes its Metal kernels only on a GPU.
     mx.default_device = lambda: mx.gpu
-    # mlx-lm 0.32.2 passes `global_scale`, which MLX 0.32.2 does not take yet.
-    gather_qmm = mx.gather_qmm
-    mx.gather_qmm = lambda *arguments, global_scale=None, **options: gather_qmm(*arguments, **options)
     model = build(title)
     cache = make_prompt_cache(model)
     for tokens in (context, turn):

@@ -50,7 +50,7 @@ void compute(const array& node, Cost& cost) {
   if (std::string_view(node.primitive().name()) == "Attention") fast::check_threadgroup_memory(node);
   cost.add(node);
   for (array output : node.outputs()) {
-    output.set_data(result_of(node), [](allocator::Buffer) {});
+    output.set_data(allocator::Data(result_of(node), [](allocator::Buffer) {}));
     output.set_status(array::Status::available);
   }
 }
