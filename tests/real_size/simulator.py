@@ -56,8 +56,15 @@ class Evaluation:
     waits: bool
     launches: int
     product_rows: int
+    chunk_rows: int
     expert_rows: int
     seconds: float
+    # Whether the host had waited for all earlier work, so that the GPU idled while this was built.
+    starts_idle: bool
+    # Modelled time of all work that the host has not waited for, with this evaluation.
+    queued_s: float
+    # See `device/score_buffers.h`.
+    new_score_bytes: int
 
 
 class Device:
@@ -66,6 +73,8 @@ class Device:
         self.log.touch()
         self.idle_file = folder / "idle"
         self.wired_bytes = 0
+        # MLX's interval for renewing the wiring, when the wired limit was last set; 0 if there is none.
+        self.residency_refresh_ms = 0
         self._offset = 0
         generation, _, tier = mac.chip.partition(" ")
         tflops, gb_per_s = SPEEDS[tier]
@@ -79,7 +88,7 @@ class Device:
         }
 
     def take_evaluations(self) -> list[Evaluation]:
-        """Returns those since the last call, and updates `wired_bytes`."""
+        """Returns those since the last call, and updates `wired_bytes` and `residency_refresh_ms`."""
         with self.log.open("rb") as file:
             file.seek(self._offset)
             lines = [line for line in file if line.endswith(b"\n")]
@@ -88,6 +97,7 @@ class Device:
         for entry in map(json.loads, lines):
             if "wired_bytes" in entry:
                 self.wired_bytes = entry["wired_bytes"]
+                self.residency_refresh_ms = entry["residency_refresh_ms"]
             else:
                 evaluations.append(Evaluation(**entry))
         return evaluations
@@ -101,15 +111,22 @@ def launches(evaluations: list[Evaluation]) -> int:
     return sum(evaluation.launches for evaluation in evaluations)
 
 
+def idle_waits(evaluations: list[Evaluation]) -> int:
+    """Counts the waits with nothing queued behind them, each by the evaluation that ends the GPU's idle time."""
+    return sum(evaluation.starts_idle for evaluation in evaluations)
+
+
+def new_score_bytes(evaluations: list[Evaluation]) -> int:
+    return sum(evaluation.new_score_bytes for evaluation in evaluations)
+
+
 def longest_slice_s(evaluations: list[Evaluation]) -> float:
-    """Returns the longest modelled time between two waits of the engine, for which a new request may be held up."""
-    longest = current = 0.0
-    for evaluation in evaluations:
-        current += evaluation.seconds
-        longest = max(longest, current)
-        if evaluation.waits:
-            current = 0.0
-    return longest
+    """Returns the longest modelled time for which a new request may be held up.
+
+    The engine looks for requests after a wait. One that has just missed that look is behind the work that the next
+    wait is for, and behind all that is queued by then.
+    """
+    return max((evaluation.queued_s for evaluation in evaluations), default=0.0)
 
 
 def median_chunk(evaluations: list[Evaluation], experts_per_token: int) -> int:

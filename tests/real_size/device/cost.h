@@ -17,6 +17,8 @@ class Cost {
   long launches = 0;
   // Rows of all quantised products with a single matrix, which grow in proportion to the tokens.
   long product_rows = 0;
+  // Most rows of one such product: the tokens of a chunk.
+  long chunk_rows = 0;
   // Most pairs of token and expert in one product.
   long expert_rows = 0;
   double seconds = 0;
@@ -75,7 +77,10 @@ class Cost {
     if (name == "Matmul" || name == "AddMM") return 2.0 * node.size() * node.inputs()[0].shape(-1);
     if (name != "QuantizedMatmul") return 0;
     const double rows = node.size() / node.shape(-1);
-    if (node.inputs()[1].ndim() == 2) product_rows += rows;
+    if (node.inputs()[1].ndim() == 2) {
+      product_rows += rows;
+      chunk_rows = std::max<long>(chunk_rows, rows);
+    }
     const double computed = rows < MIN_TILED_ROWS ? rows : std::ceil(rows / PRODUCT_TILE_ROWS) * PRODUCT_TILE_ROWS;
     return 2 * computed * node.shape(-1) * node.inputs()[0].shape(-1);
   }

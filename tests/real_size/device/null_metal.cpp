@@ -4,13 +4,18 @@
 // NULL_METAL_LOG names a file that gets a line of JSON for each evaluation, and for each change of the wired limit.
 #include <sys/mman.h>
 
+#include <mutex>
+
 #include "chip.h"
 #include "clock.h"
 #include "cost.h"
 #include "fused.h"
+#include "interposing.h"
 #include "mlx/backend/metal/metal.h"
 #include "mlx/memory.h"
 #include "mlx/transforms.h"
+#include "score_buffers.h"
+#include "work_queue.h"
 
 namespace mlx::core {
 namespace {
@@ -22,6 +27,16 @@ constexpr size_t MAX_VECTOR_NUMBERS = 1 << 16;
 
 // MLX starts a shell to look for a compiler, which must not get this library.
 [[maybe_unused]] const int NOT_INHERITED = unsetenv("LD_PRELOAD");
+
+struct Gpu {
+  // MLX's CPU allocator may call `synchronize`.
+  std::recursive_mutex mutex;
+  WorkQueue queue;
+  ScoreBuffers score_buffers;
+};
+
+// Never destroyed, since threads may still evaluate while the process exits.
+Gpu& gpu = *new Gpu;
 
 FILE* log_file() {
   static FILE* const file = [] {
@@ -46,19 +61,27 @@ allocator::Buffer result_of(const array& node) {
   return may_be_signs ? buffer_of(ones.data() + PADDING) : buffer_of(zeros + PADDING);
 }
 
-void compute(const array& node, Cost& cost) {
+struct Computation {
+  Cost cost;
+  size_t new_score_bytes = 0;
+  std::vector<array> results;
+};
+
+void compute(const array& node, Computation& computation) {
   if (std::string_view(node.primitive().name()) == "Attention") fast::check_threadgroup_memory(node);
-  cost.add(node);
+  computation.cost.add(node);
+  computation.new_score_bytes += gpu.score_buffers.allocate(node);
+
   for (array output : node.outputs()) {
     output.set_data(allocator::Data(result_of(node), [](allocator::Buffer) {}));
     output.set_status(array::Status::available);
+    computation.results.push_back(output);
   }
 }
 
 // Visits the graph depth first, without recursion: a model's graph is thousands of nodes deep.
-Cost compute_graph(const std::vector<array>& outputs) {
-  Cost cost;
-  std::vector<array> computed;
+Computation compute_graph(const std::vector<array>& outputs) {
+  Computation computation;
   std::vector<std::pair<array, size_t>> stack;
   for (const array& output : outputs) stack.emplace_back(output, 0);
   while (!stack.empty()) {
@@ -69,22 +92,42 @@ Cost compute_graph(const std::vector<array>& outputs) {
     } else if (next_input < node.inputs().size()) {
       stack.emplace_back(node.inputs()[next_input], 0);
     } else {
-      compute(node, cost);
-      computed.push_back(node);
+      compute(node, computation);
     }
   }
-  for (array& node : computed) node.detach();
-  return cost;
+
+  for (array& result : computation.results) result.detach();
+  return computation;
+}
+
+// Queues a computation, advances the clock by its time, and logs it.
+void submit(const Computation& computation, bool waits) {
+  const Cost& cost = computation.cost;
+  const double seconds = cost.seconds + (waits ? WAIT_S : 0);
+  const bool starts_idle = gpu.queue.is_empty();
+  gpu.queue.push(seconds);
+  advance_clock(seconds);
+
+  fprintf(log_file(),
+          "{\"waits\":%s,\"launches\":%ld,\"product_rows\":%ld,\"chunk_rows\":%ld,\"expert_rows\":%ld,"
+          "\"seconds\":%g,\"starts_idle\":%s,\"queued_s\":%g,\"new_score_bytes\":%zu}\n",
+          waits ? "true" : "false", cost.launches, cost.product_rows, cost.chunk_rows, cost.expert_rows, seconds,
+          starts_idle ? "true" : "false", gpu.queue.seconds(), computation.new_score_bytes);
 }
 
 void evaluate(const std::vector<array>& outputs, bool waits) {
-  const Cost cost = compute_graph(outputs);
-  if (cost.launches == 0) return;
-  const double seconds = cost.seconds + (waits ? WAIT_S : 0);
-  advance_clock(seconds);
-  fprintf(log_file(),
-          "{\"waits\":%s,\"launches\":%ld,\"product_rows\":%ld,\"expert_rows\":%ld,\"seconds\":%g}\n",
-          waits ? "true" : "false", cost.launches, cost.product_rows, cost.expert_rows, seconds);
+  const std::lock_guard lock(gpu.mutex);
+  const Computation computation = compute_graph(outputs);
+  if (computation.cost.launches > 0) submit(computation, waits);
+
+  if (!waits) {
+    for (const array& result : computation.results) gpu.queue.add_result(result);
+  } else if (computation.results.empty()) {
+    for (const array& output : outputs) gpu.queue.wait_for(output);
+  } else {
+    // Even a mere view goes to the end of the queue.
+    gpu.queue.wait_for_all();
+  }
 }
 
 }  // namespace
@@ -95,10 +138,28 @@ void async_eval(std::vector<array> outputs) { evaluate(outputs, false); }
 
 void array::eval() { evaluate({*this}, true); }
 
+void synchronize(Stream) {
+  const std::lock_guard lock(gpu.mutex);
+  gpu.queue.wait_for_all();
+}
+
+size_t set_cache_limit(size_t bytes) {
+  const std::lock_guard lock(gpu.mutex);
+  gpu.score_buffers.set_limit(bytes);
+  return replaced(&set_cache_limit)(bytes);
+}
+
+// Does not call MLX's own, which waits for all work on a CPU, but not on Metal.
+void clear_cache() {
+  const std::lock_guard lock(gpu.mutex);
+  gpu.score_buffers.clear();
+}
+
 bool metal::is_available() { return true; }
 
 size_t set_wired_limit(size_t bytes) {
-  fprintf(log_file(), "{\"wired_bytes\":%zu}\n", bytes);
+  const char* refresh = getenv("MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS");
+  fprintf(log_file(), "{\"wired_bytes\":%zu,\"residency_refresh_ms\":%ld}\n", bytes, refresh ? atol(refresh) : 0);
   return 0;
 }
 
