@@ -49,7 +49,7 @@ def main() -> int:
     checks = [check for check in plan.checks() if arguments.only in check.name]
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
         failed = [check for check, has_passed in zip(checks, pool.map(passes, checks), strict=True) if not has_passed]
-    if arguments.long and not arguments.only:
+    if arguments.long and (arguments.write_manual or not arguments.only):
         plan.print_tables()
     if arguments.write_manual:
         plan.write_manual()

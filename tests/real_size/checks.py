@@ -8,6 +8,7 @@ import cases
 import comparison
 import loads
 import manual
+import pipeline
 from node import Product
 from simulator import Mac
 
@@ -44,21 +45,28 @@ class Plan:
 
     def write_manual(self) -> None:
         for table, rows in self._tables.items():
-            table.write(rows)
+            if rows != table.rows():
+                table.write(rows)
 
     def _cases(self) -> list[Check]:
-        def case(name: str, function: Callable[..., str], *arguments: int) -> Check:
+        def case(name: str, function: Callable[..., str], *arguments: int | str) -> Check:
             return Check(name, partial(function, self._product, *arguments))
 
         return [
             case("main job", cases.main_job),
+            case(f"main job with {cases.CODER}", cases.serves_an_agent, cases.CODER),
+            case(f"main job with {cases.EXPERTS}", cases.serves_an_agent, cases.EXPERTS),
             case("tuner after a long conversation", cases.a_long_conversation_does_not_starve_the_tuner),
             case("experts' chunks at 32,000 tokens", cases.experts_get_large_chunks, 32_000),
             case("experts' chunks at 12,000 tokens", cases.experts_get_large_chunks, 12_000),
+            case("chunks after two requests met", cases.only_an_editor_keeps_chunks_small),
+            case("pipeline with a penalty", pipeline.a_penalty_keeps_the_pipeline),
+            case("pipeline with drafts", pipeline.steps_are_built_while_the_head_drafts),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),
             case("weights counted once on 32 GB", cases.weights_are_counted_once, 32, 100_000),
             case("EmbeddingGemma on M5", cases.embedding_gemma_embeds_on_m5),
             case("wiring", cases.weights_are_wired),
+            case("wiring is renewed", cases.wiring_is_renewed),
         ]
 
     def _comparisons(self) -> list[Check]:
@@ -73,7 +81,10 @@ class Plan:
         # These follow every change of the engine, so a difference from the manual is no failure.
         self._tables[manual.COUNTS][index][2:] = found.counts()
         self._tables[manual.SPEEDS][index][2:] = found.speeds()
-        figures = f"modelled prefill at {found.prefill_ratio:.2f} of mlx-lm's, decode at {found.decode_ratio:.2f}"
+        figures = (
+            f"modelled prefill at {found.prefill_ratio:.2f} of mlx-lm's, decode at {found.decode_ratio:.2f}; "
+            f"a step has {found.ours.step_launches:,.0f} launches against {found.peer.step_launches:,.0f}"
+        )
         assert title != cases.EXPERTS or found.prefill_ratio >= MIN_PREFILL_RATIO, figures
         return figures
 

@@ -1,29 +1,52 @@
-"""Launches and modelled speeds of an agent's turn, in Pomona and in mlx-lm."""
+"""Counts and modelled speeds of an agent's turn, in Pomona and in mlx-lm, with the model's own sampling values."""
 
 import importlib.util
+import json
 import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import models
-from agent import MEASURED_TURN_TOKENS, prefill_turn
+from agent import MEASURED_TURN_TOKENS, answer, prefill_turn
 from manual import Row
-from node import PATIENCE_S, WITHOUT_DISK_CACHE, Node, Product, new_node
-from simulator import Device, Evaluation, Mac, launches, median_chunk, seconds
+from node import PATIENCE_S, WITHOUT_DISK_CACHE, Product, new_node
+from simulator import (
+    Device,
+    Evaluation,
+    Mac,
+    idle_waits,
+    launches,
+    median_chunk,
+    new_score_bytes,
+    seconds,
+)
 
 MAC = Mac("M4 Pro", 32)
-PEER_CHUNK_TOKENS = 2048
+SHORT_ANSWER_TOKENS = 8
 DECODE_STEPS = 32
 
 
 @dataclass(frozen=True)
 class Side:
     prefill: list[Evaluation]
-    step_launches: float
-    step_s: float
+    # Two answers that differ by `DECODE_STEPS` tokens. The difference leaves out what an answer's start and end cost.
+    short_answer: list[Evaluation]
+    long_answer: list[Evaluation]
+
+    def per_step(self, total: Callable[[list[Evaluation]], float]) -> float:
+        return (total(self.long_answer) - total(self.short_answer)) / DECODE_STEPS
+
+    @property
+    def step_launches(self) -> float:
+        return self.per_step(launches)
+
+    @property
+    def step_s(self) -> float:
+        return self.per_step(seconds)
 
     @property
     def prefill_speed(self) -> float:
@@ -48,8 +71,9 @@ class Comparison:
         experts = models.SHAPES[self.title].get("num_experts_per_tok")
         return [
             f"{median_chunk(self.ours.prefill, experts):,}" if experts else "–",
-            *(f"{launches(side.prefill):,}" for side in (self.ours, self.peer)),
-            *(f"{side.step_launches:,.0f}" for side in (self.ours, self.peer)),
+            *(f"{idle_waits(side.prefill):,}" for side in (self.ours, self.peer)),
+            *(f"{max(0.0, side.per_step(idle_waits)):.2f}" for side in (self.ours, self.peer)),
+            *(f"{new_score_bytes(side.prefill) / 1e9:.1f}" for side in (self.ours, self.peer)),
         ]
 
     def speeds(self) -> Row:
@@ -72,18 +96,11 @@ def pomona(product: Product, title: str, context: int) -> Side:
         history = [1] * context
         node.complete(history)
         prefill = prefill_turn(node, history)
-        # The difference leaves out what an answer's start and end cost.
-        short, long = (answer(node, history, tokens) for tokens in (8, 8 + DECODE_STEPS))
-    return Side(
-        prefill, (launches(long) - launches(short)) / DECODE_STEPS, (seconds(long) - seconds(short)) / DECODE_STEPS
-    )
 
-
-def answer(node: Node, history: list[int], tokens: int) -> list[Evaluation]:
-    history += [0, 1]
-    node.complete(history, tokens)
-    history += [0] * (tokens - 1)
-    return node.device.take_evaluations()
+        # The prefill's own answer.
+        history.append(0)
+        short, long = (answer(node, history, SHORT_ANSWER_TOKENS + steps) for steps in (0, DECODE_STEPS))
+    return Side(prefill, short, long)
 
 
 def mlx_lm(product: Product, title: str, context: int) -> Side:
@@ -91,13 +108,18 @@ def mlx_lm(product: Product, title: str, context: int) -> Side:
     assert core and core.origin, "the comparison needs the packages of xtask/mlx/oracle.txt"
     # Python loads MLX too late for the device's symbols, and keeps them private.
     preloads = f"{product.libraries.device} {Path(core.origin).parent / 'lib/libmlx.so'}"
+    sizes = (context, MEASURED_TURN_TOKENS, SHORT_ANSWER_TOKENS + DECODE_STEPS)
+
     with tempfile.TemporaryDirectory(prefix="real-size-") as folder:
         device = Device(MAC, Path(folder))
-        subprocess.run(
-            [sys.executable, "-B", Path(__file__).with_name("peer.py"), title, str(context), str(MEASURED_TURN_TOKENS)],
+        peer = subprocess.run(
+            [sys.executable, "-B", Path(__file__).with_name("peer.py"), title, *map(str, sizes)],
             env=os.environ | device.variables | {"LD_PRELOAD": preloads},
+            stdout=subprocess.PIPE,
             timeout=PATIENCE_S,
             check=True,
         )
-        *prefill, _, step = device.take_evaluations()
-    return Side(prefill[-MEASURED_TURN_TOKENS // PEER_CHUNK_TOKENS :], step.launches, step.seconds)
+        log = device.take_evaluations()
+
+    start, end, *tokens = json.loads(peer.stdout.splitlines()[-1])
+    return Side(log[start:end], log[end : tokens[SHORT_ANSWER_TOKENS - 1]], log[end : tokens[-1]])

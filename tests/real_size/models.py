@@ -2,7 +2,7 @@
 
 import json
 import tomllib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from families import FAMILIES, Config, embedding_gemma, mtp_head
@@ -12,6 +12,8 @@ SHAPES: dict[str, Config] = tomllib.loads(Path(__file__).with_name("shapes.toml"
 BONSAI = "Bonsai 2 27B, in 2 bits"
 KV_IN_8_BITS = ", KV in 8 bits"
 HADAMARD_BLOCK = 1024
+# Keys of `shapes.toml` that no config.json has.
+OWN_KEYS = ("billions", "sampling")
 # The tokenizer has a token for each byte, and then these.
 SPECIAL_TOKENS = ("<s>", "</s>")
 SMALL_VOCABULARY = 320
@@ -27,6 +29,7 @@ class Model:
     tensors: Tensors
     head: Tensors | None = None
     kv_bits: int = 16
+    sampling: dict[str, float] = field(default_factory=dict)
 
     def without_head(self) -> "Model":
         return replace(self, head=None)
@@ -34,6 +37,8 @@ class Model:
     def write(self, folder: Path) -> None:
         folder.mkdir(parents=True)
         (folder / "config.json").write_text(json.dumps(self.config))
+        if self.sampling:
+            (folder / "generation_config.json").write_text(json.dumps({"do_sample": True} | self.sampling))
         self.tensors.write_sparse(folder / "model.safetensors")
         if self.head:
             self.head.write_sparse(folder / "mtp.safetensors")
@@ -53,19 +58,20 @@ def named(title: str) -> Model:
 
 
 def of_shape(shape: Config) -> Model:
-    config = {key: value for key, value in shape.items() if key != "billions"}
+    config = {key: value for key, value in shape.items() if key not in OWN_KEYS}
     if full_layers := config.pop("full_attention_layers", None):
         indices = range(config["num_hidden_layers"])
         config["layer_types"] = ["full_attention" if i in full_layers else "sliding_attention" for i in indices]
     tensors = Tensors()
     FAMILIES[config["model_type"]](tensors, config)
     config["quantization"] = {"bits": tensors.bits, "group_size": tensors.group_size}
-    return Model(config, tensors, mtp_head(config) if config["model_type"].startswith("qwen3_5") else None)
+    head = mtp_head(config) if config["model_type"].startswith("qwen3_5") else None
+    return Model(config, tensors, head, sampling=shape.get("sampling", {}))
 
 
 def bonsai() -> Model:
     """The 27B in 2 bits, with a rotation before every matrix. It is published without an MTP head."""
-    text = {key: value for key, value in SHAPES["Qwen3.5-27B"].items() if key != "billions"}
+    text = {key: value for key, value in SHAPES["Qwen3.5-27B"].items() if key not in OWN_KEYS}
     tensors = Tensors(bits=2, group_size=128, float_type="F16")
     FAMILIES["qwen3_5"](tensors, text)
     modules = []
@@ -122,6 +128,12 @@ def write_embedding_gemma(folder: Path) -> None:
     (folder / "1_Pooling").mkdir()
     pooling = {"word_embedding_dimension": config["hidden_size"], "pooling_mode_mean_tokens": True}
     (folder / "1_Pooling/config.json").write_text(json.dumps(pooling))
+
+
+def token_ids(text: str) -> list[int]:
+    """Returns the tokens of a text of printable ASCII without spaces."""
+    assert all("!" <= character <= "~" for character in text), text
+    return [ord(character) - ord("!") for character in text]
 
 
 def write_tokenizer(folder: Path) -> None:

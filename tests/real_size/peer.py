@@ -1,25 +1,29 @@
-"""Runs mlx-lm on the simulated device. `comparison.py` starts it with the device preloaded, and reads the log.
+"""Runs mlx-lm's generation on the simulated device. `comparison.py` starts it with the device preloaded.
 
-The arguments are a model of `shapes.toml`, a context and the tokens of a turn. The log ends with an evaluation for
-each chunk of the turn, and two decode steps.
+The arguments are a model of `shapes.toml`, a context, the tokens of a turn, and those of an answer. It prints a list of
+JSON: the lines of the device's log before the turn, after it, and at each token of the answer.
 """
 
 import importlib
+import json
+import os
 import sys
+from pathlib import Path
 
 import mlx.core as mx
 from mlx import nn
+from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import make_prompt_cache
+from mlx_lm.sample_utils import make_logits_processors, make_sampler
 
 import models
 
-# The default of mlx-lm's generation and of its server.
+# The default of mlx-lm's commands and of its server.
 CHUNK_TOKENS = 2048
 MODULES = {"bailing_hybrid": "bailing_moe_v3"}
 
 
-def build(title: str) -> nn.Module:
-    config = models.named(title).config
+def build(config: models.Config) -> nn.Module:
     family = importlib.import_module(f"mlx_lm.models.{MODULES.get(config['model_type'], config['model_type'])}")
     model = family.Model(family.ModelArgs.from_dict(config))
     model.set_dtype(mx.bfloat16)
@@ -29,19 +33,45 @@ def build(title: str) -> nn.Module:
     return model
 
 
-def main(title: str, context: int, turn: int) -> None:
+def logged_lines() -> int:
+    return Path(os.environ["NULL_METAL_LOG"]).read_bytes().count(b"\n")
+
+
+def main(title: str, context: int, turn: int, answer: int) -> None:
     # mlx-lm takes its Metal kernels only on a GPU.
     mx.default_device = lambda: mx.gpu
-    model = build(title)
+    published = models.named(title)
+    model = build(published.config)
+
     cache = make_prompt_cache(model)
-    for tokens in (context, turn):
-        for done in range(0, tokens, CHUNK_TOKENS):
-            model(mx.array([[1] * min(CHUNK_TOKENS, tokens - done)]), cache=cache)
-            mx.eval([layer.state for layer in cache])
-    # The first step grows the cache.
-    for _ in range(2):
-        mx.eval(model(mx.array([[1]]), cache=cache), [layer.state for layer in cache])
+    for done in range(0, context, CHUNK_TOKENS):
+        model(mx.array([[1] * min(CHUNK_TOKENS, context - done)]), cache=cache)
+        mx.eval([layer.state for layer in cache])
+
+    marks = []
+
+    def mark_prefill(done: int, _total: int) -> None:
+        if done in (0, turn):
+            marks.append(logged_lines())
+
+    # Without values of its own, a model gets Pomona's temperature of 1 here too.
+    cut_offs = dict(published.sampling)
+    temperature, penalty = cut_offs.pop("temperature", 1.0), cut_offs.pop("repetition_penalty", None)
+    # The last token of a prompt runs as a decode step.
+    tokens = generate_step(
+        mx.array([1] * (turn + 1)),
+        model,
+        max_tokens=answer,
+        sampler=make_sampler(temperature, **cut_offs),
+        logits_processors=make_logits_processors(repetition_penalty=penalty),
+        prompt_cache=cache,
+        prefill_step_size=CHUNK_TOKENS,
+        prompt_progress_callback=mark_prefill,
+    )
+    for _ in tokens:
+        marks.append(logged_lines())
+    print(json.dumps(marks))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    main(sys.argv[1], *map(int, sys.argv[2:]))
