@@ -21,6 +21,7 @@ pub mod policy;
 pub mod protocol;
 pub mod protocol_versions;
 pub mod quantile;
+mod recently_used;
 pub mod request;
 pub mod sse;
 mod store_key;
@@ -57,6 +58,7 @@ pub use protocol::generation::{
     Accounting, AnswerSource, Chunk, Energy, FinishReason, GenerationEvent, Reuse,
 };
 pub use protocol::join::{KeyPrint, NodeRefusal, REVOKED, TokenVerifier};
+pub use recently_used::RecentlyUsed;
 pub use request::encoding::{EncoderInput, Encoding, Vectors};
 pub use request::text_request::{TextPart, TextPrompt, TextRequest, Usage};
 pub use request::{Hints, Request, Seek, Task};

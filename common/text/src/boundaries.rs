@@ -27,14 +27,20 @@ pub struct EncodedChat {
 
 impl ModelText {
     /// Tokenises `text`, which [`ModelText::render_chat`] made of `conversation`, and finds its boundaries.
+    /// Earlier turns that came with the same `cache_salt` are not tokenised again.
     ///
     /// # Errors
     /// As [`ModelText::encode`]. A template that fails for a probe only loses that boundary.
-    pub fn encode_chat(&self, conversation: &Conversation<'_>, text: &str) -> Result<EncodedChat, TextError> {
+    pub fn encode_chat(
+        &self,
+        conversation: &Conversation<'_>,
+        text: &str,
+        cache_salt: u64,
+    ) -> Result<EncodedChat, TextError> {
         let (ids, ends) = if text.len() < MIN_PROMPT_TOKENS {
             (self.encode(text)?, Vec::new())
         } else {
-            self.encode_with_ends(text)?
+            self.encode_with_ends(text, cache_salt)?
         };
         let messages = || self.as_plain_messages(conversation.split_continued().0);
         Ok(EncodedChat {
@@ -62,13 +68,17 @@ impl ModelText {
     }
 
     /// As [`ModelText::encode`], with the byte offset of each token's end.
-    pub(crate) fn encode_with_ends(&self, text: &str) -> Result<(Vec<u32>, Vec<usize>), TextError> {
+    pub(crate) fn encode_with_ends(
+        &self,
+        text: &str,
+        cache_salt: u64,
+    ) -> Result<(Vec<u32>, Vec<usize>), TextError> {
         let (mut ids, mut ends, mut start) = (Vec::new(), Vec::new(), 0);
         for part in text.split(TOKEN_SEPARATOR) {
-            let encoding = self.tokenizer.encode(part, false);
-            let encoding = encoding.map_err(|error| TextError::Tokenizer(error.to_string()))?;
-            ids.extend_from_slice(encoding.get_ids());
-            ends.extend(encoding.get_offsets().iter().map(|(_, end)| start + end));
+            for (id, end) in self.pieces.encode(part, cache_salt)? {
+                ids.push(id);
+                ends.push(start + end);
+            }
             start += part.len() + TOKEN_SEPARATOR.len_utf8();
         }
         Ok((ids, ends))
@@ -179,7 +189,7 @@ mod tests {
             grammar: None,
         };
         let text = model.render_chat(&conversation).unwrap().text;
-        let EncodedChat { ids, boundaries, .. } = model.encode_chat(&conversation, &text).unwrap();
+        let EncodedChat { ids, boundaries, .. } = model.encode_chat(&conversation, &text, 0).unwrap();
         assert_eq!(ids, model.encode(&text).unwrap());
         let after = |boundary: &u32| model.text_of(&ids[*boundary as usize..]);
         boundaries.iter().map(after).collect()

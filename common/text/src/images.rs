@@ -48,12 +48,13 @@ impl ModelText {
         text: &str,
         spec: &VisionSpec,
         images: &[ImageTokens],
+        cache_salt: u64,
     ) -> Result<EncodedChat, TextError> {
         let counts = conversation.messages.iter().map(|message| message.images.len());
         if counts.sum::<usize>() != images.len() {
             return Err(TextError::ImageTokens);
         }
-        let (mut encoded, ends) = self.encode_tagged(text, spec, images)?;
+        let (mut encoded, ends) = self.encode_tagged(text, spec, images, cache_salt)?;
         let messages = || self.as_tagged_messages(conversation.split_continued().0);
         encoded.boundaries = self.boundaries(conversation, messages, text, &ends);
         Ok(encoded)
@@ -68,8 +69,9 @@ impl ModelText {
         text: &str,
         spec: &VisionSpec,
         images: &[ImageTokens],
+        cache_salt: u64,
     ) -> Result<EncodedChat, TextError> {
-        Ok(self.encode_tagged(text, spec, images)?.0)
+        Ok(self.encode_tagged(text, spec, images, cache_salt)?.0)
     }
 
     fn as_tagged_messages(&self, messages: &[Message]) -> Vec<Message> {
@@ -111,12 +113,13 @@ impl ModelText {
         text: &str,
         spec: &VisionSpec,
         images: &[ImageTokens],
+        cache_salt: u64,
     ) -> Result<(EncodedChat, Vec<usize>), TextError> {
         let (mut encoded, mut ends) = (EncodedChat::default(), Vec::new());
         let (mut offset, mut before, mut placed) = (0, "", BTreeSet::new());
         for (piece, index) in image_tags::split(text) {
             let after = if index.is_some() { layout::padding(spec) } else { "" };
-            let (ids, piece_ends) = self.encode_with_ends(&[before, piece, after].concat())?;
+            let (ids, piece_ends) = self.encode_with_ends(&[before, piece, after].concat(), cache_salt)?;
             encoded.ids.extend(ids);
             ends.extend(piece_ends.iter().map(|end| offset + end.saturating_sub(before.len())));
             let Some(index) = index else { break };

@@ -18,6 +18,7 @@ mod input_limits;
 mod jinja;
 mod openai_ids;
 mod parser;
+mod pieces;
 mod python_json;
 mod reasoning;
 mod stops;
@@ -46,6 +47,7 @@ pub use parser::AnswerParser;
 pub use stops::StopStrings;
 
 use conversation::TOKEN_SEPARATOR;
+use pieces::PieceTokenizer;
 use template::Template;
 
 /// A bundle or a prompt that cannot be used.
@@ -63,6 +65,8 @@ pub enum TextError {
 #[derive(Debug)]
 pub struct ModelText {
     tokenizer: Arc<Tokenizer>,
+    /// The same tokenizer, for conversations.
+    pieces: Arc<PieceTokenizer>,
     /// If unreadable, only chats fail.
     template: Result<Template, TemplateError>,
     /// Finds texts of the tokens that separate turns; some vocabularies have thousands. `None` only beyond the library's
@@ -83,16 +87,19 @@ impl ModelText {
         // Limits of the file would cut prompts silently.
         tokenizer.with_truncation(None).map_err(|error| TextError::Tokenizer(error.to_string()))?;
         tokenizer.with_padding(None);
-        Ok(Self::build(Arc::new(tokenizer), bundle))
+
+        let tokenizer = Arc::new(tokenizer);
+        let pieces = Arc::new(PieceTokenizer::new(tokenizer.clone()));
+        Ok(Self::build(tokenizer, pieces, bundle))
     }
 
     /// Builds the text side of a model that has the same `tokenizer.json` as this one: they take tens of megabytes each.
     #[must_use]
     pub fn with_same_tokenizer(&self, bundle: TextBundle) -> Self {
-        Self::build(self.tokenizer.clone(), bundle)
+        Self::build(self.tokenizer.clone(), self.pieces.clone(), bundle)
     }
 
-    fn build(tokenizer: Arc<Tokenizer>, bundle: TextBundle) -> Self {
+    fn build(tokenizer: Arc<Tokenizer>, pieces: Arc<PieceTokenizer>, bundle: TextBundle) -> Self {
         let added = tokenizer.get_added_tokens_decoder().into_values();
         let special = added.filter(|token| token.special && !token.content.is_empty());
         let special: Vec<String> = special.map(|token| token.content).collect();
@@ -101,6 +108,7 @@ impl ModelText {
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
+            pieces,
             bundle: TextBundle { tokenizer_json: Vec::new(), ..bundle },
         }
     }

@@ -123,7 +123,7 @@ async fn validate(key: Key, bytes: Arc<[u8]>, class: Class) -> Result<Verdict, F
     let decode = move || {
         known().unwrap_or_else(|| {
             let verdict = pomona_image::validate(&bytes);
-            VERDICTS.lock().insert(key, verdict.clone());
+            VERDICTS.lock().insert(key, verdict.clone(), 1);
             verdict
         })
     };

@@ -66,6 +66,8 @@ struct Target<'a> {
     model: &'a ModelRecord,
     usable_context: u32,
     default_effort: Option<Effort>,
+    /// Of the caller.
+    cache_salt: u64,
 }
 
 /// Resolves a request; prompts for another program's server stay text. `lane` is its class and the size of its body.
@@ -97,7 +99,7 @@ pub(crate) async fn resolve<B: Backend>(
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        let target = Target { text: &reader, model: &model, usable_context, default_effort };
+        let target = Target { text: &reader, model: &model, usable_context, default_effort, cache_salt };
         let prompts = match files {
             Some(files) => with_images(target, &mut request, &files)?,
             None => with_notes(target, &mut request)?,
@@ -179,11 +181,12 @@ fn with_images(
 
 /// The prompt as token ids, with room for at least one more.
 fn resolve_one(
-    Target { text, model, usable_context, default_effort }: Target<'_>,
+    target: Target<'_>,
     request: &CompletionRequest,
     prompt: &Prompt,
     files: Option<&ImageFiles>,
 ) -> Result<ResolvedPrompt, Refusal> {
+    let Target { text, model, usable_context, .. } = target;
     let parameter = prompt.field();
     let invalid = |message: String| Failure::invalid(parameter, InvalidCode::InvalidValue, message);
     let encode_error = |error: pomona_text::TextError| invalid(error.to_string());
@@ -192,7 +195,7 @@ fn resolve_one(
     let size = PromptSize::new(model, usable_context, parameter);
     let ids = match prompt {
         Prompt::Chat(messages) => {
-            let (rendered, encoded) = encode_chat(text, request, default_effort, messages, size, files)?;
+            let (rendered, encoded) = encode_chat(target, request, messages, size, files)?;
             (resolved.start, grammar) = (rendered.start, rendered.grammar);
             resolved.boundaries = encoded.boundaries;
             if let Some(files) = files {
@@ -259,9 +262,8 @@ fn after_context(text: &ModelText, context: &[u32], mut ids: Vec<u32>) -> Result
 
 /// Applies the chat template and tokenises.
 fn encode_chat(
-    text: &ModelText,
+    Target { text, default_effort, cache_salt, .. }: Target<'_>,
     request: &CompletionRequest,
-    default_effort: Option<Effort>,
     messages: &[Message],
     size: PromptSize,
     files: Option<&ImageFiles>,
@@ -288,11 +290,17 @@ fn encode_chat(
     let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
     size.check(text, &rendered.text)?;
     let encoded = match (is_whole, files) {
-        (true, Some(files)) => {
-            text.encode_chat_with_images(&conversation, &rendered.text, &files.spec, &files.tokens())
+        (true, Some(files)) => text.encode_chat_with_images(
+            &conversation,
+            &rendered.text,
+            &files.spec,
+            &files.tokens(),
+            cache_salt,
+        ),
+        (true, None) => text.encode_chat(&conversation, &rendered.text, cache_salt),
+        (false, Some(files)) => {
+            text.encode_with_images(&rendered.text, &files.spec, &files.tokens(), cache_salt)
         }
-        (true, None) => text.encode_chat(&conversation, &rendered.text),
-        (false, Some(files)) => text.encode_with_images(&rendered.text, &files.spec, &files.tokens()),
         (false, None) => text.encode(&rendered.text).map(|ids| EncodedChat { ids, ..EncodedChat::default() }),
     };
     Ok((rendered, encoded.map_err(|error| invalid(error.to_string()))?))
