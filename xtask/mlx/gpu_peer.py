@@ -27,12 +27,6 @@ WORDS = range(960, 18536)
 # Without Metal, mlx-lm runs recurrent layers token by token, and a long prompt would take minutes.
 RECURRENT_PREFILL_TOKENS = 2048
 LOAD_TIMEOUT_S = 120
-GATHER_QMM = mx.gather_qmm
-
-
-def gather_qmm(*arguments: Any, global_scale: None = None, **options: Any) -> mx.array:
-    """Drops an argument that mlx-lm 0.32.2 passes and mlx 0.32.2 lacks."""
-    return GATHER_QMM(*arguments, **options)
 
 
 def words(count: int) -> mx.array:
@@ -101,7 +95,6 @@ def loop(folder: str) -> None:
 
 
 if __name__ == "__main__":
-    mx.gather_qmm = gather_qmm
     if sys.argv.pop(1) == "server":
         server.main()
     else:

@@ -12,6 +12,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use crate::commands::output;
+use crate::mlx::wheels::MLX_VERSION;
 
 /// Stands for a figure without a successful round.
 const FAILED: &str = "failed";
@@ -48,7 +49,7 @@ pub(crate) fn write(
         "date": output("date", Command::new("date").args(["-u", "+%Y-%m-%d"]))?.trim(),
         "machine": machine(),
         "commit": commit(),
-        "versions": { "pomona": env!("CARGO_PKG_VERSION"), "mlx": "0.32.2", "mlx-lm": "0.32.2", "openblas": openblas() },
+        "versions": { "pomona": env!("CARGO_PKG_VERSION"), "mlx": MLX_VERSION, "mlx-lm": "0.32.2", "openblas": openblas() },
         "notes": notes,
         "figures": figures,
         "raw": raw,
