@@ -18,7 +18,7 @@ from mlx import nn
 from mlx_lm import load, server
 from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import ArraysCache, KVCache, make_prompt_cache
-from mlx_lm.sample_utils import make_sampler
+from mlx_lm.sample_utils import make_logits_processors, make_sampler
 
 Message = dict[str, Any]
 
@@ -46,13 +46,16 @@ def conversation(model: nn.Module, request: Message) -> Message:
     """Times a prompt, its answer, and the first token of the next turn."""
     cache = make_prompt_cache(model)
     sampling = request["sampling"]
-    sampler = make_sampler(sampling["temperature"], top_p=sampling["top_p"], top_k=sampling["top_k"])
+    sampler = make_sampler(sampling["temperature"], top_p=sampling["top_p"], top_k=sampling.get("top_k", 0))
+    penalties = make_logits_processors(repetition_penalty=sampling.get("repetition_penalty"))
 
     def token_times(prompt_tokens: int, tokens: int) -> list[float]:
         prompt = words(prompt_tokens)
         mx.synchronize()
         began = time.perf_counter()
-        steps = generate_step(prompt, model, max_tokens=tokens, sampler=sampler, prompt_cache=cache)
+        steps = generate_step(
+            prompt, model, max_tokens=tokens, sampler=sampler, logits_processors=penalties, prompt_cache=cache
+        )
         times = [time.perf_counter() - began for _ in steps]
         mx.eval([layer.state for layer in cache])
         return times

@@ -16,12 +16,13 @@ use anyhow::{Context, anyhow};
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
-use self::cases::{Part, Side, Workload};
+use self::cases::{Part, Side, Workload, sampling};
 use self::folder::Folder;
 use self::sides::Session;
 use super::rounds::Samples;
 use crate::commands::run;
 use crate::figures;
+use crate::mlx::wheels::MLX_VERSION;
 
 /// The shapes of `xtask/mlx/gpu_model.py`.
 const MODELS: [&str; 4] = ["qwen3.5-9b", "qwen3-coder-30b", "gemma3-12b", "llama-8b"];
@@ -46,7 +47,7 @@ pub(crate) struct Options {
     /// Sides to measure. Logits are compared when both `pomona` and `loop` are chosen.
     #[arg(long, value_delimiter = ',', default_values = ["pomona", "server", "loop"])]
     sides: Vec<Side>,
-    /// A request times out after 10 s plus its prompt at this many tokens a second.
+    /// A request times out after 10 s plus its prompt at this many tokens a second. The server gets more time.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     min_prefill_rate: u32,
     /// Longest time that Pomona idles after a load, for its tuner. The default covers two sessions and the rest between.
@@ -72,6 +73,14 @@ impl Options {
         };
         contexts.sort_unstable();
         contexts
+    }
+
+    /// The streams run last, because Pomona may keep its prefill chunks small for a while after concurrent requests.
+    fn workloads(&self, side: Side) -> Vec<Workload> {
+        let logits = (side == Side::Loop && self.sides.contains(&Side::Pomona)).then_some(Workload::Logits);
+        let contexts = self.contexts().into_iter().map(Workload::Context);
+        let streams = (side != Side::Loop && self.streams > 0).then_some(Workload::Streams(self.streams));
+        logits.into_iter().chain(contexts).chain(streams).collect()
     }
 }
 
@@ -188,27 +197,23 @@ impl Run<'_> {
     }
 
     /// Stored results are reused only when this is unchanged.
-    fn conditions(&self, side: Side, workload: Workload) -> Value {
+    fn conditions(&self, model: &str, side: Side, workload: Workload) -> Value {
         match (side, workload) {
             (_, Workload::Logits) => json!({ "commit": self.commit }),
-            (Side::Pomona, _) => json!({ "rounds": self.rounds, "commit": self.commit }),
-            _ => json!({ "rounds": self.rounds }),
+            (Side::Pomona, _) => {
+                json!({ "rounds": self.rounds, "commit": self.commit, "sampling": sampling(model) })
+            }
+            _ => json!({ "rounds": self.rounds, "mlx": MLX_VERSION, "sampling": sampling(model) }),
         }
     }
 
     fn pending(&self, model: &str, side: Side) -> Vec<Workload> {
-        let options = self.options;
-        let first = match side {
-            Side::Loop => options.sides.contains(&Side::Pomona).then_some(Workload::Logits),
-            _ => (options.streams > 0).then_some(Workload::Streams(options.streams)),
-        };
-        let workloads = first.into_iter().chain(options.contexts().into_iter().map(Workload::Context));
+        let mut workloads = self.options.workloads(side);
+        workloads.retain(|workload| {
+            let stored = &self.raw[model][side.name()][workload.name()];
+            self.options.again || stored["conditions"] != self.conditions(model, side, *workload)
+        });
         workloads
-            .filter(|workload| {
-                let stored = &self.raw[model][side.name()][workload.name()];
-                options.again || stored["conditions"] != self.conditions(side, *workload)
-            })
-            .collect()
     }
 
     fn measure_side(&mut self, model: &str, side: Side) -> anyhow::Result<()> {
@@ -233,7 +238,7 @@ impl Run<'_> {
             }
             let rows: Value = workload.rows().into_iter().zip(cells).collect();
             self.raw[model][side.name()][workload.name()] = json!({
-                "conditions": self.conditions(side, workload), "context": workload.context(), "rows": rows,
+                "conditions": self.conditions(model, side, workload), "context": workload.context(), "rows": rows,
                 "note": note,
             });
             let (results, notes) = (summary::figures(&self.raw), summary::notes(&self.raw));
@@ -282,5 +287,40 @@ impl Run<'_> {
             }
         }
         samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    #[test]
+    fn by_default_both_servers_run_and_their_streams_come_last() {
+        let options = Arguments::parse_from(["gpu"]).options;
+        let [short, long] = CONTEXTS.map(Workload::Context);
+        for side in [Side::Pomona, Side::Server] {
+            assert!(options.sides.contains(&side));
+            assert_eq!(options.workloads(side), [short, long, Workload::Streams(8)]);
+        }
+        assert_eq!(options.workloads(Side::Loop), [Workload::Logits, short, long]);
+    }
+
+    #[test]
+    fn only_the_peers_get_sampling_values_in_their_requests() {
+        for model in MODELS {
+            let values = sampling(model);
+            assert!(values["temperature"].is_number() && values["top_p"].is_number(), "{model}");
+            assert_eq!(Side::Pomona.sampling_fields(model), json!({}));
+            assert_eq!(Side::Server.sampling_fields(model), values);
+            assert_eq!(Side::Loop.sampling_fields(model), values);
+        }
     }
 }

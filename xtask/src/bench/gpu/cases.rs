@@ -1,6 +1,22 @@
-//! What is measured: the parts, the three sides, and the workloads.
+//! What is measured: the parts, the three sides, the workloads, and each model's sampling values.
 
 use clap::ValueEnum;
+use serde_json::{Value, json};
+
+/// The sampling values of the real model's `generation_config.json`. Empty for an unknown model.
+pub(super) fn sampling(model: &str) -> Value {
+    match model {
+        // It has no such file. Pomona gives it these values of its family's card.
+        "qwen3.5-9b" => json!({ "temperature": 0.6, "top_p": 0.95, "top_k": 20 }),
+        "qwen3-coder-30b" => {
+            json!({ "temperature": 0.7, "top_p": 0.8, "top_k": 20, "repetition_penalty": 1.05 })
+        }
+        // Its file leaves the temperature at 1, which mlx-lm has to be told.
+        "gemma3-12b" => json!({ "temperature": 1.0, "top_p": 0.95, "top_k": 64 }),
+        "llama-8b" => json!({ "temperature": 0.6, "top_p": 0.9 }),
+        _ => json!({}),
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Part {
@@ -23,6 +39,14 @@ impl Side {
             Self::Pomona => "Pomona",
             Self::Server => "mlx_lm.server",
             Self::Loop => "mlx-lm loop",
+        }
+    }
+
+    /// The sampling fields of its requests. Pomona takes them from the model's folder, and mlx-lm does not.
+    pub(super) fn sampling_fields(self, model: &str) -> Value {
+        match self {
+            Self::Pomona => json!({}),
+            Self::Server | Self::Loop => sampling(model),
         }
     }
 }

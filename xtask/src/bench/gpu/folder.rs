@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, anyhow};
 use pomona_rig::Ports;
 
-use super::cases::Side;
+use super::cases::{Side, sampling};
 use crate::bench::machines::default_pomona;
 use crate::commands::{output, run};
 use crate::{figures, mlx, python, up};
@@ -157,11 +157,23 @@ impl Folder {
             run(model, generate.args(self.is_dry_run.then_some("tiny")))?;
             println!("generated {model}");
         }
+
+        write_sampling(&weights, model)?;
+
         // Listing the store records new folders.
         let listed = output(model, self.pomona(model).args(["--json", "model", "list"]))?;
         anyhow::ensure!(listed.contains(model), "Pomona's store refuses {}", weights.display());
         Ok(())
     }
+}
+
+/// Also completes the weights of an earlier run. A current file stays untouched, so that the store sees no change.
+fn write_sampling(weights: &Path, model: &str) -> anyhow::Result<()> {
+    let (path, text) = (weights.join("generation_config.json"), sampling(model).to_string());
+    if fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+        return Ok(());
+    }
+    fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// MLX's CUDA library and NVIDIA's, which Python packages bring, come first.

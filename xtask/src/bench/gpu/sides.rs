@@ -33,11 +33,15 @@ const LOGITS_PROMPT_TOKENS: usize = 1200;
 const START_TIMEOUT: Duration = Duration::from_secs(360);
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(40);
 const DECODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// `mlx_lm.server` gets this many times as long for a prompt: on an H200 it prefills recurrent layers at 390 tok/s.
+const SERVER_PREFILL_FACTOR: u32 = 8;
 
 /// The running process of one side, on one model.
 pub(super) struct Session {
+    side: Side,
     client: Client,
     is_warm: bool,
+    are_streams_warm: bool,
     /// The state of Pomona's tuner before the first request; `None` for a peer.
     tuning: Option<String>,
     _process: Process,
@@ -58,18 +62,19 @@ impl Session {
         let started = SystemTime::now();
         let log = folder.log(model, side);
         let weights = folder.weights(model);
+        let sampling = side.sampling_fields(model);
         let mut peer = folder.script("gpu_peer.py");
         let (client, process) = match side {
             Side::Pomona => {
                 let mut process = Process::start(folder.pomona(model).arg("up"), &log)?;
                 process.wait_for(&folder.ports.coordinator_url("/v1/ready"), START_TIMEOUT)?;
-                let endpoint = Endpoint::new(folder.ports.coordinator_url("/v1"), model.to_owned());
+                let endpoint = Endpoint::new(folder.ports.coordinator_url("/v1"), model.to_owned(), sampling);
                 (Client::Http(endpoint), process)
             }
             Side::Server => {
                 peer.args(["server", "--model"]).arg(&weights);
-                let server = Server::start_within(&mut peer, &log, "/v1/models", START_TIMEOUT)?;
-                let endpoint = Endpoint::new(server.url("/v1"), weights.display().to_string());
+                let server = Server::start_within(&mut peer, &log, "/health", START_TIMEOUT)?;
+                let endpoint = Endpoint::new(server.url("/v1"), weights.display().to_string(), sampling);
                 (Client::Http(endpoint), server.process)
             }
             Side::Loop => {
@@ -78,13 +83,14 @@ impl Session {
                 let pipes = Pipes {
                     input: process.child().stdin.take().context("no pipe")?,
                     output: BufReader::new(process.child().stdout.take().context("no pipe")?),
+                    sampling,
                 };
                 (Client::Loop(pipes), process)
             }
         };
         // Before the warm-up, because a request puts trials off for a minute.
         let tuning = (side == Side::Pomona).then(|| tuning::wait(&folder.state(model), started, tuning_wait));
-        Ok(Self { client, is_warm: false, tuning, _process: process })
+        Ok(Self { side, client, is_warm: false, are_streams_warm: false, tuning, _process: process })
     }
 
     /// Describes Pomona's variants, and its drafts since the last call. Random weights can repeat themselves, and drafts
@@ -99,7 +105,7 @@ impl Session {
         Some(format!("{tuning}; {accepted} of {tokens} answer tokens were accepted drafts"))
     }
 
-    /// Measures one round, after a warm-up if it is the first.
+    /// Measures one round, after a warm-up if it is the first of its kind.
     pub(super) fn measure(
         &mut self,
         folder: &Folder,
@@ -107,17 +113,12 @@ impl Session {
         workload: Workload,
         min_prefill_rate: u32,
     ) -> anyhow::Result<Vec<f64>> {
-        if !self.is_warm && workload != Workload::Logits {
-            self.warm_up(workload).context("warm-up")?;
-            self.is_warm = true;
-            if let Client::Http(endpoint) = &self.client {
-                endpoint.take_answers();
-            }
-        }
+        self.warm_up(workload).context("warm-up")?;
+
         match (&mut self.client, workload) {
             (client, Workload::Context(tokens)) => {
-                let prefill = Duration::from_secs_f64(tokens as f64 / f64::from(min_prefill_rate));
-                client.conversation(tokens, ANSWER_TOKENS, DECODE_TIMEOUT + prefill)
+                let timeout = request_timeout(self.side, tokens, min_prefill_rate);
+                client.conversation(tokens, ANSWER_TOKENS, timeout)
             }
             (Client::Http(endpoint), Workload::Streams(streams)) => {
                 Ok(vec![endpoint.streams(streams, ANSWER_TOKENS, STREAMS_TIMEOUT)?])
@@ -128,12 +129,29 @@ impl Session {
     }
 
     fn warm_up(&mut self, workload: Workload) -> anyhow::Result<()> {
-        self.client.conversation(WARM_UP_TOKENS, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
-        if let (Client::Http(endpoint), Workload::Streams(streams)) = (&self.client, workload) {
+        if !self.is_warm && workload != Workload::Logits {
+            self.client.conversation(WARM_UP_TOKENS, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
+            if let Client::Http(endpoint) = &self.client {
+                endpoint.take_answers();
+            }
+            self.is_warm = true;
+        }
+
+        if let (Client::Http(endpoint), Workload::Streams(streams)) = (&self.client, workload)
+            && !self.are_streams_warm
+        {
             endpoint.streams(streams, WARM_UP_ANSWER_TOKENS, START_TIMEOUT)?;
+            endpoint.take_answers();
+            self.are_streams_warm = true;
         }
         Ok(())
     }
+}
+
+fn request_timeout(side: Side, prompt_tokens: usize, min_prefill_rate: u32) -> Duration {
+    let prefill = Duration::from_secs_f64(prompt_tokens as f64 / f64::from(min_prefill_rate));
+    let factor = if side == Side::Server { SERVER_PREFILL_FACTOR } else { 1 };
+    DECODE_TIMEOUT + prefill * factor
 }
 
 impl Client {
@@ -141,7 +159,7 @@ impl Client {
         match self {
             Self::Http(endpoint) => endpoint.conversation(context, tokens, timeout),
             Self::Loop(pipes) => {
-                let request = json!({ "context": context, "tokens": tokens, "next_turn": NEXT_TURN_TOKENS, "sampling": sampling() });
+                let request = json!({ "context": context, "tokens": tokens, "next_turn": NEXT_TURN_TOKENS, "sampling": pipes.sampling });
                 let answer = pipes.ask(request, timeout)?;
                 ["prefill_tok_s", "decode_tok_s", "next_turn_s"]
                     .iter()
@@ -152,20 +170,16 @@ impl Client {
     }
 }
 
-/// The settings that Qwen recommends for its coding models.
-fn sampling() -> Value {
-    json!({ "temperature": 0.7, "top_p": 0.8, "top_k": 20 })
-}
-
 struct Endpoint {
     base: String,
     model: String,
+    sampling: Value,
     answers: Mutex<Vec<Answer>>,
 }
 
 impl Endpoint {
-    fn new(base: String, model: String) -> Self {
-        Self { base, model, answers: Mutex::new(Vec::new()) }
+    fn new(base: String, model: String, sampling: Value) -> Self {
+        Self { base, model, sampling, answers: Mutex::new(Vec::new()) }
     }
 
     fn take_answers(&self) -> Vec<Answer> {
@@ -173,7 +187,7 @@ impl Endpoint {
     }
 
     fn ask(&self, messages: &[Value], tokens: usize, timeout: Duration) -> anyhow::Result<(Answer, String)> {
-        let mut body = sampling();
+        let mut body = self.sampling.clone();
         body["model"] = json!(self.model);
         body["messages"] = json!(messages);
         body["max_tokens"] = json!(tokens);
@@ -234,6 +248,7 @@ fn user_message(tokens: usize) -> Value {
 struct Pipes {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
+    sampling: Value,
 }
 
 impl Pipes {

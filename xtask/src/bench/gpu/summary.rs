@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::cases::{Side, Workload};
+use super::cases::{Side, Workload, sampling};
 use crate::bench::rounds::{Samples, ratio};
 
 /// At these depths bf16 alone moves logits up to 0.044 from f32, on each side. Unrelated logits differ by 1.4.
@@ -14,10 +14,11 @@ const METHOD: &[&str] = &[
     "Random 4-bit weights in the shapes and vocabulary sizes of the named models. All sides use their default settings, \
      and run one after the other. Pomona idles after each load, so that its tuner runs. Prompts are random, and a cold one \
      that comes from a cache is a failure.",
-    "Sampling has temperature 0.7, top_p 0.8 and top_k 20. Answers have 128 tokens. Concurrent streams have prompts of \
-     40 words. The next turn repeats the answer and adds 300 words.",
-    "Servers are timed over HTTP. The loop is mlx-lm's `generate_step`, without tokeniser or HTTP. Ratios are against \
-     the faster peer that has a median.",
+    "Each model has the real one's sampling values. Pomona's requests name none, and mlx-lm's name them all. A repetition \
+     penalty covers the whole context in Pomona, and the last 20 tokens in mlx-lm.",
+    "Answers have 128 tokens. The next turn repeats the answer and adds 300 words. Concurrent streams have prompts of \
+     40 words, and run last.",
+    "Servers are timed over HTTP. The loop is mlx-lm's `generate_step`, without tokeniser or HTTP.",
     "On CUDA, mlx-lm runs recurrent layers token by token; on Metal it has a kernel. For qwen3.5-9b the loop therefore \
      prefills only 2,048 tokens, and decodes with its KV cache padded to the context.",
     "Logits follow a prompt of 1,200 tokens. Their difference is the RMS error over the RMS of mlx-lm's; above 0.1 it \
@@ -28,10 +29,14 @@ pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)>
     object.as_object().into_iter().flatten()
 }
 
-/// The method, then what Pomona's tuner and drafts did in each workload.
+/// The method, then each model's sampling values, and what Pomona's tuner and drafts did in each workload.
 pub(super) fn notes(raw: &Value) -> Vec<String> {
     let mut notes = Vec::from_iter(METHOD.iter().map(ToString::to_string));
     for (model, sides) in entries(raw) {
+        let values = sampling(model);
+        let values = Vec::from_iter(entries(&values).map(|(field, value)| format!("{field} {value}")));
+        notes.push(format!("{model} samples with {}.", values.join(", ")));
+
         for (workload, results) in entries(&sides[Side::Pomona.name()]) {
             let note = results["note"].as_str();
             notes.extend(note.map(|note| format!("{model}, {workload}: {note}.")));
@@ -65,20 +70,18 @@ fn model_figures(sides: &Value) -> Value {
             }
         }
         let is_rate = row.ends_with("tok/s");
-        let peers = [Side::Server, Side::Loop].into_iter().filter_map(|side| {
-            let median = samples(side, row).median()?;
-            Some((side, if is_rate { median } else { -median }))
-        });
-        if let Some((peer, _)) = peers.max_by(|a, b| a.1.total_cmp(&b.1)) {
+        for peer in [Side::Server, Side::Loop] {
             let (ours, theirs) = (samples(Side::Pomona, row), samples(peer, row));
-            figures[format!("{row}: Pomona's speedup over {}", peer.name())] =
-                if is_rate { ratio(&ours, &theirs) } else { ratio(&theirs, &ours) };
+            if theirs.median().is_some() {
+                figures[format!("{row}: Pomona's speedup over {}", peer.name())] =
+                    if is_rate { ratio(&ours, &theirs) } else { ratio(&theirs, &ours) };
+            }
         }
     }
     figures
 }
 
-/// Gives the reason to leave a context out, when a shorter one shows that it would only wait for its timeout.
+/// Gives the reason to leave a context out, when a shorter one shows that it would fail or take minutes.
 pub(super) fn skip_reason(
     stored: &Value,
     side: Side,
@@ -94,7 +97,7 @@ pub(super) fn skip_reason(
             None => Some(format!("not run: no round succeeded at {shorter} tokens")),
             // The loop bounds a slow prefill by itself, and Pomona's has to show as a failure.
             Some(rate) if side == Side::Server && rate < f64::from(min_prefill_rate) => {
-                Some(format!("not run: would time out at {rate:.0} tok/s"))
+                Some(format!("not run: only {rate:.0} tok/s at {shorter} tokens"))
             }
             Some(_) => None,
         }
@@ -125,19 +128,22 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_against_the_faster_peer() {
+    fn ratios_are_against_each_peer() {
         let sides = json!({ "Pomona": side(Some(8.0)), "mlx_lm.server": side(Some(2.0)), "mlx-lm loop": side(Some(4.0)) });
         let figures = model_figures(&sides);
         assert_eq!(figures["decode at 100, tok/s: Pomona's speedup over mlx-lm loop"]["value"], 2.0);
+        assert_eq!(figures["decode at 100, tok/s: Pomona's speedup over mlx_lm.server"]["value"], 4.0);
         assert_eq!(figures["next turn's TTFT at 100, s: Pomona's speedup over mlx_lm.server"]["value"], 0.25);
-        assert_eq!(entries(&figures).count(), 12);
+        assert_eq!(entries(&figures).count(), 15);
     }
 
     #[test]
     fn notes_of_workloads_follow_the_method() {
         let ours = json!({ "context 100": { "note": "3 drafts" }, "8 streams": { "note": null } });
-        let notes = notes(&json!({ "8b": { "Pomona": ours } }));
-        assert_eq!(notes[METHOD.len()..], ["8b, context 100: 3 drafts."]);
+        let notes = notes(&json!({ "llama-8b": { "Pomona": ours } }));
+        let expected =
+            ["llama-8b samples with temperature 0.6, top_p 0.9.", "llama-8b, context 100: 3 drafts."];
+        assert_eq!(notes[METHOD.len()..], expected);
     }
 
     #[test]
