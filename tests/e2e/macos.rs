@@ -64,6 +64,38 @@ fn daemons_return_after_a_kill_and_a_restart_but_not_after_down() {
 }
 
 #[test]
+#[cfg(any(target_os = "linux", clippy))]
+fn a_daemons_engine_gets_the_mlx_and_agx_variables_until_they_are_removed() {
+    let mac = Mac::new();
+    let machine = on(&mac);
+    let install = |variables: &[(&str, &str)]| {
+        let mut command = machine.command(&["up", "--service"]);
+        let output = command.env_remove("SUDO_USER").envs(variables.iter().copied()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let engine_has = |assignment: &str| {
+        let read = || {
+            let engine = *pomona_rig::resources::engines(pid(&mac, NODE)?).ok()?.first()?;
+            fs::read(format!("/proc/{engine}/environ")).ok().filter(|bytes| !bytes.is_empty())
+        };
+        let mut environment = None;
+        eventually("an engine runs", SOON, || {
+            environment = read();
+            environment.is_some()
+        });
+        environment.unwrap().split(|byte| *byte == 0).any(|entry| entry == assignment.as_bytes())
+    };
+    let text = "\"a\" <b> & 5 %\nc\rd";
+
+    install(&[("MLX_MAX_OPS_PER_BUFFER", "400"), ("AGX_TEXT", text)]);
+    assert!(engine_has("MLX_MAX_OPS_PER_BUFFER=400"));
+
+    install(&[("MLX_MAX_OPS_PER_BUFFER", "")]);
+    assert!(engine_has(&format!("AGX_TEXT={text}")));
+    assert!(!engine_has("MLX_MAX_OPS_PER_BUFFER=400") && !engine_has("MLX_MAX_OPS_PER_BUFFER="));
+}
+
+#[test]
 fn the_advice_for_a_stopped_coordinator_starts_its_daemon() {
     let mac = Mac::new();
     let machine = on(&mac);

@@ -34,7 +34,7 @@ fn service_install_captures_the_current_settings() {
     stand_in(folder, "rm", "");
     let run = |arguments: &[&str]| {
         let mut command = machine.command(arguments);
-        command.env_remove("SUDO_USER");
+        command.env_remove("SUDO_USER").env("MLX_MAX_OPS_PER_BUFFER", "400");
         let output = command.env("PATH", &path).env("POMONA_NODE_NAME", "50 % \"mini\"").output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         assert!(output.status.success(), "{}", text(&output.stderr));
@@ -47,6 +47,7 @@ fn service_install_captures_the_current_settings() {
     assert!(shown.contains(&installed), "{shown}\n{installed}");
     let state = machine.state.path().to_str().unwrap();
     assert!(installed.contains(state), "{installed}");
+    assert!(installed.contains("MLX_MAX_OPS_PER_BUFFER"), "{installed}");
     let record = fs::read_to_string(folder.join("record")).unwrap();
     if cfg!(target_os = "linux") {
         assert!(installed.contains(r#"Environment="POMONA_NODE_NAME=50 %% \"mini\"""#), "{installed}");

@@ -327,6 +327,7 @@ pub(crate) mod samples {
                 ("POMONA_QUIC".into(), "0.0.0.0:7712".into()),
                 ("POMONA_NODE_NAME".into(), "Ada's <mini> \\ $HOME".into()),
                 ("POMONA_STATE".into(), "/home/ada/100%".into()),
+                ("MLX_TEXT".into(), "\"a\" </dict> & %h\nUser=b\rUser=c".into()),
             ],
         }
     }

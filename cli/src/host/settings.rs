@@ -1,6 +1,7 @@
 //! Where a configuration comes from. A running process publishes its own, because other shells do not have them.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,10 @@ pub(crate) const FILE_NAME: &str = "config.toml";
 const NETWORK_VARIABLES: [&str; 6] =
     ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE];
 const CA_FILE: &str = "SSL_CERT_FILE";
+/// Prefixes of the variables of MLX and of Apple's GPU driver. The engine inherits them from its node.
+const ENGINE_PREFIXES: [&str; 2] = ["MLX_", "AGX_"];
+/// Words in the names of credentials. Other programs use those prefixes too, as in `MLX_API_KEY`.
+const SECRET_WORDS: [&str; 4] = ["KEY", "TOKEN", "SECRET", "PASSWORD"];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Settings {
@@ -26,7 +31,7 @@ pub(crate) struct Settings {
     pub(crate) file: Option<PathBuf>,
     /// The text of its configuration file at the start; `None` before 0.4.0.
     pub(crate) text: Option<String>,
-    /// Pomona's own variables without the state folder, and the network's that hold no secret.
+    /// Pomona's own variables without the state folder, and the network's and the engine's that hold no secret.
     pub(crate) variables: BTreeMap<String, String>,
     /// `None` before 0.3.0.
     pub(crate) pid: Option<u32>,
@@ -60,6 +65,7 @@ impl Settings {
             variables: names
                 .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
                 .chain(network_variables(&Process).0)
+                .chain(std::env::vars_os().filter_map(engine_variable))
                 .collect(),
             pid: Some(std::process::id()),
             log: fs::read_link("/proc/self/fd/2").ok().filter(|path| path.is_file() && !is_macos()),
@@ -134,6 +140,14 @@ pub(crate) fn network_variables(
     (kept, secret)
 }
 
+/// Returns the variable as text if a service keeps it for its engine. Every user can read a service's file.
+fn engine_variable((name, value): (OsString, OsString)) -> Option<(String, String)> {
+    let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+    let has_prefix = ENGINE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    let is_secret = name.split('_').any(|word| SECRET_WORDS.contains(&word));
+    (has_prefix && !is_secret).then_some((name, value))
+}
+
 /// The configuration of a running part, or the shell's if that part does not run.
 pub(crate) fn running_config(shell: &Config, part: Part) -> Config {
     let config = Settings::of_running(&shell.state, part).and_then(|settings| {
@@ -198,6 +212,8 @@ fn path(state: &Path, part: Part) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
     use super::*;
 
     fn variables(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -218,5 +234,18 @@ mod tests {
         assert_eq!(network_variables(&shell), (variables(&public), vec!["HTTPS_PROXY"]));
         let (kept, _) = network_variables(&variables(&[("SSL_CERT_FILE", "ca.pem")]));
         assert!(Path::new(&kept["SSL_CERT_FILE"]).is_absolute());
+    }
+
+    #[test]
+    fn variables_of_mlx_and_the_gpu_driver_are_kept_but_no_credential() {
+        let is_kept = |name: &str, value: OsString| engine_variable((name.into(), value)).is_some();
+        for name in ["MLX_MAX_OPS_PER_BUFFER", "AGX_RELAX_CDM_CTXSTORE_TIMEOUT"] {
+            assert!(is_kept(name, "1".into()), "{name}");
+            assert!(is_kept(name, OsString::new()), "an empty {name} has to replace the earlier one");
+            assert!(!is_kept(name, OsString::from_vec(vec![0xff])), "{name}");
+        }
+        for name in ["MLX_API_KEY", "MLX_HF_TOKEN", "MLXDIR", "OMLX_PORT", "PATH"] {
+            assert!(!is_kept(name, "1".into()), "{name}");
+        }
     }
 }

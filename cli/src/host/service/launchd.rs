@@ -96,11 +96,12 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
 }
 
 fn unescaped(text: &str) -> String {
-    text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&")
+    text.replace("&lt;", "<").replace("&gt;", ">").replace("&#13;", "\r").replace("&amp;", "&")
 }
 
+/// An XML parser would turn a bare carriage return into a newline.
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\r', "&#13;")
 }
 
 #[cfg(test)]
@@ -125,6 +126,7 @@ mod tests {
             "<key>UserName</key><string>ada</string>",
             "<string>/opt/pomona &amp; co/pomona</string>\n    <string>--config</string>",
             "<key>POMONA_NODE_NAME</key><string>Ada's &lt;mini&gt; \\ $HOME</string>",
+            "<key>MLX_TEXT</key><string>\"a\" &lt;/dict&gt; &amp; %h\nUser=b&#13;User=c</string>",
             "<dict><key>SuccessfulExit</key><false/></dict>",
             "<key>StandardErrorPath</key><string>/home/ada/100%/node.log</string>",
         ] {

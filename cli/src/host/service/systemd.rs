@@ -94,7 +94,11 @@ fn unquoted(line: &str) -> Vec<String> {
                 is_open = false;
                 words.push(std::mem::take(&mut word));
             }
-            ('\\', true) => word.extend(chars.next().map(|c| if c == 'n' { '\n' } else { c })),
+            ('\\', true) => word.extend(chars.next().map(|c| match c {
+                'n' => '\n',
+                'r' => '\r',
+                _ => c,
+            })),
             (_, true) => word.push(c),
             (_, false) => {}
         }
@@ -102,9 +106,10 @@ fn unquoted(line: &str) -> Vec<String> {
     words
 }
 
-/// One word, or one assignment: `%` begins a specifier everywhere.
+/// One word, or one assignment: `%` begins a specifier everywhere, and a carriage return also ends a line.
 fn quoted(text: &str) -> String {
-    let inner = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('\n', "\\n");
+    let inner = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
+    let inner = inner.replace('\n', "\\n").replace('\r', "\\r");
     format!("\"{inner}\"")
 }
 
@@ -135,6 +140,7 @@ mod tests {
             r#"ExecStart="/opt/pomona & co/pomona" "--config" "/etc/pomona \"x\".toml" "node""#,
             r#"Environment="POMONA_NODE_NAME=Ada's <mini> \\ $HOME""#,
             r#"Environment="POMONA_STATE=/home/ada/100%%""#,
+            r#"Environment="MLX_TEXT=\"a\" </dict> & %%h\nUser=b\rUser=c""#,
             "User=ada",
             "Restart=on-failure",
         ] {
