@@ -37,4 +37,28 @@ string format(string_view f, const A&... args) {
 }
 } // namespace std
 #endif
+
+/* mlx-c is written for MLX 0.32.2. These two functions have since gained an argument in the middle; the overloads give
+   it its default. They can go once mlx-sys follows. */
+#include "mlx/fast.h"
+#include "mlx/ops.h"
+namespace mlx::core {
+inline array gather_qmm(const array& x, const array& w, const array& scales, const std::optional<array>& biases,
+                        std::optional<array> lhs_indices, std::optional<array> rhs_indices, bool transpose,
+                        std::optional<int> group_size, std::optional<int> bits, const std::string& mode,
+                        bool sorted_indices, StreamOrDevice stream) {
+  const std::optional<array> no_global_scale;
+  return gather_qmm(x, w, scales, biases, lhs_indices, rhs_indices, transpose, group_size, bits, mode, no_global_scale,
+                    sorted_indices, stream);
+}
+namespace fast {
+inline array scaled_dot_product_attention(const array& queries, const array& keys, const array& values, float scale,
+                                          const std::string& mask_mode, std::optional<array> mask,
+                                          const std::optional<array>& sinks, bool force_fused, StreamOrDevice stream) {
+  const int no_window = -1;
+  return scaled_dot_product_attention(queries, keys, values, scale, no_window, mask_mode, mask, sinks, force_fused,
+                                      stream);
+}
+} // namespace fast
+} // namespace mlx::core
 #endif

@@ -74,10 +74,10 @@ enum Command {
 }
 
 fn main() -> anyhow::Result<ExitCode> {
-    #[expect(unsafe_code, reason = "MLX takes this setting from the environment only")]
+    #[expect(unsafe_code, reason = "MLX takes these settings from the environment only")]
     // SAFETY: no other thread exists yet.
     unsafe {
-        device::disable_tf32();
+        device::set_mlx_variables();
     }
     tracing_subscriber::fmt()
         .with_env_filter(

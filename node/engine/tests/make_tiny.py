@@ -1,6 +1,6 @@
 """Tiny random models of every variant, with mlx-lm's logits after a prompt, and its own error in bf16.
 usage: PYTHONPATH=target/py/oracle python3 node/engine/tests/make_tiny.py node/engine/tests/tiny [NAME...]
-mlx, mlx-cpu and mlx-lm 0.32.2."""
+mlx and mlx-cpu 0.32.5, mlx-lm 0.32.2."""
 import json, os, shutil, statistics, sys
 from collections.abc import Callable
 import mlx.core as mx
@@ -112,10 +112,6 @@ GRANITE4 = dict(GRANITE, model_type="granitemoehybrid", layer_types=["attention"
 VARIANTS["granite4_joined"] = (dict(GRANITE4, position_embedding_type="rope"), None, mx.bfloat16)
 VARIANTS["granite4_nope_q4"] = (dict(GRANITE4, position_embedding_type="nope"), Q4, mx.float32)
 PROMPT = [(7 * i * i + 3 * i) % 96 for i in range(150)]
-
-# This mlx-lm passes an argument that MLX 0.32.2 does not know.
-gather_qmm = mx.gather_qmm
-mx.gather_qmm = lambda *arrays, global_scale=None, **options: gather_qmm(*arrays, **options)
 
 def summing_in_f32(product: Callable[..., mx.array]) -> Callable[..., mx.array]:
     """A product that sums in f32 and rounds once, as on a GPU. The CPU's sums in bf16, or refuses it."""

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use crate::python;
 
-/// The version that mlx-sys is written for.
-pub(crate) const MLX_VERSION: &str = "0.32.2";
+/// mlx-sys is written for 0.32.2; `xtask/mlx/compat.h` adapts its calls.
+pub(crate) const MLX_VERSION: &str = "0.32.5";
 
 /// The folders of an MLX wheel.
 pub(crate) const LIBRARIES: &str = "mlx/lib";

@@ -47,9 +47,8 @@ pub fn causal_mask(
 ) -> Result<Mask, Exception> {
     let seen = keys.end - keys.start;
     if starts.iter().all(|start| *start as i32 + len == keys.end) {
-        let mixes_rows = starts.len() > 1 && seen >= backend.max_unmasked_batch_keys;
         // Without a mask, cuDNN takes a view of keys to begin with its array.
-        if len == 1 && keys.start == 0 && window.is_none_or(|window| seen <= window) && !mixes_rows {
+        if len == 1 && keys.start == 0 && window.is_none_or(|window| seen <= window) {
             return Ok(Mask::All);
         }
         let is_fused = backend.fuses_attention(len) && len * keys.end > backend.small_attention;

@@ -1,6 +1,6 @@
 //! The engine's blocks on the device, compared with scalar Rust in f64. It needs no model.
 //!
-//! Inputs are exact in every precision, so errors come from the computation alone. Shapes are chosen so that MLX 0.32.2
+//! Inputs are exact in every precision, so errors come from the computation alone. Shapes are chosen so that MLX 0.32.5
 //! dispatches to each family of its Metal kernels.
 
 mod attention;

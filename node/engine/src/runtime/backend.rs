@@ -18,7 +18,7 @@ use crate::runtime::device::{self, DeviceKind};
 use crate::runtime::emulation::{self, Emulation, Fault};
 
 /// Version of MLX that this build binds; the set-up pins the same.
-const MLX_VERSION: &str = "0.32.2";
+const MLX_VERSION: &str = "0.32.5";
 
 /// A back end and the rules that follow from it.
 #[derive(Debug, Clone)]
@@ -39,13 +39,11 @@ pub struct Backend {
     /// Prompt chunks with at most so many pairs of query and key are attended to without the fused kernel, for the same
     /// reason.
     pub small_attention: i32,
-    /// From this many keys on, rows of equal length get a mask too. Without one, `sdpa_vector_2pass_1_gqa` of MLX 0.32.2
-    /// lets all rows attend to the first (mlx#4431, right in 0.32.3).
-    pub max_unmasked_batch_keys: i32,
-    /// Quantised experts take the kernel for sorted tokens only if their input width is a multiple of this. On M5, MLX
-    /// 0.32.2 reads past the end of other rows (mlx#3887).
+    /// Quantised experts take the kernel for sorted tokens only if their input width is a multiple of this. On M5 it
+    /// reads past the end of other rows (mlx#3887); since mlx#4009 only their scales.
     pub sorted_width_step: i32,
-    /// Most choices of experts in one product. The same kernel counts them in 16 bits (mlx#3856).
+    /// Most choices of experts in one product. The same kernel counted them in 16 bits (mlx#3856), and its mend has not run
+    /// on a Mac (mlx#3922).
     pub max_sorted_choices: i32,
     /// Whether tokens are drawn on the device, and the next decode step is queued before they are read. Not on CPUs,
     /// where a new request would wait for two long steps.
@@ -127,7 +125,6 @@ impl Backend {
             unused.insert(FastPath::ForcedAttention);
         }
         Self {
-            max_unmasked_batch_keys: 8192,
             sorted_width_step: 64,
             max_sorted_choices: i16::MAX.into(),
             lacks_bf16: generation.is_some_and(|generation| generation < BF16_GENERATION),
@@ -156,7 +153,6 @@ impl Backend {
             length_step: 64,
             prompt_padding: 1,
             small_attention: 0,
-            max_unmasked_batch_keys: i32::MAX,
             sorted_width_step: 1,
             max_sorted_choices: i32::MAX,
             pipelines: true,

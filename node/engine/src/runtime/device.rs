@@ -9,6 +9,9 @@ use crate::runtime::emulation::{Emulation, FAULT_VARIABLE};
 
 /// With the value `cpu`, this variable keeps the engine off the GPU. Tests also use [`crate::runtime::emulation::NAME`].
 pub const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
+/// macOS unwires weights after one or two idle seconds (llama.cpp#17766), unless MLX renews its request this often.
+const RESIDENCY_REFRESH_VARIABLE: &str = "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS";
+const RESIDENCY_REFRESH_MS: &str = "1000";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceKind {
@@ -54,15 +57,20 @@ pub(crate) fn select_for_test() {
     DeviceKind::detect();
 }
 
-/// Makes MLX multiply f32 in full precision. On M5 and CUDA it would keep 10 bits (TF32), with which the chunked delta
-/// rule is off by orders of magnitude.
+/// Sets what MLX reads from the environment at its start.
 ///
 /// # Safety
 /// No other thread may be running, since this changes the environment.
 #[expect(clippy::disallowed_methods, reason = "see the contract")]
-pub unsafe fn disable_tf32() {
+pub unsafe fn set_mlx_variables() {
+    // M5 and CUDA would multiply f32 with 10 bits (TF32), with which the chunked delta rule is off by orders of magnitude.
     // SAFETY: the caller's promise.
     unsafe { std::env::set_var("MLX_ENABLE_TF32", "0") };
+
+    if std::env::var_os(RESIDENCY_REFRESH_VARIABLE).is_none() {
+        // SAFETY: the caller's promise.
+        unsafe { std::env::set_var(RESIDENCY_REFRESH_VARIABLE, RESIDENCY_REFRESH_MS) };
+    }
 }
 
 /// Waits for the computations that this thread has queued. MLX forgets their errors, so no result may be read afterwards.

@@ -1,4 +1,4 @@
-//! What the engine gives to attention, held against the dispatch rules of MLX 0.32.2 for Metal
+//! What the engine gives to attention, held against the dispatch rules of MLX 0.32.5 for Metal
 //! (`backend/metal/scaled_dot_product_attention.cpp`). Shapes and strides are the same on every back end, so these tests
 //! run without a Mac.
 
@@ -83,26 +83,25 @@ fn products_in_8_bits_copy_neither_numbers_nor_scales() {
     }
 }
 
-/// `sdpa_vector_2pass_1_gqa` lacks the batch offset. It is chosen for 8 query heads a key head, head widths of 64 and 128,
-/// 8,192 keys or more, and no mask.
+/// `sdpa_vector_2pass_1_gqa` is chosen for 8 query heads a key head, head widths of 64 and 128, 8,192 keys or more, and no
+/// mask. Before mlx#4431 it mixed rows, which the self-test's "two rows of 8,192 keys" would find.
 #[test]
-fn multi_row_batches_avoid_the_row_mixing_kernel() {
-    let reaches_kernel = |starts: &[u32]| {
+fn long_rows_of_equal_length_reach_the_kernel_for_grouped_heads() {
+    for starts in [&[8191][..], &[8191, 8191], &[8300, 8300, 8300]] {
         let ([keys, _], mask) = attention_inputs(&config(8, 1, 64), starts, 1);
-        keys.dim(2) >= 8192 && matches!(mask, Mask::All)
-    };
-    assert!(reaches_kernel(&[8191]), "one row is right, and faster there");
-    assert!(!reaches_kernel(&[8191, 8191]) && !reaches_kernel(&[8300, 8300, 8300]));
+        assert!(keys.dim(2) >= 8192 && matches!(mask, Mask::All), "{starts:?}");
+    }
 }
 
-/// An array as the mask would take `len × keys` numbers, and keep M5 from its kernel for heads of 256.
+/// An array as the mask would take `len × keys` numbers.
 #[test]
 fn prefill_uses_the_causal_mask_of_the_kernel() {
     let (views, mask) = attention_inputs(&config(8, 2, 64), &[4000], 1024);
     assert!(matches!(mask, Mask::Causal) && views.iter().all(|view| view.strides()[3] == 1));
 }
 
-/// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head.
+/// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head. The kernel for up to 128 takes no mask
+/// array, which ragged rows and rings need.
 #[test]
 fn short_drafts_stay_within_decode_attention() {
     let depth = |(heads, kv_heads)| Backend::metal().draft_cost(&config(heads, kv_heads, 64)).short_depth;
@@ -110,7 +109,7 @@ fn short_drafts_stay_within_decode_attention() {
     assert_eq!(depths, [7, 4, 3, 0]);
 }
 
-/// Longer drafts take MLX's two products, and `check_transpose` (`backend/metal/matmul.cpp`) copies no dense matrices.
+/// Longer drafts take that kernel or MLX's two products, and `check_transpose` (`backend/metal/matmul.cpp`) copies no dense matrices.
 #[test]
 fn long_drafts_copy_neither_keys_nor_values() {
     for len in [6, 16, 32] {

@@ -19,7 +19,7 @@ const MAX_BLOCK_PATCHES: u64 = 2048;
 const MAX_SCORE_BYTES: u64 = 192 << 20;
 /// Scores, their differences from the highest, and their exponentials.
 const SCORE_COPIES: u64 = 3;
-/// Head widths for which MLX 0.32.2 chooses Metal's fused attention by itself (72 since mlx#4330).
+/// Head widths for which MLX 0.32.5 chooses Metal's fused attention by itself (72 since mlx#4330).
 const FUSED_HEADS: [u32; 5] = [64, 72, 80, 96, 128];
 /// Temporaries around a product (norm, bias, rotation, activation), as a multiple of its input and output. A GPU may keep
 /// them all until the slice ends.

@@ -66,11 +66,17 @@ const AT_EACH_WIDTH: [(&str, Size, Shape); 9] = [
     ("ragged rows of 4,200 keys", Size::Medium, shape(&[4199, 1500], 1).heads(4, 1, 0)),
 ];
 
-/// From 8,192 keys at 8:1, Metal has a kernel of its own (mlx#4431). So has M5 for long chunks of wide heads. Drafts
-/// on a long context need up to 1,024 threads in a group, which M1 and M2 may refuse (mlx#3099).
-const OTHERS: [(&str, Size, Shape); 10] = [
+/// From 8,192 keys at 8:1, 12:1 and 16:1, Metal has kernels of their own (mlx#4431). So it has for more than 32 queries
+/// a key head, for heads of 512, and on M5 for long chunks of wide heads. Drafts on a long context need up to 1,024
+/// threads in a group, which M1 and M2 may refuse (mlx#3099).
+const OTHERS: [(&str, Size, Shape); 15] = [
     ("4 drafts at 6:1", Size::Short, shape(&[4200], 5).heads(6, 1, 256)),
     ("3 drafts at 8:1", Size::Short, shape(&[4200], 4).heads(8, 1, 256)),
+    ("7 drafts at 6:1", Size::Medium, shape(&[4200], 8).heads(12, 2, 256)),
+    ("7 drafts at 8:1", Size::Medium, shape(&[4200], 8).heads(16, 2, 128)),
+    ("one row of 1,101 keys at 8:1", Size::Medium, shape(&[1100], 1).heads(8, 1, 512)),
+    ("two rows of 8,192 keys at 12:1", Size::Medium, shape(&[8191, 8191], 1).heads(12, 1, 128)),
+    ("two rows of 8,192 keys at 16:1", Size::Medium, shape(&[8191, 8191], 1).heads(16, 1, 128)),
     ("chunk in a window with sinks", Size::Short, CHUNK.windowed().with_sinks()),
     ("equal rows with sinks", Size::Short, EQUAL_ROWS.with_sinks()),
     ("two rows of 8,192 keys at 8:1", Size::Short, shape(&[8191, 8191], 1).heads(8, 1, 64)),

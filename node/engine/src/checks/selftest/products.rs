@@ -20,6 +20,8 @@ const SHAPES: [([usize; 3], Size); 4] = [
     ([40, 128, 512], Size::Short),
     ([290, 896, 128], Size::Large),
 ];
+/// A step with drafts, large enough for `qmv_mma` or `qmv_nax`.
+const DRAFTS_SHAPE: [usize; 3] = [8, 2048, 1024];
 /// For our kernel: one tile of rows and two, with a last threadgroup that is not full.
 const KERNEL_SHAPES: [[usize; 3]; 2] = [[5, 72, 640], [13, 41, 384]];
 /// Input rows repeat after so many, which keeps the reference quick. No kernel's tile is a multiple of it.
@@ -30,7 +32,8 @@ pub(super) fn cases() -> Vec<Case> {
     for format in weights::formats() {
         let name = weights::name(format);
         let least = Size::short_if([None, affine(4, 64), MXFP4].contains(&format));
-        for (shape @ [rows, out, input], size) in SHAPES {
+        let of_drafts = [affine(4, 64), MXFP4].contains(&format).then_some((DRAFTS_SHAPE, Size::Large));
+        for (shape @ [rows, out, input], size) in SHAPES.into_iter().chain(of_drafts) {
             let name = format!("product/{name}, {rows}x{input} by {input}x{out}");
             let measure = move |backend: &Backend| product(format, shape, as_layer, backend);
             cases.push(Case::new(name, size.max(least), &[], measure));

@@ -12,8 +12,8 @@ const GPU_IDLE_SLICES: u32 = 4;
 /// The same with forced attention, whose kernel on M5 wants 1,024 queries: at 100,000 tokens of context a base M5 needs
 /// about five slices for them.
 const FORCED_IDLE_SLICES: u32 = 8;
-/// MLX multiplies a tile of 16 rows once for each expert in it. With 256 experts, chunks of 128 tokens do 3.9 times the
-/// work a token of those of 2,048.
+/// MLX multiplies whole tiles of 16 rows for each expert. With 256 experts, a chunk of 128 tokens fills about a quarter
+/// of its tiles.
 const EXPERT_CHUNK_TOKENS: u32 = 1024;
 
 impl Backend {
