@@ -122,3 +122,20 @@ impl Answer {
         (1..self.reuse.drafted_tokens).contains(&self.reuse.accepted_tokens)
     }
 }
+
+/// The biases and penalties of a position, token by token, as the reference for those of the device.
+pub(crate) fn apply_penalties(logits: &mut [f32], sampling: &Sampling, prompt: &[u32], answer: &[u32]) {
+    for (token, logit) in (0..).zip(logits) {
+        let biases = sampling.logit_bias.iter().filter(|(biased, _)| *biased == token);
+        *logit += biases.map(|(_, bias)| bias).sum::<f32>();
+
+        let count = answer.iter().filter(|other| **other == token).count();
+        if count > 0 || prompt.contains(&token) {
+            let penalty = sampling.repetition_penalty;
+            *logit = if *logit > 0.0 { *logit / penalty } else { *logit * penalty };
+        }
+        if count > 0 {
+            *logit -= sampling.presence_penalty + sampling.frequency_penalty * count as f32;
+        }
+    }
+}

@@ -4,59 +4,17 @@ pub(crate) mod device;
 pub(crate) mod draw;
 pub(crate) mod penalties;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use pomona_common::Sampling;
 use pomona_common::protocol::generation::TokenLogprob;
 
-/// Chooses the token at `position` of the answer. `logits` are changed in place.
+/// Chooses the token at `position` of the answer, from logits that have their biases and penalties.
 ///
-/// In this order: bias and penalties, `top_k`, `min_p` and `top_p` on the distribution, and temperature for the draw.
-pub fn sample(
-    logits: &mut [f32],
-    sampling: &Sampling,
-    prompt: &[u32],
-    answer: &[u32],
-    position: u32,
-) -> (u32, Option<TokenLogprob>) {
-    if sampling.changes_logits() {
-        apply_penalties(logits, sampling, prompt, answer);
-    }
+/// In this order: `top_k`, `min_p` and `top_p` on the distribution, and temperature for the draw.
+pub fn sample(logits: &[f32], sampling: &Sampling, position: u32) -> (u32, Option<TokenLogprob>) {
     let chosen =
         if sampling.temperature == 0.0 { likeliest(logits) } else { draw::draw(logits, sampling, position) };
     let logprob = sampling.top_logprobs.map(|top| report(logits, chosen, top));
     (chosen, logprob)
-}
-
-fn apply_penalties(logits: &mut [f32], sampling: &Sampling, prompt: &[u32], answer: &[u32]) {
-    for (token, bias) in &sampling.logit_bias {
-        if let Some(logit) = logits.get_mut(*token as usize) {
-            *logit += bias;
-        }
-    }
-    if sampling.repetition_penalty != 1.0 {
-        let seen: BTreeSet<u32> = prompt.iter().chain(answer).copied().collect();
-        for token in seen {
-            if let Some(logit) = logits.get_mut(token as usize) {
-                *logit = if *logit > 0.0 {
-                    *logit / sampling.repetition_penalty
-                } else {
-                    *logit * sampling.repetition_penalty
-                };
-            }
-        }
-    }
-    if sampling.presence_penalty != 0.0 || sampling.frequency_penalty != 0.0 {
-        let mut counts: BTreeMap<u32, u32> = BTreeMap::new();
-        for token in answer {
-            *counts.entry(*token).or_default() += 1;
-        }
-        for (token, count) in counts {
-            if let Some(logit) = logits.get_mut(token as usize) {
-                *logit -= sampling.presence_penalty + sampling.frequency_penalty * count as f32;
-            }
-        }
-    }
 }
 
 /// The first of the largest logits.
@@ -90,11 +48,12 @@ fn report(logits: &[f32], chosen: u32, top: u32) -> TokenLogprob {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn sampled(sampling: &Sampling, position: u32) -> u32 {
-        let mut logits = [1.0, 2.0, 3.0, 0.0];
-        sample(&mut logits, sampling, &[], &[], position).0
+        sample(&[1.0, 2.0, 3.0, 0.0], sampling, position).0
     }
 
     #[test]
@@ -138,22 +97,9 @@ mod tests {
     }
 
     #[test]
-    fn penalties_and_biases_change_the_sampled_token() {
-        let sample = |sampling: Sampling, prompt: &[u32], answer: &[u32]| {
-            sample(&mut [1.0, 2.0, 3.0, 0.0], &sampling, prompt, answer, 0).0
-        };
-        let greedy = Sampling::greedy();
-        assert_eq!(sample(Sampling { repetition_penalty: 2.0, ..greedy.clone() }, &[2], &[]), 1);
-        assert_eq!(sample(Sampling { presence_penalty: 1.5, ..greedy.clone() }, &[], &[2]), 1);
-        assert_eq!(sample(Sampling { presence_penalty: 1.5, ..greedy.clone() }, &[2], &[]), 2);
-        assert_eq!(sample(Sampling { frequency_penalty: 0.6, ..greedy.clone() }, &[], &[2, 2]), 1);
-        assert_eq!(sample(Sampling { logit_bias: vec![(3, 9.0)], ..greedy }, &[], &[]), 3);
-    }
-
-    #[test]
     fn log_probabilities_are_normalised_and_ordered() {
         let sampling = Sampling { top_logprobs: Some(4), ..Sampling::greedy() };
-        let (_, logprob) = sample(&mut [1.0, 2.0, 3.0, 0.0], &sampling, &[], &[], 0);
+        let (_, logprob) = sample(&[1.0, 2.0, 3.0, 0.0], &sampling, 0);
         let top = logprob.map(|l| l.top).unwrap_or_default();
         assert_eq!(top.iter().map(|t| t.0).collect::<Vec<_>>(), [2, 1, 0, 3]);
         let mass: f32 = top.iter().map(|t| t.1.exp()).sum();

@@ -358,11 +358,11 @@ impl Worker {
         let depths = self.scheduler.add_drafts(step);
         if self.steps.is_queued(step, &self.sequences) {
             tuning::begin_step(step, &self.models, &mut self.tuner);
-            return self.steps.finish_queued(step, &mut self.models, &self.sequences, &self.scheduler);
+            return self.steps.finish_queued(step, &mut self.models, &mut self.sequences, &self.scheduler);
         }
         self.steps.settle_queued(&mut self.sequences)?;
         self.tuner.leave_steps();
-        if let Err(error) = drafts::add(step, &depths, &mut self.models, &self.sequences, &self.backend) {
+        if let Err(error) = drafts::add(step, &depths, &mut self.models, &mut self.sequences, &self.backend) {
             drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
             self.buffers.note_unused();
         }

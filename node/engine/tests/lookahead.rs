@@ -36,8 +36,10 @@ fn request(tiny: &str, nth: u64, stops: &Stops) -> Request {
         Sampling {
             seed: nth,
             top_k: 20 * (nth % 2) as u32,
-            // Penalties need the host.
-            presence_penalty: f32::from(nth == 10),
+            presence_penalty: f32::from(nth.is_multiple_of(5)),
+            repetition_penalty: if nth % 4 == 1 { 1.5 } else { 1.0 },
+            // Log-probabilities need the host.
+            top_logprobs: (nth == 10).then_some(0),
             ..Sampling::default()
         }
     } else {

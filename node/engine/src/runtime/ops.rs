@@ -102,6 +102,14 @@ pub(crate) fn scatter_rows(a: &Array, i0: &Array, i2: &Array, updates: &Array) -
     })
 }
 
+/// `a` with `a[r, columns[r, n]] += terms[r, n]` for every `r` and `n`. A single row is repeated for all.
+pub(crate) fn add_at_columns(a: &Array, columns: &Array, terms: &Array) -> Result<Array, Exception> {
+    // SAFETY: all three arrays live until the call returns.
+    call(|result, stream| unsafe {
+        mlx_sys::mlx_scatter_add_axis(result, a.as_ptr(), columns.as_ptr(), terms.as_ptr(), 1, stream)
+    })
+}
+
 /// `a`, for operations that may start only when `earlier` is computed.
 pub(crate) fn after(a: &Array, earlier: &Array) -> Result<Array, Exception> {
     // SAFETY: the vectors copy live handles and are freed after the calls; one input gives one output.

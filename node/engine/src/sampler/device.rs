@@ -23,12 +23,7 @@ pub(crate) struct Draw {
 }
 
 impl Draw {
-    /// The draw at a position of an answer; `None` with penalties, biases or log-probabilities, which need the host.
-    pub(crate) fn of(sampling: &Sampling, position: u32) -> Option<Self> {
-        (!sampling.changes_logits() && sampling.top_logprobs.is_none()).then(|| Self::new(sampling, position))
-    }
-
-    /// The draw alone, from logits that have their penalties.
+    /// The draw at a position of an answer, from logits that have their biases and penalties.
     pub(crate) fn new(sampling: &Sampling, position: u32) -> Self {
         let (temperature, top_k) = match sampling.top_k {
             _ if sampling.temperature == 0.0 => (1.0, 1),
@@ -127,8 +122,8 @@ mod tests {
                 if temperature < 1e-6 {
                     logits[position as usize] = 9.0;
                 }
-                expected.push(crate::sampler::sample(&mut logits, &sampling, &[], &[], position).0);
-                draws.extend(Draw::of(&sampling, position));
+                expected.push(crate::sampler::sample(&logits, &sampling, position).0);
+                draws.push(Draw::new(&sampling, position));
                 all.extend(logits);
             }
             let tokens = sample(&Array::from_slice(&all, &[rows.len() as i32, 700]), &draws).unwrap();

@@ -5,6 +5,7 @@ mod tests;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
+use mlx_rs::ops::concatenate;
 use pomona_common::{ModelName, Sampling};
 use pomona_sched::{Scheduler, Step};
 
@@ -13,7 +14,7 @@ use crate::models::draft_model::Text;
 use crate::pass::Feed;
 use crate::runtime::backend::Backend;
 use crate::runtime::device::is_device_error;
-use crate::runtime::timeline;
+use crate::runtime::{ops, timeline};
 use crate::sampler::penalties::Penalties;
 use crate::sampler::{self, device};
 use crate::worker::models::Models;
@@ -25,7 +26,7 @@ pub(crate) fn add(
     step: &mut Step,
     depths: &[u32],
     models: &mut Models,
-    sequences: &Sequences,
+    sequences: &mut Sequences,
     backend: &Backend,
 ) -> Result<(), Exception> {
     let Some(lane) = models.lane_mut(&step.model) else {
@@ -34,11 +35,12 @@ pub(crate) fn add(
     let began = timeline::now();
     let mut drafted = Vec::new();
     for (row, depth) in step.rows.iter_mut().zip(depths.iter().copied()) {
-        let sequence = &sequences[row.id];
-        if depth == 0 || sequence.next_token.is_some() {
+        let drafts = |sequence: &&mut Sequence| depth > 0 && sequence.next_token.is_none();
+        let Some(sequence) = sequences.get_mut(row.id).filter(drafts) else {
             continue;
-        }
-        let sample = draft_sampler(sequence, backend);
+        };
+        let penalties = sequence.penalties(lane.vocab)?;
+        let sample = draft_sampler(sequence, penalties, lane.vocab, backend);
         let drafts = match &mut lane.drafter {
             None => continue,
             Some(Drafter::MtpHead) => {
@@ -69,7 +71,7 @@ pub(crate) fn add(
     timeline::wait(drafted.iter().flat_map(|(_, drafts)| drafts))?;
     step.drafting.took = (timeline::now() - began).saturating_sub(step.drafting.catch_up);
     for (row, drafts) in drafted {
-        row.drafts = drafts.iter().map(read).take_while(|token| *token < lane.vocab).collect();
+        row.drafts = drafts.iter().map(read).collect();
     }
     Ok(())
 }
@@ -113,30 +115,38 @@ fn read(token: &Array) -> u32 {
 /// token at that position, so the two agree far more often than independent draws.
 fn draft_sampler(
     sequence: &Sequence,
+    penalties: Option<Penalties>,
+    vocab: u32,
     backend: &Backend,
 ) -> impl FnMut(&Array, &[Array]) -> Result<Array, Exception> {
     let sampling = &sequence.request.sampling;
-    let prompt = &sequence.request.prompt;
-    let mut penalties = None;
     move |logits, drafts| {
+        let mut logits = with_width(logits, vocab as i32)?;
+        if let Some(penalties) = &penalties {
+            let pending = (!drafts.is_empty()).then(|| ops::joined(drafts, 0)).transpose()?;
+            logits = penalties.apply(&logits, pending.as_ref())?;
+        }
+
         let position = (sequence.answer.len() + drafts.len()) as u32;
         if !backend.draws_on_device(sampling) {
-            timeline::wait([logits])?;
-            let mut logits = logits.as_slice::<f32>().to_vec();
-            let answer: Vec<u32> = sequence.answer.iter().copied().chain(drafts.iter().map(read)).collect();
+            timeline::wait([&logits])?;
             let sampling = Sampling { top_logprobs: None, ..sampling.clone() };
-            let (token, _) = sampler::sample(&mut logits, &sampling, prompt, &answer, position);
+            let (token, _) = sampler::sample(logits.as_slice::<f32>(), &sampling, position);
             return Ok(Array::from_slice(&[token], &[1]));
         }
-        let logits = if sampling.changes_logits() {
-            &penalties
-                .get_or_insert_with(|| Penalties::new(sampling, prompt, &sequence.answer, logits.dim(1)))
-                .apply(logits, drafts)?
-        } else {
-            logits
-        };
-        let token = device::sample(logits, &[device::Draw::new(sampling, position)])?;
+
+        let token = device::sample(&logits, &[device::Draw::new(sampling, position)])?;
         timeline::submit([&token])?;
         Ok(token)
     }
+}
+
+/// A drafter's logits `[1, width]` for the model's vocabulary. A draft model may have a few tokens more or fewer.
+fn with_width(logits: &Array, width: i32) -> Result<Array, Exception> {
+    let missing = width - logits.dim(1);
+    if missing <= 0 {
+        return ops::slice(logits, &[0, 0], &[1, width]);
+    }
+    let absent = Array::from_slice(&vec![f32::NEG_INFINITY; missing as usize], &[1, missing]);
+    concatenate(&[logits, &absent], 1)
 }

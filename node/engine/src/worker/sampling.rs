@@ -5,10 +5,12 @@
 mod tests;
 
 use mlx_rs::Array;
+use mlx_rs::error::Exception;
 use pomona_sched::RowWork;
 
 use super::lane::unconstrained;
 use crate::runtime::backend::Backend;
+use crate::runtime::ops;
 use crate::sampler;
 use crate::sampler::device::Draw;
 use crate::worker::running::{Output, Outputs, Sampled};
@@ -27,15 +29,43 @@ pub(crate) fn draws(
     for row in rows {
         let sequence = &sequences[row.id];
         let sampling = &sequence.request.sampling;
-        if !backend.draws_on_device(sampling) || sequence.constraint.is_some() {
+        let needs_logits = sequence.constraint.is_some() || sampling.top_logprobs.is_some();
+        if needs_logits || !backend.draws_on_device(sampling) {
             return None;
         }
         let first = sequence.answer.len() as u32 + ahead;
         for position in first..=first + row.drafts.len() as u32 {
-            draws.push(Draw::of(sampling, position)?);
+            draws.push(Draw::new(sampling, position));
         }
     }
     Some(draws)
+}
+
+/// The logits `[positions, vocab]` of these rows with their biases and penalties. `pending` gives the tokens of the row at
+/// an index that follow its answer: its drafts, or the token of a step that is not read yet.
+pub(crate) fn penalize(
+    logits: &Array,
+    rows: &[&RowWork],
+    pending: impl Fn(usize) -> Result<Option<Array>, Exception>,
+    sequences: &mut Sequences,
+) -> Result<Array, Exception> {
+    if !rows.iter().any(|row| sequences[row.id].request.sampling.changes_logits()) {
+        return Ok(logits.clone());
+    }
+
+    let (vocab, mut first) = (logits.dim(1), 0);
+    let mut by_row = Vec::with_capacity(rows.len());
+    for (index, row) in rows.iter().enumerate() {
+        let end = first + 1 + row.drafts.len() as i32;
+        let own = ops::slice(logits, &[first, 0], &[end, vocab])?;
+        let penalties = sequences.get_mut(row.id).map(|sequence| sequence.penalties(vocab as u32));
+        by_row.push(match penalties.transpose()?.flatten() {
+            Some(penalties) => penalties.apply(&own, pending(index)?.as_ref())?,
+            None => own,
+        });
+        first = end;
+    }
+    ops::joined(&by_row, 0)
 }
 
 /// The tokens of these rows: those that the device has drawn, or else chosen on the host from `[positions, vocab]` logits.
@@ -74,7 +104,7 @@ fn verify(sequence: &mut Sequence, drafts: &[u32], next: impl Fn(&mut Sequence, 
     let mut accepted = Vec::new();
     let mut last = next(sequence, 0);
     while drafts.get(accepted.len()) == Some(&last.token) && !ends_with(sequence, last.token) {
-        // Penalties and the position of the next draw depend on it.
+        // The position of the next draw depends on it.
         sequence.answer.push(last.token);
         accepted.push(last);
         last = next(sequence, accepted.len());
@@ -100,13 +130,8 @@ fn sample_on_host(sequence: &mut Sequence, logits: &[f32]) -> Sampled {
     {
         sequence.failure = Some(unconstrained(error));
     }
-    let (token, logprob) = sampler::sample(
-        &mut logits,
-        &sequence.request.sampling,
-        &sequence.request.prompt,
-        &sequence.answer,
-        sequence.answer.len() as u32,
-    );
+    let position = sequence.answer.len() as u32;
+    let (token, logprob) = sampler::sample(&logits, &sequence.request.sampling, position);
     let stops = sequence.request.stop_tokens.contains(&token);
     if let Some(constraint) = sequence.constraint.as_mut().filter(|_| !stops)
         && let Err(error) = constraint.accept(&[token])

@@ -3,10 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use mlx_rs::error::Exception;
 use pomona_common::{Accounting, Chunk, EncoderInput, Encoding, Failure, Request, Reuse, Task, Vectors};
 use pomona_grammar::Constraint;
 use pomona_sched::{Admission, LoopGuard};
 
+use crate::sampler::penalties::Penalties;
 use crate::worker::images::SequenceImages;
 use crate::worker::phases::{Phase, Phases};
 use crate::worker::stage::StageWork;
@@ -30,6 +32,8 @@ pub(crate) struct Sequence {
     /// Its next token, if a step that was queued ahead has computed it.
     pub(crate) next_token: Option<u32>,
     pub(crate) constraint: Option<Constraint>,
+    /// Made at its first draw, if it has biases or penalties.
+    penalties: Option<Penalties>,
     pub(crate) loop_guard: Option<LoopGuard>,
     /// Log-probabilities of prompt tokens that are not sent yet.
     pub(crate) scores: Vec<Chunk>,
@@ -60,6 +64,7 @@ impl Sequence {
             reuse: Reuse::default(),
             next_token: None,
             constraint: None,
+            penalties: None,
             loop_guard: None,
             scores: Vec::new(),
             scored: 1,
@@ -74,6 +79,8 @@ impl Sequence {
     pub(crate) fn note_admitted(&mut self, admission: Admission, now: Duration) {
         // After a preemption its row lacks what a queued step wrote.
         self.next_token = None;
+        // A failed step may have left their counts without values.
+        self.penalties = None;
         match self.prefill_started {
             None => {
                 self.prefill_started = Some(now);
@@ -120,6 +127,18 @@ impl Sequence {
             let (first_layer, end_layer) = (stage.layers().start, stage.layers().end);
             tracing::info!(tokens = stage.computed(), first_layer, end_layer, "stage ended");
         }
+    }
+
+    /// Its biases and penalties after the answer so far; `None` if it has neither.
+    pub(crate) fn penalties(&mut self, vocab: u32) -> Result<Option<Penalties>, Exception> {
+        let Request { sampling, prompt, .. } = &self.request;
+        if !sampling.changes_logits() {
+            return Ok(None);
+        }
+
+        let penalties = self.penalties.get_or_insert_with(|| Penalties::new(sampling, prompt, vocab));
+        penalties.follow(&self.answer)?;
+        Ok(Some(penalties.clone()))
     }
 
     /// Whether its grammar allows no further token.

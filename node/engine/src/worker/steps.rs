@@ -157,9 +157,15 @@ impl Steps {
             pass.commit(&mut lane.kv)?;
         }
         let logits = if rests { None } else { lane.decoder.logits(pass)? };
+        let check = (!rests).then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states)).transpose()?;
+        let drafts = |index: usize| {
+            let drafts = &rows[index].drafts;
+            Ok((!drafts.is_empty()).then(|| Array::from_slice(drafts, &[drafts.len() as i32])))
+        };
+        let logits =
+            logits.map(|logits| sampling::penalize(&logits, &rows, drafts, sequences)).transpose()?;
         let on_device = logits.as_ref().zip(draws.as_ref());
         let drawn = on_device.map(|(logits, draws)| device::sample(logits, draws)).transpose()?;
-        let check = (!rests).then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states)).transpose()?;
         // Without logits, the last layer only has to write its KV.
         let x = (rests || needs_states).then(|| pass.x());
         let results = x.into_iter().chain(drawn.as_ref().or(logits.as_ref()));
@@ -272,7 +278,7 @@ impl Steps {
         &mut self,
         step: &Step,
         models: &mut Models,
-        sequences: &Sequences,
+        sequences: &mut Sequences,
         scheduler: &Scheduler,
     ) -> Result<Outcome, StepError> {
         let queued = self.queued.take();

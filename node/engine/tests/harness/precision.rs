@@ -12,7 +12,7 @@ use pomona_engine::sampler;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::ModelFolder;
 
-use crate::fixtures::tiny_path;
+use crate::fixtures::{apply_penalties, tiny_path};
 
 /// Largest difference of any logit in f32.
 pub(crate) const F32_TOLERANCE: f32 = 1e-3;
@@ -97,7 +97,8 @@ impl Precision {
             logits[token as usize] += self.tolerance / 2.0;
             logits[rival as usize] -= self.tolerance / 2.0;
             let (sampling, position) = (&request.sampling, answer.len() as u32);
-            sampler::sample(&mut logits, sampling, &request.prompt, &answer, position).0 == token
+            apply_penalties(&mut logits, sampling, &request.prompt, &answer);
+            sampler::sample(&logits, sampling, position).0 == token
         };
         // An answer that ends here has drawn a stop token.
         let [first, second] = answers.map(|tokens| {

@@ -44,14 +44,14 @@ fn measure(sampling: &Sampling, vocab: usize, backend: &Backend) -> Result<f64, 
     let mut random = Random::default();
     // Few tokens are likely, as in a model, and those have no ties.
     let logit = |_| -(random.bits(24) as f32 + 1.0).ln();
-    let mut logits: Vec<f32> = (0..ROWS * vocab).map(logit).collect();
-    let draw = |position: u32| device::Draw::of(sampling, position);
-    let draws: Vec<device::Draw> = (0..ROWS as u32).filter_map(draw).collect();
+    let logits: Vec<f32> = (0..ROWS * vocab).map(logit).collect();
+    let draw = |position: u32| device::Draw::new(sampling, position);
+    let draws: Vec<device::Draw> = (0..ROWS as u32).map(draw).collect();
     let tokens = device::sample(&Array::from_slice(&logits, &dims(&[ROWS, vocab])), &draws)?;
     let tokens = read(&tokens, &[ROWS])?;
     let mut wrong = 0.0;
-    for (row, logits) in logits.chunks_exact_mut(vocab).enumerate() {
-        let (expected, _) = sampler::sample(logits, sampling, &[], &[], row as u32);
+    for (row, logits) in logits.chunks_exact(vocab).enumerate() {
+        let (expected, _) = sampler::sample(logits, sampling, row as u32);
         wrong += f64::from(tokens.numbers[row] as u32 != expected);
     }
     Ok(wrong / ROWS as f64)

@@ -63,6 +63,44 @@ fn speculation_changes_no_answer() {
 }
 
 #[test]
+fn penalties_give_one_answer_in_queued_steps_with_drafts_and_on_the_host() {
+    let (folder, prompt) = (with_long_context("qwen3_5"), letters(60));
+    let on_device = |sampling: Sampling| Sampling { top_logprobs: None, ..sampling };
+    let penalized = [
+        Sampling { repetition_penalty: 1.05, ..on_device(biased(2.0, 1)) },
+        Sampling { presence_penalty: 2.0, frequency_penalty: 0.5, ..on_device(biased(2.0, 2)) },
+        Sampling { repetition_penalty: 2.0, ..Sampling::greedy() },
+    ];
+    let answers = |speculates, pipelines, samplings: &[Sampling]| {
+        let mut engine = Engine::new(folder.path(), speculates, pipelines);
+        let requests =
+            samplings.iter().map(|one| Request { max_tokens: 40, ..request(&prompt, one.clone()) });
+        // Each alone, and then all in one step.
+        let mut answers = Vec::from_iter(requests.clone().flat_map(|one| engine.run(vec![one])));
+        answers.extend(engine.run(requests.collect()));
+        answers
+    };
+
+    let on_host = answers(false, false, &penalized);
+    for speculates in [false, true] {
+        let got = answers(speculates, true, &penalized);
+        for (nth, (got, want)) in got.iter().zip(&on_host).enumerate() {
+            got.assert_equals(want, &format!("answer {nth}, drafts: {speculates}"));
+        }
+        assert_eq!(got[..2].iter().all(Answer::has_right_and_wrong_drafts), speculates);
+    }
+
+    let off = |sampling: Sampling| Sampling {
+        repetition_penalty: 1.0,
+        presence_penalty: 0.0,
+        frequency_penalty: 0.0,
+        ..sampling
+    };
+    let without = answers(false, true, &penalized.map(off));
+    assert!(without[1..3].iter().zip(&on_host[1..3]).all(|(a, b)| a.tokens != b.tokens));
+}
+
+#[test]
 fn drafts_keep_to_a_grammar() {
     let folder = with_tokenizer("qwen3_5", ALPHABET[0] as u8);
     let run = |speculates| {

@@ -13,7 +13,7 @@ use pomona_sched::{RowWork, Scheduler, SequenceId, Step};
 use crate::checks::finite::FiniteCheck;
 use crate::pass::Span;
 use crate::runtime::backend::Backend;
-use crate::runtime::timeline;
+use crate::runtime::{ops, timeline};
 use crate::sampler::device;
 use crate::worker::failure::StepError;
 use crate::worker::lane::Lane;
@@ -43,7 +43,7 @@ impl QueuedStep {
         tokens: &Array,
         halfway: Option<&Array>,
         lane: &mut Lane,
-        sequences: &Sequences,
+        sequences: &mut Sequences,
         scheduler: &Scheduler,
         backend: &Backend,
     ) -> Result<Option<Self>, Exception> {
@@ -68,7 +68,8 @@ impl QueuedStep {
         });
         let decoder = &lane.decoder;
         let kv = &mut lane.kv;
-        let mut pass = decoder.begin_with(spans.collect(), &select(tokens, &indices)?)?;
+        let fed = select(tokens, &indices)?;
+        let mut pass = decoder.begin_with(spans.collect(), &fed)?;
         if let Some(halfway) = halfway {
             timeline::wait([halfway])?;
         }
@@ -80,7 +81,8 @@ impl QueuedStep {
         let Some(logits) = decoder.logits(&pass)? else {
             return Ok(None);
         };
-        let tokens = device::sample(&logits, &draws)?;
+        let unread = |index: usize| ops::slice(&fed, &[index as i32], &[index as i32 + 1]).map(Some);
+        let tokens = device::sample(&sampling::penalize(&logits, &rows, unread, sequences)?, &draws)?;
         let check = FiniteCheck::new(&pass, Some(&logits), false)?;
         timeline::submit(pass.written(kv).chain([&tokens]).chain(check.arrays()))?;
         Ok(Some(Self {
