@@ -73,9 +73,7 @@ impl KvSlabs {
     /// Empty memory like this, in which only some layers have arrays. The payloads of consecutive ranges add up to that of
     /// all layers.
     pub(crate) fn of_layers(&self, layers: Range<usize>) -> Self {
-        let first_part = |layer: usize| self.first_parts[layer.min(self.first_parts.len() - 1)];
-        let end = first_part(layers.end);
-        let first = first_part(layers.start).min(end);
+        let Range { start: first, end } = self.parts_of(layers);
         let moved = self.first_parts.iter().map(|part| (*part).clamp(first, end) - first);
         Self {
             parts: self.parts[first..end].to_vec(),
@@ -83,6 +81,13 @@ impl KvSlabs {
             slabs: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
         }
+    }
+
+    /// Indices of the parts of those of these layers that exist.
+    fn parts_of(&self, layers: Range<usize>) -> Range<usize> {
+        let first_part = |layer: usize| self.first_parts[layer.min(self.first_parts.len() - 1)];
+        let end = first_part(layers.end);
+        first_part(layers.start).min(end)..end
     }
 
     /// Checks that the keys and values of a model can be stored in this many bits.
@@ -138,7 +143,13 @@ impl KvSlabs {
 
     /// All arrays of a slab, to evaluate them.
     pub fn arrays_of(&self, slab: SlabId) -> impl Iterator<Item = &Array> {
-        self.slabs.get(&slab).into_iter().flatten()
+        self.arrays_in(slab, 0..usize::MAX)
+    }
+
+    /// The same of some layers.
+    pub(crate) fn arrays_in(&self, slab: SlabId, layers: Range<usize>) -> impl Iterator<Item = &Array> {
+        let parts = self.parts_of(layers);
+        self.slabs.get(&slab).map_or(&[][..], |arrays| &arrays[parts]).iter()
     }
 
     /// Carries out a change that the scheduler decided.

@@ -183,9 +183,19 @@ impl Pass {
 
     /// The KV and states that it has written, to evaluate them.
     pub fn written<'a>(&'a self, kv: &'a KvSlabs) -> impl Iterator<Item = &'a Array> {
+        self.written_in(kv, 0..usize::MAX)
+    }
+
+    /// The same in some layers, for work that is only queued. MLX holds every array of a submission until its end, also
+    /// the computed ones, and a write to a slab that is held copies all of it.
+    pub(crate) fn written_in<'a>(
+        &'a self,
+        kv: &'a KvSlabs,
+        layers: Range<usize>,
+    ) -> impl Iterator<Item = &'a Array> {
         let slabs: BTreeSet<SlabId> = self.spans.iter().map(|span| span.slot.slab).collect();
         let deferred = self.deferred.iter().map(|write| &write.state);
-        slabs.into_iter().flat_map(|slab| kv.arrays_of(slab)).chain(deferred)
+        slabs.into_iter().flat_map(move |slab| kv.arrays_in(slab, layers.clone())).chain(deferred)
     }
 
     /// Writes the new states of chunks into their rows, after the last layer. A pass that is dropped before that leaves

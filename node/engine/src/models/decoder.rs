@@ -4,6 +4,7 @@ pub mod images;
 pub(crate) mod mtp;
 mod stage;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use mlx_rs::error::Exception;
@@ -370,8 +371,10 @@ impl Decoder {
                 }
             };
         }
+
+        let layers: BTreeSet<usize> = pass.deferred.iter().map(|write| write.layer).collect();
         pass.commit(kv)?;
-        timeline::submit(pass.written(kv))
+        timeline::submit(layers.into_iter().flat_map(|layer| pass.written_in(kv, layer..layer + 1)))
     }
 
     pub(crate) fn layer_count(&self) -> usize {

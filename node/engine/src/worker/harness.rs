@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 pub(super) use crate::fixtures::{Answer, disk_cache, model_name, request, with_long_context};
 use crate::runtime::backend::Backend;
+use crate::runtime::device::{data_address, is_computed};
 use crate::runtime::emulation::Emulation;
 use crate::runtime::timeline;
 use crate::worker::Worker;
@@ -128,6 +129,12 @@ impl Engine {
         self.work_until(|worker| worker.sequences.is_empty());
         std::mem::take(&mut self.answers).into_values().collect()
     }
+}
+
+/// Where the KV of a running sequence lies in memory, once all of it is computed.
+pub(super) fn kv_addresses(worker: &Worker, id: SequenceId) -> Option<Vec<usize>> {
+    let (kv, slot) = (&worker.models.lane(&model_name())?.kv, worker.scheduler.kv_slot(id)?);
+    kv.arrays_of(slot.slab).map(|array| is_computed(array).then(|| data_address(array))).collect()
 }
 
 pub(super) fn biased(temperature: f32, seed: u64) -> Sampling {

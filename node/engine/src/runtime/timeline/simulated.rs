@@ -10,7 +10,7 @@ use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
 use pomona_common::machine::selftest::FastPath;
 
-use crate::runtime::device::{data_address, is_computed};
+use crate::runtime::device::{data_address, is_computed, synchronize};
 
 /// A decode step of one token, whatever the number of layers.
 pub(crate) const STEP: Duration = Duration::from_millis(64);
@@ -30,6 +30,8 @@ struct Gpu {
     built: Duration,
     /// When results are complete, by their address.
     ready: BTreeMap<usize, Instant>,
+    /// The arrays of each submission, which MLX holds until its end.
+    held: Vec<(Instant, Vec<Array>)>,
     waits: u32,
 }
 
@@ -45,7 +47,14 @@ fn with<T>(action: impl FnOnce(&mut Gpu) -> T) -> Option<T> {
 /// Replaces this thread's clock from now on.
 pub(crate) fn start() {
     let now = super::now();
-    GPU.set(Some(Gpu { now, busy_until: now, built: Duration::ZERO, ready: BTreeMap::new(), waits: 0 }));
+    GPU.set(Some(Gpu {
+        now,
+        busy_until: now,
+        built: Duration::ZERO,
+        ready: BTreeMap::new(),
+        held: Vec::new(),
+        waits: 0,
+    }));
 }
 
 pub(super) fn now() -> Option<Instant> {
@@ -82,12 +91,17 @@ pub(crate) fn note_draft() {
 
 pub(super) fn run<'a>(arrays: impl IntoIterator<Item = &'a Array>, waits: bool) -> Result<(), Exception> {
     let (known, new): (Vec<&Array>, Vec<&Array>) = arrays.into_iter().partition(|array| is_computed(array));
+    with(|gpu| gpu.held.retain(|(end, _)| *end > gpu.now));
     eval(new.iter().copied())?;
+    // The CPU's stream holds the arrays of its last operation until the next one.
+    synchronize();
+
     with(|gpu| {
         if !new.is_empty() {
             gpu.busy_until = gpu.busy_until.max(gpu.now) + std::mem::take(&mut gpu.built);
             let ends = new.iter().map(|array| (data_address(array), gpu.busy_until));
             gpu.ready.extend(ends);
+            gpu.held.push((gpu.busy_until, known.iter().chain(&new).copied().cloned().collect()));
             gpu.now = gpu.now.max(gpu.busy_until - QUEUE);
         }
         if waits {

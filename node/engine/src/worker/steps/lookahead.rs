@@ -73,9 +73,10 @@ impl QueuedStep {
         if let Some(halfway) = halfway {
             timeline::wait([halfway])?;
         }
-        decoder.advance(&mut pass, kv, decoder.layer_count() / 2)?;
+        let half = decoder.layer_count() / 2;
+        decoder.advance(&mut pass, kv, half)?;
         let halfway = pass.x().clone();
-        timeline::submit(pass.written(kv).chain([&halfway]))?;
+        timeline::submit(pass.written_in(kv, 0..half).chain([&halfway]))?;
         timeline::wait([tokens])?;
         decoder.advance(&mut pass, kv, decoder.layer_count())?;
         let Some(logits) = decoder.logits(&pass)? else {
@@ -84,7 +85,7 @@ impl QueuedStep {
         let unread = |index: usize| ops::slice(&fed, &[index as i32], &[index as i32 + 1]).map(Some);
         let tokens = device::sample(&sampling::penalize(&logits, &rows, unread, sequences)?, &draws)?;
         let check = FiniteCheck::new(&pass, Some(&logits), false)?;
-        timeline::submit(pass.written(kv).chain([&tokens]).chain(check.arrays()))?;
+        timeline::submit(pass.written_in(kv, half..usize::MAX).chain([&tokens]).chain(check.arrays()))?;
         Ok(Some(Self {
             model: step.model.clone(),
             ids: rows.iter().map(|row| row.id).collect(),
@@ -119,11 +120,32 @@ pub(super) fn select(array: &Array, indices: &[usize]) -> Result<Array, Exceptio
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::Sampling;
+    use pomona_common::protocol::engine::ModelOptions;
+    use pomona_common::{Request, Sampling};
 
     use super::*;
     use crate::runtime::device::is_computed;
-    use crate::worker::harness::{ALPHABET, Engine, request, with_long_context};
+    use crate::runtime::emulation::Emulation;
+    use crate::runtime::timeline::simulated;
+    use crate::worker::harness::{ALPHABET, Engine, kv_addresses, request, with_long_context};
+
+    #[test]
+    fn steps_with_penalties_stay_queued_and_write_their_kv_in_place() {
+        simulated::start();
+        let model = with_long_context("plain");
+        let mut engine = Engine::on(Backend::emulated(Emulation::default()), false);
+        engine.load(model.path(), ModelOptions::default()).unwrap();
+        let sampling = Sampling { repetition_penalty: 1.05, presence_penalty: 0.5, ..Sampling::default() };
+        let id = engine.start(Request { max_tokens: 20, ..request(&ALPHABET, sampling) });
+        engine.work_until(|worker| worker.steps.queued.is_some());
+
+        let first = kv_addresses(&engine.worker, id).unwrap();
+        engine.work_until(|worker| {
+            assert!(worker.steps.queued.is_some());
+            assert_eq!(kv_addresses(worker, id).as_ref(), Some(&first));
+            worker.sequences[id].answer.len() == 15
+        });
+    }
 
     #[test]
     fn stopping_waits_for_queued_work() {
