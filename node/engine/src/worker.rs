@@ -67,7 +67,7 @@ pub use images::VerifiedRequest;
 pub use input::{Input, read_commands};
 use loads::Loads;
 use models::Models;
-use running::{Finished, Outcome};
+use running::{Finished, Outcome, UnreadDrafts};
 use sequences::Sequences;
 use steps::Steps;
 use transfers::KvTransfers;
@@ -303,8 +303,8 @@ impl Worker {
                 let outcome = self.begin_step(&mut step);
                 (step, outcome)
             }
-            Decision::Resume(step) => {
-                let outcome = self.resume_step(&step);
+            Decision::Resume(mut step) => {
+                let outcome = self.resume_step(&mut step);
                 (step, outcome)
             }
         };
@@ -362,13 +362,18 @@ impl Worker {
         }
         self.steps.settle_queued(&mut self.sequences)?;
         self.tuner.leave_steps();
-        if let Err(error) = drafts::add(step, &depths, &mut self.models, &mut self.sequences, &self.backend) {
-            drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
-            self.buffers.note_unused();
-        }
+        let drafts = match drafts::add(step, &depths, &mut self.models, &mut self.sequences, &self.backend) {
+            Ok(drafts) => drafts,
+            Err(error) => {
+                drafts::drop_drafter(&step.model, error, &mut self.models, &mut self.scheduler)?;
+                self.buffers.note_unused();
+                UnreadDrafts::default()
+            }
+        };
         tuning::begin_step(step, &self.models, &mut self.tuner);
         self.steps.begin(
             step,
+            drafts,
             &self.vision.features,
             &mut self.models,
             &mut self.sequences,
@@ -376,7 +381,7 @@ impl Worker {
         )
     }
 
-    fn resume_step(&mut self, step: &Step) -> Result<Outcome, StepError> {
+    fn resume_step(&mut self, step: &mut Step) -> Result<Outcome, StepError> {
         self.steps.settle_queued(&mut self.sequences)?;
         tuning::begin_step(step, &self.models, &mut self.tuner);
         self.steps.resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)

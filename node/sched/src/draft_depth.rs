@@ -32,6 +32,8 @@ const MIN_ACCEPTANCE: f64 = 0.25;
 const MIN_SAMPLES: u32 = 2;
 /// Steps after which a measurement is forgotten, so that drafts that did not pay are tried again.
 const MEASUREMENT_LIFETIME_STEPS: u64 = 512;
+/// Steps after which a drafter is timed again.
+const DRAFTER_TIMING_INTERVAL_STEPS: u64 = 32;
 /// Contexts below twice this many tokens cost about the same.
 const SHORT_CONTEXT: u64 = 1024;
 
@@ -101,8 +103,10 @@ pub struct Drafting {
     pub(crate) source: Option<Source>,
     /// Time in which the drafter caught up with the text.
     pub catch_up: Duration,
-    /// Time in which it drafted.
-    pub took: Duration,
+    /// Whether the engine is to wait for the drafter, and so learn its time. A GPU then idles while the step is built.
+    pub wants_time: bool,
+    /// Time in which the drafter drafted, if the engine has waited for it.
+    pub took: Option<Duration>,
 }
 
 /// Key of steps that take about equally long without drafts.
@@ -194,9 +198,11 @@ impl DepthChooser {
     /// Learns from a decode step; `took` includes the drafting.
     pub(crate) fn note(&mut self, load: Load, drafting: Drafting, drafts: Drafts, took: Duration) {
         self.steps += 1;
-        let of_model = took.saturating_sub(drafting.catch_up + drafting.took);
+        let of_drafter = self.drafter_time(load, drafting, drafts.drafted);
+        let of_model = took.saturating_sub(drafting.catch_up + of_drafter);
         let saved = self.seconds(load, Work::Step(0)).map_or(0.0, |plain| {
-            let charged = self.charged_seconds(load, drafting, drafts.drafted, of_model, plain);
+            let charged = self.charged_seconds(load, drafts.drafted, of_drafter, of_model, plain)
+                + drafting.catch_up.as_secs_f64();
             1.0 + drafts.accepted / load.rows as f64 - charged / plain
         });
         for (source, credit) in [Source::Lookup, Source::Drafter].into_iter().zip(&mut self.credits) {
@@ -210,9 +216,22 @@ impl DepthChooser {
         if drafts.drafted > 0 || drafting.source.is_none() {
             self.record(load, Work::Step(drafts.drafted), of_model);
         }
-        if drafts.drafted > 0 && drafting.source == Some(Source::Drafter) {
-            self.record(load, Work::Draft, drafting.took / drafts.drafted);
+        if let Some(took) = drafting.took.filter(|_| drafts.drafted > 0) {
+            self.record(load, Work::Draft, took / drafts.drafted);
         }
+    }
+
+    /// Whether the drafter's time is unknown or old.
+    pub(crate) fn wants_drafter_time(&self, load: Load) -> bool {
+        self.timing(load, Work::Draft).is_none_or(|timing| {
+            timing.samples < MIN_SAMPLES || self.steps - timing.step >= DRAFTER_TIMING_INTERVAL_STEPS
+        })
+    }
+
+    /// The drafter's part in the time of a step: as measured, or else as usual.
+    fn drafter_time(&self, load: Load, drafting: Drafting, drafted: u32) -> Duration {
+        let usual = self.seconds(load, Work::Draft).filter(|_| drafting.source == Some(Source::Drafter));
+        drafting.took.unwrap_or_else(|| Duration::from_secs_f64(usual.unwrap_or(0.0)) * drafted)
     }
 
     /// Time of a step that its source pays for. A stall is not the fault of the drafts, and a debt would stop them for
@@ -220,8 +239,8 @@ impl DepthChooser {
     fn charged_seconds(
         &self,
         load: Load,
-        drafting: Drafting,
         drafted: u32,
+        of_drafter: Duration,
         of_model: Duration,
         plain: f64,
     ) -> f64 {
@@ -230,9 +249,7 @@ impl DepthChooser {
         let step = known(Work::Step(drafted)).or_else(|| self.step_seconds(load, drafted));
         let draft = known(Work::Draft).unwrap_or(ASSUMED_DRAFTING_SHARE * plain);
         let bounded = |took: Duration, usual: f64| took.as_secs_f64().min(STALL_FACTOR * usual);
-        bounded(of_model, step.unwrap_or(plain))
-            + bounded(drafting.took, f64::from(drafted.max(1)) * draft)
-            + drafting.catch_up.as_secs_f64()
+        bounded(of_model, step.unwrap_or(plain)) + bounded(of_drafter, f64::from(drafted.max(1)) * draft)
     }
 
     /// Learns from the drafter's tokens for one row. Those after the first wrong one say nothing.
@@ -382,6 +399,23 @@ mod tests {
         assert!(depths[10..500].iter().all(|depth| *depth == 0), "{depths:?}");
         assert!(depths[500..].iter().any(|depth| *depth > 0));
         assert!(depths.iter().filter(|depth| **depth > 0).count() <= 12);
+    }
+
+    #[test]
+    fn a_drafter_is_timed_rarely_and_its_usual_time_is_not_the_models() {
+        let mut chooser = DepthChooser::new(DraftDepth::Measured(DraftCost::default()));
+        let (load, ms, mut timed) = (Load::new(1, 500), Duration::from_millis, Vec::new());
+        for step in 0..100 {
+            let took = chooser.wants_drafter_time(load).then_some(ms(12));
+            timed.extend(took.map(|_| step));
+            let drafting = Drafting { source: Some(Source::Drafter), took, ..Drafting::default() };
+            chooser.note(load, drafting, Drafts { drafted: 3, accepted: 2.0 }, ms(62));
+        }
+
+        assert_eq!(timed, [0, 1, 34, 67]);
+        let known =
+            [Work::Draft, Work::Step(3)].map(|work| (chooser.seconds(load, work).unwrap() * 1e3).round());
+        assert_eq!(known, [4.0, 50.0]);
     }
 
     #[test]

@@ -73,7 +73,8 @@ pub struct RowWork {
     pub len: u32,
     /// Whether the step yields a new token: the last known token is fed.
     pub emits: bool,
-    /// Guesses of the next tokens, which are fed after the known ones.
+    /// Guesses of the next tokens, which are fed after the known ones. Those of a drafter have their values only at the
+    /// end of the step.
     pub drafts: Vec<u32>,
 }
 

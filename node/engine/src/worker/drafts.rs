@@ -18,23 +18,25 @@ use crate::runtime::{ops, timeline};
 use crate::sampler::penalties::Penalties;
 use crate::sampler::{self, device};
 use crate::worker::models::Models;
+use crate::worker::running::UnreadDrafts;
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;
 
-/// Adds up to `depths` drafts to the rows of a step, while none is queued. Queues those of all rows, and waits once.
+/// Queues up to `depths` drafts for the rows of a step, while no step is queued. The rows get as many zeros for now, so
+/// that the step is built while a GPU drafts.
 pub(crate) fn add(
     step: &mut Step,
     depths: &[u32],
     models: &mut Models,
     sequences: &mut Sequences,
     backend: &Backend,
-) -> Result<(), Exception> {
+) -> Result<UnreadDrafts, Exception> {
+    let mut unread = UnreadDrafts::default();
     let Some(lane) = models.lane_mut(&step.model) else {
-        return Ok(());
+        return Ok(unread);
     };
     let began = timeline::now();
-    let mut drafted = Vec::new();
-    for (row, depth) in step.rows.iter_mut().zip(depths.iter().copied()) {
+    for (row, depth) in step.rows.iter().zip(depths.iter().copied()) {
         let drafts = |sequence: &&mut Sequence| depth > 0 && sequence.next_token.is_none();
         let Some(sequence) = sequences.get_mut(row.id).filter(drafts) else {
             continue;
@@ -63,17 +65,18 @@ pub(crate) fn add(
                 model.draft(text, depth, sample)?
             }
         };
-        drafted.push((row, drafts));
+        unread.insert(row.id, &drafts)?;
     }
-    if drafted.is_empty() {
-        return Ok(());
+    if unread.is_empty() {
+        return Ok(unread);
     }
-    timeline::wait(drafted.iter().flat_map(|(_, drafts)| drafts))?;
-    step.drafting.took = (timeline::now() - began).saturating_sub(step.drafting.catch_up);
-    for (row, drafts) in drafted {
-        row.drafts = drafts.iter().map(read).collect();
+
+    if step.drafting.wants_time || !backend.pipelines {
+        timeline::wait(unread.arrays())?;
+        step.drafting.took = Some((timeline::now() - began).saturating_sub(step.drafting.catch_up));
     }
-    Ok(())
+    unread.reserve(step);
+    Ok(unread)
 }
 
 /// Switches off a drafter that has failed.
@@ -105,10 +108,6 @@ pub(crate) fn drop_mtp_head(model: &ModelName, models: &mut Models, scheduler: &
         lane.drafter = None;
     }
     scheduler.set_drafter(model, false);
-}
-
-fn read(token: &Array) -> u32 {
-    token.as_slice::<u32>()[0]
 }
 
 /// Picks the token after some drafts from a drafter's logits `[1, vocab]`. It is drawn with the noise of the real

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use pomona_common::protocol::generation::TokenLogprob;
-use pomona_sched::{SequenceId, Step};
+use pomona_sched::{RowWork, SequenceId, Step};
 
 use crate::models::encoder::EncoderPass;
 use crate::pass::Pass;
+use crate::runtime::ops;
 use crate::worker::sequences::Sequences;
 
 #[derive(Debug, Default)]
@@ -17,6 +19,7 @@ pub(crate) struct Running {
     pub(crate) ids: Vec<SequenceId>,
     /// `None` when a queued step has computed all rows.
     pub(crate) pass: Option<Pass>,
+    pub(crate) drafts: UnreadDrafts,
     /// Takes the place of `ids` and `pass` for an encoder.
     pub(crate) encoder: Option<Box<EncoderStep>>,
     /// Time in earlier slices.
@@ -25,6 +28,56 @@ pub(crate) struct Running {
     pub(crate) computed: Duration,
     /// Time of queueing the next step.
     pub(crate) ahead: Duration,
+}
+
+/// The tokens `[depth]` of a drafter for each sequence, which the device may still be computing.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadDrafts(BTreeMap<SequenceId, Array>);
+
+impl UnreadDrafts {
+    /// Adds tokens `[1]`, if there are any.
+    pub(crate) fn insert(&mut self, id: SequenceId, tokens: &[Array]) -> Result<(), Exception> {
+        if !tokens.is_empty() {
+            self.0.insert(id, ops::joined(tokens, 0)?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn get(&self, id: SequenceId) -> Option<&Array> {
+        self.0.get(&id)
+    }
+
+    pub(crate) fn arrays(&self) -> impl Iterator<Item = &Array> {
+        self.0.values()
+    }
+
+    /// The drafts of a row from either source, if it has any.
+    pub(crate) fn of_row(&self, row: &RowWork) -> Option<Array> {
+        let of_lookup = || Array::from_slice(&row.drafts, &[row.drafts.len() as i32]);
+        (!row.drafts.is_empty()).then(|| self.get(row.id).cloned().unwrap_or_else(of_lookup))
+    }
+
+    /// Gives the rows a zero for each draft.
+    pub(crate) fn reserve(&self, step: &mut Step) {
+        self.fill(step, |tokens| vec![0; tokens.size()]);
+    }
+
+    /// Replaces the zeros, once the device has computed the drafts.
+    pub(crate) fn read(&self, step: &mut Step) {
+        self.fill(step, |tokens| tokens.as_slice::<u32>().to_vec());
+    }
+
+    fn fill(&self, step: &mut Step, values: impl Fn(&Array) -> Vec<u32>) {
+        for row in &mut step.rows {
+            if let Some(tokens) = self.get(row.id) {
+                row.drafts = values(tokens);
+            }
+        }
+    }
 }
 
 #[derive(Debug)]

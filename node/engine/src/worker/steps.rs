@@ -24,7 +24,9 @@ use crate::runtime::timeline;
 use crate::sampler::device;
 use crate::worker::failure::{FailedStep, StepError};
 use crate::worker::models::Models;
-use crate::worker::running::{EncoderStep, Finished, Outcome, Output, Outputs, Running, not_loaded};
+use crate::worker::running::{
+    EncoderStep, Finished, Outcome, Output, Outputs, Running, UnreadDrafts, not_loaded,
+};
 use crate::worker::sequences::Sequences;
 use crate::worker::vision::FeatureCache;
 use crate::worker::{encodings, sampling, scores};
@@ -47,9 +49,8 @@ pub(crate) struct Steps {
 }
 
 /// The computed results of a pass that has been through all layers.
-struct Head<'a> {
-    /// The rows that have logits.
-    rows: Vec<&'a RowWork>,
+struct Head {
+    /// Those of the rows that emit.
     logits: Option<Array>,
     /// Their tokens, if the device has drawn them.
     drawn: Option<Array>,
@@ -70,7 +71,8 @@ impl Steps {
     /// Runs the first slice of a step, while none is queued.
     pub(crate) fn begin(
         &mut self,
-        step: &Step,
+        step: &mut Step,
+        drafts: UnreadDrafts,
         features: &FeatureCache,
         models: &mut Models,
         sequences: &mut Sequences,
@@ -85,7 +87,7 @@ impl Steps {
             let lane = models.lane(&step.model).ok_or_else(not_loaded)?;
             match lane.embeds {
                 Some(_) => encodings::begin_embedding(step, lane, sequences)?,
-                None => feeds::begin_decoder(step, lane, sequences, features)?,
+                None => feeds::begin_decoder(step, drafts, lane, sequences, features)?,
             }
         };
         if let Some(pass) = &mut running.pass {
@@ -97,7 +99,7 @@ impl Steps {
     /// Runs the next slice of an interrupted step, whose rows may have moved or ended, while none is queued.
     pub(crate) fn resume(
         &mut self,
-        step: &Step,
+        step: &mut Step,
         models: &mut Models,
         sequences: &mut Sequences,
         scheduler: &mut Scheduler,
@@ -123,7 +125,7 @@ impl Steps {
     /// Runs a step on the device, to its end or for a slice.
     fn slice(
         &mut self,
-        step: &Step,
+        step: &mut Step,
         mut running: Running,
         models: &mut Models,
         sequences: &mut Sequences,
@@ -143,8 +145,7 @@ impl Steps {
             running.computed += self.run_pieces(step, pass, &lane.decoder, &mut lane.kv, scheduler)?;
             return Ok(Outcome::Interrupted(Box::new(running)));
         }
-        let emitting = step.rows.iter().filter(|row| row.emits && running.ids.contains(&row.id));
-        let rows: Vec<&RowWork> = emitting.collect();
+        let rows = emitting_rows(step, &running.ids);
         let draws = sampling::draws(&rows, 0, sequences, &self.backend);
         let tokens = pass.tokens();
         let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
@@ -158,10 +159,7 @@ impl Steps {
         }
         let logits = if rests { None } else { lane.decoder.logits(pass)? };
         let check = (!rests).then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states)).transpose()?;
-        let drafts = |index: usize| {
-            let drafts = &rows[index].drafts;
-            Ok((!drafts.is_empty()).then(|| Array::from_slice(drafts, &[drafts.len() as i32])))
-        };
+        let drafts = |index: usize| Ok(running.drafts.of_row(rows[index]));
         let logits =
             logits.map(|logits| sampling::penalize(&logits, &rows, drafts, sequences)).transpose()?;
         let on_device = logits.as_ref().zip(draws.as_ref());
@@ -184,7 +182,7 @@ impl Steps {
             return Ok(Outcome::Interrupted(Box::new(running)));
         };
         check.result(&running.ids)?;
-        self.finish_pass(step, running, Head { rows, logits, drawn }, lane, sequences, scheduler)
+        self.finish_pass(step, running, Head { logits, drawn }, lane, sequences, scheduler)
     }
 
     fn encoder_slice(
@@ -223,23 +221,25 @@ impl Steps {
     /// Takes the results of a pass, and queues the next step.
     fn finish_pass(
         &mut self,
-        step: &Step,
+        step: &mut Step,
         mut running: Running,
-        head: Head<'_>,
+        head: Head,
         lane: &mut Lane,
         sequences: &mut Sequences,
         scheduler: &Scheduler,
     ) -> Result<Outcome, StepError> {
         scores::score_prompts(step, &running, lane, sequences)?;
         encodings::pool_last_tokens(&running, lane, sequences)?;
+        running.drafts.read(step);
+        let rows = emitting_rows(step, &running.ids);
         let outputs = match head.logits {
-            Some(logits) => sampling::sample(&head.rows, head.drawn.as_ref(), &logits, sequences),
+            Some(logits) => sampling::sample(&rows, head.drawn.as_ref(), &logits, sequences),
             None => Outputs::new(),
         };
         commit_accepted(&mut running, &outputs, lane)?;
         let finished = timeline::now();
         if let Some(drawn) = &head.drawn
-            && head.rows.len() == step.rows.len()
+            && rows.len() == step.rows.len()
             && self.queues_next(step, lane, scheduler)
         {
             self.queued = QueuedStep::after(step, drawn, None, lane, sequences, scheduler, &self.backend)?;
@@ -422,6 +422,11 @@ impl Steps {
 
 fn row_of(step: &Step, id: SequenceId) -> Option<&RowWork> {
     step.rows.iter().find(|row| row.id == id)
+}
+
+/// The rows that have logits in a pass over the sequences `ids`.
+fn emitting_rows<'a>(step: &'a Step, ids: &[SequenceId]) -> Vec<&'a RowWork> {
+    step.rows.iter().filter(|row| row.emits && ids.contains(&row.id)).collect()
 }
 
 /// Writes the states of a pass with drafts, as they are after the accepted ones.

@@ -46,7 +46,7 @@ impl Scheduler {
     }
 
     /// Adds the lookup's drafts to a new step where they pay. Where the drafter pays more, returns the depth for each
-    /// row instead: the engine adds at most so many drafts, and their time to [`Step::drafting`].
+    /// row instead: the engine adds at most so many drafts, and their times to [`Step::drafting`].
     /// [`Scheduler::accept_drafts`] has to precede the step's completion.
     pub fn add_drafts(&mut self, step: &mut Step) -> Vec<u32> {
         if !self.may_draft(step) {
@@ -77,6 +77,9 @@ impl Scheduler {
             step.tier = step.tier.max(Tier::Unmarked);
         }
         if source == Source::Drafter {
+            let load = Load::new(step.rows.len(), step.context());
+            let chooser = self.depths.get(&step.model);
+            step.drafting.wants_time = chooser.is_some_and(|chooser| chooser.wants_drafter_time(load));
             return step.rows.iter().map(depth_of).collect();
         }
         for row in &mut step.rows {

@@ -38,6 +38,16 @@ impl Decoder {
     /// # Errors
     /// Features are missing, a feed splits an image whose tokens see each other, or MLX fails.
     pub fn begin_with_images(&self, feeds: Vec<Feed>, images: &[FeedImages<'_>]) -> Result<Pass, Exception> {
+        self.begin_with_drafts(feeds, images, &[])
+    }
+
+    /// As [`Decoder::begin_with_images`]. The `drafts` of a feed replace its last tokens, and may still be computing.
+    pub(crate) fn begin_with_drafts(
+        &self,
+        feeds: Vec<Feed>,
+        images: &[FeedImages<'_>],
+        drafts: &[Option<&Array>],
+    ) -> Result<Pass, Exception> {
         if images.len() != feeds.len() {
             return Err(Exception::custom("a feed without the layout of its images"));
         }
@@ -49,7 +59,15 @@ impl Decoder {
         }
         let pad = self.config.pad_token_id;
         let looked_up = tokens.iter().map(|token| if is_image_id(*token) { pad } else { *token });
-        let looked_up = Array::from_iter(looked_up, &[tokens.len() as i32]);
+        let mut looked_up = Array::from_iter(looked_up, &[tokens.len() as i32]);
+        let mut first = 0;
+        for (span, drafts) in spans.iter().zip(drafts) {
+            if let Some(drafts) = drafts {
+                let end = first + span.len as i32;
+                looked_up = ops::slice_update(&looked_up, drafts, &[end - drafts.dim(0)], &[end])?;
+            }
+            first += span.padded_len as i32;
+        }
         if parts.is_empty() {
             return self.begin_with(spans, &looked_up);
         }

@@ -102,7 +102,7 @@ fn a_copy_of_the_model_drafts_nearly_every_token() {
 }
 
 #[test]
-fn a_step_with_drafts_waits_for_the_device_twice() {
+fn a_step_with_drafts_waits_for_the_device_once_unless_it_times_its_drafter() {
     let (with_head, recurrent) = (with_head("qwen3_5", |_| {}), with_tokenizer("qwen3_5", 0));
     for (folder, options) in [(&with_head, ModelOptions::default()), (&recurrent, options(recurrent.path()))]
     {
@@ -121,7 +121,8 @@ fn a_step_with_drafts_waits_for_the_device_twice() {
             before = (drafted, simulated::waits());
             worker.sequences.is_empty()
         });
-        assert!(waits.len() > 3 && waits.iter().all(|waits| *waits == 2), "{waits:?}");
+        let timed = waits.iter().take_while(|waits| **waits == 2).count();
+        assert!(timed <= 2 && waits.len() > 3 && waits[timed..].iter().all(|waits| *waits == 1), "{waits:?}");
     }
 }
 

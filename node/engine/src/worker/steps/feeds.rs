@@ -6,7 +6,7 @@ use pomona_sched::{RowWork, Step};
 use crate::models::decoder::images::{FeedImages, ImageFeatures};
 use crate::pass::Feed;
 use crate::worker::lane::Lane;
-use crate::worker::running::Running;
+use crate::worker::running::{Running, UnreadDrafts};
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;
 use crate::worker::vision::FeatureCache;
@@ -14,11 +14,12 @@ use crate::worker::vision::FeatureCache;
 /// Starts a pass over the rows whose next token no queued step has computed.
 pub(super) fn begin_decoder(
     step: &Step,
+    drafts: UnreadDrafts,
     lane: &Lane,
     sequences: &Sequences,
     features: &FeatureCache,
 ) -> Result<Running, Exception> {
-    let mut running = Running::default();
+    let mut running = Running { drafts, ..Running::default() };
     let mut feeds = Vec::new();
     let mut images = Vec::new();
     for row in &step.rows {
@@ -33,7 +34,8 @@ pub(super) fn begin_decoder(
         feeds.push(Feed { slot: row.kv_slot, start: row.start, tokens, wants_logits: row.emits });
     }
     if !feeds.is_empty() {
-        let mut pass = lane.decoder.begin_with_images(feeds, &images)?;
+        let drafts: Vec<_> = running.ids.iter().map(|id| running.drafts.get(*id)).collect();
+        let mut pass = lane.decoder.begin_with_drafts(feeds, &images, &drafts)?;
         pass.has_drafts = step.drafted() > 0;
         running.pass = Some(pass);
     }

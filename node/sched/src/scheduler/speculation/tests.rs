@@ -228,9 +228,11 @@ fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool
     let (mut total, mut drafting_steps, mut is_ahead, mut caught_up) = (Duration::ZERO, 0, false, None);
     while scheduler.left(0) > 0 {
         let mut step = compose(&mut scheduler);
+        let mut of_drafter = Duration::ZERO;
         if let (Some(depth), Some(drafter)) = (scheduler.add_drafts(&mut step).first(), drafter) {
             step.rows[0].drafts = drafter.draft(known.len(), *depth);
-            step.drafting.took = time(drafter.token_cost * f64::from(*depth));
+            of_drafter = time(drafter.token_cost * f64::from(*depth));
+            step.drafting.took = step.drafting.wants_time.then_some(of_drafter);
             if caught_up.replace(known.len()).is_none_or(|at| known.len() > at + CATCH_UP.1) {
                 step.drafting.catch_up = time(CATCH_UP.0);
             }
@@ -244,7 +246,7 @@ fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool
         let wide = device.wide_cost + device.draft_cost * f64::from(step.drafted());
         let host = device.host_cost.filter(|_| !is_ahead).unwrap_or(0.0);
         let took = time(1.0 + host + if has_drafts { wide } else { 0.0 });
-        let took = took + step.drafting.catch_up + step.drafting.took;
+        let took = took + step.drafting.catch_up + of_drafter;
         let can_queue = device.host_cost.is_some() && row.len == 1 && !row.fills_place();
         is_ahead = can_queue && !has_drafts && !scheduler.expects_drafts(&step);
         let accepted = known.len() - before - 1;
