@@ -10,7 +10,7 @@
 //! | `sequences`, `intake`, `images` | requests from their start to their end |
 //! | `stage`, `stage_intake` | a range of layers for a prompt that several engines prefill together |
 //! | `answers`, `stats` | tokens, results and counters |
-//! | `steps` | passes, slices and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
+//! | `steps` | passes, their slices (`queued_slice`) and the queued step; they use `drafts`, `sampling`, `scores` and `encodings` |
 //! | `vision` | the vision tower, and the features of images |
 //! | `failure` | the remedy for a failed step |
 //! | `loads`, `budget` | pending loads, and the memory that weights leave |
@@ -35,6 +35,7 @@ mod loads;
 mod models;
 mod mtp;
 mod phases;
+mod queued_slice;
 mod recover;
 mod running;
 mod sampling;
@@ -382,7 +383,7 @@ impl Worker {
     }
 
     fn resume_step(&mut self, step: &mut Step) -> Result<Outcome, StepError> {
-        self.steps.settle_queued(&mut self.sequences)?;
+        self.steps.settle_others(Some(step.tier), &mut self.sequences)?;
         tuning::begin_step(step, &self.models, &mut self.tuner);
         self.steps.resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
     }
@@ -429,7 +430,7 @@ impl Worker {
         self.answers.send_progress(now, &self.sequences, &self.scheduler, &self.events)
     }
 
-    /// Waits for the queued step, if there is one.
+    /// Waits for the queued step or slice, if there is one.
     fn wait_for_device(&mut self) -> Result<(), Disconnected> {
         if let Err(error) = self.steps.settle_queued(&mut self.sequences)
             && let Some(failed) = self.steps.failed_queued_step()

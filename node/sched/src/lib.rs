@@ -15,6 +15,8 @@
 //! eight slices ([`PrefillCost::idle_slices`]), unless a sequence has arrived beside another within the last minute.
 //! Experts need larger chunks than that, and score matrices would allow only small ones. Such a chunk's queries attend in
 //! parts of the size that time and memory allow ([`Scheduler::attention_part`]), and a slice may end after each.
+//! A GPU gets the next slice of a lone prompt while it computes one, and each is then half as long
+//! ([`Scheduler::overlaps_slices`]).
 //!
 //! **Editors.** For 30 seconds after a request that is marked as interactive, the steps of unmarked requests run in slices
 //! too. Their answers still take part in every step of marked requests on the same model.

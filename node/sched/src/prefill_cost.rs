@@ -19,6 +19,8 @@ pub struct PrefillCost {
     pub context_bytes: u64,
     /// Slices that a layer may take while one sequence has the engine to itself.
     pub idle_slices: u32,
+    /// Whether the device can compute a slice while the engine builds the next.
+    pub overlaps_slices: bool,
     /// Tokens below which a chunk wastes much of its experts' work; 0 without experts, and on a CPU.
     pub expert_chunk: u32,
 }
@@ -33,6 +35,7 @@ impl Default for PrefillCost {
             pair_bytes: 0,
             context_bytes: 0,
             idle_slices: 1,
+            overlaps_slices: false,
             expert_chunk: 0,
         }
     }

@@ -31,10 +31,9 @@ impl Pieces {
         self.queue.is_empty()
     }
 
-    /// The arrays to compute next.
-    pub(crate) fn take_next(&mut self) -> Option<Vec<Array>> {
-        let next = self.queue.pop_front()?;
-        Some(self.urgent.drain(..).chain([next]).collect())
+    /// The piece to compute next, and the results that go with it.
+    pub(crate) fn take_next(&mut self) -> Option<(Array, Vec<Array>)> {
+        Some((self.queue.pop_front()?, std::mem::take(&mut self.urgent)))
     }
 }
 

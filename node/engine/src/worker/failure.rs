@@ -43,7 +43,7 @@ impl From<NotFinite> for StepError {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct FailedStep {
     pub(crate) model: ModelName,
     pub(crate) ids: Vec<SequenceId>,

@@ -11,6 +11,7 @@ use pomona_sched::{RowWork, SequenceId, Step};
 use crate::models::encoder::EncoderPass;
 use crate::pass::Pass;
 use crate::runtime::ops;
+use crate::worker::queued_slice::QueuedSlice;
 use crate::worker::sequences::Sequences;
 
 #[derive(Debug, Default)]
@@ -20,6 +21,7 @@ pub(crate) struct Running {
     /// `None` when a queued step has computed all rows.
     pub(crate) pass: Option<Pass>,
     pub(crate) drafts: UnreadDrafts,
+    pub(crate) queued: QueuedSlice,
     /// Takes the place of `ids` and `pass` for an encoder.
     pub(crate) encoder: Option<Box<EncoderStep>>,
     /// Time in earlier slices.

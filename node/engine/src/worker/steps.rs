@@ -3,6 +3,7 @@
 mod feeds;
 mod lookahead;
 mod pieces;
+mod slices;
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -21,12 +22,9 @@ use crate::checks::finite::FiniteCheck;
 use crate::pass::pace::LayerTimings;
 use crate::runtime::backend::Backend;
 use crate::runtime::timeline;
-use crate::sampler::device;
 use crate::worker::failure::{FailedStep, StepError};
 use crate::worker::models::Models;
-use crate::worker::running::{
-    EncoderStep, Finished, Outcome, Output, Outputs, Running, UnreadDrafts, not_loaded,
-};
+use crate::worker::running::{Finished, Outcome, Output, Outputs, Running, UnreadDrafts, not_loaded};
 use crate::worker::sequences::Sequences;
 use crate::worker::vision::FeatureCache;
 use crate::worker::{encodings, sampling, scores};
@@ -54,6 +52,7 @@ struct Head {
     logits: Option<Array>,
     /// Their tokens, if the device has drawn them.
     drawn: Option<Array>,
+    check: FiniteCheck,
 }
 
 impl Steps {
@@ -122,102 +121,6 @@ impl Steps {
         self.slice(step, running, models, sequences, scheduler)
     }
 
-    /// Runs a step on the device, to its end or for a slice.
-    fn slice(
-        &mut self,
-        step: &mut Step,
-        mut running: Running,
-        models: &mut Models,
-        sequences: &mut Sequences,
-        scheduler: &mut Scheduler,
-    ) -> Result<Outcome, StepError> {
-        if let Some(work) = running.encoder.take() {
-            return Ok(self.encoder_slice(step, running, work, models, sequences, scheduler)?);
-        }
-        let began = timeline::now();
-        let Some(pass) = &mut running.pass else {
-            return Ok(running.finish(step, Outputs::new(), sequences));
-        };
-        let needs_states = running.ids.iter().any(|id| sequences[*id].needs_states());
-        let lane = models.lane_mut(&step.model).ok_or_else(not_loaded)?;
-        let left = lane.decoder.needed_layers(pass, needs_states);
-        if pieces::runs_in_pieces(pass, left, needs_states || pass.wants_logits()) {
-            running.computed += self.run_pieces(step, pass, &lane.decoder, &mut lane.kv, scheduler)?;
-            return Ok(Outcome::Interrupted(Box::new(running)));
-        }
-        let rows = emitting_rows(step, &running.ids);
-        let draws = sampling::draws(&rows, 0, sequences, &self.backend);
-        let tokens = pass.tokens();
-        let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
-        let is_first_slice = pass.is_fresh();
-        lane.decoder.advance(pass, &mut lane.kv, layers)?;
-        // The head takes as long as several layers: after more than one slice it gets its own.
-        let head_is_next = layers > 0 && !is_first_slice && pass.wants_logits();
-        let rests = layers < left || (step.is_interruptible() && head_is_next);
-        if !rests && !pass.has_drafts {
-            pass.commit(&mut lane.kv)?;
-        }
-        let logits = if rests { None } else { lane.decoder.logits(pass)? };
-        let check = (!rests).then(|| FiniteCheck::new(pass, logits.as_ref(), needs_states)).transpose()?;
-        let drafts = |index: usize| Ok(running.drafts.of_row(rows[index]));
-        let logits =
-            logits.map(|logits| sampling::penalize(&logits, &rows, drafts, sequences)).transpose()?;
-        let on_device = logits.as_ref().zip(draws.as_ref());
-        let drawn = on_device.map(|(logits, draws)| device::sample(logits, draws)).transpose()?;
-        // Without logits, the last layer only has to write its KV.
-        let x = (rests || needs_states).then(|| pass.x());
-        let results = x.into_iter().chain(drawn.as_ref().or(logits.as_ref()));
-        timeline::wait(
-            pass.written(&lane.kv).chain(results).chain(check.iter().flat_map(FiniteCheck::arrays)),
-        )?;
-        let took = timeline::now() - began;
-        running.computed += took;
-        // A slice of the last layer alone may have computed nearly nothing.
-        if layers > usize::from(!rests && logits.is_none()) {
-            // With the head, where the whole step fitted one slice: that errs on the safe side.
-            self.pace.record(&step.model, tokens, layers, took);
-            scheduler.note_layer(step, took / layers as u32);
-        }
-        let Some(check) = check else {
-            return Ok(Outcome::Interrupted(Box::new(running)));
-        };
-        check.result(&running.ids)?;
-        self.finish_pass(step, running, Head { logits, drawn }, lane, sequences, scheduler)
-    }
-
-    fn encoder_slice(
-        &mut self,
-        step: &Step,
-        mut running: Running,
-        mut work: Box<EncoderStep>,
-        models: &Models,
-        sequences: &mut Sequences,
-        scheduler: &Scheduler,
-    ) -> Result<Outcome, Exception> {
-        let began = timeline::now();
-        let tokens = work.pass.tokens();
-        let encoder = models.encoder(&step.model).ok_or_else(not_loaded)?;
-        let left = encoder.layers_left(&work.pass);
-        let layers = self.layers_of_slice(step, tokens, scheduler).min(left);
-        encoder.advance(&mut work.pass, layers)?;
-        self.pace.record(&step.model, tokens, layers, timeline::now() - began);
-        if layers < left {
-            running.encoder = Some(work);
-            return Ok(Outcome::Interrupted(Box::new(running)));
-        }
-        encodings::finish_encoder(step, *work, encoder, sequences)?;
-        Ok(running.finish(step, Outputs::new(), sequences))
-    }
-
-    /// Most layers of a step over so many tokens that run without a look for more urgent work.
-    fn layers_of_slice(&self, step: &Step, tokens: usize, scheduler: &Scheduler) -> usize {
-        if !step.is_interruptible() {
-            return usize::MAX;
-        }
-        let slice = Duration::from_millis(scheduler.knobs().slice_ms.into());
-        self.pace.layers(&step.model, tokens, slice)
-    }
-
     /// Takes the results of a pass, and queues the next step.
     fn finish_pass(
         &mut self,
@@ -228,6 +131,7 @@ impl Steps {
         sequences: &mut Sequences,
         scheduler: &Scheduler,
     ) -> Result<Outcome, StepError> {
+        head.check.result(&running.ids)?;
         scores::score_prompts(step, &running, lane, sequences)?;
         encodings::pool_last_tokens(&running, lane, sequences)?;
         running.drafts.read(step);
@@ -255,14 +159,19 @@ impl Steps {
         }
         // More urgent work waits for the whole queued step, and a throttled machine rests after each.
         let is_short = self.layers_of_slice(step, step.rows.len(), scheduler) >= lane.decoder.layer_count();
-        let rests = (step.class == Class::Batch && scheduler.is_throttled()) || scheduler.paces_agents();
+        let rests = scheduler.rests_after(step);
         // Drafts continue the last token, so the host has to read it first.
         let drafts = step.drafted() > 0 || scheduler.expects_drafts(step);
         step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests && !drafts
     }
 
+    /// Whether the device may still be computing a step or a slice.
     pub(crate) fn has_queued(&self) -> bool {
-        self.queued.is_some()
+        self.queued.is_some() || self.step_of_queued_slice().is_some()
+    }
+
+    fn step_of_queued_slice(&self) -> Option<&FailedStep> {
+        self.passes.values().find_map(|running| running.queued.pending_step())
     }
 
     /// Whether the queued step is this one, but for sequences that have ended.
@@ -306,8 +215,21 @@ impl Steps {
         }))
     }
 
-    /// Waits for the queued step, and leaves its tokens with their sequences for later steps.
+    /// Waits for the queued slice or step, and leaves a step's tokens with their sequences for later steps.
     pub(crate) fn settle_queued(&mut self, sequences: &mut Sequences) -> Result<(), StepError> {
+        self.settle_others(None, sequences)
+    }
+
+    /// The same, but the slice of the tier that is `resumed` stays queued.
+    pub(crate) fn settle_others(
+        &mut self,
+        resumed: Option<Tier>,
+        sequences: &mut Sequences,
+    ) -> Result<(), StepError> {
+        for (_, running) in self.passes.iter_mut().filter(|(tier, _)| Some(**tier) != resumed) {
+            running.queued.settle()?;
+        }
+
         let Some(queued) = &self.queued else {
             return Ok(());
         };
@@ -352,13 +274,14 @@ impl Steps {
         failed
     }
 
-    /// Describes the queued step after an error. One that is still there then is the one that has failed.
+    /// Describes the queued step or slice after an error. One that is still there then is the one that has failed.
     pub(crate) fn failed_queued_step(&self) -> Option<FailedStep> {
-        self.queued.as_ref().map(|queued| FailedStep {
+        let of_step = self.queued.as_ref().map(|queued| FailedStep {
             model: queued.model.clone(),
             ids: queued.ids.clone(),
             rows: vec![1; queued.ids.len()],
-        })
+        });
+        of_step.or_else(|| self.step_of_queued_slice().cloned())
     }
 
     pub(crate) fn drop_queued(&mut self, model: &ModelName) {

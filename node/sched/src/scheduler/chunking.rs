@@ -7,9 +7,10 @@ use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
-use crate::prefill_cost::PrefillCost;
+use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost};
 use crate::sequence::Sequence;
 use crate::step::{RowWork, Step};
+use crate::tier::Tier;
 
 /// Time after sequences last ran together during which chunks stay small for the next one.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
@@ -67,14 +68,29 @@ impl Scheduler {
         }
     }
 
+    /// Whether the engine is to queue each slice of a step before it waits for the one before: for a prompt that is alone
+    /// and never rests. A new request then waits for two slices, so each has to be half as long.
+    pub fn overlaps_slices(&self, step: &Step) -> bool {
+        let can_overlap = self.chunks.get(&step.model).is_some_and(|chunks| chunks.cost.overlaps_slices);
+        let is_prompt = step.is_interruptible() && step.tier != Tier::Stage && step.prefill() > 0;
+        can_overlap && is_prompt && self.sequences.len() == 1 && !self.rests_after(step)
+    }
+
+    /// Whether a pace makes the engine rest after each turn of this step.
+    pub fn rests_after(&self, step: &Step) -> bool {
+        (step.class == Class::Batch && self.is_throttled()) || self.paces_agents()
+    }
+
     /// Most queries of a step that attend at once, if its layers have to run in pieces.
     pub fn attention_part(&self, step: &Step) -> Option<u32> {
         let cost = self.chunks.get(&step.model)?.cost;
         let tokens = step.prefill();
+        let queued_slices = if self.overlaps_slices(step) { 2 } else { 1 };
         let part = |row: &RowWork| {
             let sequence = self.sequences.get(&row.id)?;
             let in_memory = cost.part_within_memory(row.start, tokens, self.scratch);
-            (tokens > self.chunk(sequence)).then(|| in_memory.min(self.within_slices(sequence)))
+            let in_time = (self.within_slices(sequence) / queued_slices).max(MIN_CHUNK_TOKENS);
+            (tokens > self.chunk(sequence)).then(|| in_memory.min(in_time))
         };
         let prompts = step.rows.iter().filter(|row| row.len > 1);
         prompts.filter_map(part).min()

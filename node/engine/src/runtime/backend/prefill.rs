@@ -19,7 +19,7 @@ const EXPERT_CHUNK_TOKENS: u32 = 1024;
 impl Backend {
     /// The costs from which the scheduler sizes the chunks of a model's prompts.
     pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
-        let memory = self.prefill_memory(config);
+        let memory = PrefillCost { overlaps_slices: self.pipelines, ..self.prefill_memory(config) };
         if !self.is_gpu() {
             return memory;
         }

@@ -71,6 +71,11 @@ pub(crate) fn waits() -> u32 {
     with(|gpu| gpu.waits).unwrap()
 }
 
+/// The work that the GPU has left.
+pub(crate) fn backlog() -> Duration {
+    with(|gpu| gpu.busy_until.saturating_duration_since(gpu.now)).unwrap()
+}
+
 /// Counts one of a model's `layers`.
 pub(crate) fn note_layer(layers: usize, tokens: usize) {
     with(|gpu| gpu.built += (STEP + TOKEN * (tokens as u32 - 1)) / layers as u32);

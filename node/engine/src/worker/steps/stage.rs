@@ -46,8 +46,9 @@ impl Steps {
         };
         running.ids = vec![row.id];
         let (tokens, left) = (pass.tokens(), stage.layers().end - pass.layer);
-        if runs_in_pieces(&pass, left, !stage.is_last()) {
-            running.computed += self.run_pieces(step, &mut pass, decoder, &mut stage.kv, scheduler)?;
+        if runs_in_pieces(&pass, false, left, !stage.is_last()) {
+            running.computed +=
+                self.run_pieces(step, &mut pass, &mut running.queued, decoder, &mut stage.kv, scheduler)?;
             running.pass = Some(pass);
             return Ok(Outcome::Interrupted(Box::new(running)));
         }
