@@ -12,7 +12,7 @@
 //! more urgent steps pass ([`Scheduler::interrupt`]). That holds for long interactive prompts as well, those with more
 //! than half a chunk left. Chunks are so small that one layer takes no longer than a slice ([`Scheduler::note_layer`]);
 //! on slow processors, those of interactive prompts may. On a GPU, a layer of a lone interactive prompt may take four or
-//! eight slices ([`PrefillCost::idle_slices`]), unless a sequence has arrived beside another within the last minute.
+//! eight slices ([`PrefillCost::idle_slices`]), unless an editor's request has met another within the last minute.
 //! Experts need larger chunks than that, and score matrices would allow only small ones. Such a chunk's queries attend in
 //! parts of the size that time and memory allow ([`Scheduler::attention_part`]), and a slice may end after each.
 //! A GPU gets the next slice of a lone prompt while it computes one, and each is then half as long

@@ -90,7 +90,7 @@ pub struct Scheduler {
     contexts: BTreeMap<ModelName, u32>,
     /// The latest time that the caller gave.
     pub(crate) now: Duration,
-    /// Time until which sequences are expected to compete for steps.
+    /// Time until which an editor's requests are expected to compete with others for steps.
     contended_until: Duration,
     /// Time until which unmarked requests yield to an editor's next request.
     editor_active_until: Duration,
@@ -235,17 +235,19 @@ impl Scheduler {
         // Batch with a cached prompt gets a head start in the queue.
         let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
         let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
-        self.note_arrival();
-        // A request that is marked as interactive comes from an editor, whose next one is likely to follow.
-        if new.class == Class::Interactive && !new.is_unmarked && !new.caching.is_one_off() {
-            self.editor_active_until = now + EDITOR_MEMORY;
-        }
         let waiting = &mut self.waiting[new.class];
         if waiting.is_empty() {
             self.turnover[new.class].begins();
         }
         waiting.insert((queue_key, new.id));
-        self.sequences.insert(new.id, Sequence::waiting(new, context, queue_key, now, longest_wait));
+
+        let (id, sequence) = (new.id, Sequence::waiting(new, context, queue_key, now, longest_wait));
+        // An editor's next request is likely to follow.
+        if sequence.is_editors() {
+            self.editor_active_until = now + EDITOR_MEMORY;
+        }
+        self.sequences.insert(id, sequence);
+        self.note_arrival();
         Ok(())
     }
 

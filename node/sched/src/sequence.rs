@@ -243,6 +243,10 @@ impl Sequence {
         }
     }
 
+    pub(crate) fn is_editors(&self) -> bool {
+        self.class == Class::Interactive && !self.is_unmarked && !self.caching.is_one_off()
+    }
+
     pub(crate) fn is_running(&self) -> bool {
         self.phase != Phase::Waiting
     }

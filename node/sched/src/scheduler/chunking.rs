@@ -12,7 +12,7 @@ use crate::sequence::Sequence;
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Time after sequences last ran together during which chunks stay small for the next one.
+/// Time after an editor's request has met another during which chunks stay small for the next one.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
 /// Most tokens in a step of a stage. The next stage idles during the first step, and this one during that stage's last.
 pub const MAX_STAGE_CHUNK: u32 = 512;
@@ -61,9 +61,10 @@ impl Scheduler {
         chunks.map_or(Duration::ZERO, |chunks| chunks.prefill_time(positions, layers))
     }
 
-    /// Keeps chunks small for a while if a new sequence meets others.
+    /// Keeps chunks small for a while if the new sequence meets others, and one of them all is an editor's. An agent's
+    /// side request is over once it has ended.
     pub(super) fn note_arrival(&mut self) {
-        if !self.sequences.is_empty() {
+        if self.sequences.len() > 1 && self.sequences.values().any(Sequence::is_editors) {
             self.contended_until = self.now + CONTENTION_MEMORY;
         }
     }
@@ -156,5 +157,57 @@ fn chunk_class(sequence: &Sequence) -> Class {
     match sequence.stage {
         Some(_) => Class::Interactive,
         None => sequence.class,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::EngineKnobs;
+
+    use super::*;
+    use crate::{Caching, Decision, NewSequence};
+
+    const AGENT: (Class, bool) = (Class::Interactive, true);
+    const EDITOR: (Class, bool) = (Class::Interactive, false);
+    const BATCH: (Class, bool) = (Class::Batch, false);
+
+    fn submit(scheduler: &mut Scheduler, id: u64, (class, is_unmarked): (Class, bool), now: Duration) {
+        let (model, tokens, caching) = ("m".parse().unwrap(), vec![0; 10_000], Caching::default());
+        let new = NewSequence { id, model, class, is_unmarked, tokens, max_new: 1, begun: false, caching };
+        scheduler.submit(new, now).unwrap();
+    }
+
+    /// The chunk of an agent's lone prompt, so long after these requests were there together. A layer of 512 tokens
+    /// fits a slice.
+    fn chunk_after(together: &[(Class, bool)], later: Duration) -> u32 {
+        let mut knobs = EngineKnobs::default();
+        knobs.interactive.prefill_chunk = 4096;
+        let (mut scheduler, model) = (Scheduler::new(knobs), "m".parse::<ModelName>().unwrap());
+        scheduler.add_model(model.clone(), 1, 100_000);
+        let cost = PrefillCost { idle_slices: 4, context_unit: u32::MAX, ..PrefillCost::default() };
+        scheduler.set_prefill_cost(&model, cost);
+        for (id, kind) in (1..).zip(together) {
+            submit(&mut scheduler, id, *kind, Duration::ZERO);
+        }
+        (1..=together.len() as u64).for_each(|id| scheduler.end(id));
+
+        submit(&mut scheduler, 0, AGENT, later);
+        scheduler.admit(later);
+        let Decision::Begin(step) = scheduler.compose(later) else {
+            panic!("the prompt stands still");
+        };
+        scheduler.note_layer(&step, Duration::from_micros(50) * step.prefill());
+        scheduler.chunk(&scheduler.sequences[&0])
+    }
+
+    #[test]
+    fn chunks_stay_small_after_a_meeting_only_if_an_editor_took_part() {
+        let soon = Duration::from_secs(1);
+        for together in [&[AGENT, AGENT][..], &[BATCH, AGENT], &[EDITOR]] {
+            assert_eq!(chunk_after(together, soon), 2048, "{together:?}");
+        }
+        for together in [[AGENT, EDITOR], [EDITOR, AGENT], [BATCH, EDITOR]] {
+            assert_eq!([soon, CONTENTION_MEMORY].map(|later| chunk_after(&together, later)), [512, 2048]);
+        }
     }
 }
