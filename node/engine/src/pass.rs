@@ -57,6 +57,9 @@ pub struct Pass {
     pub(crate) layer: usize,
     /// Most queries of a chunk that attend at once; `None` for all.
     pub(crate) attention_part: Option<u32>,
+    /// Whether such parts all get the keys of their whole chunk, and hide the later ones. Their matrices of scores then have
+    /// one size, without which MLX reuses no buffer (mlx#3886).
+    pub(crate) parts_share_keys: bool,
     /// What is not computed yet of the layer before `layer`.
     pub(crate) pieces: Pieces,
 }
@@ -128,6 +131,7 @@ impl Pass {
             window,
             layer: 0,
             attention_part: None,
+            parts_share_keys: false,
             pieces: Pieces::default(),
             spans,
         })

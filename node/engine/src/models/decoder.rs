@@ -207,6 +207,7 @@ impl Decoder {
             .map(|window| Window { tokens: window.tokens as i32, room: window.room as i32 });
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
         pass.per_layer_embeddings = own;
+        pass.parts_share_keys = self.backend.is_gpu() && !self.backend.fuses_all_heads(&self.config);
         pass.embeddings = self.has_mtp_head().then(|| pass.x.clone());
         pass.scale_queries(self.config.long_scores, &self.backend)?;
         Ok(pass)

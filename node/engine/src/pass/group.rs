@@ -114,8 +114,7 @@ pub(super) fn group(
         (room, targets.is_some().then(|| Array::from_slice(&places, &shape)))
     });
     let origin = head.origin as i32;
-    // Keys that do not begin with their row need a mask array, which a window enforces.
-    let mask = causal_mask(&starts, len, origin..seen, (origin > 0).then_some(seen), backend)?;
+    let mask = mask_from_origin(&starts, len, origin..seen, backend)?;
     Ok(Group {
         slab: head.slot.slab,
         feed,
@@ -131,11 +130,31 @@ pub(super) fn group(
     })
 }
 
+/// The mask of a layer without a window.
+fn mask_from_origin(
+    starts: &[u32],
+    len: i32,
+    keys: Range<i32>,
+    backend: &Backend,
+) -> Result<Mask, Exception> {
+    // Keys that do not begin with their row need a mask array, which a window enforces.
+    let window = (keys.start > 0).then_some(keys.end);
+    causal_mask(starts, len, keys, window, backend)
+}
+
 impl Group {
     /// What its tokens see in a layer with a window, or without.
     pub(crate) fn view(&self, has_window: bool) -> &View {
         let windowed = self.windowed.as_ref().filter(|_| has_window);
         windowed.unwrap_or(&self.view)
+    }
+
+    /// The same part of a chunk with all keys of the `whole`, in layers without a window.
+    pub(super) fn with_keys_of(mut self, whole: &Self, backend: &Backend) -> Result<Self, Exception> {
+        let keys = whole.view.keys.clone();
+        let mask = mask_from_origin(&[self.start as u32], self.len, keys.clone(), backend)?;
+        self.view = View { keys, mask };
+        Ok(self)
     }
 
     /// A view of the keys or values that it attends to, `[rows, kv_heads, seen, dim]`.

@@ -50,7 +50,7 @@ impl Backend {
     }
 
     /// Whether every layer attends without a whole matrix of scores.
-    fn fuses_all_heads(&self, config: &DecoderConfig) -> bool {
+    pub(crate) fn fuses_all_heads(&self, config: &DecoderConfig) -> bool {
         self.uses(FastPath::FusedAttention)
             && head_widths(config).all(|dim| dim <= MAX_FUSED_HEAD || self.forces_attention(dim))
     }

@@ -18,7 +18,7 @@ fn metal_in_f32() -> Backend {
 }
 
 /// The logits after a prompt whose last chunk crosses the end of the rings.
-fn logits(decoder: &Decoder, attention_part: Option<u32>) -> Vec<f32> {
+fn logits(decoder: &Decoder, attention_part: Option<u32>, parts_share_keys: bool) -> Vec<f32> {
     let (slab, capacity) = (SlabId::Own(0), 1536);
     let mut kv = decoder.new_slabs();
     kv.apply(KvOp::Resize { slab, rows: 1, capacity }).unwrap();
@@ -31,7 +31,7 @@ fn logits(decoder: &Decoder, attention_part: Option<u32>) -> Vec<f32> {
             wants_logits: true,
         };
         let mut pass = decoder.begin(vec![feed]).unwrap();
-        pass.attention_part = attention_part;
+        (pass.attention_part, pass.parts_share_keys) = (attention_part, parts_share_keys);
         decoder.advance(&mut pass, &mut kv, decoder.layer_count()).unwrap();
         pass.commit(&mut kv).unwrap();
         last = decoder.logits(&pass).unwrap();
@@ -54,10 +54,13 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
     ] {
         let folder = with_long_context(tiny);
         let decoder = loader::load(&ModelFolder::open(folder.path()).unwrap(), &backend).unwrap();
+        let whole = logits(&decoder, None, false);
         // The last part of the prompt has one query.
-        let (whole, in_parts) = (logits(&decoder, None), logits(&decoder, Some(52)));
-        let error = whole.iter().zip(in_parts).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-        assert!(error < 2e-3, "{tiny}: {error}");
+        for parts_share_keys in [false, true] {
+            let in_parts = logits(&decoder, Some(52), parts_share_keys);
+            let error = whole.iter().zip(in_parts).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+            assert!(error < 2e-3, "{tiny}, {parts_share_keys}: {error}");
+        }
     }
 }
 
