@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::f32::consts::{E, FRAC_1_SQRT_2, FRAC_2_PI};
 
 use mlx_rs::error::Exception;
-use mlx_rs::ops::{clip, erf, logaddexp, maximum, minimum, power, sigmoid, tanh};
+use mlx_rs::ops::{erf, logaddexp, maximum, minimum, power, sigmoid, tanh};
 use mlx_rs::transforms::compile::compile;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
@@ -49,7 +49,6 @@ pub fn gated(
     activation: Activation,
     backend: &Backend,
 ) -> Result<Array, Exception> {
-    let number = |number: f32| Array::from_f32(number).as_dtype(gate.dtype());
     match activation {
         Activation::Silu => swiglu(gate, up, backend),
         Activation::Gelu => match Form::of(backend) {
@@ -58,13 +57,10 @@ pub fn gated(
             Form::Cpu => gelu_on_cpu(gate)?.multiply(up),
         },
         Activation::Relu2 => relu2(gate, backend)?.multiply(up),
-        Activation::Clamped => {
-            let (steepness, limit) = (1.702, 7.0);
-            let gate = minimum(gate, number(limit)?)?;
-            let up = clip(up, (number(-limit)?, number(limit)?))?;
-            let open = sigmoid(gate.multiply(number(steepness)?)?)?;
-            gate.multiply(open)?.multiply(up.add(number(1.0)?)?)
-        }
+        Activation::Clamped => match Form::of(backend) {
+            Form::Compiled => CLAMPED_SWIGLU.with_borrow_mut(|swiglu| swiglu((gate, up))),
+            Form::Uncompiled | Form::Cpu => graphs::clamped_swiglu(gate, up),
+        },
     }
 }
 
@@ -141,7 +137,8 @@ type OfTwo = Box<dyn for<'a> FnMut((&'a Array, &'a Array)) -> Result<Array, Exce
 /// The operations that GPUs compile. They keep the type of their input.
 mod graphs {
     use super::{
-        Array, Dtype, Exception, FRAC_1_SQRT_2, erf, gelu_argument, logaddexp, maximum, sigmoid, tanh,
+        Array, Dtype, Exception, FRAC_1_SQRT_2, erf, gelu_argument, logaddexp, maximum, minimum, sigmoid,
+        tanh,
     };
 
     pub(super) fn silu(x: &Array) -> Result<Array, Exception> {
@@ -162,6 +159,16 @@ mod graphs {
 
     pub(super) fn precise_swiglu(gate: &Array, up: &Array) -> Result<Array, Exception> {
         swiglu(&gate.as_dtype(Dtype::Float32)?, up)?.as_dtype(up.dtype())
+    }
+
+    /// The form of gpt-oss.
+    pub(super) fn clamped_swiglu(gate: &Array, up: &Array) -> Result<Array, Exception> {
+        let number = |number: f32| Array::from_f32(number).as_dtype(gate.dtype());
+        let (steepness, limit) = (1.702, 7.0);
+        let gate = minimum(gate, number(limit)?)?;
+        let up = minimum(maximum(up, number(-limit)?)?, number(limit)?)?;
+        let open = sigmoid(gate.multiply(number(steepness)?)?)?;
+        gate.multiply(open)?.multiply(up.add(number(1.0)?)?)
     }
 
     pub(super) fn gelu(x: &Array) -> Result<Array, Exception> {
@@ -194,6 +201,10 @@ thread_local! {
     static GELU_TANH: RefCell<OfOne> = RefCell::new(Box::new(compile(graphs::gelu_tanh, true)));
     static PRECISE_SWIGLU: RefCell<OfTwo> = RefCell::new(Box::new(compile(
         |(gate, up): (&Array, &Array)| graphs::precise_swiglu(gate, up),
+        true,
+    )));
+    static CLAMPED_SWIGLU: RefCell<OfTwo> = RefCell::new(Box::new(compile(
+        |(gate, up): (&Array, &Array)| graphs::clamped_swiglu(gate, up),
         true,
     )));
     static GEGLU: RefCell<OfTwo> = RefCell::new(Box::new(compile(
