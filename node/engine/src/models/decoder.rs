@@ -313,8 +313,10 @@ impl Decoder {
     fn apply_layer(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Array, Exception> {
         let norms = layer.output_norms.as_ref();
         let attended = self.mix(layer, &pass.x, pass, states)?;
+        // A piece without work would leave a GPU idle.
+        let has_both_halves = attended.is_some() && !matches!(layer.mlp, Mlp::Absent);
         let x = self.add_output(&pass.x, attended, norms.map(|[norm, _]| norm))?;
-        if let Some(pieces) = &mut states.pieces {
+        if let Some(pieces) = states.pieces.as_mut().filter(|_| has_both_halves) {
             pieces.push(&x);
         }
         let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;

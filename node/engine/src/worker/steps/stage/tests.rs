@@ -193,7 +193,8 @@ fn an_editor_passes_a_stage_between_two_layers() {
 
 #[test]
 fn a_prefill_skips_the_layers_that_share_kv_unless_it_is_scored() {
-    for (task, deepest_rest) in [(Task::Generate, 3), (Task::Score, 5)] {
+    // A scored prompt also rests between the pieces of the sixth and last layer.
+    for (task, deepest_rest) in [(Task::Generate, 3), (Task::Score, 6)] {
         simulated::start();
         let mut engine = Engine::like_metal(&tiny_path("gemma4_small"), Emulation::default());
         let mut knobs = engine.worker.scheduler.knobs().clone();
