@@ -82,7 +82,7 @@ def embedding_gemma_embeds_on_m5(product: Product) -> str:
 
 
 def experts_get_large_chunks(product: Product, context: int) -> str:
-    """MLX multiplies a tile of 16 rows once for each expert in it, so small chunks waste most of their work.
+    """MLX multiplies whole tiles of 16 rows for each expert, so small chunks waste most of their work.
 
     The slices of a lone turn must also keep the GPU busy, and their score matrices must reuse buffers.
     """

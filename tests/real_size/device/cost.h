@@ -85,7 +85,8 @@ class Cost {
     return 2 * computed * node.shape(-1) * node.inputs()[0].shape(-1);
   }
 
-  // A tile of sorted rows is multiplied once for each expert in it (affine_gather_qmm_rhs). Routing is uniform.
+  // Each expert has its own tiles of sorted rows (schedule_row_tile), of which the last is half full on average.
+  // Routing is uniform.
   Work experts(const array& node) {
     const array &x = node.inputs()[0], &weights = node.inputs()[1], &scales = node.inputs()[2];
     const double rows = node.size() / node.shape(-1), experts = weights.shape(0);
@@ -96,7 +97,8 @@ class Cost {
     if (!is_sorted || rows < 4 * experts) return {rows * row_flops, rows * expert_bytes + node.nbytes()};
     const double used_experts = experts * -std::expm1(-rows / experts);
     const double tile_rows = !chip().has_tensor_units ? 16 : rows < 64 * experts ? 32 : 64;
-    return {(rows + tile_rows * used_experts) * row_flops, used_experts * expert_bytes + node.nbytes()};
+    const double computed_rows = std::max(rows + tile_rows / 2 * used_experts, tile_rows * used_experts);
+    return {computed_rows * row_flops, used_experts * expert_bytes + node.nbytes()};
   }
 };
 

@@ -27,7 +27,8 @@ class ScoreBuffers {
 
     const size_t bytes = (node.nbytes() + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES;
     const size_t reused = reuse(bytes);
-    while (!reused && cached_bytes_ > limit_) take(cached_.begin());
+    // A cache of exactly its limit would take no buffer for ever. In MLX, other arrays break that tie.
+    while (!reused && !cached_.empty() && cached_bytes_ >= limit_) take(cached_.begin());
 
     if (cached_bytes_ < limit_) cached_bytes_ += cached_.emplace_back(reused ? reused : bytes);
     return reused ? 0 : bytes;

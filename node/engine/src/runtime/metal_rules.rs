@@ -243,7 +243,7 @@ fn experts_get_chunks_of_1024_at_any_context_on_32_gb() {
     }
 }
 
-/// `steel_attention` with heads of 256 in f32 takes 53,760 bytes of threadgroup memory, and Metal has 32,768.
+/// `steel_attention` with heads of 192 in f32 takes 40,448 bytes of threadgroup memory, and Metal has 32,768.
 #[test]
 fn attention_is_forced_only_for_prompts_of_decoders_in_16_bits() {
     let m5 = Backend::metal_on(Some(5));
