@@ -66,7 +66,7 @@ pub(crate) enum Kind {
     Install,
     /// Repeated acceptance runs on a real engine.
     Accept,
-    /// Claude Code's recorded conversation at its real size, on a real Qwen with default settings.
+    /// Claude Code's recorded conversation at its real size, on a real Granite with default settings.
     Agent,
 }
 
@@ -302,7 +302,7 @@ fn agent(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
     if !cfg!(target_os = "macos") {
         command.env(DEVICE_VARIABLE, METAL_ON_CPU);
     }
-    command.env("POMONA_TEST_AGENT_MODEL", model::qwen()?);
+    command.env("POMONA_TEST_AGENT_MODEL", hub::GRANITE.download()?);
     Ok(command)
 }
 
