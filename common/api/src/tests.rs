@@ -12,6 +12,7 @@ mod limits;
 mod ollama;
 mod origins;
 mod protocols;
+mod reasoning;
 mod reciter;
 mod reuse;
 

@@ -72,6 +72,15 @@ impl AnswerParser {
         }
     }
 
+    /// The text that closes reasoning in which the model has ended its answer. `None` behind a call, which is an answer.
+    pub fn unclosed_reasoning_end(&self) -> Option<&'static str> {
+        match &self.channels {
+            Some(channels) => channels.reasoning_end(),
+            None if self.reasoning_calls.as_ref().is_some_and(ReasoningCalls::may_end_in_call) => None,
+            None => self.reasoning.as_ref()?.closing_tag(),
+        }
+    }
+
     /// Adds text; gives the parts that are final.
     pub fn push(&mut self, text: &str) -> Vec<Part> {
         let mut parts = Vec::new();

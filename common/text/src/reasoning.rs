@@ -120,7 +120,12 @@ impl ReasoningSplitter {
 
     /// The closing tag, if it would end the reasoning here.
     pub(crate) fn end(&self) -> Option<&'static str> {
-        (self.is_reasoning() && self.held.is_empty()).then_some(self.tags.close)
+        self.closing_tag().filter(|_| self.held.is_empty())
+    }
+
+    /// The closing tag while the model reasons, even within what may be one.
+    pub(crate) fn closing_tag(&self) -> Option<&'static str> {
+        self.is_reasoning().then_some(self.tags.close)
     }
 
     /// Flushes buffered text at the end of the answer.

@@ -8,6 +8,8 @@ use pomona_keys::Denied;
 use serde_json::{Value, json};
 
 pub(crate) const MALFORMED_CALL: &str = "the model produced a malformed tool call: send the request again";
+pub(crate) const NO_ANSWER: &str =
+    "the model ended within its reasoning, and gave no answer: send the request again";
 
 /// Why a request is not answered.
 #[derive(Debug)]
@@ -112,7 +114,7 @@ impl RetryCause {
             Failure::ContextExceeded { tokens, context } => {
                 Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
             }
-            Failure::Internal { detail } if detail == MALFORMED_CALL => None,
+            Failure::Internal { detail } if [MALFORMED_CALL, NO_ANSWER].contains(&detail.as_str()) => None,
             Failure::NodeLost => Some(Self::NodeLost),
             Failure::EngineLost
             | Failure::StepFailed { .. }

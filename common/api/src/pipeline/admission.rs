@@ -70,7 +70,7 @@ pub(crate) async fn begin<B: Backend>(
     ingress_stats.count(class, class_reason);
     tracing::debug!(reason = class_reason.as_str(), "request admitted");
     let lane = (class, body_bytes + request.stored_bytes);
-    let (streams, first_work, asked, unseen_images, resolved) = loop {
+    let (streams, works, asked, unseen_images, resolved) = loop {
         let resolved = resolve(&**backend, request, &model, lane, caller.cache_salt()).await;
         let (prepared, resolved) = resolved.inspect_err(note_refusal)?;
         request = prepared;
@@ -89,10 +89,10 @@ pub(crate) async fn begin<B: Backend>(
             longest: u32::MAX,
         };
         match start.generate(&**backend, reservation.as_ref()).await {
-            Ok((streams, first_work)) => {
+            Ok((streams, works)) => {
                 let asked = start.info(&streams, began, backend.slo(class));
                 let unseen_images = start.unseen_images(&streams);
-                break (streams, first_work, asked, unseen_images, resolved);
+                break (streams, works, asked, unseen_images, resolved);
             }
             // The request has only notes by now, so a second round is the last.
             Err(refusal) => check_retry_with_notes(refusal, &resolved).inspect_err(note_refusal)?,
@@ -116,7 +116,7 @@ pub(crate) async fn begin<B: Backend>(
         model,
         text: resolved.text,
         streams,
-        first_work,
+        works,
         resume: resumer(backend.clone()),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })

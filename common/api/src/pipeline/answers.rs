@@ -2,9 +2,9 @@
 
 mod check;
 mod choice;
+mod continuation;
 pub(crate) mod deadline;
 pub(crate) mod reader;
-mod reasoning_budget;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::backend::GenerationStream;
 use crate::backend::context_limit::in_tokens;
 use crate::http::error;
-use crate::pipeline::answers::choice::{Choice, Cut};
+use crate::pipeline::answers::choice::{AtEndToken, Choice, Cut};
 use crate::pipeline::answers::deadline::Deadline;
 use crate::pipeline::answers::reader::Delta;
 use crate::pipeline::running::{Resuming, Running};
@@ -162,8 +162,9 @@ impl Answers {
                 let (_, until) = choice.cut.as_ref()?;
                 Some((*until, index))
             });
-            let accounting_deadline = cut.min();
+            // One answer is resumed at a time.
             let is_resuming = self.resuming.is_some();
+            let accounting_deadline = cut.min().filter(|_| !is_resuming);
             tokio::select! {
                 // Received events go before late ones.
                 biased;
@@ -221,6 +222,7 @@ impl Answers {
                 // Few servers send more than one token at a time; their final count replaces this.
                 self.running.tally.took(1);
                 choice.tokens += 1;
+                choice.continuation = None;
                 let deltas = choice.reader.push(&text);
                 self.advance(index, deltas, Vec::new(), None);
             }
@@ -234,16 +236,7 @@ impl Answers {
                 self.tell(index, Vec::new(), logprobs);
             }
             Some(GenerationEvent::Finished { reason, accounting }) => {
-                let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
-                let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
-                self.tell(index, Vec::new(), first);
-                self.note_filled_context(index, reason);
-                self.account(index, accounting);
-                let ending = match reason {
-                    FinishReason::Length => Ending::Length,
-                    FinishReason::Stop | FinishReason::Cancelled => Ending::Stop,
-                };
-                self.end(index, &rest, ending);
+                self.on_finished(index, reason, accounting)
             }
             Some(GenerationEvent::Failed(failure)) => {
                 let tokens = self.running.prompt(index).tokens + choice.tokens;
@@ -253,10 +246,37 @@ impl Answers {
         }
     }
 
+    fn on_finished(&mut self, index: usize, reason: FinishReason, accounting: Accounting) {
+        let choice = &mut self.choices[index];
+        let (counted, mut deltas) = (choice.tokens, Vec::new());
+        let at_end = match (&self.running.text, reason) {
+            (Some(model), FinishReason::Stop) => choice.read_end(model, &mut deltas),
+            _ => AtEndToken::Ends,
+        };
+        let ending = match (at_end, reason) {
+            (AtEndToken::Continues(rest), _) => {
+                // The mark that ends the reasoning counts too.
+                self.running.tally.took((choice.tokens - counted) as usize);
+                self.tell(index, deltas, Vec::new());
+                return self.resume(index, accounting, *rest);
+            }
+            (AtEndToken::LacksRoom, _) | (AtEndToken::Ends, FinishReason::Length) => Ending::Length,
+            (AtEndToken::Ends, FinishReason::Stop | FinishReason::Cancelled) => Ending::Stop,
+        };
+
+        let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
+        let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
+        self.tell(index, Vec::new(), first);
+        self.note_filled_context(index, reason);
+        self.account(index, accounting);
+        self.end(index, &rest, ending);
+    }
+
     fn on_part(&mut self, index: usize, part: TextPart) {
         let choice = &mut self.choices[index];
         self.running.tally.took(1);
         choice.tokens += 1;
+        choice.continuation = None;
         let part = match part {
             TextPart::Reasoning(text) => {
                 choice.reasoning_tokens += 1;
@@ -344,12 +364,17 @@ impl Answers {
                 self.account(index, accounting);
                 self.end(index, "", Ending::Stop);
             }
-            Cut::Budget(rest) => {
-                choice.end_first_part(accounting);
-                self.deadline = deadline(&self.running, self.choices.len());
-                self.resuming = Some((index, (self.running.resume)(*rest)));
-            }
+            Cut::Budget(rest) => self.resume(index, accounting, *rest),
         }
+    }
+
+    /// Starts the generation that continues an answer after its reasoning.
+    fn resume(&mut self, index: usize, of_reasoning: Accounting, rest: Request) {
+        let choice = &mut self.choices[index];
+        choice.cancel.abort();
+        choice.end_first_part(of_reasoning);
+        self.deadline = deadline(&self.running, self.choices.len());
+        self.resuming = Some((index, (self.running.resume)(rest)));
     }
 
     fn on_resumed(&mut self, index: usize, stream: Result<GenerationStream, Failure>) {
@@ -386,6 +411,10 @@ impl Answers {
         if is_broken {
             return self.fail(broken_call());
         }
+        // Agents take an empty answer for the end of their task.
+        if ending == Ending::Stop && self.choices[index].owes_answer {
+            return self.fail(Failure::internal(error::NO_ANSWER));
+        }
         if let (Ending::Stop, Some(check), Some(output)) =
             (&ending, self.choices[index].check.take(), &self.running.request.output)
             && let Err(failure) = check.finish(output)
@@ -403,6 +432,7 @@ impl Answers {
         if deltas.is_empty() && logprobs.is_empty() {
             return;
         }
+        self.choices[choice].note_deltas(&deltas);
         if let Some(check) = &mut self.choices[choice].check {
             check.push(&deltas);
         }

@@ -39,8 +39,8 @@ pub(crate) struct Running {
     /// None of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
     pub(crate) streams: Vec<GenerationStream>,
-    /// What the first answer was started with.
-    pub(crate) first_work: Option<Request>,
+    /// What each answer was started with.
+    pub(crate) works: Vec<Request>,
     /// Starts the rest of an answer.
     pub(crate) resume: Box<dyn Fn(Request) -> Resuming + Send + Sync>,
     pub(crate) tally: Tally,

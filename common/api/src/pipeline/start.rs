@@ -41,19 +41,19 @@ pub(super) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Starts all answers to all prompts; also returns the work of the first.
+    /// Starts all answers to all prompts; also returns the work of each.
     pub(super) async fn generate<B: Backend>(
         &mut self,
         backend: &B,
         reservation: Option<&KeyReservation>,
-    ) -> Result<(Vec<GenerationStream>, Option<Request>), Refusal> {
+    ) -> Result<(Vec<GenerationStream>, Vec<Request>), Refusal> {
         let prompts = &self.resolved.prompts;
         if let Some(reservation) = reservation {
             self.reserve(reservation)?;
         }
         let seed = if self.request.seeded { self.request.sampling.seed } else { random() as u64 };
         let mut streams: Vec<GenerationStream> = Vec::new();
-        let mut first = None;
+        let mut works = Vec::new();
         for (nth, prompt) in prompts.iter().enumerate() {
             let mut text = self.text(nth, prompt)?;
             for choice in 0..self.request.choices {
@@ -76,10 +76,10 @@ impl Start<'_> {
                     Ok(text) => Ok(text),
                     Err(why) => Err(*why),
                 };
-                if first.is_none() {
+                if works.is_empty() {
                     Span::current().record("task", work.task.name());
-                    first = Some(work.clone());
                 }
+                works.push(work.clone());
                 let stream = if fill::is_cache_fill(self.request) {
                     backend.fill_cache(work).await
                 } else {
@@ -98,7 +98,7 @@ impl Start<'_> {
                 }
             }
         }
-        Ok((streams, first))
+        Ok((streams, works))
     }
 
     /// Images of the request that some of its answers are made without.

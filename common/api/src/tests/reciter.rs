@@ -29,6 +29,8 @@ const MARKS: &[&str] = &["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "
 
 pub(super) struct Reciter {
     say: String,
+    /// What it says when an answer is resumed.
+    resumed: &'static str,
     /// Texts of its added tokens, whose ids begin at 128.
     added: &'static [&'static str],
     /// Most tokens in a chunk.
@@ -48,6 +50,11 @@ impl Reciter {
         Arc::new(Self::with_added(say, &[]))
     }
 
+    /// One that ends at once when an answer is resumed.
+    pub(super) fn silent_when_resumed(say: &str) -> Arc<Self> {
+        Arc::new(Self { resumed: "", ..Self::with_added(say, &[]) })
+    }
+
     /// One that can fill in the middle.
     pub(super) fn with_marks(say: &str) -> Arc<Self> {
         Arc::new(Self::with_added(say, MARKS))
@@ -61,6 +68,7 @@ impl Reciter {
     fn with_added(say: &str, added: &'static [&'static str]) -> Self {
         Self {
             say: say.to_owned(),
+            resumed: RESUMED,
             added,
             width: 1,
             reuse: None,
@@ -178,7 +186,7 @@ impl Fake for Reciter {
         self.requests.lock().unwrap().push(request.clone());
         let say = match request.resume.is_empty() {
             true => self.say.clone(),
-            false => RESUMED.to_owned(),
+            false => self.resumed.to_owned(),
         };
         Ok(self.base.spawn(1, |sender| recite(say, self.width, self.reuse, request, sender)))
     }

@@ -34,6 +34,11 @@ impl ReasoningCalls {
         self.release(parts);
     }
 
+    /// Whether the reasoning so far ends with a call, or with what may become one.
+    pub(crate) fn may_end_in_call(&self) -> bool {
+        !self.held.trim().is_empty()
+    }
+
     /// Ends reasoning that was closed or cut.
     pub(crate) fn close(self, parts: &mut Vec<Part>) {
         append(parts, Part::Reasoning(self.held));

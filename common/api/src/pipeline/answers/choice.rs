@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::backend::stop_handle::StopHandle;
 use crate::pipeline::answers::check::AnswerCheck;
-use crate::pipeline::answers::reader::{Delta, Reader};
-use crate::pipeline::answers::reasoning_budget::ReasoningBudget;
+use crate::pipeline::answers::continuation::Continuation;
+use crate::pipeline::answers::reader::{Delta, Piece, Reader};
 use crate::pipeline::running::Running;
 use crate::telemetry::usage::Cost;
 
@@ -18,6 +18,16 @@ pub(crate) enum Cut {
     StopString,
     /// The reasoning has spent its budget; this request continues the answer.
     Budget(Box<Request>),
+}
+
+/// What becomes of an answer at the model's end token.
+#[derive(Debug)]
+pub(crate) enum AtEndToken {
+    Ends,
+    /// The reasoning was not closed; this request continues the answer.
+    Continues(Box<Request>),
+    /// The same, but `max_tokens` leaves no room for an answer.
+    LacksRoom,
 }
 
 pub(crate) struct Choice {
@@ -31,8 +41,11 @@ pub(crate) struct Choice {
     pub(crate) token_ids: Option<Vec<u32>>,
     /// First token of a scored prompt, until it is sent.
     pub(crate) first_of_prompt: Option<u32>,
-    budget: Option<ReasoningBudget>,
-    /// Cost of the generation before the budget.
+    /// `None` once it is used, and for text from another program's server.
+    pub(crate) continuation: Option<Continuation>,
+    /// Whether the model has ended within its reasoning, and neither text nor a call has come since.
+    pub(crate) owes_answer: bool,
+    /// Cost of the generation before the continuation.
     first_part: Option<Cost>,
     /// Ends it, but for its last event.
     pub(crate) stop_handle: StopHandle,
@@ -52,8 +65,7 @@ impl Choice {
     pub(crate) fn new(running: &Running, index: usize, stop_handle: StopHandle, cancel: AbortHandle) -> Self {
         let request = &running.request;
         let (stops, is_single) = (request.stops.clone(), request.tools.is_single);
-        // Only messages have a budget, and they have one answer.
-        let budget = request.thinking_budget.zip(running.first_work.clone());
+        let work = running.works.get(index).filter(|_| running.text.is_some());
         Self {
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
@@ -64,7 +76,8 @@ impl Choice {
             reasoning_tokens: 0,
             token_ids: request.returns_context.then(Vec::new),
             first_of_prompt: running.first_scored(index),
-            budget: budget.map(|(tokens, work)| ReasoningBudget::new(tokens, work)),
+            continuation: work.map(|work| Continuation::new(request.thinking_budget, work.clone())),
+            owes_answer: false,
             first_part: None,
             stop_handle,
             cancel,
@@ -76,7 +89,7 @@ impl Choice {
         }
     }
 
-    /// Ends the generation before the reasoning's budget; another one continues the answer.
+    /// Ends the generation of the reasoning; another one continues the answer.
     pub(crate) fn end_first_part(&mut self, accounting: Accounting) {
         self.first_part = Some(self.take_cost(accounting));
     }
@@ -115,8 +128,8 @@ impl Choice {
             ids.push(token);
         }
         self.reasoning_tokens += u32::from(self.reader.parser().is_reasoning());
-        if let Some(budget) = &mut self.budget {
-            budget.push(token);
+        if let Some(continuation) = &mut self.continuation {
+            continuation.push(token);
         }
         let text = self.text.as_mut().map(|text| text.push(token));
         let text = text.unwrap_or_default();
@@ -129,9 +142,41 @@ impl Choice {
         let parser = self.reader.parser();
         let end = parser.reasoning_end().filter(|_| parser.is_reasoning())?;
         let spent = self.reasoning_tokens;
-        let budget = self.budget.take_if(|budget| budget.is_spent(spent))?;
-        let mark = model.encode(end).ok()?;
-        let rest = budget.continuation(&mark)?;
+        let continuation = self.continuation.take_if(|continuation| continuation.is_budget_spent(spent))?;
+        self.append_mark(continuation, end, model, deltas)
+    }
+
+    /// Takes the end token of a model. If that came within the reasoning, closes it and returns the continuation.
+    pub(crate) fn read_end(&mut self, model: &ModelText, deltas: &mut Vec<Delta>) -> AtEndToken {
+        let is_reasoning = self.reader.parser().is_reasoning();
+        let Some(continuation) = self.continuation.take_if(|_| is_reasoning) else {
+            return AtEndToken::Ends;
+        };
+
+        self.owes_answer = true;
+        let Some(end) = self.reader.parser().unclosed_reasoning_end() else {
+            return AtEndToken::Ends;
+        };
+        match self.append_mark(continuation, end, model, deltas) {
+            Some(rest) => AtEndToken::Continues(Box::new(rest)),
+            None => AtEndToken::LacksRoom,
+        }
+    }
+
+    /// Notes whether these deltas have some of the answer itself.
+    pub(crate) fn note_deltas(&mut self, deltas: &[Delta]) {
+        self.owes_answer &= deltas.iter().all(|delta| matches!(delta, Delta::Piece(Piece::Reasoning(_))));
+    }
+
+    fn append_mark(
+        &mut self,
+        continuation: Continuation,
+        mark: &str,
+        model: &ModelText,
+        deltas: &mut Vec<Delta>,
+    ) -> Option<Request> {
+        let mark = model.encode(mark).ok()?;
+        let rest = continuation.after(&mark)?;
         for token in mark {
             self.read_token(token, deltas);
         }

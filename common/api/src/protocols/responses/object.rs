@@ -58,7 +58,7 @@ pub(super) fn response_id(running: &Running) -> String {
 }
 
 pub(super) fn response(running: &Running, repeated: &Value, status: &str, output: &[Value]) -> Value {
-    let started = running.first_work.as_ref();
+    let started = running.works.first();
     let sampling: &Sampling = started.map_or(&running.request.sampling, |first| &first.sampling);
     let tier = match running.class {
         Class::Batch => "flex",

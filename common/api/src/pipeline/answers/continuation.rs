@@ -1,0 +1,34 @@
+//! Continues an answer behind the mark that ends its reasoning, as if the model had written it: at a budget of tokens, or
+//! where the model ends without closing its reasoning. Every node from 0.1.0 on resumes answers, as after a failover.
+
+use pomona_common::Request;
+
+/// The means to continue one answer, once.
+#[derive(Debug)]
+pub(crate) struct Continuation {
+    /// Most tokens of reasoning.
+    budget: Option<u32>,
+    /// The answer so far is in `resume`.
+    request: Request,
+}
+
+impl Continuation {
+    pub(crate) fn new(budget: Option<u32>, request: Request) -> Self {
+        Self { budget, request }
+    }
+
+    pub(crate) fn push(&mut self, token: u32) {
+        self.request.resume.push(token);
+    }
+
+    pub(crate) fn is_budget_spent(&self, reasoning_tokens: u32) -> bool {
+        self.budget.is_some_and(|budget| reasoning_tokens >= budget)
+    }
+
+    /// The request that continues after `mark`; `None` if `max_tokens` leaves no room for an answer.
+    pub(crate) fn after(self, mark: &[u32]) -> Option<Request> {
+        let mut request = self.request;
+        request.resume.extend(mark);
+        (!mark.is_empty() && request.resume.len() < request.max_tokens as usize).then_some(request)
+    }
+}

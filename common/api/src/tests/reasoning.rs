@@ -1,0 +1,81 @@
+//! Reasoning ends in an answer, or in a sign that there is none.
+
+use serde_json::{Value, json};
+
+use super::CHATS;
+use super::reciter::{RESUMED, Reciter, text_of};
+use crate::http::error::NO_ANSWER;
+use crate::request::completion::Protocol;
+
+const UNCLOSED: &str = "<think>One, two and";
+
+fn all_chats() -> impl Iterator<Item = (Protocol, Value)> {
+    let protocols = CHATS.into_iter().chain([Protocol::OllamaChat]);
+    protocols.flat_map(|protocol| [false, true].map(|stream| (protocol, json!({ "stream": stream }))))
+}
+
+async fn body_text(model: &std::sync::Arc<Reciter>, protocol: Protocol, fields: &Value) -> String {
+    let bytes = axum::body::to_bytes(model.send(protocol, fields).await.into_body(), usize::MAX).await;
+    String::from_utf8_lossy(&bytes.unwrap()).into_owned()
+}
+
+#[tokio::test]
+async fn an_end_token_within_reasoning_closes_it_and_the_answer_goes_on() {
+    for say in [UNCLOSED, "<think>4 <", "<think>"] {
+        for (protocol, fields) in all_chats() {
+            let model = Reciter::new(say);
+            let text = body_text(&model, protocol, &fields).await;
+            assert!(
+                text.contains('T') && text.contains('v') && !text.contains(NO_ANSWER),
+                "{protocol:?}: {text}"
+            );
+
+            let requests = model.requests.lock().unwrap();
+            let resumes = Vec::from_iter(requests.iter().map(|request| text_of(&request.resume)));
+            assert_eq!(resumes, [String::new(), format!("{say}</think>")], "{protocol:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_of_several_answers_goes_on_with_its_own_seed_and_is_counted_once() {
+    let model = Reciter::new(UNCLOSED);
+    let chat = model.ask(Protocol::Chat, &json!({ "n": 3, "seed": 7 })).await.remove(0);
+    for choice in chat["choices"].as_array().unwrap() {
+        let message = &choice["message"];
+        assert_eq!([&message["reasoning_content"], &message["content"]], ["One, two and", RESUMED]);
+        assert_eq!(choice["finish_reason"], "stop");
+    }
+    assert_eq!(chat["usage"]["completion_tokens"], 3 * format!("{UNCLOSED}</think>{RESUMED}").len());
+
+    let mut seeds =
+        Vec::from_iter(model.requests.lock().unwrap().iter().map(|request| request.sampling.seed));
+    seeds.sort_unstable();
+    assert_eq!(seeds, [7, 7, 8, 8, 9, 9]);
+}
+
+#[tokio::test]
+async fn a_model_that_ends_twice_gets_no_third_try_and_the_client_an_error() {
+    for (protocol, fields) in all_chats() {
+        let model = Reciter::silent_when_resumed(UNCLOSED);
+        let text = body_text(&model, protocol, &fields).await;
+        assert!(text.contains(NO_ANSWER), "{protocol:?}: {text}");
+        assert_eq!(model.requests.lock().unwrap().len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn closed_reasoning_a_call_and_a_full_answer_are_not_continued() {
+    let tools = json!([{ "type": "function", "function": { "name": "write" } }]);
+    let call = "<think>So.<tool_call>\n{\"name\": \"write\", \"arguments\": {}}\n</tool_call>";
+    for (say, fields, finish_reason) in [
+        ("<think>So.</think>", json!({}), "stop"),
+        (call, json!({ "tools": tools }), "tool_calls"),
+        (UNCLOSED, json!({ "max_tokens": UNCLOSED.len() + 3 }), "length"),
+    ] {
+        let model = Reciter::new(say);
+        let chat = model.ask(Protocol::Chat, &fields).await.remove(0);
+        assert_eq!(chat["choices"][0]["finish_reason"], finish_reason, "{chat}");
+        assert_eq!(model.requests.lock().unwrap().len(), 1, "{say}");
+    }
+}
