@@ -1,7 +1,7 @@
 //! A client's request, whatever protocol it came in.
 //!
 //! A `body` is read within limits of `size` and memory, and parsed on one of the `lanes`. The protocols read its
-//! `fields` into a `completion` request, which has a `conversation` with `images`, `tools` and a format of `output`.
+//! `fields` into a `completion` request, which has a `conversation` with `images`, `tools`, `reasoning` and a format of `output`.
 
 mod attribution;
 pub(crate) mod body;
@@ -12,5 +12,6 @@ pub(crate) mod images;
 pub(crate) mod lanes;
 pub(crate) mod line_limits;
 pub(crate) mod output;
+pub(crate) mod reasoning;
 pub(crate) mod size;
 pub(crate) mod tools;

@@ -4,17 +4,17 @@ use pomona_common::Effort;
 use serde_json::{Map, Value};
 
 use crate::request::completion::CompletionRequest;
+use crate::request::reasoning::{NO_EFFORT, THINKING, with_switch};
 
-const THINKING: &str = "enable_thinking";
 /// Variables with which a client sets the effort directly.
 const EFFORT_VARIABLES: [&str; 2] = [Effort::FIELD, "reasoning_strength"];
 
 /// The request's variables, with those of the effort in force.
 pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) -> Map<String, Value> {
-    let mut variables = request.variables.clone();
+    let mut variables = with_switch(request);
     let default = default.filter(|default| admits(&variables, *default));
     if let Some(effort) = request.effort.as_deref().or(default.map(Effort::as_str)) {
-        variables.entry(THINKING).or_insert((effort != "none").into());
+        variables.entry(THINKING).or_insert((effort != NO_EFFORT).into());
         variables.insert(Effort::FIELD.to_owned(), effort.into());
     }
     variables

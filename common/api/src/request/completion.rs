@@ -5,7 +5,7 @@ use pomona_text::{Fill, Message};
 use serde_json::{Map, Value};
 
 use crate::http::error::Dialect;
-use crate::request::fields::{boolean, integer, number, out_of_range, shown, wrong_type};
+use crate::request::fields::{integer, number, out_of_range, wrong_type};
 use crate::request::line_limits::LineLimits;
 use crate::request::output::Output;
 use crate::request::size::Size;
@@ -52,6 +52,8 @@ pub(crate) struct CompletionRequest {
     pub(crate) tools: Tools,
     /// Required format of the answers.
     pub(crate) output: Option<Output>,
+    /// Whether a switch of the client has turned reasoning on.
+    pub(crate) is_switched_on: bool,
     /// Reasoning effort: `none`, or a word that templates and servers know.
     pub(crate) effort: Option<String>,
     /// Tokens after which reasoning is ended.
@@ -92,6 +94,7 @@ impl CompletionRequest {
             format_size: Size::default(),
             tools: Tools::default(),
             output: None,
+            is_switched_on: false,
             effort: None,
             thinking_budget: None,
             variables: Map::new(),
@@ -277,11 +280,11 @@ pub(crate) fn stops(fields: &Map<String, Value>, name: &str) -> Result<Vec<Strin
     Ok(stops)
 }
 
-/// Variables for the chat template: `chat_template_kwargs` of vLLM and SGLang, and what protocols have fields for.
+/// Variables for the chat template: `chat_template_kwargs` of vLLM and SGLang.
 pub(crate) fn template_variables(fields: &Map<String, Value>) -> Result<Map<String, Value>, Failure> {
     const OWN: [&str; 5] = ["messages", "tools", "add_generation_prompt", "bos_token", "eos_token"];
     let name = "chat_template_kwargs";
-    let mut variables = match fields.get(name) {
+    let variables = match fields.get(name) {
         None | Some(Value::Null) => Map::new(),
         Some(Value::Object(variables)) => variables.clone(),
         Some(_) => return Err(wrong_type(name, "an object")),
@@ -289,19 +292,7 @@ pub(crate) fn template_variables(fields: &Map<String, Value>) -> Result<Map<Stri
     if let Some(own) = OWN.into_iter().find(|own| variables.contains_key(*own)) {
         return Err(out_of_range(name, &format!("without `{own}`")));
     }
-    if let Some(thinks) = boolean(fields, "enable_thinking")? {
-        variables.insert("enable_thinking".to_owned(), thinks.into());
-    }
     Ok(variables)
-}
-
-/// Reasoning effort, in the client's own word.
-pub(crate) fn effort(value: Option<&Value>) -> Result<Option<String>, Failure> {
-    match value {
-        None | Some(Value::Null) => Ok(None),
-        Some(Value::String(effort)) => Ok(Some(shown(effort))),
-        Some(_) => Err(wrong_type("reasoning_effort", "a string")),
-    }
 }
 
 /// Sampling fields that the client gave.

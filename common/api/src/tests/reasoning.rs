@@ -1,4 +1,4 @@
-//! Reasoning ends in an answer, or in a sign that there is none.
+//! Every switch of reasoning acts in every protocol, and reasoning ends in an answer, or in a sign that there is none.
 
 use serde_json::{Value, json};
 
@@ -77,5 +77,47 @@ async fn closed_reasoning_a_call_and_a_full_answer_are_not_continued() {
         let chat = model.ask(Protocol::Chat, &fields).await.remove(0);
         assert_eq!(chat["choices"][0]["finish_reason"], finish_reason, "{chat}");
         assert_eq!(model.requests.lock().unwrap().len(), 1, "{say}");
+    }
+}
+
+#[tokio::test]
+async fn every_switch_of_reasoning_acts_in_every_protocol() {
+    let off = [
+        json!({ "reasoning_effort": "off" }),
+        json!({ "reasoning_effort": "None" }),
+        json!({ "reasoning": { "effort": "none" } }),
+        json!({ "reasoning": { "enabled": false } }),
+        json!({ "output_config": { "effort": "disabled" } }),
+        json!({ "thinking": { "type": "disabled" } }),
+        json!({ "thinking": false }),
+        json!({ "think": false }),
+        json!({ "think": "off" }),
+        json!({ "enable_thinking": false }),
+        json!({ "think": false, "reasoning_effort": "high" }),
+        json!({ "enable_thinking": false, "thinking": { "type": "enabled" } }),
+    ];
+    let on = [
+        json!({}),
+        json!({ "think": "low" }),
+        json!({ "thinking": { "type": "adaptive" } }),
+        json!({ "reasoning": { "enabled": true }, "reasoning_effort": "none" }),
+        json!({ "enable_thinking": true, "think": false }),
+    ];
+    for protocol in CHATS.into_iter().chain([Protocol::OllamaChat]) {
+        for fields in off.iter().chain(&on) {
+            let model = Reciter::new("Yes.");
+            body_text(&model, protocol, fields).await;
+            assert_eq!(model.last_prompt().contains("(off)"), off.contains(fields), "{protocol:?}: {fields}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_switch_of_the_wrong_type_is_refused_by_name() {
+    for (fields, name) in
+        [(json!({ "think": 1 }), "`think`"), (json!({ "reasoning": { "effort": 1 } }), "effort")]
+    {
+        let response = Reciter::new("Yes.").ask(Protocol::Chat, &fields).await.remove(0);
+        assert!(response["error"]["message"].as_str().is_some_and(|text| text.contains(name)), "{response}");
     }
 }

@@ -18,8 +18,7 @@ use crate::access::Caller;
 use crate::protocols::handlers::complete;
 use crate::request::completion::{Endpoint, Protocol};
 
-const TEMPLATE: &str =
-    "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant)";
+const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant){{ '(off)' if enable_thinking is false }}";
 /// What the model says when an answer is resumed.
 pub(super) const RESUMED: &str = "Twelve.";
 /// Stands for 7 s of silence in a text.

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::pipeline::answers::reader::{Delta, Piece};
 use crate::protocols::responses::{self, ClientTool, InputDecoder};
-use crate::request::completion::{CompletionRequest, effort, max_tokens};
+use crate::request::completion::{CompletionRequest, max_tokens};
 use crate::request::fields::asks;
 use crate::request::output::of_format;
 use crate::request::tools::Tools;
@@ -59,9 +59,6 @@ pub(super) fn read_options(
     let part = |name: &str, part: &str| fields.get(name).and_then(|value| value.get(part));
     if request.max_tokens.is_none() {
         request.max_tokens = max_tokens(fields, &["max_output_tokens"])?;
-    }
-    if request.effort.is_none() {
-        request.effort = effort(part("reasoning", "effort"))?;
     }
     if request.output.is_none() {
         request.output = of_format("text.format", part("text", "format").unwrap_or(&Value::Null))?;

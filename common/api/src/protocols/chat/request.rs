@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::cursor;
 use crate::protocols::responses::stateless_conversation;
 use crate::request::completion::{
-    self, CompletionRequest, Prompt, effort, max_tokens, said, stops, template_variables,
+    self, CompletionRequest, Prompt, max_tokens, said, stops, template_variables,
 };
 use crate::request::conversation::{Builder, Content, arguments};
 use crate::request::fields::{
@@ -50,7 +50,7 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let mut request = common(&fields, vec![Prompt::Chat(messages)])?;
     request.tools = tools;
     request.variables = template_variables(&fields)?;
-    request.effort = effort(fields.get("reasoning_effort"))?;
+    crate::request::reasoning::read(&fields, &mut request)?;
     request.sampling.top_logprobs = top_logprobs(&fields)?;
     if has_input {
         cursor::read_options(&fields, &mut request)?;

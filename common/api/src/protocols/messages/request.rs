@@ -7,14 +7,15 @@ use pomona_text::Message;
 use serde_json::{Map, Value, json};
 
 use crate::request::completion::{
-    CompletionRequest, Prompt, effort, max_tokens, said, sampling, stops, template_variables,
+    CompletionRequest, Prompt, max_tokens, said, sampling, stops, template_variables,
 };
 use crate::request::conversation::{Builder, Content};
 use crate::request::fields::{
-    boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
+    boolean, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
 };
 use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
+use crate::request::reasoning;
 use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
 
 /// Fields of OpenAI's chats that have other names here.
@@ -27,40 +28,21 @@ pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     refuse(&fields, &["container", "lora", "mcp_servers"])?;
     refuse(&fields, &OF_CHATS)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
-    let mut variables = template_variables(&fields)?;
     let config = fields.get("output_config");
-    let mut effort = effort(config.map(|config| &config["effort"]))?;
-    let thinking = fields.get("thinking");
-    // With `adaptive`, the model chooses how much to think.
-    match thinking.and_then(|thinking| thinking["type"].as_str()) {
-        Some("disabled") => effort = Some("none".to_owned()),
-        Some("enabled") => {
-            variables.insert("enable_thinking".to_owned(), true.into());
-        }
-        _ => {}
-    }
     let format = config.map_or(&Value::Null, |config| &config["format"]);
-    Ok(CompletionRequest {
+    let mut request = CompletionRequest {
         output: of_format("output_config.format", format)?,
-        effort,
-        thinking_budget: thinking_budget(thinking)?,
         said: said(&fields),
         tools: tools(&fields)?,
-        variables,
+        variables: template_variables(&fields)?,
         sampling: sampling(&fields)?,
         max_tokens: max_tokens(&fields, &["max_tokens"])?,
         stops: stops(&fields, "stop_sequences")?,
         stream: boolean(&fields, "stream")?.unwrap_or(false),
         ..CompletionRequest::new(model, vec![Prompt::Chat(messages(&fields)?)])
-    })
-}
-
-fn thinking_budget(thinking: Option<&Value>) -> Result<Option<u32>, Failure> {
-    let thinking = thinking.filter(|thinking| thinking["type"] != "disabled");
-    let Some(fields) = thinking.and_then(Value::as_object) else {
-        return Ok(None);
     };
-    Ok(integer(fields, "budget_tokens", 0, 1 << 24)?.map(|tokens| tokens as u32))
+    reasoning::read_and_pass_on(&fields, &mut request)?;
+    Ok(request)
 }
 
 fn messages(fields: &Map<String, Value>) -> Result<Vec<Message>, Failure> {

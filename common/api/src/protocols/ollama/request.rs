@@ -8,13 +8,14 @@ use serde_json::{Map, Value, json};
 use super::answer::OllamaFormat;
 use super::context;
 use crate::protocols::llama_sampling;
-use crate::request::completion::{CompletionRequest, Prompt, effort};
+use crate::request::completion::{CompletionRequest, Prompt};
 use crate::request::conversation::{Builder, Content};
 use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, text, unknown_type, unsupported,
     wrong_type,
 };
 use crate::request::output::{Output, of_format};
+use crate::request::reasoning;
 use crate::request::tools::{ToolChoice, Tools, function};
 
 type Fields = Map<String, Value>;
@@ -79,14 +80,8 @@ fn common(fields: &Fields, prompt: Prompt) -> Result<CompletionRequest, Failure>
         ..CompletionRequest::new(model(fields)?, vec![prompt])
     };
     apply_options(&mut request, fields)?;
-    match fields.get("think").filter(|_| !is_plain) {
-        None | Some(Value::Null) => {}
-        Some(Value::Bool(true)) => {
-            request.variables.insert("enable_thinking".to_owned(), true.into());
-        }
-        Some(Value::Bool(false)) => request.effort = Some("none".to_owned()),
-        level @ Some(Value::String(_)) => request.effort = effort(level)?,
-        Some(_) => return Err(wrong_type("think", "true, false or a level such as `low`")),
+    if !is_plain {
+        reasoning::read_and_pass_on(fields, &mut request)?;
     }
     let top = integer(fields, "top_logprobs", 0, i64::from(limits::TOP_LOGPROBS))?;
     if boolean(fields, "logprobs")? == Some(true) {

@@ -9,9 +9,7 @@ use super::answer::ResponsesFormat;
 use super::history::{InputItem, Recorder, resolve};
 use super::tools::{ClientTool, full_name, tools};
 use crate::access::response_store::CallerStore;
-use crate::request::completion::{
-    CompletionRequest, Prompt, effort, max_tokens, said, sampling, template_variables,
-};
+use crate::request::completion::{CompletionRequest, Prompt, max_tokens, said, sampling, template_variables};
 use crate::request::conversation::{Builder, Content, arguments};
 use crate::request::fields::{
     boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type,
@@ -49,7 +47,6 @@ pub(crate) fn parse(
     let format = fields.get("text").map_or(&Value::Null, |text| &text["format"]);
     let mut request = CompletionRequest {
         output: of_format("text.format", format)?,
-        effort: effort(fields.get("reasoning").map(|reasoning| &reasoning["effort"]))?,
         said: said(&fields),
         stored_bytes,
         tools,
@@ -60,6 +57,7 @@ pub(crate) fn parse(
         service_tier: text(&fields, "service_tier")?,
         ..CompletionRequest::new(model, vec![Prompt::Chat(conversation(&fields, &items)?)])
     };
+    crate::request::reasoning::read(&fields, &mut request)?;
     let recorder = Recorder::start(&fields, store, items)?;
     let format = ResponsesFormat::new(fields, client_tools, recorder);
     request.format_size = format.size();
