@@ -1,4 +1,5 @@
-//! Turns a request's reasoning effort, or else its model's default, into variables of the chat template.
+//! Sets the chat template's variables for reasoning: the request's effort or else its model's default, and whether
+//! earlier reasoning stays.
 
 use pomona_common::Effort;
 use serde_json::{Map, Value};
@@ -8,6 +9,13 @@ use crate::request::reasoning::{NO_EFFORT, THINKING, with_switch};
 
 /// Variables with which a client sets the effort directly.
 const EFFORT_VARIABLES: [&str; 2] = [Effort::FIELD, "reasoning_strength"];
+/// The values with which the templates of Qwen 3.6, GLM, Nemotron and LFM2.5 keep the reasoning of earlier questions.
+const KEEPING_VARIABLES: [(&str, bool); 4] = [
+    ("preserve_thinking", true),
+    ("clear_thinking", false),
+    ("truncate_history_thinking", false),
+    ("keep_past_thinking", true),
+];
 
 /// The request's variables, with those of the effort in force.
 pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) -> Map<String, Value> {
@@ -16,6 +24,12 @@ pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) ->
     if let Some(effort) = request.effort.as_deref().or(default.map(Effort::as_str)) {
         variables.entry(THINKING).or_insert((effort != NO_EFFORT).into());
         variables.insert(Effort::FIELD.to_owned(), effort.into());
+    }
+
+    // Dropping it would change an agent's prompt from its last question on, and lose the cache of a whole tool loop.
+    let has_chosen = KEEPING_VARIABLES.iter().any(|(name, _)| variables.contains_key(*name));
+    if !request.tools.definitions.is_empty() && !has_chosen {
+        variables.extend(KEEPING_VARIABLES.map(|(name, value)| (name.to_owned(), value.into())));
     }
     variables
 }
@@ -32,6 +46,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn with_tools_earlier_reasoning_stays_unless_the_client_has_chosen() {
+        let of = |tools: &[Value], asked: Value| {
+            let mut request = CompletionRequest::new("m".to_owned(), Vec::new());
+            (request.tools.definitions, request.variables) =
+                (tools.into(), asked.as_object().unwrap().clone());
+            Value::Object(variables(&request, None))
+        };
+        let tools = [json!({ "type": "function", "function": { "name": "read" } })];
+        let keeping = json!({
+            "preserve_thinking": true, "clear_thinking": false, "truncate_history_thinking": false,
+            "keep_past_thinking": true,
+        });
+        assert_eq!(of(&tools, json!({})), keeping);
+        assert_eq!(of(&[], json!({})), json!({}));
+        for chosen in [json!({ "preserve_thinking": false }), json!({ "clear_thinking": true })] {
+            assert_eq!(of(&tools, chosen.clone()), chosen);
+        }
+    }
 
     #[test]
     fn the_default_fills_in_only_what_the_request_leaves_open() {
