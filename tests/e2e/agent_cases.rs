@@ -88,7 +88,7 @@ impl Right {
         let is = |right: &Option<String>, got: &str| right.as_ref().is_none_or(|right| right == got);
         let has = |name: &String| answer.calls.iter().any(|call| call.parsed().get(name).is_some());
         let is_right = is(&self.text, text)
-            && is(&self.prompt_has, &[reasoning, text].concat())
+            && is(&self.prompt_has, text)
             && is(&self.reasoning, reasoning)
             && is(&self.finish, &answer.finish)
             && self.text_ends.as_ref().is_none_or(|end| text.ends_with(end))
