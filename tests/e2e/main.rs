@@ -26,6 +26,7 @@ mod destinations;
 mod dial_back;
 mod disk_cache;
 mod disk_full;
+mod editors;
 mod embedding_clients;
 mod embeddings;
 mod fallback;
