@@ -1,5 +1,6 @@
 //! `cargo xtask test`.
 
+mod agent_day;
 mod journeys;
 mod nextest;
 mod real_size;
@@ -115,12 +116,12 @@ pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Rep
         Some(Kind::Batches) => return scenarios(CI, &["batch_"], report),
         Some(Kind::Update) => return scenarios(CI, &["--exact", "update"], report),
         Some(Kind::Install) => return install(&built, report),
+        Some(Kind::Clients) => return clients(&built, report),
         Some(Kind::Kernels) => kernels(&built),
         Some(Kind::E2e) => usual(&built, REAL_PROCESSES, false, report)?,
         Some(Kind::Journeys) => long_journeys(&built, report)?,
         Some(Kind::Sequence) => sequence::command(&built, seeds),
         Some(Kind::Servers) => other_servers(&built)?,
-        Some(Kind::Clients) => clients(&built)?,
         Some(Kind::Page) => page_with_pictures(&built)?,
         Some(Kind::Accept) => alone(&built, selection::ACCEPT.filterset)?,
         Some(Kind::Rack) => built.tests(selection::RACK.filterset),
@@ -137,6 +138,7 @@ fn all(built: &Built, full: bool, report: &mut Report) -> anyhow::Result<()> {
             let mut command = usual(built, "all()", full, report)?;
             report.step("tests", || run("nextest", &mut command))?;
             report.step("agent's prefills", || bench::agent::check_counts(&built.programs, "cpu"))?;
+            report.step("agents' recorded days", || run("replay", &mut agent_day::replay(built)?))?;
             real_size::short(built, report)?;
             metals_paths(built, full, report)
         },
@@ -323,17 +325,9 @@ fn page_with_pictures(built: &Built) -> anyhow::Result<Command> {
 }
 
 /// Coding agents and SDKs as their users install them, where they reach nothing but this machine.
-fn clients(built: &Built) -> anyhow::Result<Command> {
-    let tests = alone(built, selection::CLIENTS.filterset)?;
-    let variables = tests.get_envs().filter_map(|(name, value)| Some((name, value?)));
-    let mut command = Command::new("unshare");
+fn clients(built: &Built, report: &mut Report) -> anyhow::Result<()> {
+    let mut command = on_loopback_only(&alone(built, selection::CLIENTS.filterset)?);
     command
-        .args(["--map-root-user", "--net", "sh", "-c"])
-        .args(["ip link set lo up && exec \"$@\"", "sh"])
-        .arg(tests.get_program())
-        .args(tests.get_args())
-        .current_dir(crate::root())
-        .envs(variables)
         .env("POMONA_TEST_AGENTS", node::install("tests/clients/package.json")?)
         .env("POMONA_TEST_SDKS", python::install("sdks")?)
         .env("POMONA_TEST_EMBEDDER", hub::EMBEDDER.download()?)
@@ -341,7 +335,22 @@ fn clients(built: &Built) -> anyhow::Result<Command> {
         .env("POMONA_TEST_TOOL_MODEL", hub::GRANITE.download()?)
         .env("POMONA_TEST_OLLAMA", servers::ollama()?)
         .env("POMONA_TEST_AIDER", python::install("aider")?);
-    Ok(command)
+    report.step("tests", || run("nextest", &mut command))?;
+    report.step("agents' days", || run("agents' days", &mut on_loopback_only(&agent_day::live(built)?)))
+}
+
+/// The same command in a network namespace of its own.
+fn on_loopback_only(inner: &Command) -> Command {
+    let variables = inner.get_envs().filter_map(|(name, value)| Some((name, value?)));
+    let mut command = Command::new("unshare");
+    command
+        .args(["--map-root-user", "--net", "sh", "-c"])
+        .args(["ip link set lo up && exec \"$@\"", "sh"])
+        .arg(inner.get_program())
+        .args(inner.get_args())
+        .current_dir(crate::root())
+        .envs(variables);
+    command
 }
 
 /// The tests that have a long form, then all scenarios.
