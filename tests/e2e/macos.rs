@@ -68,6 +68,8 @@ fn daemons_return_after_a_kill_and_a_restart_but_not_after_down() {
 fn a_daemons_engine_gets_the_mlx_and_agx_variables_until_they_are_removed() {
     let mac = Mac::new();
     let machine = on(&mac);
+    // An engine starts only for a model.
+    machine.pull_model();
     let install = |variables: &[(&str, &str)]| {
         let mut command = machine.command(&["up", "--service"]);
         let output = command.env_remove("SUDO_USER").envs(variables.iter().copied()).output().unwrap();
