@@ -156,6 +156,7 @@ pub(crate) fn template(data: &[u8]) {
     let conversation = Conversation {
         messages: &messages,
         tools: &[],
+        callable: None,
         required: None,
         variables: &Default::default(),
         grammar: None,

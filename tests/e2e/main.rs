@@ -96,6 +96,7 @@ mod terminal;
 mod tiny;
 mod tls;
 mod tool_clients;
+mod tool_choice;
 mod updates;
 mod upkeep;
 mod vectors;

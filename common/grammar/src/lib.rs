@@ -14,7 +14,7 @@ mod validator;
 
 pub use keywords::keyword_call;
 pub use mask::{Constraint, Vocabulary};
-pub use parts::{after_reasoning, after_text, call_or_text, calls_in_text};
+pub use parts::{after_reasoning, after_text, call_or_text, calls_in_text, text_without_calls};
 pub use source::{Schema, call, check, choice, either, json, regex};
 pub use tagged::{ArgumentTags, tagged_call};
 pub use text_type::may_be_text;

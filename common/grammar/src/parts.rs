@@ -49,6 +49,11 @@ pub fn call_or_text(source: &str, tools: &[&str]) -> String {
     format!("start: call | TEXT\n{}\n{}", text_without_call(tools), named(source, "call"),)
 }
 
+/// A text without `open`, the tag of a call, that does not begin as a call of `tools` does either.
+pub fn text_without_calls(open: &str, tools: &[&str]) -> String {
+    format!("start: PLAIN\nPLAIN: TEXT & ~({ANY} {} {ANY})\n{}", quoted(open), text_without_call(tools))
+}
+
 /// Text that does not begin as a call does.
 fn text_without_call(tools: &[&str]) -> String {
     let beginning = |name: &&str| quoted(&format!("{{\"name\": {}", json!(name)));

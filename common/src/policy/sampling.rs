@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
+const MAX_BIAS: f32 = 100.0;
+
 /// Sampling parameters of one request, with the ranges of the OpenAI API and the common local
 /// extras (`top_k`, `min_p`, `repetition_penalty`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -64,6 +66,15 @@ impl Sampling {
         Self { temperature: 0.0, ..Self::default() }
     }
 
+    /// Gives these tokens the lowest bias. At the limit of biases they displace the client's last ones.
+    #[must_use]
+    pub fn forbidding(mut self, tokens: &[u32]) -> Self {
+        self.logit_bias.retain(|(token, _)| !tokens.contains(token));
+        self.logit_bias.splice(..0, tokens.iter().map(|token| (*token, -MAX_BIAS)));
+        self.logit_bias.truncate(limits::LOGIT_BIAS_ENTRIES);
+        self
+    }
+
     /// Whether penalties or biases change the logits.
     pub fn changes_logits(&self) -> bool {
         self.repetition_penalty != 1.0
@@ -98,7 +109,7 @@ impl Sampling {
             "an object of at most 1024 entries",
         )?;
         check(
-            self.logit_bias.iter().all(|(_, bias)| (-100.0..=100.0).contains(bias)),
+            self.logit_bias.iter().all(|(_, bias)| (-MAX_BIAS..=MAX_BIAS).contains(bias)),
             "logit_bias",
             "values between -100 and 100",
         )?;

@@ -112,19 +112,19 @@ impl Adapter {
         prompt.is_some_and(|prompt| prompt.contains(&rules::marker(0)))
     }
 
-    /// Whether `enable_thinking` changes earlier turns, and leaves `open` at the prompt's end if it is set.
-    pub(crate) fn thinking_changes_history(&self, open: &str) -> bool {
+    /// Whether `enable_thinking` changes a prompt before its last message has ended.
+    pub(crate) fn thinking_changes_history(&self) -> bool {
         let (messages, tools) = (rules::conversation("suau"), [rules::tool()]);
-        let render = |is_on: bool, add_generation_prompt: bool| {
+        let render = |is_on: bool| {
             let input = Input {
                 messages: &messages,
                 tools: &tools,
                 variables: &Map::from_iter([("enable_thinking".to_owned(), Value::from(is_on))]),
-                add_generation_prompt,
+                add_generation_prompt: false,
             };
             self.render_as_is(input, PROBE_FUEL).unwrap_or_default()
         };
-        render(true, false) != render(false, false) && render(true, true).trim_end().ends_with(open)
+        render(true) != render(false)
     }
 
     /// Adapts and renders. An error is the template's first one.

@@ -11,6 +11,8 @@ use crate::{ModelText, TextError};
 const MIN_PROMPT_TOKENS: usize = 256;
 /// Shorter prefixes, such as a template's header, are not worth a checkpoint.
 const MIN_PREFIX_TOKENS: usize = 64;
+/// Factor by which a first system message has to be longer than the further ones to get the first boundary.
+const MIN_LASTING_FACTOR: usize = 3;
 /// Content of a probe's own messages: a noncharacter, which differs from every real message at once.
 const PROBE_TEXT: &str = "\u{fdd1}";
 
@@ -101,7 +103,7 @@ impl Probes<'_> {
         let is_question = |message: &Message| matches!(message.role.as_str(), "user" | "system");
         let question = turns.iter().rposition(is_question);
         [
-            self.end_of_system(system),
+            self.end_of_system(lasting(system)),
             question.and_then(|at| self.end_of_question(&messages[..=system.len() + at])),
             self.shared(messages, false),
         ]
@@ -125,6 +127,16 @@ impl Probes<'_> {
         let probe = probe.ok()?;
         let pairs = probe.bytes().zip(self.text.bytes());
         Some(pairs.take_while(|(probe, prompt)| probe == prompt).count())
+    }
+}
+
+/// Leaves out short system messages behind a long one. Codex's second one changes with the project, and after a
+/// compaction: prefilling it again costs less than losing the checkpoint of the first.
+fn lasting(system: &[Message]) -> &[Message] {
+    let bytes = |messages: &[Message]| messages.iter().map(|message| message.content.len()).sum::<usize>();
+    match system.split_at_checked(1) {
+        Some((first, rest)) if MIN_LASTING_FACTOR * bytes(rest) <= bytes(first) => first,
+        _ => system,
     }
 }
 
@@ -184,6 +196,7 @@ mod tests {
         let conversation = Conversation {
             messages: &messages,
             tools: &[],
+            callable: None,
             required: None,
             variables: &Map::new(),
             grammar: None,
@@ -207,6 +220,15 @@ mod tests {
             "<s>assistant:",
         ];
         assert_eq!(suffixes(&template, &turns), expected);
+    }
+
+    #[test]
+    fn the_first_boundary_lies_before_short_further_system_messages() {
+        let (template, long) = (format!("{TURNS}{GENERATION_PROMPT}"), "r".repeat(300));
+        for (second, is_behind) in [("Project x", true), (&*long, false)] {
+            let turns = [("system", &*long), ("system", second), ("user", "a")];
+            assert_eq!(suffixes(&template, &turns)[0].contains(second), is_behind);
+        }
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Formats in which models write tool calls.
 
-use pomona_grammar::{ArgumentTags, Schema, call, call_or_text, calls_in_text, keyword_call, tagged_call};
+use pomona_grammar::{
+    ArgumentTags, Schema, call, call_or_text, calls_in_text, keyword_call, tagged_call, text_without_calls,
+};
 use serde_json::{Value, json};
 
 use crate::calls::envelope::{GRANITE_LIST, NEMOTRON_LIST};
@@ -117,8 +119,7 @@ impl CallFormat {
 
     /// Any answer with valid calls. `None` for formats with special tokens, which no text holds.
     pub(crate) fn grammar_in_text(self, tools: &[Value]) -> Option<String> {
-        let names = tools.iter().filter_map(|tool| tool["function"]["name"].as_str());
-        let names: Vec<&str> = names.collect();
+        let names = names(tools);
         match self {
             CallFormat::Tagged | CallFormat::Functions => {
                 let form = self.calls(self.before_name().trim_start_matches(OPEN).trim_start(), tools);
@@ -135,6 +136,27 @@ impl CallFormat {
             | CallFormat::Recipients
             | CallFormat::Python
             | CallFormat::Listed(_) => None,
+        }
+    }
+
+    /// Any answer that calls none of these tools. `None` for formats with special tokens.
+    pub(crate) fn grammar_without_calls(self, tools: &[Value]) -> Option<String> {
+        let is_text = matches!(
+            self,
+            CallFormat::Tagged | CallFormat::Functions | CallFormat::KeyValue | CallFormat::Bare
+        );
+        is_text.then(|| text_without_calls(OPEN, &names(tools)))
+    }
+
+    /// The mark with which every call begins, if there is one.
+    pub(crate) fn opening_mark(self) -> Option<&'static str> {
+        match self {
+            CallFormat::Tagged | CallFormat::Functions | CallFormat::KeyValue => Some(OPEN),
+            CallFormat::Marked => Some(CALLS),
+            CallFormat::Braces => Some(gemma::OPEN),
+            CallFormat::Python => Some(python::OPEN),
+            CallFormat::Listed(mark) => Some(mark),
+            CallFormat::Bare | CallFormat::Channels | CallFormat::Recipients => None,
         }
     }
 
@@ -218,6 +240,10 @@ pub(crate) fn tags_are_text(reasoning: Option<reasoning::Tags>, special: &[Strin
     let tags = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE, gemma::OPEN];
     let close = reasoning.map(|tags| tags.close);
     ![&tags[..], &tags::KEY_VALUE[..], close.as_slice()].into_iter().any(|tags| any_is_special(tags, special))
+}
+
+fn names(tools: &[Value]) -> Vec<&str> {
+    tools.iter().filter_map(|tool| tool["function"]["name"].as_str()).collect()
 }
 
 fn any_is_special(tags: &[&str], special: &[String]) -> bool {

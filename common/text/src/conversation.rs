@@ -1,5 +1,7 @@
 //! Conversations, as chat templates read them.
 
+use std::collections::BTreeSet;
+
 use pomona_common::vision::Detail;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -33,6 +35,9 @@ pub struct Message {
     /// Images among its text, in order. Only [`crate::ModelText::render_chat_with_images`] reads them.
     #[serde(skip)]
     pub images: Vec<Image>,
+    /// Names of the tools that it makes known, as the result of a search for tools does. No template reads them.
+    #[serde(skip)]
+    pub tool_references: Vec<String>,
 }
 
 /// An image in a message.
@@ -79,6 +84,7 @@ impl Message {
             tool_call_id: None,
             name: None,
             images: Vec::new(),
+            tool_references: Vec::new(),
         }
     }
 }
@@ -96,8 +102,10 @@ pub enum RequiredTool {
 pub struct Conversation<'a> {
     /// Its messages. The answer continues an assistant's text at the end.
     pub messages: &'a [Message],
-    /// Definitions of tools, as OpenAI's chats have them.
+    /// Definitions of tools for the template, as OpenAI's chats have them.
     pub tools: &'a [Value],
+    /// The tools that the answer may call; `None` for those of `tools`. They change no token of the prompt's start.
+    pub callable: Option<&'a [Value]>,
     /// Set when the answer has to be a call.
     pub required: Option<&'a RequiredTool>,
     /// More variables for the template.
@@ -107,6 +115,17 @@ pub struct Conversation<'a> {
 }
 
 impl<'a> Conversation<'a> {
+    pub(crate) fn callable_tools(&self) -> &'a [Value] {
+        self.callable.unwrap_or(self.tools)
+    }
+
+    /// Whether the prompt shows a tool that the answer must not call.
+    pub(crate) fn forbids_a_tool(&self) -> bool {
+        let name = |tool: &'a Value| tool["function"]["name"].as_str();
+        let callable: BTreeSet<_> = self.callable_tools().iter().map(name).collect();
+        self.tools.iter().any(|tool| !callable.contains(&name(tool)))
+    }
+
     /// Messages for the template, and the text that the answer continues.
     pub(crate) fn split_continued(&self) -> (&'a [Message], &'a str) {
         match self.messages {
@@ -128,6 +147,8 @@ pub struct Rendered {
     pub start: AnswerStart,
     /// Grammar of the rest of the answer.
     pub grammar: Option<String>,
+    /// Tokens that the answer must not have, because they begin a call.
+    pub forbidden_tokens: Vec<u32>,
 }
 
 /// State of an answer at the end of its prompt.

@@ -23,6 +23,7 @@ mod python_json;
 mod reasoning;
 mod stops;
 mod template;
+mod token_bytes;
 
 use std::sync::Arc;
 
@@ -100,11 +101,13 @@ impl ModelText {
     }
 
     fn build(tokenizer: Arc<Tokenizer>, pieces: Arc<PieceTokenizer>, bundle: TextBundle) -> Self {
-        let added = tokenizer.get_added_tokens_decoder().into_values();
-        let special = added.filter(|token| token.special && !token.content.is_empty());
-        let special: Vec<String> = special.map(|token| token.content).collect();
+        let added = tokenizer.get_added_tokens_decoder();
+        let special = added.values().filter(|token| token.special && !token.content.is_empty());
+        let special: Vec<String> = special.map(|token| token.content.clone()).collect();
+        let known = added.iter().filter(|(id, _)| **id < bundle.vocab);
+        let added = known.map(|(id, token)| (*id, token.content.as_str()));
         Self {
-            template: Template::new(&bundle, &special),
+            template: Template::new(&bundle, &special).map(|template| template.with_added_tokens(added)),
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
@@ -145,6 +148,7 @@ impl ModelText {
             tool_call_id: message.tool_call_id.clone(),
             name: message.name.clone(),
             images: Vec::new(),
+            tool_references: Vec::new(),
         }
     }
 
@@ -357,6 +361,7 @@ mod tests {
         let conversation = Conversation {
             messages: &[Message::new("user", "h<s>i")],
             tools: &[],
+            callable: None,
             required: None,
             variables: &serde_json::Map::new(),
             grammar: None,
@@ -373,6 +378,7 @@ mod tests {
         let conversation = Conversation {
             messages: &[],
             tools: &[],
+            callable: None,
             required: None,
             variables: &serde_json::Map::new(),
             grammar: None,

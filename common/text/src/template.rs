@@ -24,7 +24,9 @@ pub(crate) struct Template {
     pub(crate) reasoning: Option<Tags>,
     /// Whether tags of reasoning and calls are text for the model. Grammars hold no special tokens.
     pub(crate) tags_are_text: bool,
-    /// Reasoning is closed by its tag, because `enable_thinking` would cost the cached prefix (Ling, Laguna).
+    /// Added tokens with the mark that begins a call.
+    opening_tokens: Vec<u32>,
+    /// `enable_thinking` stays as the client has it, because it changes the prompt's start (Qwen 3.8, Gemma 4, Ling).
     keeps_thinking: bool,
     /// The model reasons unless its answer begins with empty reasoning, which its template never writes (Flint).
     needs_empty_reasoning: bool,
@@ -41,8 +43,8 @@ impl Template {
         let reasoning = Tags::of(&bundle.chat_template).or(Tags::of_special(special));
         let adapter = Adapter::new(bundle, knows_tools, calls)?;
         Ok(Self {
-            keeps_thinking: calls == CallFormat::KeyValue
-                && reasoning.is_some_and(|tags| adapter.thinking_changes_history(tags.open)),
+            opening_tokens: Vec::new(),
+            keeps_thinking: adapter.thinking_changes_history(),
             needs_empty_reasoning: bundle.chat_template.contains(KEY_VALUE[0])
                 && !bundle.chat_template.contains(THINKING),
             adapter,
@@ -51,6 +53,15 @@ impl Template {
             reasoning,
             tags_are_text: call_format::tags_are_text(reasoning, special),
         })
+    }
+
+    /// Finds those of a tokenizer's added tokens that begin a call.
+    pub(crate) fn with_added_tokens<'a>(self, added: impl Iterator<Item = (u32, &'a str)>) -> Self {
+        let mark = self.calls.opening_mark();
+        let openings = added.filter(|(_, text)| mark.is_some_and(|mark| text.contains(mark)));
+        let mut opening_tokens: Vec<u32> = openings.map(|(id, _)| id).collect();
+        opening_tokens.sort_unstable();
+        Self { opening_tokens, ..self }
     }
 
     /// Special tokens that are a part of calls and reasoning.
@@ -66,27 +77,11 @@ impl Template {
     pub(crate) fn render(&self, conversation: &Conversation<'_>) -> Result<Rendered, TemplateError> {
         let (messages, continued) = conversation.split_continued();
         let mut text = self.render_messages(conversation, messages, true)?;
-        let calls = self.calls;
-        let call = conversation.required.map(|tool| calls.start(tool));
+        let call = conversation.required.map(|tool| self.calls.start(tool));
         let text_header = self.channels().map(|channels| channels.text);
         let is_text = !continued.is_empty() || self.begins_with_text(conversation);
         let opened_text = text_header.filter(|_| call.is_none() && is_text);
-        let grammar = match (conversation.required, conversation.grammar) {
-            (Some(tool), _) => Some(calls.grammar_after_start(tool, conversation.tools)),
-            // Tools stay possible beside a typed answer.
-            (None, Some(grammar)) if !conversation.tools.is_empty() && opened_text.is_none() => {
-                let call = calls.grammar(conversation.tools);
-                Some(match text_header {
-                    Some(header) => either([&after_text(header, grammar), &call]),
-                    None => either([grammar, &call]),
-                })
-            }
-            (None, Some(grammar)) => Some(grammar.to_owned()),
-            (None, None) if self.tags_are_text && conversation.tools.iter().any(is_strict) => {
-                calls.grammar_in_text(conversation.tools)
-            }
-            (None, None) => None,
-        };
+        let grammar = self.grammar(conversation, opened_text.is_some());
         let tags = self.reasoning.as_ref();
         let mut is_reasoning = tags.is_some_and(|tags| text.trim_end().ends_with(tags.open));
         let can_reason = self.can_reason(conversation) && continued.is_empty();
@@ -115,13 +110,43 @@ impl Template {
             true => text.extend([continued, &start.opening]),
             false => text.extend([&start.opening, continued]),
         }
-        Ok(Rendered { text, start, grammar })
+        let forbids_calls = conversation.callable_tools().is_empty() && conversation.forbids_a_tool();
+        let forbidden_tokens = if forbids_calls { self.opening_tokens.clone() } else { Vec::new() };
+        Ok(Rendered { text, start, grammar, forbidden_tokens })
+    }
+
+    /// The grammar of what follows the reasoning. `has_text_header`: the prompt has opened the channel for text.
+    fn grammar(&self, conversation: &Conversation<'_>, has_text_header: bool) -> Option<String> {
+        let (calls, tools) = (self.calls, conversation.callable_tools());
+        match (conversation.required, conversation.grammar) {
+            (Some(tool), _) => Some(calls.grammar_after_start(tool, tools)),
+            // Tools stay possible beside a typed answer.
+            (None, Some(grammar)) if !tools.is_empty() && !has_text_header => {
+                let call = calls.grammar(tools);
+                Some(match self.channels() {
+                    Some(channels) => either([&after_text(channels.text, grammar), &call]),
+                    None => either([grammar, &call]),
+                })
+            }
+            (None, Some(grammar)) => Some(grammar.to_owned()),
+            (None, None) if !self.tags_are_text => None,
+            // A forbidden token costs no time, while a grammar makes the GPU wait for the host at each step.
+            (None, None) if tools.is_empty() => {
+                let needs_grammar = conversation.forbids_a_tool() && self.opening_tokens.is_empty();
+                calls.grammar_without_calls(conversation.tools).filter(|_| needs_grammar)
+            }
+            (None, None) if conversation.forbids_a_tool() || tools.iter().any(is_strict) => {
+                calls.grammar_in_text(tools)
+            }
+            (None, None) => None,
+        }
     }
 
     /// Whether an answer on channels has neither reasoning nor calls. Muse-Glimmer's template cannot turn reasoning off.
     fn begins_with_text(&self, conversation: &Conversation<'_>) -> bool {
         let is_off = self.calls == CallFormat::Recipients && is_thinking_off(conversation);
-        conversation.tools.is_empty() && (conversation.grammar.is_some() || is_off)
+        let wants_text = conversation.grammar.is_some() || is_off || conversation.forbids_a_tool();
+        conversation.callable_tools().is_empty() && wants_text
     }
 
     /// A grammar has a place for reasoning only where its tags are text.

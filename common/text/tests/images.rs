@@ -67,7 +67,7 @@ fn conversation<'a>(
     tools: &'a [Value],
     variables: &'a Map<String, Value>,
 ) -> Conversation<'a> {
-    Conversation { messages, tools, required: None, variables, grammar: None }
+    Conversation { messages, tools, callable: None, required: None, variables, grammar: None }
 }
 
 struct Model {

@@ -163,6 +163,7 @@ fn ollamas_gemma_3_loses_its_image_token_and_gets_a_template() {
     let conversation = Conversation {
         messages: &messages,
         tools: &[],
+        callable: None,
         required: None,
         variables: &serde_json::Map::new(),
         grammar: None,

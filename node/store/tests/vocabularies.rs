@@ -90,8 +90,14 @@ fn assert_turns_give_the_ids_of_the_whole(name: &str, vocabulary: &Gguf, model: 
     };
     let added = (0..).zip(types).filter(|(_, kind)| [CONTROL_TOKEN, USER_DEFINED_TOKEN].contains(*kind));
     let marks: Vec<String> = added.take(100).map(|(id, _)| model.token_text(id)).collect();
-    let conversation =
-        Conversation { messages: &[], tools: &[], required: None, variables: &Map::new(), grammar: None };
+    let conversation = Conversation {
+        messages: &[],
+        tools: &[],
+        callable: None,
+        required: None,
+        variables: &Map::new(),
+        grammar: None,
+    };
 
     let mut prompt = String::new();
     for (text, mark) in texts.split(TEXT_SEPARATOR).zip(marks.iter().cycle()) {
@@ -179,6 +185,7 @@ fn templates_for_files_without_one_give_the_makers_prompts() {
                 let conversation = Conversation {
                     messages: &messages,
                     tools,
+                    callable: None,
                     required: None,
                     variables: variables.as_object().unwrap(),
                     grammar: None,

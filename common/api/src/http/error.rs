@@ -8,6 +8,8 @@ use pomona_keys::Denied;
 use serde_json::{Value, json};
 
 pub(crate) const MALFORMED_CALL: &str = "the model produced a malformed tool call: send the request again";
+pub(crate) const FORBIDDEN_CALL: &str =
+    "the model only called a tool that `tool_choice` forbids: send the request again, or leave that tool out";
 pub(crate) const NO_ANSWER: &str =
     "the model ended within its reasoning, and gave no answer: send the request again";
 
@@ -114,7 +116,11 @@ impl RetryCause {
             Failure::ContextExceeded { tokens, context } => {
                 Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
             }
-            Failure::Internal { detail } if [MALFORMED_CALL, NO_ANSWER].contains(&detail.as_str()) => None,
+            Failure::Internal { detail }
+                if [MALFORMED_CALL, FORBIDDEN_CALL, NO_ANSWER].contains(&detail.as_str()) =>
+            {
+                None
+            }
             Failure::NodeLost => Some(Self::NodeLost),
             Failure::EngineLost
             | Failure::StepFailed { .. }

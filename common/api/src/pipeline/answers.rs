@@ -412,6 +412,9 @@ impl Answers {
             return self.fail(broken_call());
         }
         // Agents take an empty answer for the end of their task.
+        if ending == Ending::Stop && self.choices[index].reader.has_only_dropped_calls() {
+            return self.fail(Failure::internal(error::FORBIDDEN_CALL));
+        }
         if ending == Ending::Stop && self.choices[index].owes_answer {
             return self.fail(Failure::internal(error::NO_ANSWER));
         }

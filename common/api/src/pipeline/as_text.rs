@@ -285,6 +285,21 @@ mod tests {
     }
 
     #[test]
+    fn other_servers_get_only_the_tools_that_may_be_called() -> Result<(), Failure> {
+        let tool = |name: &str| json!({ "type": "function", "function": { "name": name } });
+        let only_read =
+            json!({ "type": "allowed_tools", "allowed_tools": { "mode": "auto", "tools": [tool("read")] } });
+        for (choice, expected) in [(json!("none"), Value::Null), (only_read, json!([tool("read")]))] {
+            let messages = json!([{ "role": "user", "content": "Hi" }]);
+            let asked = json!({ "model": "m", "messages": messages, "tools": [tool("erase"), tool("read")], "tool_choice": choice });
+            let text = translate(ModelDigests::default(), &parse_chat(asked.to_string().as_bytes())?)?;
+            let sent: Value = serde_json::from_str(&text.unwrap().body.unwrap()).unwrap();
+            assert_eq!((&sent["tools"], &sent["tool_choice"]), (&expected, &Value::Null));
+        }
+        Ok(())
+    }
+
+    #[test]
     fn untranslatable_requests_are_not_forwarded_as_text() -> Result<(), Failure> {
         let asked = |more: &str| {
             let body = format!(

@@ -33,9 +33,9 @@ fn join(messages: &[Message]) -> Message {
         if nth > 0 {
             content.text.push_str("\n\n");
         }
-        content.append(Content { text: message.content.clone(), images: message.images.clone() });
+        content.append(Content { images: message.images.clone(), ..message.content.clone().into() });
     }
-    Message { images: content.images, ..Message::new("user", content.text) }
+    content.into_message("user")
 }
 
 /// `None` if the template refuses earlier turns, or leaves them out.
@@ -68,8 +68,14 @@ mod tests {
             add_bos: false,
             vocab: 1,
         };
-        let turn =
-            Conversation { messages, tools: &[], required: None, variables: &Map::new(), grammar: None };
+        let turn = Conversation {
+            messages,
+            tools: &[],
+            callable: None,
+            required: None,
+            variables: &Map::new(),
+            grammar: None,
+        };
         let text = ModelText::new(bundle).unwrap();
         render(&|turn| text.render_chat(turn), &turn).unwrap().text
     }

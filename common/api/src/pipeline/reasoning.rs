@@ -28,7 +28,7 @@ pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) ->
 
     // Dropping it would change an agent's prompt from its last question on, and lose the cache of a whole tool loop.
     let has_chosen = KEEPING_VARIABLES.iter().any(|(name, _)| variables.contains_key(*name));
-    if !request.tools.definitions.is_empty() && !has_chosen {
+    if !request.tools.offered.is_empty() && !has_chosen {
         variables.extend(KEEPING_VARIABLES.map(|(name, value)| (name.to_owned(), value.into())));
     }
     variables
@@ -51,8 +51,7 @@ mod tests {
     fn with_tools_earlier_reasoning_stays_unless_the_client_has_chosen() {
         let of = |tools: &[Value], asked: Value| {
             let mut request = CompletionRequest::new("m".to_owned(), Vec::new());
-            (request.tools.definitions, request.variables) =
-                (tools.into(), asked.as_object().unwrap().clone());
+            (request.tools.offered, request.variables) = (tools.into(), asked.as_object().unwrap().clone());
             Value::Object(variables(&request, None))
         };
         let tools = [json!({ "type": "function", "function": { "name": "read" } })];

@@ -57,6 +57,8 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) start: AnswerStart,
     /// Grammar of the answer, see `pomona_grammar`.
     pub(crate) grammar: Option<Arc<str>>,
+    /// Tokens that the answer must not have.
+    pub(crate) forbidden_tokens: Vec<u32>,
 }
 
 /// A model that the cluster's engines run.
@@ -197,6 +199,7 @@ fn resolve_one(
         Prompt::Chat(messages) => {
             let (rendered, encoded) = encode_chat(target, request, messages, size, files)?;
             (resolved.start, grammar) = (rendered.start, rendered.grammar);
+            resolved.forbidden_tokens = rendered.forbidden_tokens;
             resolved.boundaries = encoded.boundaries;
             if let Some(files) = files {
                 resolved.images = files.at(&encoded.images, request.context.len() as u32);
@@ -272,8 +275,9 @@ fn encode_chat(
     let required = request.tools.required.as_ref();
     let variables = reasoning::variables(request, default_effort);
     let conversation = Conversation {
-        messages,
-        tools: &request.tools.definitions,
+        messages: &request.tools.define_deferred(messages)?,
+        tools: &request.tools.listed(),
+        callable: Some(&request.tools.definitions),
         required,
         variables: &variables,
         grammar: request.output.as_ref().map(|output| output.grammar.as_str()),

@@ -239,7 +239,7 @@ impl Start<'_> {
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),
-            sampling: Sampling { seed, ..self.sampling.clone() },
+            sampling: Sampling { seed, ..self.sampling.clone() }.forbidding(&prompt.forbidden_tokens),
             grammar: prompt.grammar.clone(),
             cache_salt: self.caller.cache_salt(),
             pools: self.pools.clone(),

@@ -20,6 +20,8 @@ const ID_CHARS: usize = 9;
 pub(crate) struct Content {
     pub(crate) text: String,
     pub(crate) images: Vec<Image>,
+    /// See [`Message::tool_references`].
+    pub(crate) tool_references: Vec<String>,
 }
 
 impl Content {
@@ -47,6 +49,15 @@ impl Content {
         more.images.iter_mut().for_each(|image| image.at += offset);
         self.text.push_str(&more.text);
         self.images.append(&mut more.images);
+        self.tool_references.append(&mut more.tool_references);
+    }
+
+    pub(crate) fn into_message(self, role: &str) -> Message {
+        Message {
+            images: self.images,
+            tool_references: self.tool_references,
+            ..Message::new(role, self.text)
+        }
     }
 
     /// Stands in for an attachment that no model here reads. `what` has its article.
@@ -59,7 +70,7 @@ impl Content {
 
 impl From<String> for Content {
     fn from(text: String) -> Self {
-        Self { text, images: Vec::new() }
+        Self { text, ..Self::default() }
     }
 }
 
@@ -81,7 +92,7 @@ impl Builder {
             }
             content.cut(content.text.len() - kept);
         }
-        self.messages.push(Message { images: content.images, ..Message::new(role, content.text) });
+        self.messages.push(content.into_message(role));
     }
 
     /// Begins an assistant's turn with its reasoning, or continues one that has no text yet or awaits results.
@@ -136,12 +147,7 @@ impl Builder {
             })?),
             None => None,
         };
-        self.messages.push(Message {
-            tool_call_id: id.map(short_id),
-            name,
-            images: content.images,
-            ..Message::new("tool", content.text)
-        });
+        self.messages.push(Message { tool_call_id: id.map(short_id), name, ..content.into_message("tool") });
         Ok(())
     }
 

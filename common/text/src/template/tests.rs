@@ -19,8 +19,14 @@ fn template(source: &str, special: &[&str]) -> Result<Template, TemplateError> {
 
 /// The prompt for a conversation.
 fn render(source: &str, messages: &[Message], tools: &[serde_json::Value]) -> Result<String, TemplateError> {
-    let conversation =
-        Conversation { messages, tools, required: None, variables: &Map::new(), grammar: None };
+    let conversation = Conversation {
+        messages,
+        tools,
+        callable: None,
+        required: None,
+        variables: &Map::new(),
+        grammar: None,
+    };
     Ok(template(source, &[])?.render(&conversation)?.text)
 }
 
@@ -89,6 +95,7 @@ fn reasoning_precedes_structured_output_and_constrained_calls() -> Result<(), Bo
         let conversation = Conversation {
             messages: &hello(),
             tools: &tools,
+            callable: None,
             required: None,
             variables: &Map::new(),
             grammar,
@@ -125,6 +132,7 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
         let rendered = template(source, &[])?.render(&Conversation {
             messages: &messages,
             tools: &tools,
+            callable: None,
             required,
             variables: &Map::new(),
             grammar,
@@ -154,11 +162,71 @@ fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), Templa
         let rendered = template(source, special.as_slice())?.render(&Conversation {
             messages: &hello(),
             tools: &tools,
+            callable: None,
             required,
             variables: &Map::from_iter([(THINKING.to_owned(), serde_json::Value::Bool(thinks))]),
             grammar: None,
         })?;
         assert_eq!(rendered.text, format!("<|assistant|>{end}"));
+    }
+    Ok(())
+}
+
+#[test]
+fn forbidden_calls_are_ruled_out_by_a_token_or_else_by_a_grammar() -> Result<(), Box<dyn std::error::Error>> {
+    let source = "{{ tools }}{# <tool_call> #}(assistant)";
+    let tools =
+        ["read", "erase"].map(|name| serde_json::json!({ "type": "function", "function": { "name": name } }));
+    let prompt = render(source, &hello(), &tools)?;
+    for (added, callable, tokens, has_grammar) in [
+        ("<tool_call>", 0, &[7][..], false),
+        ("<other>", 0, &[], true),
+        ("<tool_call>", 1, &[], true),
+        ("<tool_call>", 2, &[], false),
+    ] {
+        let rendered =
+            template(source, &[])?.with_added_tokens([(7, added)].into_iter()).render(&Conversation {
+                messages: &hello(),
+                tools: &tools,
+                callable: Some(&tools[..callable]),
+                required: None,
+                variables: &Map::new(),
+                grammar: None,
+            })?;
+        assert_eq!((&rendered.text, &rendered.forbidden_tokens[..]), (&prompt, tokens), "{added} {callable}");
+        assert_eq!(rendered.grammar.is_some(), has_grammar, "{added} {callable}");
+        if let Some(grammar) = rendered.grammar {
+            pomona_grammar::check(&grammar).map_err(|error| format!("{grammar}: {error}"))?;
+            assert!(callable == 0 || !grammar.contains("erase"), "{grammar}");
+        }
+    }
+    Ok(())
+}
+
+/// As the templates of Qwen 3.8 and Gemma 4 do, these begin differently while reasoning is on.
+#[test]
+fn a_required_call_and_a_schema_keep_a_start_that_depends_on_reasoning() -> Result<(), TemplateError> {
+    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let (any, typed) = (RequiredTool::Any, pomona_grammar::regex("[0-9]"));
+    for end in ["<think>", ""] {
+        let source = format!(
+            "{{{{ 'Reason.' if enable_thinking is not false }}}}{{{{ messages[0].content }}}}{{# tools <tool_call></think> #}}{end}"
+        );
+        for (required, grammar) in [(Some(&any), None), (None, Some(&*typed))] {
+            let rendered = template(&source, &["</think>"])?.render(&Conversation {
+                messages: &hello(),
+                tools: &tools,
+                callable: None,
+                required,
+                variables: &Map::new(),
+                grammar,
+            })?;
+            assert!(
+                rendered.text.starts_with("Reason.hi") && !rendered.start.is_reasoning,
+                "{}",
+                rendered.text
+            );
+        }
     }
     Ok(())
 }

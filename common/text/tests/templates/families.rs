@@ -109,6 +109,7 @@ impl Model {
         let conversation = Conversation {
             messages,
             tools: &self.tools,
+            callable: None,
             required,
             variables: variables.as_object().unwrap(),
             grammar: None,

@@ -89,6 +89,7 @@ fn agent_requests_render_in_every_template() {
         let rendered = text.render_chat(&Conversation {
             messages: &messages,
             tools: std::slice::from_ref(&tool),
+            callable: None,
             required: None,
             variables: &Map::new(),
             grammar: None,
@@ -144,6 +145,7 @@ fn encode(model: &ModelText, messages: &[Message]) -> EncodedChat {
     let conversation = Conversation {
         messages,
         tools: &[read_file()],
+        callable: None,
         required: None,
         variables: &Map::new(),
         grammar: None,
@@ -227,7 +229,14 @@ fn untidy_tools() -> [Value; 2] {
 
 fn prompt(model: &ModelText, messages: &[Message], tools: &[Value]) -> Result<String, TemplateError> {
     let variables = Map::from_iter([("reasoning_effort".to_owned(), "xhigh".into())]);
-    let conversation = Conversation { messages, tools, required: None, variables: &variables, grammar: None };
+    let conversation = Conversation {
+        messages,
+        tools,
+        callable: None,
+        required: None,
+        variables: &variables,
+        grammar: None,
+    };
     Ok(model.render_chat(&conversation)?.text)
 }
 

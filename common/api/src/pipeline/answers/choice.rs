@@ -69,7 +69,8 @@ impl Choice {
         Self {
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
-                .with_line_limits(request.line_limits),
+                .with_line_limits(request.line_limits)
+                .with_allowed_tools(request.tools.allowed_names()),
             // An adopted server applies schemas in its own way.
             check: AnswerCheck::new(request.output.as_ref().filter(|_| running.text.is_some())),
             tokens: 0,

@@ -1,5 +1,7 @@
 //! Turns the text of one answer into what its client gets: applies stop strings, and numbers the calls.
 
+use std::collections::BTreeSet;
+
 use pomona_text::{AnswerParser, Call, Part, StopStrings};
 use tokio::time::Instant;
 
@@ -35,6 +37,9 @@ pub(crate) struct Reader {
     /// Only the first call counts.
     is_single: bool,
     is_streamed: bool,
+    /// If set, calls of other tools are dropped. No grammar rules them out where a format has special tokens.
+    allowed_tools: Option<BTreeSet<String>>,
+    has_dropped_call: bool,
     calls: usize,
     is_in_call: bool,
     has_broken_call: bool,
@@ -51,6 +56,8 @@ impl Reader {
             first_text: None,
             is_single,
             is_streamed,
+            allowed_tools: None,
+            has_dropped_call: false,
             calls: 0,
             is_in_call: false,
             has_broken_call: false,
@@ -61,6 +68,15 @@ impl Reader {
     pub(crate) fn with_line_limits(self, limits: LineLimits) -> Self {
         let lines = LineCutter::new(limits);
         Self { lines, ..self }
+    }
+
+    pub(crate) fn with_allowed_tools(self, allowed_tools: Option<BTreeSet<String>>) -> Self {
+        Self { allowed_tools, ..self }
+    }
+
+    /// Whether the answer consists of calls that were forbidden.
+    pub(crate) fn has_only_dropped_calls(&self) -> bool {
+        self.has_dropped_call && !self.has_calls() && self.first_text.is_none()
     }
 
     pub(crate) fn parser(&self) -> &AnswerParser {
@@ -142,6 +158,12 @@ impl Reader {
             Part::Reasoning(text) => Some(Delta::Piece(Piece::Reasoning(text))),
             Part::Text(text) => text_delta(text),
             _ if self.is_single && nth > 0 => None,
+            Part::Call(Call { name, .. }) | Part::CallStart(name) if self.forbids(&name) => {
+                self.has_dropped_call = true;
+                None
+            }
+            // The rest of a dropped call.
+            Part::CallDelta(_) | Part::CallAbort if !self.is_in_call => None,
             Part::Call(call) => {
                 self.calls += 1;
                 Some(match std::mem::take(&mut self.is_in_call) {
@@ -160,6 +182,10 @@ impl Reader {
                 None
             }
         }
+    }
+
+    fn forbids(&self, tool: &str) -> bool {
+        self.allowed_tools.as_ref().is_some_and(|allowed| !allowed.contains(tool))
     }
 }
 

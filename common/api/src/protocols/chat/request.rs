@@ -20,7 +20,7 @@ use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
 
 /// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 14] = [
+const REFUSED: [&str; 13] = [
     "adapters",
     "audio",
     "draft_model",
@@ -29,7 +29,6 @@ const REFUSED: [&str; 14] = [
     "guided_grammar",
     "logits_processors",
     "lora",
-    "min_tokens",
     "prediction",
     "stop_token_ids",
     "suffix",
@@ -76,7 +75,7 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
     request.echo = echo;
     if is_prompt_alone {
         request.max_tokens = Some(0);
-    } else if !asks(&fields, "max_tokens") {
+    } else if !asks(&fields, "max_tokens") && n_predict(&fields).is_none() {
         // Models that go on with a text see no end of it.
         request.max_tokens = Some(limits::SHORT_MAX_TOKENS);
         request.has_default_length = true;
@@ -92,6 +91,12 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
 
 fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<CompletionRequest, Failure> {
     refuse(fields, &REFUSED)?;
+    let ignore_eos = boolean(fields, "ignore_eos")?.unwrap_or(false);
+    // Load generators send both, and no end token can come before `min_tokens` then.
+    if !ignore_eos && asks(fields, "min_tokens") {
+        return Err(unsupported("min_tokens", "`min_tokens` is supported only beside `ignore_eos: true`"));
+    }
+
     let model = text(fields, "model")?.ok_or_else(|| missing("model"))?;
     let seed = integer(fields, "seed", i64::MIN, i64::MAX)?;
     let mut sampling = completion::sampling(fields)?;
@@ -103,8 +108,8 @@ fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<Completio
         said: said(fields),
         sampling,
         seeded: seed.is_some(),
-        max_tokens: max_tokens(fields, &["max_completion_tokens", "max_tokens"])?,
-        ignore_eos: boolean(fields, "ignore_eos")?.unwrap_or(false),
+        max_tokens: max_tokens(fields, &["max_completion_tokens", "max_tokens"])?.or(n_predict(fields)),
+        ignore_eos,
         stops: stops(fields, "stop")?,
         choices: integer(fields, "n", 1, most)?.unwrap_or(1) as u32,
         stream,
@@ -112,6 +117,12 @@ fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<Completio
         service_tier: text(fields, "service_tier")?,
         ..CompletionRequest::new(model, prompts)
     })
+}
+
+/// llama.cpp's name for the limit. llama.vim sends 0 before each instruction, only to fill the cache.
+fn n_predict(fields: &Map<String, Value>) -> Option<u32> {
+    let tokens = u32::try_from(fields.get("n_predict")?.as_u64()?).ok()?;
+    Some(tokens.max(1))
 }
 
 fn messages(fields: &Map<String, Value>) -> Result<Vec<Message>, Failure> {
@@ -325,7 +336,7 @@ mod tests {
         let with = |choice: Value| parse(json!({ "tools": tool, "tool_choice": choice }));
         assert_eq!(with(json!("auto"))?.required, None);
         assert_eq!(with(json!("required"))?.required, Some(RequiredTool::Any));
-        assert_eq!(with(json!("none"))?, Tools::default());
+        assert_eq!(with(json!("none"))?.allowed_names(), Some([].into()));
         let named = json!({ "type": "function", "function": { "name": "read" } });
         assert_eq!(with(named)?.required, Some(RequiredTool::Named("read".into())));
         assert!(with(json!({ "type": "function", "function": { "name": "rm" } })).is_err());

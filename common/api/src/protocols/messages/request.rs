@@ -1,5 +1,7 @@
 //! Bodies of Anthropic's messages.
 
+use std::collections::BTreeSet;
+
 use pomona_common::failure::InvalidCode;
 use pomona_common::vision::Detail;
 use pomona_common::{Failure, limits};
@@ -170,10 +172,10 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 }
                 content.append(self::content(at, &block["content"])?);
             }
-            // Names a tool whose definition is in `tools` anyhow.
             Some("tool_reference") => {
                 let name = block["tool_name"].as_str().unwrap_or_default();
                 content.text.push_str(&format!("The tool {name} can be used."));
+                content.tool_references.push(name.to_owned());
             }
             kind => return Err(unknown_type(at, "blocks", kind)),
         }
@@ -183,16 +185,20 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
 
 fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
     let (mut definitions, mut web_tool) = (Vec::new(), None);
+    let (mut deferred, mut has_hosted_search) = (BTreeSet::new(), false);
     for (i, tool) in list(fields, "tools", limits::TOOLS)?.iter().enumerate() {
         let name = tool["name"].as_str().filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| missing(&format!("tools[{i}].name")))?;
         match tool["type"].as_str() {
             None | Some("custom") => {
                 definitions.push(function(name, tool, &tool["input_schema"]));
+                if tool["defer_loading"] == true {
+                    deferred.insert(name.to_owned());
+                }
             }
             // Anthropic's servers run these. Clients offer them beside their own tools, and do without.
             Some(kind) if kind.starts_with("web_") => web_tool = web_tool.or(Some(kind)),
-            Some(kind) if kind.starts_with("tool_search") => {}
+            Some(kind) if kind.starts_with("tool_search") => has_hosted_search = true,
             kind => return Err(unknown_type(&format!("tools[{i}].type"), "tools", kind)),
         }
     }
@@ -216,12 +222,42 @@ fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
     if let Some(kind) = web_tool.filter(|_| definitions.is_empty() && choice != ToolChoice::None) {
         return Err(hosted_only(kind));
     }
-    Tools::new(definitions, choice, is_single, field)
+
+    // Without a search that the client runs, the model would never learn of a deferred tool.
+    if has_hosted_search || deferred.len() == definitions.len() {
+        deferred.clear();
+    }
+    Ok(Tools { deferred, ..Tools::new(definitions, choice, is_single, field)? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tools_are_deferred_only_where_the_client_can_search_for_them() {
+        let deferred = json!({ "name": "fetch", "defer_loading": true });
+        let (own, hosted) =
+            (json!({ "name": "find" }), json!({ "type": "tool_search_tool_regex_20251119", "name": "s" }));
+        for (offered, listed) in
+            [(json!([deferred, own]), 1), (json!([deferred, own, hosted]), 2), (json!([deferred]), 1)]
+        {
+            let tools = tools(json!({ "tools": offered }).as_object().unwrap()).unwrap();
+            assert_eq!(tools.listed().len(), listed, "{offered}");
+            assert_eq!(tools.definitions, tools.offered, "other servers get all");
+        }
+    }
+
+    #[test]
+    fn references_to_tools_cannot_make_a_prompt_of_gigabytes() {
+        let large = json!({ "name": "fetch", "description": "a".repeat(1 << 20), "defer_loading": true });
+        for (count, fits) in [(7, true), (9, false)] {
+            let content = vec![json!({ "type": "tool_reference", "tool_name": "fetch" }); count];
+            let body = json!({ "model": "m", "messages": [{ "role": "user", "content": content }], "tools": [large, { "name": "find" }] });
+            let request = parse(body.to_string().as_bytes()).unwrap();
+            assert_eq!(request.tools.define_deferred(request.messages()).is_ok(), fits);
+        }
+    }
 
     #[test]
     fn web_tools_are_refused_by_name_unless_the_client_has_tools_of_its_own() {

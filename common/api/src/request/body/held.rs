@@ -12,7 +12,7 @@ impl Size {
         request.service_tier.iter().for_each(|tier| size.add_text(tier));
         request.prompts.iter().for_each(|prompt| size.add_prompt(prompt));
         let format = request.output.iter().flat_map(|output| &output.format);
-        let values = request.tools.definitions.iter().chain(request.variables.values());
+        let values = request.tools.offered.iter().chain(request.variables.values());
         values.chain(format).for_each(|value| size.add_value(value));
         request.output.iter().for_each(|output| size.add_text(&output.grammar));
         // The format has the same texts for the most part, and `COPIES` allows for them.
