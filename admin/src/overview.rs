@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ModelProgress, NodeReport, Thermal};
+use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{Bytes, Class, MachineRole, ModelName, NodeId, Percent, ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence};
 use serde::{Deserialize, Serialize};
@@ -79,6 +80,8 @@ pub struct NodeOverview {
     pub lease: Option<Lease>,
     pub shed: Option<ShedSummary>,
     pub progress: Option<Vec<ModelProgress>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prefills: Vec<RunningPrefill>,
     pub stalled: Option<Stalled>,
     pub comfort_watts: Option<Watts>,
     /// `None` while it is not connected, like its address.
@@ -150,6 +153,7 @@ impl NodeOverview {
             lease: node.lease,
             shed,
             progress,
+            prefills: node.prefills,
             stalled: node.stalled,
             comfort_watts: node.comfort_watts,
             version: node.version,

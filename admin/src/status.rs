@@ -8,6 +8,7 @@ use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::report::{EngineReport, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{
     ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
 };
@@ -134,6 +135,9 @@ pub struct NodeStatus {
     /// What its engine has measured of its loaded models.
     #[serde(default)]
     pub model_speeds: ModelSpeeds,
+    /// The prefills that have run for a second or more.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prefills: Vec<RunningPrefill>,
     /// Its power budget.
     pub comfort_watts: Option<Watts>,
     /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
@@ -243,6 +247,7 @@ impl NodeStatus {
             stalled_s: None,
             speeds: None,
             model_speeds: ModelSpeeds::new(),
+            prefills: Vec::new(),
             comfort_watts: None,
             state: None,
             state_reason: None,

@@ -9,6 +9,7 @@ pub mod engine;
 pub mod generation;
 pub mod join;
 pub mod kv_permit;
+pub mod prefill;
 pub mod renew;
 pub mod stall;
 pub mod store;

@@ -9,9 +9,10 @@
 //! | 0.2.0 | 4c73439 | 17 | 14 |
 //! | 0.3.0 | 9e36af6a | 21 | 17 |
 //! | 0.4.0 | 42811be1 | 26 | 20 |
+//! | 0.5.0 | 4a3ec82e | 27 | 21 |
 
 /// The version that this program speaks.
-pub const PROTOCOL: u16 = 27;
+pub const PROTOCOL: u16 = 28;
 /// The version of 0.1.0. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 
@@ -112,3 +113,7 @@ pub const EFFORTS_SINCE: u16 = 27;
 pub const AGENT_PACE_SINCE: u16 = 27;
 /// A node declines requests from other machines (`NodeMessage::Declines`, `Hints::origin`).
 pub const SHARE_SINCE: u16 = 27;
+
+// 28
+/// Progress of prefills (`GenerationEvent::Prefill`, `NodeMessage::Prefills`, `Hints::wants_prefill_progress`).
+pub const PREFILLS_SINCE: u16 = 28;

@@ -162,6 +162,9 @@ pub struct Hints {
     /// The node on the client's machine. Without it, a node that does not share takes the request for another person's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<NodeId>,
+    /// Set by a node for its engine, because an older node cannot read `GenerationEvent::Prefill`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wants_prefill_progress: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

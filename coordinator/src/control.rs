@@ -223,6 +223,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::Declines(declines) => connected.snapshot_mut().declines = declines,
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
+        NodeMessage::Prefills(prefills) => connected.snapshot_mut().set_prefills(prefills),
         NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),

@@ -433,6 +433,7 @@ async fn send_report(
     send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity()))).await?;
     send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol())).await?;
     send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds())).await?;
+    send.send(&NodeMessage::Prefills(supervisor.prefills())).await?;
     let mut report = (*reported.report).clone();
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();

@@ -43,6 +43,7 @@ use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{Accounting, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits};
 use pomona_node_decide::Strain;
@@ -266,6 +267,10 @@ impl Supervisor {
 
     pub(crate) fn model_speed(&self, model: &ModelName) -> Option<ModelSpeed> {
         self.view.borrow().model_speeds.get(model).copied()
+    }
+
+    pub(crate) fn prefills(&self) -> Vec<RunningPrefill> {
+        self.view.borrow().prefills.clone()
     }
 
     /// Usable context of a loaded model, in tokens.

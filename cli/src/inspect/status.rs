@@ -9,6 +9,7 @@ use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
+use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
 use serde_json::json;
@@ -17,7 +18,7 @@ use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::start::Setup;
 use crate::inspect::{urls, voters};
-use crate::terminal::format::{gib, or_dash};
+use crate::terminal::format::{gib, or_dash, prefill};
 use crate::terminal::screen::Screen;
 use crate::terminal::tables;
 pub(crate) use brief::{by_urgency, is_one_machine};
@@ -206,6 +207,8 @@ struct Replica<'a> {
     context: Option<u32>,
     running: u32,
     waiting: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    prefills: Vec<PrefillProgress>,
 }
 
 fn replicas(status: &Status) -> Vec<Replica<'_>> {
@@ -215,6 +218,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
         for (model, loaded) in &engine.models {
             // Adopted servers and older nodes report no usable context.
             let trained = status.model(model.as_str()).map(|model| model.record.context);
+            let prefills = node.prefills.iter().filter(|prefill| prefill.model == *model);
             replicas.push(Replica {
                 model,
                 node: &node.name,
@@ -224,6 +228,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
                 context: node.context(model).into_iter().chain(trained).min(),
                 running: loaded.running,
                 waiting: loaded.waiting,
+                prefills: prefills.map(|prefill| prefill.progress).collect(),
             });
         }
     }
@@ -254,6 +259,11 @@ pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
     } else {
         let header = ["MODEL", "NODE", "SIZE", "ENGINE", "CONTEXT", "RUNNING", "WAITING"];
         tables::table(&header, replicas.iter().map(row).collect());
+        for Replica { model, node, prefills, .. } in &replicas {
+            for progress in prefills {
+                tables::say(&format!("{node} prefills for {model}: {}", prefill(*progress)));
+            }
+        }
     }
     view.note_unreachable();
     Ok(())

@@ -31,5 +31,10 @@ fn show(ServiceLevels { slos, history }: &ServiceLevels) {
         [slo.queue, slo.wait_s, slo.ttft_ms, slo.ttft_us_per_token, slo.tok_s]
     });
     agreed::by_class("SERVICE LEVEL", SLO_NAMES, &columns);
+    if Class::ALL.into_iter().any(|class| slos.class(class).follows_prefill_speed(class)) {
+        tables::say(
+            "A default ttft_us_per_token rises to what each machine needs at its best prefill speed.",
+        );
+    }
     agreed::versions(history);
 }

@@ -1,6 +1,7 @@
 //! Sizes, times and counts as text.
 
 use pomona_clocks::wall_s;
+use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_report::document;
 
 pub(crate) fn gib(bytes: f64) -> String {
@@ -18,6 +19,12 @@ pub(crate) fn span(seconds: u64) -> String {
         120..=7199 => format!("{} min", seconds / 60),
         _ => format!("{} h", seconds / 3600),
     }
+}
+
+/// How far a prefill is, as in `42 % of 13210 tokens, 35 s left`.
+pub(crate) fn prefill(progress: PrefillProgress) -> String {
+    let left = progress.left_ms.map(|ms| format!(", {} left", span(ms.div_ceil(1000).into())));
+    format!("{} % of {}{}", progress.percent(), counted(progress.tokens, "token"), left.unwrap_or_default())
 }
 
 /// Time until a moment, which is given in seconds since 1970.

@@ -38,7 +38,7 @@ export async function admin(method, path, body) {
 }
 
 /**
- * Reads server-sent events; `EventSource` cannot send headers.
+ * Reads server-sent events; `EventSource` cannot send headers. The comment on a prefill comes as `{prefill}`.
  * @param {Response} response
  */
 export async function* events(response) {
@@ -49,7 +49,10 @@ export async function* events(response) {
     if (done) return;
     const lines = (rest + value).split("\n");
     rest = lines.pop() ?? "";
-    for (const line of lines) if (line.startsWith("data: {")) yield JSON.parse(line.slice(6));
+    for (const line of lines) {
+      if (line.startsWith("data: {")) yield JSON.parse(line.slice(6));
+      else if (line.startsWith(": prefill {")) yield { prefill: JSON.parse(line.slice(10)) };
+    }
   }
 }
 

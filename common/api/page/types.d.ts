@@ -159,6 +159,13 @@ interface Mac {
   address?: string | null;
   report: Readings | null;
   progress?: (Progress & { model: string; is_copy: boolean })[] | null;
+  prefills?: { model: string; progress: Prefill }[];
+}
+
+interface Prefill {
+  done: number;
+  tokens: number;
+  left_ms: number | null;
 }
 
 interface Readings {

@@ -2,7 +2,7 @@
 
 import { copyButton } from "./copy.js";
 import { h } from "./dom.js";
-import { sentence, time, words } from "./format.js";
+import { count, duration, number, sentence, time, words } from "./format.js";
 
 /** @param {...Child} text */
 export const hint = (...text) => h("p", { class: "hint" }, text);
@@ -49,6 +49,17 @@ export function gauge(label, used, total, tone = "") {
     { class: "gauge" },
     h("span", {}, label),
     h("svg", { class: tone, "aria-hidden": "true" }, h("rect", { width: `${percent}%`, height: "100%" })),
+  );
+}
+
+/** @param {Prefill} progress */
+export function prefillGauge({ done, tokens, left_ms }) {
+  const seconds = Math.ceil((left_ms ?? 0) / 1000);
+  const left = left_ms === null ? "" : `, ${seconds < 120 ? number(seconds, "s") : duration(seconds)} left`;
+  return gauge(
+    `Prefill: ${Math.floor(100 * done / (tokens || 1))} % of ${count(tokens, "token")}${left}`,
+    done,
+    tokens,
   );
 }
 

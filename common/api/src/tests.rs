@@ -15,6 +15,7 @@ mod protocols;
 mod reasoning;
 mod reciter;
 mod reuse;
+mod timing;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

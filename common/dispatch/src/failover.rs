@@ -202,7 +202,7 @@ impl<T: Targets> Forwarder<T> {
                 Next::Wait
             }
             // Unread events signal progress as well, and the buffer is kept for tokens.
-            Some(event @ GenerationEvent::Progress) => {
+            Some(event @ (GenerationEvent::Progress | GenerationEvent::Prefill { .. })) => {
                 if self.client.capacity() == self.client.max_capacity() {
                     let _ = self.client.try_send(event);
                 }

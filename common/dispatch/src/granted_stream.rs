@@ -197,6 +197,7 @@ async fn request_grant(
         | GenerationEvent::Part(_)
         | GenerationEvent::Prompt(_)
         | GenerationEvent::Progress
+        | GenerationEvent::Prefill { .. }
         | GenerationEvent::Vectors(_)
         | GenerationEvent::Energy(_)
         | GenerationEvent::Reuse(_)

@@ -197,7 +197,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             GenerationEvent::Granted | GenerationEvent::GrantedBy(_) | GenerationEvent::AwaitsStages => {
                 Next::Wait
             }
-            GenerationEvent::Progress => Next::Pass(event),
+            GenerationEvent::Progress | GenerationEvent::Prefill { .. } => Next::Pass(event),
             GenerationEvent::Vectors(vectors) => self.on_vectors(vectors),
             GenerationEvent::Chunk(_) if is_encoding => self.leave(Failure::NodeLost),
             GenerationEvent::Chunk(chunk) => self.on_chunk(chunk),

@@ -11,6 +11,9 @@ use crate::policy::class::Class;
 /// Minimum tokens after the first one to measure a speed.
 const SPEED_TOKENS: u32 = 8;
 
+/// Factor on a prefill's best time up to which it is in time. A warm laptop without a fan takes 1.5 times as long.
+const BEST_PREFILL_MARGIN: f64 = 4.0 / 3.0;
+
 /// Names of the settings, in display order.
 pub const SLO_NAMES: [&str; 5] = ["queue", "wait_s", "ttft_ms", "ttft_us_per_token", "tok_s"];
 
@@ -24,7 +27,8 @@ pub struct Slo {
     pub wait_s: u32,
     /// Milliseconds within which the first token is to come; 0 is no budget.
     pub ttft_ms: u32,
-    /// Microseconds more for each prompt token that has to be computed.
+    /// Microseconds more for each prompt token that has to be computed. The default is a lower bound, see
+    /// [`Slo::measured_ttft_budget_ms`].
     pub ttft_us_per_token: u32,
     /// Tokens a second that are to come after the first one; 0 is no budget.
     pub tok_s: u32,
@@ -58,6 +62,19 @@ impl Slo {
     pub fn ttft_budget_ms(&self, uncached: u32) -> Option<f64> {
         let more = f64::from(uncached) * f64::from(self.ttft_us_per_token) / 1e3;
         (self.ttft_ms > 0).then(|| f64::from(self.ttft_ms) + more)
+    }
+
+    /// Whether the time for each token is unset, and so follows a machine's speed. Stored sets have every value, so
+    /// one that equals the default counts as unset.
+    pub const fn follows_prefill_speed(&self, class: Class) -> bool {
+        self.ttft_us_per_token > 0 && self.ttft_us_per_token == Self::of(class).ttft_us_per_token
+    }
+
+    /// As [`Slo::ttft_budget_ms`], on a machine that takes `best_ms` for those tokens at its best speed.
+    pub fn measured_ttft_budget_ms(&self, class: Class, uncached: u32, best_ms: Option<u32>) -> Option<f64> {
+        let best_ms = best_ms.filter(|_| self.follows_prefill_speed(class)).unwrap_or(0);
+        let measured = f64::from(self.ttft_ms) + BEST_PREFILL_MARGIN * f64::from(best_ms);
+        self.ttft_budget_ms(uncached).map(|fixed| fixed.max(measured))
     }
 
     /// Whether an answer was slower than promised. `decode_ms` is the time from its first token to its last. `None`
@@ -193,6 +210,24 @@ mod tests {
             .map(|(tokens, ms)| promised.is_slow(tokens, ms));
         assert_eq!(judged, [Some(true), Some(false), None, None]);
         assert_eq!(slos.batch.queue_bound().wait, limits::BATCH_MAX_WAIT);
+    }
+
+    #[test]
+    fn only_an_unset_budget_follows_the_prefill_speed() {
+        let (class, usual) = (Class::Interactive, Slo::of(Class::Interactive));
+        for (class, slo, best_ms, expected) in [
+            (class, usual, Some(9000), Some(12_800.0)),
+            (class, usual, Some(30), Some(1100.0)),
+            (class, usual, None, Some(1100.0)),
+            (class, Slo { ttft_ms: 600, ..usual }, Some(9000), Some(12_600.0)),
+            (class, Slo { ttft_us_per_token: 200, ..usual }, Some(9000), Some(1200.0)),
+            (class, Slo { ttft_us_per_token: 0, ..usual }, Some(9000), Some(800.0)),
+            (Class::Background, Slo::of(Class::Background), Some(9000), Some(17_000.0)),
+            (Class::Batch, Slo::of(Class::Batch), Some(9000), None),
+            (Class::Batch, Slo { ttft_ms: 500, ..Slo::of(Class::Batch) }, Some(9000), Some(500.0)),
+        ] {
+            assert_eq!(slo.measured_ttft_budget_ms(class, 2000, best_ms), expected, "{class} {slo:?}");
+        }
     }
 
     #[test]

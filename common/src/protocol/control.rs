@@ -23,10 +23,11 @@ use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
+use crate::protocol::prefill::RunningPrefill;
 use crate::protocol_versions::{
     ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
-    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE, TRUNCATION_SINCE,
-    TURNS_SINCE, VISION_SINCE,
+    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, PREFILLS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE,
+    TRUNCATION_SINCE, TURNS_SINCE, VISION_SINCE,
 };
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
@@ -94,6 +95,8 @@ pub enum NodeMessage {
     ModelSpeeds(ModelSpeeds),
     /// Whether its owner declines other people's requests and copies of its models now; sent before each report.
     Declines(bool),
+    /// The prefills that have run for a second or more; sent before each report. They replace the earlier ones.
+    Prefills(Vec<RunningPrefill>),
 }
 
 impl NodeMessage {
@@ -107,6 +110,7 @@ impl NodeMessage {
             NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
             NodeMessage::ModelSpeeds(_) => Some(SPEEDS_SINCE),
             NodeMessage::Declines(_) => Some(SHARE_SINCE),
+            NodeMessage::Prefills(_) => Some(PREFILLS_SINCE),
             _ => None,
         }
     }

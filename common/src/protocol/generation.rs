@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::id::NodeId;
 use crate::policy::cloud::CloudName;
+use crate::protocol::prefill::PrefillProgress;
 use crate::protocol_versions::{
-    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PROMPT_LOGPROBS_SINCE, REUSE_SINCE,
-    STAGES_SINCE, STEP_FAILURES_SINCE,
+    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PREFILLS_SINCE, PROMPT_LOGPROBS_SINCE,
+    REUSE_SINCE, STAGES_SINCE, STEP_FAILURES_SINCE,
 };
 use crate::request::encoding::Vectors;
 use crate::request::text_request::TextPart;
@@ -130,6 +131,13 @@ pub enum GenerationEvent {
     /// The caches lack the prompt, so the engine waits for its [stages](crate::request::Hints::stages). The coordinator
     /// starts them, and does not pass this on.
     AwaitsStages,
+    /// Takes the place of `Progress` during a prefill, and comes once more before the first token. An engine sends it
+    /// only to a node that [wants it](crate::request::Hints::wants_prefill_progress).
+    Prefill {
+        progress: PrefillProgress,
+        /// Time of the whole prefill at the best speed since the model's load; `None` until one is measured.
+        best_ms: Option<u32>,
+    },
 }
 
 /// Tokens of one answer that came from the disk cache, another node or drafts.
@@ -195,6 +203,7 @@ impl GenerationEvent {
             GenerationEvent::Failed(Failure::StepFailed { .. }) => Some(STEP_FAILURES_SINCE),
             GenerationEvent::Looped { .. } => Some(LOOP_GUARD_SINCE),
             GenerationEvent::AwaitsStages => Some(STAGES_SINCE),
+            GenerationEvent::Prefill { .. } => Some(PREFILLS_SINCE),
             GenerationEvent::Prompt(_) => Some(PROMPT_LOGPROBS_SINCE),
             GenerationEvent::Part(_) => Some(GRAMMARS_SINCE),
             _ => None,

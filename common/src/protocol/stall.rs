@@ -30,6 +30,7 @@ impl StallDetector {
             GenerationEvent::Prompt(_)
             | GenerationEvent::Vectors(_)
             | GenerationEvent::Progress
+            | GenerationEvent::Prefill { .. }
             | GenerationEvent::Finished { .. }
             | GenerationEvent::Failed(_) => (0, false),
             // After a failover, another target starts to prefill.

@@ -10,6 +10,7 @@ use crate::Pools;
 use crate::catalogue::ModelRecord;
 use crate::id::NodeId;
 use crate::machine::report::NodeReport;
+use crate::machine::speed::ModelSpeed;
 use crate::policy::knobs::KnobSet;
 use crate::policy::slo::SloSet;
 
@@ -53,4 +54,7 @@ pub struct TrialNode {
     pub version: String,
     pub is_shedding: bool,
     pub report: Arc<NodeReport>,
+    /// Of the trial's model; coordinators up to 0.5.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed: Option<ModelSpeed>,
 }

@@ -61,7 +61,8 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
     let model = found.ok_or_else(|| not_found(unknown_name("model", model, known)))?;
     let mut nodes = BTreeMap::new();
     for (id, connected) in admin.backend.sessions.all() {
-        if let Some(report) = connected.snapshot().report.clone()
+        let snapshot = connected.snapshot();
+        if let Some(report) = snapshot.report.clone()
             && let Some(record) = state.nodes.get(&id)
             && report.engine.as_ref().is_some_and(|engine| engine.models.contains_key(&model.name))
         {
@@ -70,6 +71,7 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
                 version: connected.version.clone(),
                 is_shedding: state.sheds(id),
                 report,
+                speed: snapshot.model_speeds.get(&model.name).copied(),
             };
             nodes.insert(id, node);
         }

@@ -138,6 +138,7 @@ fn node(
         stalled_s: snapshot.stands_for().map(|time| time.as_secs()),
         speeds: snapshot.speeds,
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
+        prefills: snapshot.prefills.clone(),
         comfort_watts,
         state: None,
         state_reason: None,

@@ -12,6 +12,7 @@ use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
+use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{KnobSet, ModelDigests, ModelName, ModelRecord, limits};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
@@ -31,6 +32,8 @@ pub(crate) struct Snapshot {
     pub(crate) speeds: Option<Speeds>,
     /// Empty for nodes and engines before protocol 26.
     pub(crate) model_speeds: ModelSpeeds,
+    /// Empty for nodes and engines before protocol 28.
+    pub(crate) prefills: Vec<RunningPrefill>,
     /// `None` for nodes before protocol 18.
     pub(crate) capacity: Option<Arc<NodeCapacity>>,
     /// `None` before its first report, and for nodes before protocol 25.
@@ -152,6 +155,10 @@ impl Snapshot {
 
     pub(crate) fn set_model_speeds(&mut self, speeds: ModelSpeeds) {
         self.model_speeds = speeds.into_iter().take(limits::MODELS).collect();
+    }
+
+    pub(crate) fn set_prefills(&mut self, prefills: Vec<RunningPrefill>) {
+        self.prefills = prefills.into_iter().take(MAX_PROGRESS_ENTRIES).collect();
     }
 
     pub(crate) fn set_progress(&mut self, mut progress: Vec<ModelProgress>) {

@@ -14,6 +14,7 @@ use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEv
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
+use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::trial::{Trial, TrialStage};
@@ -345,6 +346,7 @@ fn speed_messages() -> Vec<Vec<u8>> {
         }),
     };
     let speeds = ModelSpeeds::from([(model().name, speed)]);
+    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
     let fetch = EngineCommand::FetchStages { sequence: 1, sockets: vec!["a".into(), "b".into()] };
     vec![
         framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
@@ -352,6 +354,8 @@ fn speed_messages() -> Vec<Vec<u8>> {
         framed(5, &fetch),
         framed(6, &EngineEvent::Speeds(speeds)),
         framed(3, &GenerationEvent::AwaitsStages),
+        framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
+        framed(0, &NodeMessage::Prefills(vec![RunningPrefill { model: model().name, progress }])),
     ]
 }
 

@@ -55,7 +55,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
-use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, Request, Task};
+use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, ModelName, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
 use crate::runtime::backend::Backend;
@@ -427,7 +427,10 @@ impl Worker {
     }
 
     fn send_progress(&mut self, now: Duration) -> Result<(), Disconnected> {
-        self.answers.send_progress(now, &self.sequences, &self.scheduler, &self.events)
+        let Self { answers, steps, models, sequences, scheduler, events, .. } = self;
+        let share_of_step =
+            |id, model: &ModelName| models.lane(model).map_or(0.0, |lane| steps.share_of_step(id, lane));
+        answers.send_progress(now, sequences, scheduler, share_of_step, events)
     }
 
     /// Waits for the queued step or slice, if there is one.

@@ -100,7 +100,7 @@ pub use prefill_cost::PrefillCost;
 pub use repetition::LoopGuard;
 pub use row_cost::{RowCost, WindowCost};
 pub use scheduler::{
-    Admission, Decision, MAX_STAGE_CHUNK, PendingImages, Refusal, Scheduler, SequenceCounts,
+    Admission, Decision, MAX_STAGE_CHUNK, PendingImages, PrefillSoFar, Refusal, Scheduler, SequenceCounts,
 };
 pub use sequence::{NewSequence, SequenceId};
 pub use steadiness::Steadiness;

@@ -11,6 +11,7 @@ mod compose;
 mod disk;
 mod images;
 mod kv;
+mod progress;
 mod speculation;
 mod stages;
 mod turns;
@@ -25,6 +26,7 @@ use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnov
 pub use self::admission::Admission;
 pub use self::chunking::MAX_STAGE_CHUNK;
 pub use self::images::PendingImages;
+pub use self::progress::PrefillSoFar;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;

@@ -70,15 +70,23 @@ impl SpeedMeter {
         }
     }
 
+    /// Seconds of a prompt token without context at the best settled speed, or else at the latest one.
+    pub(crate) fn best_prefill_s(&self, now: Duration) -> Option<f64> {
+        self.long_chunks.best.or(self.prefill_s(now))
+    }
+
+    fn prefill_s(&self, now: Duration) -> Option<f64> {
+        self.long_chunks.rate(now).or(self.short_chunks.rate(now))
+    }
+
     pub(crate) fn speed(&self, cost: PrefillCost, now: Duration) -> ModelSpeed {
-        let prefill = self.long_chunks.rate(now).or(self.short_chunks.rate(now));
         let (short, long) = (self.short_contexts.rate(now), self.long_contexts.rate(now));
         // A machine that serves only agents may have its last short context from days ago.
         let is_outdated = self.long_contexts.last > self.short_contexts.last + STALE_AFTER;
         let decode = if is_outdated { long.or(short) } else { short.or(long) };
         let nanoseconds = |seconds: f64| (seconds * 1e9).round() as u64;
         ModelSpeed {
-            prefill_ns_per_token: prefill.map(nanoseconds),
+            prefill_ns_per_token: self.prefill_s(now).map(nanoseconds),
             context_unit: cost.context_unit,
             decode_ns_per_token: decode.map(nanoseconds),
             staging: None,

@@ -66,6 +66,7 @@ impl Health {
             | GenerationEvent::Prompt(_)
             | GenerationEvent::Vectors(_)
             | GenerationEvent::Progress
+            | GenerationEvent::Prefill { .. }
             | GenerationEvent::Energy(_)
             | GenerationEvent::Reuse(_)
             | GenerationEvent::Looped { .. }

@@ -143,6 +143,8 @@ impl Sequences {
         if request.class_reason == ClassReason::Canary {
             request.class_reason = ClassReason::Default;
         }
+        request.hints.wants_prefill_progress = matches!(request.task, Task::Generate | Task::Score);
+
         let sequence = self.next_number();
         let watched = events.clone();
         let watcher = self.watchers.spawn(async move {
@@ -372,6 +374,7 @@ impl Sequences {
     pub(super) fn describe(&self, view: &mut EngineView) {
         self.stats.describe(view);
         view.agent_pace = self.agent_pace;
+        view.prefills = self.active.values().filter_map(Active::running_prefill).collect();
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so

@@ -8,6 +8,7 @@ use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::EngineReport;
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
+use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{ModelDigests, ModelName, ModelRecord};
 
 /// The tested version and its outcome, by model.
@@ -57,6 +58,7 @@ pub(crate) struct EngineView {
     pub(crate) first_tokens: VecDeque<FirstToken>,
     pub(crate) speeds: Speeds,
     pub(crate) model_speeds: ModelSpeeds,
+    pub(crate) prefills: Vec<RunningPrefill>,
     /// Generation of the target that is being followed.
     pub(crate) generation: u64,
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use pomona_common::machine::report::{EngineBuild, EngineReport, LoadedModel};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
+use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{Accounting, Failure, FinishReason, ModelName, Request, Task};
 use pomona_grammar::{Constraint, Vocabulary};
 use pomona_text::ModelText;
@@ -37,8 +38,22 @@ struct Turn {
 
 /// An answer that is held back.
 struct Prefill {
+    began: Instant,
     ends: Instant,
+    tokens: u32,
     events: Vec<GenerationEvent>,
+}
+
+impl Prefill {
+    fn progress(&self) -> PrefillProgress {
+        let share = self.began.elapsed().div_duration_f64(self.ends - self.began);
+        let left_ms = self.ends.saturating_duration_since(Instant::now()).as_millis() as u32;
+        PrefillProgress {
+            done: (share * f64::from(self.tokens)) as u32,
+            tokens: self.tokens,
+            left_ms: Some(left_ms),
+        }
+    }
 }
 
 struct Model {
@@ -146,7 +161,8 @@ impl<W: Write> Scripted<W> {
         let turn = turns.max_by_key(|(at, turn)| (*at, turn.after.len()));
         let (after, say) = turn.map_or(("nothing", "Done."), |(_, turn)| (&turn.after, &turn.say));
         let step_failure = turn.and_then(|(_, turn)| turn.step_failure.clone());
-        let ends = Instant::now() + Duration::from_secs(turn.map_or(0, |(_, turn)| turn.prefill_s));
+        let began = Instant::now();
+        let ends = began + Duration::from_secs(turn.map_or(0, |(_, turn)| turn.prefill_s));
         let pairs = request.prompt.iter().zip(&self.before);
         let known = pairs.take_while(|(now, before)| now == before).count();
         let new = request.prompt.len() - known;
@@ -191,7 +207,7 @@ impl<W: Write> Scripted<W> {
             None => GenerationEvent::Finished { reason, accounting },
         };
         events.push(last);
-        self.advance(sequence, Prefill { ends, events })
+        self.advance(sequence, Prefill { began, ends, tokens: request.prompt.len() as u32, events })
     }
 
     /// Sends an answer whose prefill has ended, or else its progress.
@@ -200,8 +216,9 @@ impl<W: Write> Scripted<W> {
             return prefill.events.into_iter().try_for_each(|event| self.send_event(sequence, event));
         }
         self.steps += 1;
+        let progress = prefill.progress();
         self.prefills.insert(sequence, prefill);
-        self.send_event(sequence, GenerationEvent::Progress)
+        self.send_event(sequence, GenerationEvent::Prefill { progress, best_ms: None })
     }
 
     fn send_event(&mut self, sequence: u64, event: GenerationEvent) -> Outcome<()> {

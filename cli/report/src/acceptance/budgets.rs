@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{Class, SloSet};
+use pomona_common::Class;
+use pomona_common::protocol::trial::TrialView;
 use serde::{Deserialize, Serialize};
 
 use super::measurement::{Load, Measurement, rounded};
@@ -28,15 +29,17 @@ pub struct Check {
 
 /// The service levels' budgets, replaced by the given ones. 0 is no budget.
 pub(super) fn budgets(
-    slos: &SloSet,
+    view: &TrialView,
     prompt_tokens: impl Fn(Class) -> u32,
     given: Budgets,
 ) -> Result<Budgets, String> {
     let mut budgets =
         Budgets::from([(MEMORY.into(), DEFAULT_MEMORY_PERCENT), (LOSS.into(), DEFAULT_LOSS_PERCENT)]);
     for class in Class::ALL {
-        let slo = slos.class(class);
-        let ttft_ms = slo.ttft_budget_ms(prompt_tokens(class)).unwrap_or(0.0) as u32;
+        let (slo, tokens) = (view.slos.class(class), prompt_tokens(class));
+        let prefills = view.nodes.values().filter_map(|node| node.speed?.prefill_time(0..tokens));
+        let slowest_ms = prefills.max().map(|time| u32::try_from(time.as_millis()).unwrap_or(u32::MAX));
+        let ttft_ms = slo.measured_ttft_budget_ms(class, tokens, slowest_ms).unwrap_or(0.0) as u32;
         let of_class = [("ttft_ms", ttft_ms), ("first_byte_ms", 0), ("tok_s", slo.tok_s)];
         budgets.extend(of_class.map(|(name, limit)| (format!("{class}.{name}"), limit)));
     }

@@ -121,7 +121,7 @@ impl Plan {
             loads
                 .extend(classes.skip(1).map(|other| Load { class: Class::Interactive, beside: Some(other) }));
         }
-        let mut budgets = budgets(&view.slos, |class| shape.words(class), given)?;
+        let mut budgets = budgets(view, |class| shape.words(class), given)?;
         budgets.retain(|name, _| names_background || !name.starts_with("background."));
         Ok(Self {
             model: view.model.clone(),

@@ -148,17 +148,17 @@ impl Shared {
             &body,
             &[("x-pomona-class", class.as_str()), (SPILLED_HEADER, "1"), (Pools::HEADER, &self.pools)],
         )?;
+        let first_byte_ms = began.elapsed().as_secs_f64() * 1e3;
         self.tally().sent += 1;
         ensure!(
             response.headers().get("x-pomona-class").is_some_and(|served| served == class.as_str()),
             "the API key sets another class; use one without --class"
         );
-        let (mut first_byte_ms, mut first_token_ms) = (None, None);
-        // By lines, not by `chat_events`: a heartbeat counts as the first byte, and lets the measurement end.
+        let mut first_token_ms = None;
+        // By lines, not by `chat_events`: a heartbeat lets the measurement end.
         for line in BufReader::new(response.into_body().into_reader()).lines() {
             let (line, now_ms) = (line?, began.elapsed().as_secs_f64() * 1e3);
             ensure!(!self.tally().is_over, "the measurement is over");
-            let first_byte_ms = *first_byte_ms.get_or_insert(now_ms);
             let data = sse::data(&line);
             let Some(event) = data.and_then(|data| serde_json::from_str::<Chunk>(data).ok()) else {
                 continue;

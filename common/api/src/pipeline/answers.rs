@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
+use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{Accounting, AnswerSource, Failure, FinishReason, Request, Reuse, TextPart};
 use pomona_text::{AnswerText, Call, Part};
 use tokio::sync::mpsc;
@@ -60,6 +61,8 @@ pub(crate) enum Event {
     Complete,
     /// The client has got nothing for a while, or an answer has its slot.
     KeepAlive,
+    /// Only a stream's comments carry it, so formats write nothing for it.
+    Prefill(PrefillProgress),
     /// The rest is lost.
     Failed(Failure),
 }
@@ -218,6 +221,7 @@ impl Answers {
                 | GenerationEvent::Progress
                 | GenerationEvent::AwaitsStages,
             ) => {}
+            Some(GenerationEvent::Prefill { progress, best_ms }) => self.on_prefill(progress, best_ms),
             Some(GenerationEvent::Text(text)) => {
                 // Few servers send more than one token at a time; their final count replaces this.
                 self.running.tally.took(1);
@@ -243,6 +247,13 @@ impl Answers {
                 self.fail(in_tokens(failure, tokens));
             }
             None => self.fail(Failure::NodeLost),
+        }
+    }
+
+    fn on_prefill(&mut self, progress: PrefillProgress, best_ms: Option<u32>) {
+        self.running.tally.note_best_prefill(best_ms);
+        if !progress.is_complete() {
+            self.ready.push_back(Event::Prefill(progress));
         }
     }
 

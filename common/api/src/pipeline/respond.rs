@@ -7,10 +7,11 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
+use pomona_common::protocol::prefill::PREFILL_COMMENT;
 use pomona_common::{Failure, limits};
 use pomona_text::Call;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::error::{Dialect, ErrorReply, json_response};
@@ -138,34 +139,57 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
             }
             Event::End(choice, ending) => choices[choice].ending = ending,
             Event::Failed(failure) => return Err(failure),
-            Event::Complete | Event::KeepAlive => {}
+            Event::Complete | Event::KeepAlive | Event::Prefill(_) => {}
         }
     }
     Ok(format.whole(&answers, &choices))
 }
 
+/// A response that is being streamed.
+struct AnswerStream {
+    answers: Answers,
+    format: Box<dyn Format>,
+    has_comments: bool,
+    /// When the format's next event is due. Comments do not reach a client that times the events of its SSE parser.
+    keep_alive: Instant,
+}
+
+impl AnswerStream {
+    /// The next text for the client; `None` after the last one.
+    async fn next_text(&mut self) -> Option<String> {
+        loop {
+            let event = timeout_at(self.keep_alive, self.answers.next()).await;
+            let event = event.unwrap_or(Some(Event::KeepAlive))?;
+            let is_keep_alive = matches!(event, Event::KeepAlive);
+            let comment = match &event {
+                Event::KeepAlive if self.has_comments => self.answers.running.keep_alive(),
+                Event::Prefill(progress) if self.has_comments => {
+                    format!("{PREFILL_COMMENT}{}\n\n", json!(progress))
+                }
+                _ => String::new(),
+            };
+
+            let text = self.format.event(&self.answers, event);
+            if is_keep_alive || !text.is_empty() {
+                self.keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
+            }
+            if !comment.is_empty() || !text.is_empty() {
+                return Some(comment + &text);
+            }
+        }
+    }
+}
+
 /// Headers now, events as they come. Dropping the body cancels everything.
-fn streamed(answers: Answers, format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
+fn streamed(answers: Answers, mut format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
     // Ollama streams lines of JSON, which have no comments.
     let is_ndjson = dialect == Dialect::Ollama;
-    let body =
-        stream::unfold((answers, format, false), move |(mut answers, mut format, has_begun)| async move {
-            let mut text = String::new();
-            if !has_begun {
-                text = format.begin(&answers.running);
-            }
-            let keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
-            while text.is_empty() {
-                let event = timeout_at(keep_alive, answers.next()).await;
-                let event = event.unwrap_or(Some(Event::KeepAlive))?;
-                // The format adds an event: comments do not reach a client that times the events of its SSE parser.
-                if matches!(event, Event::KeepAlive) && !is_ndjson {
-                    text = answers.running.keep_alive();
-                }
-                text.push_str(&format.event(&answers, event));
-            }
-            Some((Ok::<_, Infallible>(Bytes::from(text)), (answers, format, true)))
-        });
+    let first = Some(format.begin(&answers.running)).filter(|text| !text.is_empty());
+    let keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
+    let rest = AnswerStream { answers, format, has_comments: !is_ndjson, keep_alive };
+    let rest = stream::unfold(rest, |mut rest| async move { Some((rest.next_text().await?, rest)) });
+    let body = stream::iter(first).chain(rest).map(|text| Ok::<_, Infallible>(Bytes::from(text)));
+
     let mut response = event_stream(Body::from_stream(body));
     if is_ndjson {
         let kind = HeaderValue::from_static("application/x-ndjson");

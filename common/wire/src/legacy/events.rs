@@ -1,5 +1,6 @@
-//! The events of an answer as 0.1.0 to 0.3.0 know them.
+//! The events of an answer as older releases know them.
 
+use pomona_common::protocol_versions::PREFILLS_SINCE;
 use pomona_common::{Failure, GenerationEvent, TextPart};
 
 use super::release::Release;
@@ -7,6 +8,10 @@ use super::release::Release;
 /// The closest event that a peer with this version of the protocol knows. Releases before 0.3.0 count a model's
 /// context in bytes of KV cache.
 pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64) -> GenerationEvent {
+    if matches!(event, GenerationEvent::Prefill { .. }) && protocol < PREFILLS_SINCE {
+        return GenerationEvent::Progress;
+    }
+
     let Some(release) = Release::of(protocol) else {
         return event;
     };
@@ -32,7 +37,19 @@ pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64)
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::protocol::prefill::PrefillProgress;
+
     use super::*;
+
+    #[test]
+    fn peers_of_0_5_0_get_a_prefill_as_plain_progress() {
+        let progress = PrefillProgress { done: 1, tokens: 9, left_ms: None };
+        let prefill = GenerationEvent::Prefill { progress, best_ms: None };
+        assert_eq!(event_for(prefill.clone(), 28, 0), prefill);
+        for protocol in [21, 27] {
+            assert_eq!(event_for(prefill.clone(), protocol, 0), GenerationEvent::Progress);
+        }
+    }
 
     #[test]
     fn peers_of_0_2_0_get_byte_context_errors_and_no_progress() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::machine::report::{EngineBuild, EngineReport};
-use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, Reuse};
+use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, ModelName, Reuse};
 use pomona_sched::{Scheduler, SequenceId, Step};
 
 use super::stats::Stats;
@@ -95,6 +95,7 @@ impl Answers {
         now: Duration,
         sequences: &Sequences,
         scheduler: &Scheduler,
+        share_of_step: impl Fn(SequenceId, &ModelName) -> f64,
         events: &Events,
     ) -> Result<(), Disconnected> {
         if now < self.progress_sent + PROGRESS_INTERVAL {
@@ -104,7 +105,9 @@ impl Answers {
         for (id, sequence) in sequences.iter() {
             let is_silent = sequence.last_token.unwrap_or(sequence.arrived) + PROGRESS_INTERVAL <= now;
             if is_silent && scheduler.is_served(id) {
-                events.send_for(id, GenerationEvent::Progress)?;
+                let so_far = sequence.prefill_so_far(share_of_step(id, &sequence.request.model), now);
+                let prefill = so_far.and_then(|so_far| scheduler.prefill_event(id, so_far, now));
+                events.send_for(id, prefill.unwrap_or(GenerationEvent::Progress))?;
             }
         }
         Ok(())
@@ -169,6 +172,13 @@ impl Delivery<'_> {
         };
         self.answers.count_token(sequence, self.now);
         if sequence.first_token.is_none() {
+            // The endpoint needs the best time of every prefill, and the first one since a load has only now measured it.
+            let so_far = sequence.prefill_so_far(0.0, self.now);
+            if let Some(prefill) =
+                so_far.and_then(|so_far| self.scheduler.prefill_event(id, so_far, self.now))
+            {
+                self.events.send_for(id, prefill)?;
+            }
             sequence.note_first_token(self.now);
         }
         if let Some(failure) = sequence.failure.take() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mlx_rs::error::Exception;
 use pomona_common::{Accounting, Chunk, EncoderInput, Encoding, Failure, Request, Reuse, Task, Vectors};
 use pomona_grammar::Constraint;
-use pomona_sched::{Admission, LoopGuard};
+use pomona_sched::{Admission, LoopGuard, PrefillSoFar};
 
 use crate::sampler::penalties::Penalties;
 use crate::worker::images::SequenceImages;
@@ -104,6 +104,13 @@ impl Sequence {
         self.cached -= lost;
         self.reuse.peer_tokens -= lost_of_peer;
         self.reuse.disk_tokens = self.reuse.disk_tokens.saturating_sub(lost - lost_of_peer);
+    }
+
+    /// `None` unless it is in its prefill, and its node wants to know how far that is.
+    pub(crate) fn prefill_so_far(&self, share_of_step: f64, now: Duration) -> Option<PrefillSoFar> {
+        let is_wanted = self.request.hints.wants_prefill_progress && self.first_token.is_none();
+        let started = self.prefill_started.filter(|_| is_wanted)?;
+        Some(PrefillSoFar { cached: self.cached, elapsed: now.saturating_sub(started), share_of_step })
     }
 
     pub(crate) fn note_first_token(&mut self, now: Duration) {

@@ -293,6 +293,13 @@ impl Steps {
         self.passes.retain(|tier, _| scheduler.is_interrupted(*tier));
     }
 
+    /// Share of the layers that a sequence's interrupted step has passed; 0 without one.
+    pub(crate) fn share_of_step(&self, id: SequenceId, lane: &Lane) -> f64 {
+        let running = self.passes.values().find(|running| running.ids.contains(&id));
+        let layer = running.and_then(|running| running.pass.as_ref()).map_or(0, |pass| pass.layer);
+        layer as f64 / lane.decoder.layer_count() as f64
+    }
+
     /// Whether any step rests between two slices.
     pub(crate) fn is_interrupted(&self) -> bool {
         !self.passes.is_empty()

@@ -80,6 +80,7 @@ impl OwnStatus {
         node.version = Some(env!("CARGO_PKG_VERSION").to_owned());
         node.report = Some(self.reporter.latest().borrow().report.clone());
         node.capacity = Some(Arc::new(self.supervisor.capacity()));
+        node.prefills = self.supervisor.prefills();
         node.comfort_watts = self.instructions.borrow().comfort;
         node.derive_state();
         node

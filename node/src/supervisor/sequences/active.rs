@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
 use pomona_common::{Energy, NodeId, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -13,6 +14,9 @@ use tracing::Span;
 
 use crate::kv::sockets::KvSockets;
 use crate::supervisor::process::EngineProcess;
+
+/// Time after which a prefill's last progress is no longer shown: it was paused, or has lost its slot.
+const PREFILL_PROGRESS_TTL: Duration = Duration::from_secs(5);
 
 pub(super) struct Active {
     pub(super) request: Request,
@@ -33,6 +37,8 @@ pub(super) struct Active {
     parked: Option<Instant>,
     /// With the engine, since then.
     submitted: Option<Instant>,
+    /// The latest progress of its prefill, and when that came.
+    prefill: Option<(PrefillProgress, Instant)>,
     watcher: AbortHandle,
 }
 
@@ -61,6 +67,7 @@ impl Active {
             restarts: 0,
             parked: Some(Instant::now()),
             submitted: None,
+            prefill: None,
             watcher,
         }
     }
@@ -96,6 +103,12 @@ impl Active {
     pub(super) fn waited_in_vain(&self) -> Option<Duration> {
         let submitted = self.submitted.filter(|_| !self.has_answered && !self.is_parked());
         submitted.map(|submitted| submitted.elapsed())
+    }
+
+    pub(super) fn running_prefill(&self) -> Option<RunningPrefill> {
+        let (progress, at) = self.prefill?;
+        let is_running = !progress.is_complete() && !self.has_answered && at.elapsed() < PREFILL_PROGRESS_TTL;
+        is_running.then(|| RunningPrefill { model: self.request.model.clone(), progress })
     }
 
     /// Parks it, or restarts its wait.
@@ -201,6 +214,9 @@ impl Active {
 
     /// Passes an event of the engine on, if the client needs it.
     pub(super) fn deliver(&mut self, event: GenerationEvent) -> Delivery {
+        if let GenerationEvent::Prefill { progress, .. } = event {
+            self.prefill = Some((progress, Instant::now()));
+        }
         if self.skips(&event) {
             return Delivery::Continues;
         }
@@ -246,7 +262,9 @@ impl Active {
             | GenerationEvent::Energy(_) => true,
             GenerationEvent::Granted => self.is_granted,
             // Unread events signal progress as well, and the buffer is kept for tokens.
-            GenerationEvent::Progress => !self.is_granted || self.has_unread_events(),
+            GenerationEvent::Progress | GenerationEvent::Prefill { .. } => {
+                !self.is_granted || self.has_unread_events()
+            }
             GenerationEvent::Reuse(_) | GenerationEvent::Looped { .. } => !self.has_spare_room(),
             GenerationEvent::AwaitsStages
             | GenerationEvent::Prompt(_)

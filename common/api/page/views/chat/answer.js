@@ -92,8 +92,9 @@ async function read(response, answer, sentMs) {
   answer.machine = first ? nameOf(first) : cloud ? `cloud ${cloud}` : "";
   let finishReason = "";
   let decodeMs = 0;
-  for await (const { error, choices, usage, pomona } of events(response)) {
+  for await (const { error, choices, usage, pomona, prefill } of events(response)) {
     if (error) throw new Error(error.message);
+    answer.prefill = prefill ?? answer.prefill;
     const { content, reasoning_content } = choices?.[0]?.delta ?? {};
     if (content || reasoning_content) {
       const elapsedMs = performance.now() - sentMs;

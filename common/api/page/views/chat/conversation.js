@@ -37,6 +37,8 @@ export const blankAnswer = () => ({
   firstTokenMs: 0,
   reasoningMs: 0,
   unseenImages: 0,
+  /** @type {Prefill | null} */
+  prefill: null,
   savedMs: 0,
 });
 

@@ -2,6 +2,7 @@
 
 import { h } from "../../dom.js";
 import { count, latency, number, sentence } from "../../format.js";
+import { prefillGauge } from "../../widgets.js";
 import { answerLast } from "./answer.js";
 import { modelOf } from "./conversation.js";
 import { copyButton } from "../../copy.js";
@@ -37,7 +38,7 @@ export function messages(conversation, turn, models) {
       { class: "answer" },
       answer.reasoning && reasoning(answer),
       markdown(turn, answer.text),
-      isRunning && !answer.text && !answer.reasoning && h("p", { class: "hint waiting" }, "Waiting for the model…"),
+      isRunning && !answer.text && !answer.reasoning && waiting(answer),
       answer.error && h("p", { class: "note bad" }, sentence(answer.error.replace(/\.$/, ""))),
       [ENDINGS[answer.state], unseen].map((note) => note && h("p", { class: "note" }, note)),
       h(
@@ -50,6 +51,10 @@ export function messages(conversation, turn, models) {
     ),
   );
 }
+
+/** @param {Answer} answer */
+const waiting = ({ prefill }) =>
+  prefill ? prefillGauge(prefill) : h("p", { class: "hint waiting" }, "Waiting for the model…");
 
 /** @param {Answer} answer */
 function reasoning({ state, text, reasoning, reasoningMs }) {

@@ -6,7 +6,7 @@ import { h } from "../../dom.js";
 import { duration, number, size, time, words } from "../../format.js";
 import { poll, SLOW_POLL_INTERVAL_MS, state, total } from "../../state.js";
 import { visibleMacs } from "../../status.js";
-import { badge, condition, empty, facts, gauge, hint, panel } from "../../widgets.js";
+import { badge, condition, empty, facts, gauge, hint, panel, prefillGauge } from "../../widgets.js";
 import { eventTable } from "../activity/events.js";
 import { historyCharts } from "./history.js";
 import { areMacsKnown, memoryGauge, powerGauge } from "./parts.js";
@@ -77,7 +77,7 @@ function readings(mac) {
 }
 
 /** @param {Mac} mac */
-function models({ id, report, progress }) {
+function models({ id, report, progress, prefills }) {
   const plan = may("GET", "plan") ? poll("plan", SLOW_POLL_INTERVAL_MS).value : undefined;
   if (!plan && !report) return null;
   /** @type {Map<string, Child>} */
@@ -94,6 +94,9 @@ function models({ id, report, progress }) {
     );
   }
   const items = [...states].map(([name, shown]) => h("li", {}, h("span", {}, name), " ", shown));
+  for (const { model, progress } of prefills ?? []) {
+    items.push(h("li", {}, h("span", {}, model), " ", prefillGauge(progress)));
+  }
   const load = `${number(total(report, "running"))} running · ${number(total(report, "waiting"))} waiting`;
   return panel(
     "Models",

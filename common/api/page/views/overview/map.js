@@ -4,7 +4,7 @@ import { may } from "../../access.js";
 import { h } from "../../dom.js";
 import { count, number } from "../../format.js";
 import { changed, state, total, totalWatts } from "../../state.js";
-import { badge, condition, hint } from "../../widgets.js";
+import { badge, condition, hint, prefillGauge } from "../../widgets.js";
 import { macLink, memoryGauge, powerGauge } from "../macs/parts.js";
 import { column, mainRoutes, rowOf, rowsOf, TEAM } from "./layout.js";
 import { arrowDiagram, CLASSES, MIXED, routeList } from "./traffic.js";
@@ -125,6 +125,8 @@ function readings(mac, report) {
     ),
     h("p", { class: "hint serves" }, h("span", { title: models }, models), pace.filter(Boolean).join(" · ")),
     h("p", { class: "load" }, load.length > 0 ? load : waiting > 0 ? "None running" : "No requests"),
+    // A card has room for one; the Mac's page shows all.
+    mac.prefills?.slice(0, 1).map(({ progress }) => prefillGauge(progress)),
   ];
 }
 

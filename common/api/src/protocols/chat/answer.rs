@@ -1,5 +1,7 @@
 //! Answers as OpenAI's chats and plain completions have them.
 
+use std::collections::BTreeSet;
+
 use pomona_common::Class;
 use pomona_text::{Call, ModelText};
 use serde_json::{Value, json};
@@ -18,6 +20,8 @@ use crate::telemetry::usage::total;
 pub(crate) struct ChatFormat {
     is_chat: bool,
     raw_calls: RawCalls,
+    /// The answers whose role was sent.
+    begun: BTreeSet<usize>,
 }
 
 impl Format for ChatFormat {
@@ -43,14 +47,9 @@ impl Format for ChatFormat {
 
     fn begin(&mut self, running: &Running) -> String {
         let count = running.prompts.len() * running.request.choices as usize;
-        let first = |index| match (self.is_chat, running.echo(index)) {
-            (true, _) => Some(json!({ "role": "assistant", "content": "" })),
-            (false, "") => None,
-            (false, prompt) => Some(json!({ "content": prompt })),
-        };
-        (0..count)
-            .filter_map(|index| Some(self.data(running, index, &first(index)?, Value::Null, None)))
-            .collect()
+        let echo =
+            |index| self.data(running, index, &json!({ "content": running.echo(index) }), Value::Null, None);
+        (0..count).filter(|index| !running.echo(*index).is_empty()).map(echo).collect()
     }
 
     fn event(&mut self, answers: &Answers, event: Event) -> String {
@@ -58,7 +57,7 @@ impl Format for ChatFormat {
         match event {
             Event::More { choice, deltas, logprobs } => {
                 let mut logprobs = self.logprobs(running, &logprobs);
-                let mut out = String::new();
+                let mut out = self.role(running, choice);
                 for delta in deltas {
                     let delta = self.raw_calls.convert(&running.request.tools, choice, delta);
                     if let Some(delta) = delta_json(running, choice, delta) {
@@ -72,7 +71,7 @@ impl Format for ChatFormat {
             }
             Event::End(choice, ending) => {
                 let reason = Some(finish_reason(&ending));
-                self.data(running, choice, &json!({}), Value::Null, reason)
+                self.role(running, choice) + &self.data(running, choice, &json!({}), Value::Null, reason)
             }
             Event::Complete if running.request.include_usage => {
                 let mut last = self.head(running, true);
@@ -86,7 +85,14 @@ impl Format for ChatFormat {
                 let body = ErrorReply::from(&failure).body(Dialect::OpenAi);
                 format!("data: {body}\n\ndata: [DONE]\n\n")
             }
+            Event::Prefill(_) => String::new(),
             Event::KeepAlive => match answers.unfinished().filter(|_| self.is_chat) {
+                // Load generators take the first chunk with a choice for the end of the prefill.
+                Some(_) if running.request.include_usage => {
+                    let mut chunk = self.head(running, true);
+                    (chunk["choices"], chunk["usage"]) = (json!([]), Value::Null);
+                    format!("data: {chunk}\n\n")
+                }
                 Some(choice) => self.data(running, choice, &json!({}), Value::Null, None),
                 // Load generators take each chunk of a plain completion for a token.
                 None => String::new(),
@@ -97,7 +103,17 @@ impl Format for ChatFormat {
 
 impl ChatFormat {
     pub(crate) fn new(is_chat: bool) -> Self {
-        Self { is_chat, raw_calls: RawCalls::default() }
+        Self { is_chat, raw_calls: RawCalls::default(), begun: BTreeSet::new() }
+    }
+
+    /// The first chunk of a chat's answer, unless that was sent. It waits for the first token, because clients time it.
+    fn role(&mut self, running: &Running, choice: usize) -> String {
+        match self.is_chat && self.begun.insert(choice) {
+            true => {
+                self.data(running, choice, &json!({ "role": "assistant", "content": "" }), Value::Null, None)
+            }
+            false => String::new(),
+        }
     }
 
     fn data(
@@ -239,10 +255,7 @@ fn accounting_json(answers: &Answers) -> Value {
 }
 
 pub(crate) fn chat_logprobs(text: &ModelText, logprobs: &[Scored]) -> Value {
-    let entry = |token: u32, logprob: f32| {
-        let piece = text.token_text(token);
-        json!({ "token": piece, "logprob": logprob, "bytes": piece.as_bytes() })
-    };
+    let entry = |token: u32, logprob: f32| json!({ "token": text.token_text(token), "logprob": logprob, "bytes": text.token_bytes(token) });
     let item = |(token, logprob): &Scored| {
         let logprob = logprob.as_ref()?;
         let mut item = entry(*token, logprob.logprob);

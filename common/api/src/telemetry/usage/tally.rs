@@ -48,6 +48,8 @@ struct Progress {
     /// Times of the first and last token since arrival.
     first: Option<Duration>,
     last: Duration,
+    /// The longest of its prefills before the first token, at its machine's best speed.
+    best_prefill_ms: Option<u32>,
     /// Of all answers, as they came.
     tokens: u64,
     failed: Option<&'static str>,
@@ -72,6 +74,13 @@ impl Tally {
     pub(crate) fn context_filled(&self, tokens: u32) {
         if let Some(line) = &self.info.line {
             line.set_cut(tokens);
+        }
+    }
+
+    pub(crate) fn note_best_prefill(&self, best_ms: Option<u32>) {
+        let mut progress = self.progress();
+        if progress.first.is_none() {
+            progress.best_prefill_ms = progress.best_prefill_ms.max(best_ms);
         }
     }
 
@@ -131,7 +140,8 @@ impl Tally {
         let info = &self.info;
         // Siblings find the prompt of the first one in the cache.
         let cached = progress.finished.iter().map(|(one, _)| one.cached_tokens).min();
-        let budget_ms = info.slo.ttft_budget_ms(info.prompt_tokens.saturating_sub(cached.unwrap_or(0)));
+        let uncached = info.prompt_tokens.saturating_sub(cached.unwrap_or(0));
+        let budget_ms = info.slo.measured_ttft_budget_ms(info.class, uncached, progress.best_prefill_ms);
         let waited = progress.first.unwrap_or_else(|| info.began.elapsed());
         let is_late = budget_ms.map(|budget_ms| waited.as_secs_f64() * 1e3 > budget_ms);
         let is_late = is_late.filter(|is_late| progress.first.is_some() || *is_late);
@@ -301,6 +311,23 @@ mod tests {
         drop(one);
         assert_eq!(of(Budget::TokS), Some((1, 1)));
         Ok(())
+    }
+
+    #[test]
+    fn a_first_token_is_late_only_beyond_its_machines_best_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = UsageLog::start(folder.path()).unwrap();
+        for (best_ms, expected) in [(None, 1), (Some(600_000), 0), (Some(400_000), 1)] {
+            let stats = Arc::new(IngressStats::default());
+            let mut tally = tally(&log, &stats, 1).unwrap();
+            (tally.info.class, tally.info.slo) = (Class::Interactive, Slo::of(Class::Interactive));
+            tally.note_best_prefill(best_ms);
+            tally.progress().first = Some(Duration::from_secs(600));
+            // The prefill of a continuation has no bearing on the first token.
+            tally.note_best_prefill(Some(u32::MAX));
+            drop(tally);
+            assert_eq!(stats.missed()[&(Class::Interactive, Budget::Ttft)], (1, expected), "{best_ms:?}");
+        }
     }
 
     #[test]

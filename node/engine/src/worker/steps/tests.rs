@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::engine::ModelOptions;
-use pomona_common::{ClassReason, Request, Sampling};
+use pomona_common::{ClassReason, GenerationEvent, Request, Sampling};
 use pomona_sched::Tier;
 use tempfile::TempDir;
 
@@ -63,6 +64,32 @@ fn copying() -> (Engine, TempDir) {
 fn interrupted(worker: &Worker) -> Option<(usize, usize)> {
     let pass = worker.steps.passes().get(&Tier::Unmarked)?.pass.as_ref()?;
     Some((pass.tokens(), pass.layer))
+}
+
+#[test]
+fn a_prefill_reports_its_progress_only_to_a_node_that_wants_it() {
+    for is_wanted in [false, true] {
+        simulated::start();
+        let folder = with_six_heads(counting_with_errors(14).path());
+        let mut engine = Engine::like_metal(folder.path(), Emulation::default());
+        let mut long = Request { max_tokens: 1, ..request(&counted(0..1200), Sampling::greedy()) };
+        long.hints.wants_prefill_progress = is_wanted;
+        engine.start(long);
+
+        let mut reported = Vec::new();
+        while !engine.worker.sequences.is_empty() {
+            engine.worker.clock.skip(Duration::from_secs(1));
+            timeline::sleep(engine.worker.work().unwrap());
+            reported.extend(engine.take_events().into_iter().filter_map(|event| match event {
+                GenerationEvent::Prefill { progress, best_ms } => Some((progress.done, best_ms)),
+                _ => None,
+            }));
+        }
+
+        assert_eq!(reported.len() > 2, is_wanted, "{reported:?}");
+        assert!(reported.is_sorted_by_key(|(done, _)| *done), "{reported:?}");
+        assert_eq!(matches!(reported.last(), Some((1200, Some(_)))), is_wanted, "{reported:?}");
+    }
 }
 
 #[test]
