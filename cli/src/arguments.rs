@@ -178,7 +178,7 @@ pub(crate) enum Command {
     Pull(PullArguments),
     /// Chat with a model, and pull it first if the cluster lacks it.
     ///
-    /// Piped input goes before the message. Without a message, each piped line is one.
+    /// Piped input goes before the message. Without a message, each piped line is one, unless --stdin is given.
     Run(Run),
     /// Unload a model to free its memory; the next request loads it again.
     ///
@@ -342,7 +342,7 @@ pub(crate) enum GatesCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Chat {
-    /// The model; a loaded one by default.
+    /// The model; by default the one that `pomona launch` would choose.
     #[arg(long, short)]
     pub(crate) model: Option<String>,
     #[command(flatten)]
@@ -353,8 +353,9 @@ pub(crate) struct Chat {
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// A model of the cluster, or a source for `pomona pull` that needs no --name.
-    pub(crate) model: String,
+    /// A model of the cluster, or a source for `pomona pull` that needs no --name; by default the one that
+    /// `pomona launch` would choose.
+    pub(crate) model: Option<String>,
     #[command(flatten)]
     pub(crate) options: ChatOptions,
 }
@@ -369,10 +370,13 @@ pub(crate) struct ChatOptions {
     /// Instructions for the model.
     #[arg(long)]
     pub(crate) system: Option<String>,
-    /// Sampling temperature; 0 is deterministic.
-    #[arg(long, default_value_t = 0.7)]
-    pub(crate) temperature: f32,
-    /// Longest answer, in tokens.
-    #[arg(long, default_value_t = 1024)]
-    pub(crate) max_tokens: u32,
+    /// Sampling temperature; 0 is deterministic. By default the model's own, or 0.7 if it has none.
+    #[arg(long)]
+    pub(crate) temperature: Option<f32>,
+    /// Longest answer in tokens, with its reasoning. By default it may fill the model's context.
+    #[arg(long)]
+    pub(crate) max_tokens: Option<u32>,
+    /// Read standard input to its end, however long it is silent, and send it as one prompt, before any message.
+    #[arg(long)]
+    pub(crate) stdin: bool,
 }

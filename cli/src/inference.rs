@@ -2,4 +2,5 @@
 
 pub(crate) mod batch;
 pub(crate) mod chat;
+mod choice;
 pub(crate) mod launch;

@@ -28,7 +28,7 @@ class Endpoint(http.server.BaseHTTPRequestHandler):
             departures.put(last)
 
     def do_GET(self):
-        self.reply(200, '{"loaded":["m"]}')
+        self.reply(404 if self.path.startswith("/v1/models/") else 200, '{"loaded":["m"]}')
 
     def reply(self, status, body):
         self.send_response(status)

@@ -75,13 +75,19 @@ fn template(family: &str) -> (String, &'static [&'static str]) {
 
 /// Starts a node that has a model named after each family. `tuned` is a Qwen 3 with sampling defaults.
 pub(crate) fn start(families: &[&str], script: &[Value]) -> Machine {
+    let mut machine = with_script(families, script);
+    serve(&mut machine, "mlx", families);
+    machine
+}
+
+/// A machine whose engine will follow the script once it is started.
+pub(crate) fn with_script(families: &[&str], script: &[Value]) -> Machine {
     let mut machine = with_models(families);
     let file = machine.path("script.json");
     fs::write(&file, json!(script).to_string()).unwrap();
     machine.set("POMONA_TEST_SCRIPT", file.to_string_lossy());
     let engine = programs().join("scripted-engine");
     machine.set("POMONA_ENGINE_PROGRAM", engine.to_string_lossy());
-    serve(&mut machine, "mlx", families);
     machine
 }
 

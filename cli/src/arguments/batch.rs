@@ -46,7 +46,7 @@ pub(crate) struct BatchRun {
     /// Instructions for the model, the same for every row.
     #[arg(long, requires = "prompt", allow_hyphen_values = true)]
     pub(crate) system: Option<String>,
-    /// The model; a loaded one by default.
+    /// The model; by default the one that `pomona launch` would choose.
     #[arg(long, short, requires = "prompt")]
     pub(crate) model: Option<String>,
     /// Longest answer, in tokens. Without it, an answer that reaches 4096 is reported as an error.

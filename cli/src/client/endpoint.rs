@@ -201,7 +201,7 @@ impl Endpoint {
     }
 
     /// Lists the models that can chat; fails if there are only others.
-    pub(crate) fn chat_models(&self) -> anyhow::Result<Vec<String>> {
+    fn chat_models(&self) -> anyhow::Result<Vec<String>> {
         self.model_list()?.chat_models()
     }
 
@@ -315,7 +315,7 @@ pub(crate) fn chat_events(stream: impl BufRead) -> impl Iterator<Item = io::Resu
 }
 
 /// Prefers a loaded model, and then any other to the starter model.
-pub(crate) fn default_model(listed: Vec<String>, loaded: &[String]) -> anyhow::Result<String> {
+fn default_model(listed: Vec<String>, loaded: &[String]) -> anyhow::Result<String> {
     let first = listed.into_iter().min_by_key(|name| (!loaded.contains(name), name == STARTER_MODEL));
     first.context("no model is stored: download one with `pomona pull OWNER/MODEL`")
 }

@@ -180,7 +180,7 @@ impl JobFiles {
             schema: options.schema.as_deref().map(read_schema).transpose()?,
             model: match &options.model {
                 Some(model) => endpoint.model_or_first(Some(model))?,
-                None => crate::inference::chat::usual_model(config, endpoint)?,
+                None => super::choice::usual_model(config, endpoint, "--model")?,
             },
             system: options.system.clone(),
             max_tokens: options.max_tokens,
@@ -191,9 +191,6 @@ impl JobFiles {
             requests::from_rows(&mut source, &prompt, BufWriter::new(&requests), BufWriter::new(&rows));
         for note in converted.with_context(name)?.notes() {
             tables::inform(&note);
-        }
-        if options.model.is_none() {
-            tables::inform(&format!("The model is {}; --model chooses another.", prompt.model));
         }
         Ok(Self { route: BatchEndpoint::Chat.path().to_owned(), requests, rows: Some(rows) })
     }

@@ -5,27 +5,32 @@ mod conversation;
 mod editor;
 mod images;
 mod piped;
+mod status_line;
 
 use pomona_cluster_config::Config;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::choice::usual_model;
 use crate::arguments::{Chat, ChatOptions, Run};
-use crate::client::admin;
-use crate::client::endpoint::{Endpoint, default_model};
+use crate::client::endpoint::Endpoint;
 use crate::host::wait::try_wait_until;
 use crate::models::store;
 use crate::terminal::progress::Progress;
+
+/// For a model without a temperature of its own. At the API's default of 1, small models ramble.
+const FALLBACK_TEMPERATURE: f32 = 0.7;
 
 #[derive(Clone, Serialize)]
 struct ChatRequest {
     model: String,
     messages: Vec<Message>,
     stream: bool,
-    temperature: f32,
-    max_tokens: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    stream_options: Option<Value>,
+    temperature: Option<f32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_tokens: Option<u32>,
+    stream_options: Value,
 }
 
 #[derive(Clone, Serialize)]
@@ -43,7 +48,8 @@ impl ChatRequest {
             stream: true,
             temperature: options.temperature,
             max_tokens: options.max_tokens,
-            stream_options: None,
+            // The usage counts the images that the model has not seen, and tells why an answer was cut.
+            stream_options: json!({ "include_usage": true }),
         }
     }
 
@@ -61,8 +67,6 @@ impl ChatRequest {
         let mut parts: Vec<Value> = image_urls.into_iter().map(image).collect();
         parts.push(json!({ "type": "text", "text": text }));
         self.push("user", parts);
-        // The usage counts the images that the model has not seen.
-        self.stream_options = Some(json!({ "include_usage": true }));
     }
 }
 
@@ -71,14 +75,9 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let endpoint = Endpoint::remote(config, &chat.remote)?.unwrap_or_else(|| Endpoint::new(config));
     let model = match &chat.model {
         Some(model) => model.clone(),
-        None => usual_model(config, &endpoint)?,
+        None => usual_model(config, &endpoint, "--model")?,
     };
     converse(config, &endpoint, model, &chat.options, image_urls)
-}
-
-/// The model of a command without `--model`.
-pub(crate) fn usual_model(config: &Config, endpoint: &Endpoint) -> anyhow::Result<String> {
-    default_model(endpoint.chat_models()?, &loaded_models(config, endpoint)?)
 }
 
 /// Pulls a model unless the cluster has it, and chats with it. Piped input goes before the message.
@@ -86,10 +85,13 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
     // Before a download, which may take an hour.
     let image_urls = images::data_urls(&run.options.images)?;
     let endpoint = Endpoint::new(config);
-    let model = find_or_pull(config, &endpoint, &run.model, progress)?;
+    let model = match &run.model {
+        Some(typed) => find_or_pull(config, &endpoint, typed, progress)?,
+        None => usual_model(config, &endpoint, "`pomona run MODEL`")?,
+    };
     endpoint.check_chat(&model)?;
     let mut options = run.options.clone();
-    if !options.message.is_empty() {
+    if !options.message.is_empty() && !options.stdin {
         options.message = vec![piped::before(options.message.join(" "))?];
     }
     converse(config, &endpoint, model, &options, image_urls)
@@ -118,20 +120,6 @@ fn find_or_pull(
     Ok(name.to_string())
 }
 
-/// A node's endpoint knows only its own loaded models, so without one the cluster is asked.
-fn loaded_models(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Vec<String>> {
-    let loaded = endpoint.readiness()?.loaded;
-    if !loaded.is_empty() || !endpoint.is_node() {
-        return Ok(loaded);
-    }
-    match admin::status(config) {
-        Ok(status) => Ok(status.loaded.iter().map(ToString::to_string).collect()),
-        // The node may be loading a model of its own.
-        Err(_) if crate::host::store_node::has_models(config) => Ok(loaded),
-        Err(error) => Err(error),
-    }
-}
-
 fn converse(
     config: &Config,
     endpoint: &Endpoint,
@@ -140,10 +128,19 @@ fn converse(
     image_urls: Vec<String>,
 ) -> anyhow::Result<()> {
     let mut request = ChatRequest::new(model, options);
-    if options.message.is_empty() {
-        return conversation::run(config, endpoint, request, image_urls);
+    if request.temperature.is_none() {
+        // An unknown name is left to the request, whose refusal names the nearest one.
+        let has_own =
+            endpoint.model_entry(&request.model)?.is_some_and(|model| endpoint.has_own_temperature(&model));
+        request.temperature = (!has_own).then_some(FALLBACK_TEMPERATURE);
     }
-    request.ask(options.message.join(" "), image_urls);
+
+    let message = match options.message.join(" ") {
+        message if options.stdin => piped::whole(std::io::stdin(), message)?,
+        _ if options.message.is_empty() => return conversation::run(config, endpoint, request, image_urls),
+        message => message,
+    };
+    request.ask(message, image_urls);
     answer::stream(config, endpoint, &request, None).map(drop)
 }
 
@@ -166,7 +163,6 @@ mod tests {
         assert_eq!((options.images.len(), options.message.len()), (2, 2));
         let mut request = ChatRequest::new("m".into(), &options);
         request.ask("Hi".into(), Vec::new());
-        assert_eq!(json!(request).get("stream_options"), None);
         request.ask("What differs?".into(), vec!["data:a".into(), "data:b".into()]);
         let body = json!(request);
         assert_eq!(body["messages"][0]["content"], "Hi");

@@ -1,6 +1,5 @@
 //! `pomona launch`: becomes a coding agent that uses this machine's endpoint, or that of `--url`.
 
-mod choice;
 #[cfg(test)]
 mod recipes;
 
@@ -8,26 +7,17 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pomona_admin::status::STATUS;
 use pomona_admin::tools::{API_KEY_VARIABLE, NO_KEY, OPENCODE_SETTINGS, Target, Tool};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
-use self::choice::{Facts, ranked};
+use super::choice::{choose, gather_facts, list_models};
 use crate::arguments::Launch;
-use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
-use crate::host::machine::Machine;
-use crate::models::fleet;
 use crate::terminal::tables;
-
-/// A node rescans its store every two seconds.
-const PULL_NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
-const PULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns only after `--print` or an error: the tool replaces this process, with its signals and exit status.
 pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Result<()> {
@@ -111,37 +101,6 @@ fn find_program(tool: Tool) -> anyhow::Result<PathBuf> {
     })
 }
 
-fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
-    let mut loaded = endpoint.readiness()?.loaded;
-    if endpoint.is_remote() {
-        return Ok(Facts { loaded, ..Facts::default() });
-    }
-    // Away from the cluster there is no status, and this machine's models still answer.
-    let status = admin::get(config, &STATUS).unwrap_or_default();
-    loaded.extend(status.loaded.iter().map(ToString::to_string));
-    Ok(Facts {
-        hardware: fleet::own_hardware(config, &status),
-        stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
-        catalogue: status.models.into_iter().map(|model| model.record).collect(),
-        loaded,
-    })
-}
-
-/// Right after a pull, waits until the node has found the model.
-fn list_models(config: &Config, endpoint: &Endpoint, facts: &Facts) -> anyhow::Result<Vec<ModelEntry>> {
-    let changed = std::fs::metadata(Machine::of(config).models_folder()).and_then(|folder| folder.modified());
-    let is_recent =
-        || changed.as_ref().is_ok_and(|at| at.elapsed().is_ok_and(|age| age < PULL_NOTICE_TIMEOUT));
-    loop {
-        let listed = endpoint.model_entries()?;
-        let is_listed = |name: &str| listed.iter().any(|model| model.id == name);
-        if !is_recent() || facts.stored.iter().all(|model| is_listed(model.name.as_str())) {
-            return Ok(listed);
-        }
-        std::thread::sleep(PULL_POLL_INTERVAL);
-    }
-}
-
 fn named(endpoint: &Endpoint, name: &str) -> anyhow::Result<ModelEntry> {
     let Some(model) = endpoint.model_entry(name)? else {
         if endpoint.is_remote() {
@@ -153,17 +112,6 @@ fn named(endpoint: &Endpoint, name: &str) -> anyhow::Result<ModelEntry> {
         bail!("{name} is not a chat model, so it cannot call tools: choose another, or leave out --model");
     }
     Ok(model)
-}
-
-fn choose(
-    endpoint: &Endpoint,
-    listed: Vec<ModelEntry>,
-    facts: &Facts,
-    tool: Tool,
-) -> anyhow::Result<ModelEntry> {
-    let mut models = ranked(listed, facts, tool).into_iter();
-    let best = models.find(|model| !endpoint.lacks_tools(&model.id));
-    best.context("no chat model is available: download one with `pomona pull OWNER/MODEL`")
 }
 
 /// Asks for one token, because only a loaded model has a usable context. The tool reports a lasting failure itself.

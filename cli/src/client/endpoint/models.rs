@@ -29,6 +29,9 @@ struct Entries {
 #[derive(Deserialize)]
 struct Shown {
     capabilities: Vec<String>,
+    /// Sampling defaults, as lines of a name and a value.
+    #[serde(default)]
+    parameters: String,
 }
 
 impl Endpoint {
@@ -52,11 +55,21 @@ impl Endpoint {
 
     /// Whether the model is known not to call tools, as one without a chat template.
     pub(crate) fn lacks_tools(&self, name: &str) -> bool {
+        self.shown(name).is_some_and(|shown| !shown.capabilities.iter().any(|name| name == "tools"))
+    }
+
+    /// Whether a temperature is known that applies without the client's: the model's, an operator's, or an adopted server's.
+    pub(crate) fn has_own_temperature(&self, model: &ModelEntry) -> bool {
+        let has_line = |shown: Shown| shown.parameters.lines().any(|line| line.starts_with("temperature "));
+        model.task.is_none() || self.shown(&model.id).is_some_and(has_line)
+    }
+
+    /// `None` after any failure, as at an endpoint without Ollama's routes.
+    fn shown(&self, name: &str) -> Option<Shown> {
         let url = format!("{}/api/show", self.origin());
         let request = self.with_key(self.agent.post(url));
         let request = request.config().timeout_global(Some(QUERY_TIMEOUT)).build();
         let response = request.send_json(json!({ "model": name }));
-        let shown = response.and_then(|mut response| response.body_mut().read_json::<Shown>());
-        shown.is_ok_and(|shown| !shown.capabilities.iter().any(|name| name == "tools"))
+        response.and_then(|mut response| response.body_mut().read_json()).ok()
     }
 }

@@ -1,7 +1,7 @@
 //! Streams one answer. Silence may be a long prefill or a frozen process, so it starts a health check, not a timeout.
 
 use std::fmt;
-use std::io::BufReader;
+use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -11,15 +11,18 @@ use parking_lot::Mutex;
 use pomona_admin::status::NodeStatus;
 use pomona_admin::{nearest, unknown_name};
 use pomona_cluster_config::Config;
-use pomona_common::ModelName;
+use pomona_common::protocol::prefill::PREFILL_COMMENT;
+use pomona_common::{ModelName, sse};
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::Response;
 
 use super::ChatRequest;
+use super::status_line::{Phase, StatusLine};
 use crate::client::admin;
-use crate::client::endpoint::{ApiError, Endpoint, Readiness, chat_events};
+use crate::client::endpoint::{ApiError, Endpoint, Readiness};
 use crate::host::runtime;
+use crate::terminal::format::counted;
 use crate::terminal::tables;
 
 /// Silence after which the endpoint's health is checked.
@@ -32,9 +35,12 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Event {
-    /// Empty for reasoning, which is not printed.
     Text(String),
-    End(anyhow::Result<Usage>),
+    /// The prefill or the reasoning goes on.
+    Progress(Phase),
+    /// Any other sign of life.
+    KeepAlive,
+    End(anyhow::Result<Ending>),
     /// The reason for the silence, or why no answer can come.
     Checked(anyhow::Result<String>),
     CtrlC,
@@ -67,29 +73,73 @@ impl fmt::Display for Interrupted {
     }
 }
 
+/// The answer was cut within its reasoning; with the cause.
+#[derive(Debug)]
+pub(super) struct NoAnswer(String);
+
+impl fmt::Display for NoAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "no answer, because the model's reasoning was cut {}", self.0)
+    }
+}
+
+/// What a stream has said besides its text.
+#[derive(Debug, Default)]
+struct Ending {
+    usage: Usage,
+    has_reasoned: bool,
+    is_cut: bool,
+    has_looped: bool,
+}
+
+impl Ending {
+    /// Where and why the answer was cut, if it was.
+    fn cut(&self, max_tokens: Option<u32>) -> Option<String> {
+        let tokens = self.usage.completion_tokens;
+        let cause = match max_tokens {
+            _ if !self.is_cut => return None,
+            _ if self.has_looped => ", since it repeated itself: ask again, or in other words",
+            Some(limit) if tokens >= limit => " by --max-tokens: raise that, or leave it out",
+            _ => " by the model's context, or by a limit of the API key or server: shorten the conversation",
+        };
+        Some(format!("after {}{cause}", counted(tokens, "token")))
+    }
+}
+
 #[derive(Deserialize)]
 struct Chunk {
     #[serde(default)]
     choices: Vec<Choice>,
     usage: Option<Usage>,
+    #[serde(default)]
+    pomona: Vec<Accounting>,
     error: Option<ApiError>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 struct Usage {
     #[serde(default)]
+    completion_tokens: u32,
+    #[serde(default)]
     unseen_images: u32,
+}
+
+#[derive(Deserialize)]
+struct Accounting {
+    ended_by: Option<String>,
 }
 
 #[derive(Deserialize)]
 struct Choice {
     #[serde(default)]
     delta: Delta,
+    finish_reason: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 struct Delta {
     content: Option<String>,
+    reasoning_content: Option<String>,
 }
 
 /// Prints an answer as it arrives, and returns its text: after Ctrl-C, the part that was printed.
@@ -122,9 +172,15 @@ pub(super) fn stream(
     // Also during a silent prefill, which would otherwise go on.
     connection.disconnect();
     tables::say("");
-    let (text, usage) = answer?;
-    if let Some(warning) = unseen_warning(&request.model, &usage) {
+
+    let (text, ending) = answer?;
+    if let Some(warning) = unseen_warning(&request.model, &ending.usage) {
         tables::inform(&warning);
+    }
+    match ending.cut(request.max_tokens) {
+        Some(cut) if ending.has_reasoned && text.is_empty() => return Err(anyhow::Error::msg(NoAnswer(cut))),
+        Some(cut) => tables::inform(&format!("warning: the answer was cut {cut}")),
+        None => {}
     }
     Ok(text)
 }
@@ -145,30 +201,34 @@ fn follow(
     events: &Receiver<Event>,
     mut check: impl FnMut(),
     mut print: impl FnMut(&str) -> bool,
-) -> anyhow::Result<(String, Usage)> {
-    let mut text = String::new();
+) -> anyhow::Result<(String, Ending)> {
+    let (mut text, mut status) = (String::new(), StatusLine::new());
     let (mut is_checking, mut is_silent, mut has_begun) = (false, false, false);
-    let mut shown_reason = String::new();
     loop {
         match events.recv_timeout(SILENCE) {
             Ok(Event::Text(piece)) => {
                 (is_silent, has_begun) = (false, true);
+                status.clear();
                 text.push_str(&piece);
                 if !print(&piece) {
-                    return Ok((text, Usage::default()));
+                    return Ok((text, Ending::default()));
                 }
             }
-            Ok(Event::End(outcome)) => return outcome.map(|usage| (text, usage)),
+            Ok(Event::Progress(phase)) => {
+                (is_silent, has_begun) = (false, true);
+                if text.is_empty() {
+                    status.show(phase);
+                }
+            }
+            Ok(Event::KeepAlive) => is_silent = false,
+            Ok(Event::End(outcome)) => return outcome.map(|ending| (text, ending)),
             Ok(Event::CtrlC) if text.is_empty() => return Err(anyhow::Error::msg(Interrupted)),
-            Ok(Event::CtrlC) => return Ok((text, Usage::default())),
+            Ok(Event::CtrlC) => return Ok((text, Ending::default())),
             Ok(Event::Checked(health)) => {
                 is_checking = false;
                 match health {
                     Err(error) if is_silent => return Err(error),
-                    Ok(reason) if !has_begun && reason != shown_reason => {
-                        tables::inform(&format!("waiting: {reason}"));
-                        shown_reason = reason;
-                    }
+                    Ok(reason) if !has_begun => status.show(Phase::Waiting(reason)),
                     _ => {}
                 }
             }
@@ -221,23 +281,40 @@ fn is_loading(node: &NodeStatus, model: &ModelName) -> bool {
     is_planned && is_sound && !node.has_loaded(model)
 }
 
-fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<Usage> {
-    let mut usage = None;
-    for data in chat_events(BufReader::new(response.into_body().into_reader())) {
-        let data = data.context("the response was interrupted: see `pomona logs`")?;
-        let chunk: Chunk = serde_json::from_str(&data)?;
-        if let Some(error) = chunk.error {
-            bail!("{error}");
-        }
-        usage = chunk.usage.or(usage);
-        for choice in chunk.choices {
-            events
-                .send(Event::Text(choice.delta.content.unwrap_or_default()))
-                .ok()
-                .context("the chat ended")?;
-        }
+fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<Ending> {
+    let mut ending = Ending::default();
+    for line in BufReader::new(response.into_body().into_reader()).lines() {
+        let line = line.context("the response was interrupted: see `pomona logs`")?;
+        let event = match (sse::data(&line), line.strip_prefix(PREFILL_COMMENT)) {
+            (Some("[DONE]"), _) => break,
+            (Some(data), _) => read_chunk(serde_json::from_str(data)?, &mut ending)?,
+            (None, Some(progress)) => Event::Progress(Phase::Prefill(serde_json::from_str(progress)?)),
+            (None, None) => continue,
+        };
+        events.send(event).ok().context("the chat ended")?;
     }
-    Ok(usage.unwrap_or_default())
+    Ok(ending)
+}
+
+fn read_chunk(chunk: Chunk, ending: &mut Ending) -> anyhow::Result<Event> {
+    if let Some(error) = chunk.error {
+        bail!("{error}");
+    }
+    if let Some(usage) = chunk.usage {
+        ending.usage = usage;
+    }
+    ending.has_looped |= chunk.pomona.iter().any(|answer| answer.ended_by.as_deref() == Some("loop_guard"));
+
+    let Some(Choice { delta, finish_reason }) = chunk.choices.into_iter().next() else {
+        return Ok(Event::KeepAlive);
+    };
+    ending.is_cut |= finish_reason.as_deref() == Some("length");
+    ending.has_reasoned |= delta.reasoning_content.is_some();
+    Ok(match delta.content.filter(|text| !text.is_empty()) {
+        Some(text) => Event::Text(text),
+        None if delta.reasoning_content.is_some() => Event::Progress(Phase::Thinking),
+        None => Event::KeepAlive,
+    })
 }
 
 fn check_health(config: &Config, endpoint: &Endpoint, model: &str) -> anyhow::Result<String> {
@@ -276,7 +353,7 @@ mod tests {
 
     #[test]
     fn idle_stream_aborts_only_if_the_health_check_fails() {
-        let (text, end) = (|| Event::Text("hi".into()), || Event::End(Ok(Usage::default())));
+        let (text, end) = (|| Event::Text("hi".into()), || Event::End(Ok(Ending::default())));
         let frozen = || Event::Checked(Err(anyhow!("frozen")));
         let prefills = Event::Checked(Ok("prefill".into()));
         assert_eq!(after_silence(vec![prefills, text(), end()]).unwrap(), "hi");
@@ -295,14 +372,36 @@ mod tests {
     }
 
     #[test]
+    fn a_cut_answer_names_its_cause() {
+        let cut = |reason: &str, accounting: &str, max_tokens: Option<u32>| {
+            let last = format!(r#"{{"choices":[{{"delta":{{}},"finish_reason":"{reason}"}}]}}"#);
+            let usage =
+                format!(r#"{{"choices":[],"usage":{{"completion_tokens":9}},"pomona":[{accounting}]}}"#);
+            let stream = format!("data: {last}\n\ndata: {usage}\n\ndata: [DONE]\n\n");
+            let (sender, _events) = sync_channel(EVENT_QUEUE_CAPACITY);
+            read(Response::new(Body::builder().data(stream)), &sender).unwrap().cut(max_tokens)
+        };
+        assert_eq!(cut("stop", "{}", Some(9)), None);
+        for (accounting, max_tokens, cause) in [
+            ("{}", Some(9), "after 9 tokens by --max-tokens"),
+            ("{}", Some(10), "context"),
+            ("{}", None, "context"),
+            (r#"{"ended_by":"loop_guard"}"#, Some(9), "repeated itself"),
+        ] {
+            let said = cut("length", accounting, max_tokens).unwrap();
+            assert!(said.contains(cause), "{said}");
+        }
+    }
+
+    #[test]
     fn unseen_images_get_a_warning() {
         let warning = |usage: &str| {
             let text = r#"{"choices":[{"delta":{"content":"hi"}}],"usage":null}"#;
             let stream =
                 format!("data: {text}\n\ndata: {{\"choices\":[],\"usage\":{usage}}}\n\ndata: [DONE]\n\n");
             let (sender, _events) = sync_channel(EVENT_QUEUE_CAPACITY);
-            let usage = read(Response::new(Body::builder().data(stream)), &sender).unwrap();
-            unseen_warning("m", &usage)
+            let ending = read(Response::new(Body::builder().data(stream)), &sender).unwrap();
+            unseen_warning("m", &ending.usage)
         };
         assert_eq!(warning(r#"{"prompt_tokens":9}"#), None);
         assert!(warning(r#"{"unseen_images":2}"#).unwrap().contains("2 images"));

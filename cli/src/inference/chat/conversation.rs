@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 
 use pomona_cluster_config::Config;
 
-use super::answer::{self, CtrlC, Interrupted};
+use super::answer::{self, CtrlC, Interrupted, NoAnswer};
 use super::editor::Editor;
 use super::{ChatRequest, piped};
 use crate::client::endpoint::{ApiError, Endpoint};
@@ -60,5 +60,5 @@ pub(super) fn run(
 
 /// Whether another message may succeed, as after a paste beyond the context.
 fn refuses_one_message(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ApiError>().is_some_and(|error| !error.is_unknown_model())
+    error.is::<NoAnswer>() || error.downcast_ref::<ApiError>().is_some_and(|error| !error.is_unknown_model())
 }

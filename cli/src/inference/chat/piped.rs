@@ -27,9 +27,18 @@ pub(super) fn before(message: String) -> anyhow::Result<String> {
     Ok(joined(&input, message))
 }
 
+/// Puts all of an input before a message, which may be empty. The user has asked for the wait, so it has no limit.
+pub(super) fn whole(input: impl Read, message: String) -> anyhow::Result<String> {
+    let bytes = read_to_limit(input, &sync_channel(1).0).context(UNREADABLE)?;
+    let prompt = joined(&text(bytes)?, message);
+    ensure!(!prompt.is_empty(), "standard input is empty, and there is no message");
+    Ok(prompt)
+}
+
 fn joined(input: &str, message: String) -> String {
     match input.trim_end() {
         "" => message,
+        input if message.is_empty() => input.to_owned(),
         input => format!("{input}\n\n{message}"),
     }
 }
@@ -63,8 +72,8 @@ impl Reader {
     fn finish(self, silence: Duration, end_timeout: Duration) -> anyhow::Result<String> {
         if self.begun.recv_timeout(silence).is_err() {
             tables::inform(&format!(
-                "warning: standard input stayed silent for {} s, so only the message is sent. Save a slow \
-                 command's output, and add `< FILE`; `< /dev/null` skips this wait",
+                "warning: standard input stayed silent for {} s, so only the message is sent. --stdin waits for \
+                 a slow command, and `< /dev/null` skips this wait",
                 silence.as_secs()
             ));
             return Ok(String::new());
@@ -75,7 +84,7 @@ impl Reader {
         });
         let bytes = outcome.ok().with_context(|| {
             format!(
-                "standard input did not end within {} minutes: save it to a file, and add `< FILE`",
+                "standard input did not end within {} minutes: --stdin waits without a limit",
                 end_timeout.as_secs() / 60
             )
         })?;
@@ -134,6 +143,15 @@ mod tests {
         };
         assert_eq!(sent("  a\n\tb ü\n"), "  a\n\tb ü\n\nWhy?");
         assert_eq!([sent(""), sent(" \n")], ["Why?"; 2]);
+    }
+
+    #[test]
+    fn a_whole_input_is_one_prompt_with_or_without_a_message() {
+        let sent = |input: &str, message: &str| whole(input.as_bytes(), message.into()).ok();
+        assert_eq!(sent("a\n/bye\nb\n", "").unwrap(), "a\n/bye\nb");
+        assert_eq!(sent("a\n", "Why?").unwrap(), "a\n\nWhy?");
+        assert_eq!(sent(" \n", ""), None);
+        assert!(whole(io::repeat(b'y'), String::new()).unwrap_err().to_string().contains("8 MiB"));
     }
 
     #[test]

@@ -1,12 +1,26 @@
-//! Which model a coding agent gets.
+//! Chooses the model for a command that names none.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
+use anyhow::Context;
+use pomona_admin::status::STATUS;
 use pomona_admin::tools::{Tool, is_chat_model};
+use pomona_cluster_config::Config;
 use pomona_common::ModelRecord;
 
+use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
+use crate::host::machine::Machine;
+use crate::host::store_node;
 use crate::models::fit::Hardware;
+use crate::models::fleet;
+use crate::terminal::tables;
+
+/// A node rescans its store every two seconds.
+const PULL_NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
+const PULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -41,8 +55,72 @@ fn find<'a>(records: &'a [ModelRecord], model: &str) -> Option<&'a ModelRecord> 
     records.iter().find(|record| record.name.as_str() == model)
 }
 
+/// Takes the model that `pomona launch claude` would, and says which. `other` is the way to name another.
+pub(super) fn usual_model(config: &Config, endpoint: &Endpoint, other: &str) -> anyhow::Result<String> {
+    let facts = gather_facts(config, endpoint)?;
+    let listed = list_models(config, endpoint, &facts)?;
+    if listed.is_empty() && endpoint.is_node() && !endpoint.is_remote() && !store_node::has_models(config) {
+        // The cause may be a cluster that cannot be reached.
+        admin::status(config)?;
+    }
+
+    // Without a model that suits an agent, any other may still answer, or its refusal says why not.
+    let model = match choose(endpoint, listed, &facts, Tool::Claude) {
+        Ok(model) => model.id,
+        Err(_) => endpoint.model_or_first(None)?,
+    };
+    tables::inform(&format!("The model is {model}; {other} chooses another."));
+    Ok(model)
+}
+
+pub(super) fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
+    let mut loaded = endpoint.readiness()?.loaded;
+    if endpoint.is_remote() {
+        return Ok(Facts { loaded, ..Facts::default() });
+    }
+    // Away from the cluster there is no status, and this machine's models still answer.
+    let status = admin::get(config, &STATUS).unwrap_or_default();
+    loaded.extend(status.loaded.iter().map(ToString::to_string));
+    Ok(Facts {
+        hardware: fleet::own_hardware(config, &status),
+        stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
+        catalogue: status.models.into_iter().map(|model| model.record).collect(),
+        loaded,
+    })
+}
+
+/// Right after a pull, waits until the node has found the model.
+pub(super) fn list_models(
+    config: &Config,
+    endpoint: &Endpoint,
+    facts: &Facts,
+) -> anyhow::Result<Vec<ModelEntry>> {
+    let changed = std::fs::metadata(Machine::of(config).models_folder()).and_then(|folder| folder.modified());
+    let is_recent =
+        || changed.as_ref().is_ok_and(|at| at.elapsed().is_ok_and(|age| age < PULL_NOTICE_TIMEOUT));
+    loop {
+        let listed = endpoint.model_entries()?;
+        let is_listed = |name: &str| listed.iter().any(|model| model.id == name);
+        if !is_recent() || facts.stored.iter().all(|model| is_listed(model.name.as_str())) {
+            return Ok(listed);
+        }
+        std::thread::sleep(PULL_POLL_INTERVAL);
+    }
+}
+
+pub(super) fn choose(
+    endpoint: &Endpoint,
+    listed: Vec<ModelEntry>,
+    facts: &Facts,
+    tool: Tool,
+) -> anyhow::Result<ModelEntry> {
+    let mut models = ranked(listed, facts, tool).into_iter();
+    let best = models.find(|model| !endpoint.lacks_tools(&model.id));
+    best.context("no chat model is available: download one with `pomona pull OWNER/MODEL`")
+}
+
 /// The chat models, best first. An alias has no record, so it comes after its model.
-pub(super) fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEntry> {
+fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEntry> {
     models.retain(|model| is_chat_model(&model.id, model.task));
     models.sort_by_key(|model| {
         let runs_here = facts.runs_here(&model.id);
