@@ -50,6 +50,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         vision_messages(),
         speed_messages(),
         owner_messages(),
+        prefill_messages(),
     ]
     .concat()
 }
@@ -346,7 +347,6 @@ fn speed_messages() -> Vec<Vec<u8>> {
         }),
     };
     let speeds = ModelSpeeds::from([(model().name, speed)]);
-    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
     let fetch = EngineCommand::FetchStages { sequence: 1, sockets: vec!["a".into(), "b".into()] };
     vec![
         framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
@@ -354,6 +354,12 @@ fn speed_messages() -> Vec<Vec<u8>> {
         framed(5, &fetch),
         framed(6, &EngineEvent::Speeds(speeds)),
         framed(3, &GenerationEvent::AwaitsStages),
+    ]
+}
+
+fn prefill_messages() -> Vec<Vec<u8>> {
+    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
+    vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Prefills(vec![RunningPrefill { model: model().name, progress }])),
     ]
