@@ -89,7 +89,7 @@ fn cut(lan: &Lan, coordinator: &Machine, (at, to): (&str, &str), scale: Scale) -
     lan.cut(at, to, true);
     eventually("the node is missed", SOON, || holders(coordinator, MODEL) == 1);
     let missed_s = began.elapsed().as_secs_f64();
-    let answers = (0..5).filter(|_| coordinator.pomona(&["chat", "Hello"]).0).count();
+    let answers = (0..5).filter(|_| coordinator.pomona(&["chat", "--max-tokens=4", "Hello"]).0).count();
     assert_eq!(answers, 5, "the other node answers");
     let began = Instant::now();
     lan.cut(at, to, false);

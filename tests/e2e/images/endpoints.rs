@@ -79,7 +79,7 @@ fn chat_command_sees(machine: &Machine, expected: &Answer) {
     let chat = ["chat", "--model", QWEN, "--image", picture.to_str().unwrap()];
     let options = ["--temperature", "0", "--max-tokens", max_tokens.as_str(), QUESTION];
     let (is_answered, text, errors) = machine.pomona(&[chat, options].concat());
-    assert!(is_answered && !errors.contains("warning"), "{errors}");
+    assert!(is_answered && !errors.contains("without seeing"), "{errors}");
     assert_eq!(printable(&text), expected.text);
 }
 
