@@ -17,7 +17,6 @@ OTHER_TOOLS = "the tools differ from some point on, and no checkpoint lies there
 KNOWN_MISSES = {
     ("qwen3.6", "claude", "subagent's task"): OTHER_TOOLS,
     ("qwen3.6", "codex", "subagent's task"): OTHER_TOOLS,
-    ("qwen3.6", "codex", "question after compaction"): "no checkpoint lies after the first of two system messages",
     ("qwen3.6", "opencode", "subagent's task"): OTHER_TOOLS,
     ("qwen3.6", "opencode", "question in plan mode"): OTHER_TOOLS,
 }
