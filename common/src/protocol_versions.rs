@@ -114,6 +114,8 @@ pub const AGENT_PACE_SINCE: u16 = 27;
 /// A node declines requests from other machines (`NodeMessage::Declines`, `Hints::origin`).
 pub const SHARE_SINCE: u16 = 27;
 
-// 28
-/// Progress of prefills (`GenerationEvent::Prefill`, `NodeMessage::Prefills`, `Hints::wants_prefill_progress`).
+// 28: 98f6ad8b
+/// Progress of prefills (`GenerationEvent::Prefill`, `Hints::wants_prefill_progress`).
 pub const PREFILLS_SINCE: u16 = 28;
+/// Facts with named fields (`NodeMessage::Facts`), among them the cause of a stall.
+pub const FACTS_SINCE: u16 = 28;

@@ -9,7 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_api::Backend;
+use pomona_common::machine::report::NodeReport;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::stall_cause::StallCause;
+use pomona_common::protocol_versions::FACTS_SINCE;
 use pomona_common::{KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
 use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
@@ -223,7 +227,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::Declines(declines) => connected.snapshot_mut().declines = declines,
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
-        NodeMessage::Prefills(prefills) => connected.snapshot_mut().set_prefills(prefills),
+        NodeMessage::Facts(facts) => connected.snapshot_mut().set_facts(*facts),
         NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),
@@ -231,12 +235,23 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, id),
         NodeMessage::Report(mut report) => {
             sessions.collector.ingest(id, &mut report);
+            if connected.session.version() < FACTS_SINCE {
+                let facts = facts_of_older_node(&backend.replica.known(), id, &report);
+                connected.snapshot_mut().set_facts(facts);
+            }
             let is_first = connected.snapshot_mut().set_report(*report);
             if is_first {
                 sessions.changed.notify_one();
             }
         }
     }
+}
+
+/// Stands in for the facts of a node up to 0.5.0, which sends none.
+fn facts_of_older_node(state: &ClusterState, id: NodeId, report: &NodeReport) -> NodeFacts {
+    let budget = state.comfort(id, &report.machine.chip);
+    let stall_cause = StallCause::guess(report, state.shedding(id).shed_level, budget);
+    NodeFacts { stall_cause, ..NodeFacts::default() }
 }
 
 /// Accepts a node's control stream and its hello.

@@ -428,12 +428,14 @@ async fn send_report(
     share: &ShareGate,
 ) -> Result<(), LinkError> {
     let declines = *share.declines().borrow();
+    let facts = supervisor.view().borrow().facts();
+
     // First, because the planner acts on a session's first report.
     send.send(&NodeMessage::Declines(declines)).await?;
     send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity()))).await?;
     send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol())).await?;
     send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds())).await?;
-    send.send(&NodeMessage::Prefills(supervisor.prefills())).await?;
+    send.send(&NodeMessage::Facts(Box::new(facts))).await?;
     let mut report = (*reported.report).clone();
     // The report may be from before a sleep, and coordinators go by its clock.
     report.wall_ms = pomona_clocks::wall_ms();

@@ -180,6 +180,11 @@ fn is_over_budget(node: &NodeStatus) -> bool {
     watts(node).zip(node.comfort_watts).is_some_and(|(watts, budget)| watts > budget.get())
 }
 
+/// An unattended machine does not pause for its power budget.
+fn is_unattended(node: &NodeStatus) -> bool {
+    node.report.as_ref().is_some_and(|report| report.machine.conditions.activity.is_unattended())
+}
+
 fn shed_level(node: &NodeStatus) -> ShedLevel {
     node.shed.as_ref().map_or(ShedLevel::Normal, |shed| shed.shedding.shed_level)
 }
@@ -229,7 +234,7 @@ fn batch_line(node: &NodeStatus, now_s: u64) -> String {
             now_s.saturating_sub(shed.since_s),
             shed.reason
         ),
-        None if is_over_budget(node) => {
+        None if node.stalled.is_some() || (is_over_budget(node) && !is_unattended(node)) => {
             "Batch work is paused here, and moves to machines with room.".to_owned()
         }
         None => "It accepts batch work.".to_owned(),
@@ -331,6 +336,7 @@ fn answered_elsewhere(usage: &Path, own: NodeId, since_s: u64) -> anyhow::Result
 mod tests {
     use std::sync::Arc;
 
+    use pomona_admin::node_state::Stalled;
     use pomona_common::EngineKnobs;
     use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel, NodeReport};
     use pomona_common::unit::Reading;
@@ -417,6 +423,20 @@ mod tests {
                 rows.iter().map(|row| row.3).filter(|advice| text.contains(advice)).collect();
             assert_eq!(found, [expected], "{text}");
         }
+    }
+
+    #[test]
+    fn batch_work_is_called_paused_only_where_it_is() {
+        let mut locked = node(1, ("laptop-3", "laptop"), "coder", 0);
+        assert!(batch_line(&locked, 0).contains("paused"));
+        let report = Arc::make_mut(locked.report.as_mut().unwrap());
+        report.machine.conditions.activity.locked = Reading::Measured(true);
+        assert_eq!(batch_line(&locked, 0), "It accepts batch work.");
+
+        let mut short = node(2, ("mini-7", "rack"), "coder", 0);
+        let reason = "it is low on memory".to_owned();
+        short.stalled = Some(Stalled { requests: 1, reason, next: String::new() });
+        assert!(batch_line(&short, 0).contains("paused"));
     }
 
     #[test]

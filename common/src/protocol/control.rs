@@ -23,10 +23,10 @@ use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
-use crate::protocol::prefill::RunningPrefill;
+use crate::protocol::node_facts::NodeFacts;
 use crate::protocol_versions::{
-    ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, KEYS_REQUIRED_SINCE, KV_TRANSFERS_SINCE,
-    LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, PREFILLS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE,
+    ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, FACTS_SINCE, KEYS_REQUIRED_SINCE,
+    KV_TRANSFERS_SINCE, LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE,
     TRUNCATION_SINCE, TURNS_SINCE, VISION_SINCE,
 };
 use crate::store_key::StoreKey;
@@ -95,8 +95,10 @@ pub enum NodeMessage {
     ModelSpeeds(ModelSpeeds),
     /// Whether its owner declines other people's requests and copies of its models now; sent before each report.
     Declines(bool),
-    /// The prefills that have run for a second or more; sent before each report. They replace the earlier ones.
-    Prefills(Vec<RunningPrefill>),
+    /// Sent before each report; they replace the earlier ones. `pomona_wire` encodes them by name, under a tag of their
+    /// own. This variant stays last, because serde numbers the variants after a skipped one differently when it reads.
+    #[serde(skip)]
+    Facts(Box<NodeFacts>),
 }
 
 impl NodeMessage {
@@ -110,7 +112,7 @@ impl NodeMessage {
             NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
             NodeMessage::ModelSpeeds(_) => Some(SPEEDS_SINCE),
             NodeMessage::Declines(_) => Some(SHARE_SINCE),
-            NodeMessage::Prefills(_) => Some(PREFILLS_SINCE),
+            NodeMessage::Facts(_) => Some(FACTS_SINCE),
             _ => None,
         }
     }

@@ -49,6 +49,9 @@ pub enum WireError {
     /// The payload is not a message.
     #[error("payload does not decode")]
     Decode(#[source] bincode::error::DecodeError),
+    /// The payload is not a map of named fields.
+    #[error("named fields do not decode")]
+    Fields(#[source] rmp_serde::decode::Error),
     /// The first byte of the payload names no message.
     #[error("unknown message tag {0}")]
     Tag(u8),

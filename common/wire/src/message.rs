@@ -12,7 +12,7 @@ use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, SamplingDefaults, limits};
 
 use crate::error::WireError;
-use crate::{engine_command, positional, stream_request};
+use crate::{engine_command, node_message, positional, stream_request};
 
 /// A value that is sent in frames.
 pub trait Message: Sized {
@@ -88,7 +88,25 @@ macro_rules! request_message {
     };
 }
 
-message!(NodeMessage, kind 1, versions 2 to 2, limit limits::CONTROL_FRAME_BYTES, since NodeMessage::since);
+impl Message for NodeMessage {
+    const KIND: u8 = 1;
+    const VERSION: u8 = 2;
+    const OLDEST: u8 = 2;
+    const LIMIT: usize = limits::CONTROL_FRAME_BYTES;
+
+    fn since(&self) -> Option<u16> {
+        NodeMessage::since(self)
+    }
+
+    fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+        node_message::encode(self, frame)
+    }
+
+    fn decode_payload(payload: &[u8]) -> Result<Self, WireError> {
+        node_message::decode(payload)
+    }
+}
+
 message!(CoordinatorMessage, kind 2, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES, since CoordinatorMessage::since);
 request_message!(StreamRequest, kind 3, stream_request);
 message!(GenerationEvent, kind 4, versions 1 to 1, limit limits::STREAM_FRAME_BYTES, since GenerationEvent::since);

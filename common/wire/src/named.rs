@@ -1,10 +1,11 @@
-//! Requests in MessagePack, with named fields. Unknown hints are skipped; any other unknown name is refused.
+//! Values in MessagePack, with named fields. In a request, unknown hints are skipped, and any other unknown name is
+//! refused. In a node's facts, every field that cannot be read is skipped.
 
 use std::io::{self, Read};
 
 use pomona_common::{Failure, ModelName, Request, limits};
 use rmp_serde::decode::{Error, ReadReader};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{WireError, too_old_for, unreadable};
@@ -18,6 +19,10 @@ const MAX_READS: usize = 16 * limits::MESSAGES;
 const QUOTED_CHARS: usize = 100;
 /// The beginning of the path of every hint.
 const HINTS: &str = "hints.";
+/// MessagePack's markers of maps: those that hold a length of up to 15, and the one that a 16-bit length follows.
+const SHORT_MAP: u8 = 0x80;
+const LAST_SHORT_MAP: u8 = 0x8f;
+const MAP_16: u8 = 0xde;
 
 pub(crate) fn encode(value: &impl Serialize, frame: &mut Vec<u8>) -> Result<(), WireError> {
     rmp_serde::encode::write_named(frame, value).map_err(|error| WireError::refused(unreadable(error)))
@@ -49,6 +54,46 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> 
         0 => Ok(value),
         trailing => Err(WireError::TrailingBytes(trailing)),
     }
+}
+
+/// Decodes a struct with `#[serde(default)]`, and leaves out the fields that this program cannot read.
+///
+/// serde gives up a whole struct at an unknown variant in one field, so each field is first tried alone.
+pub(crate) fn decode_skippable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    let (count, mut rest) = match bytes {
+        [marker @ SHORT_MAP..=LAST_SHORT_MAP, rest @ ..] => (u16::from(marker - SHORT_MAP), rest),
+        [MAP_16, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+        [] | [MAP_16, ..] => return Err(WireError::Truncated),
+        [marker, ..] => return Err(WireError::Tag(*marker)),
+    };
+
+    let (mut readable, mut readable_count) = (Vec::new(), 0);
+    for _ in 0..count {
+        let field;
+        (field, rest) = split_field(rest).map_err(WireError::Fields)?;
+        if decode_map::<T>(1, field).is_ok() {
+            readable.extend_from_slice(field);
+            readable_count += 1;
+        }
+    }
+    if !rest.is_empty() {
+        return Err(WireError::TrailingBytes(rest.len()));
+    }
+
+    decode_map(readable_count, &readable).map_err(WireError::Fields)
+}
+
+/// Splits after the first name and its value.
+fn split_field(fields: &[u8]) -> Result<(&[u8], &[u8]), Error> {
+    let mut deserializer = deserializer(fields);
+    let _name = IgnoredAny::deserialize(&mut deserializer)?;
+    let _value = IgnoredAny::deserialize(&mut deserializer)?;
+    Ok(fields.split_at(fields.len() - deserializer.get_ref().rest.len()))
+}
+
+fn decode_map<T: DeserializeOwned>(count: u16, fields: &[u8]) -> Result<T, Error> {
+    let map = [&[MAP_16][..], &count.to_be_bytes(), fields].concat();
+    T::deserialize(&mut deserializer(&map))
 }
 
 fn deserializer(bytes: &[u8]) -> rmp_serde::Deserializer<ReadReader<CountedReader<'_>>> {

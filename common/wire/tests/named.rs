@@ -1,16 +1,21 @@
-//! Requests with named fields, as a newer or a broken peer may send them.
+//! Requests and facts with named fields, as a newer or a broken peer may send them.
 
 use std::error::Error;
 
+use pomona_common::protocol::control::NodeMessage;
 use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Failure, Request, Task, TextPrompt, TextRequest, limits};
-use pomona_wire::{WireError, decode_body, encode};
+use pomona_common::{Failure, Request, Task, TextPrompt, TextRequest, Watts, limits};
+use pomona_wire::{Message, WireError, decode_body, encode};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// MessagePack's markers.
 const NIL: u8 = 0xc0;
+const EMPTY_MAP: u8 = 0x80;
 const ARRAY_OF_ONE: u8 = 0x91;
 const LONG_ARRAY: u8 = 0xdd;
 const LONG_BYTES: u8 = 0xc6;
@@ -93,6 +98,83 @@ fn the_names_of_protocol_24_still_decode() -> Outcome {
         assert_eq!(decode_body::<StreamRequest>(golden)?, StreamRequest::Run(Box::new(request)));
     }
     Ok(())
+}
+
+#[test]
+fn unknown_facts_and_unknown_parts_of_facts_are_skipped() -> Outcome {
+    let body = body_of(facts()?)?;
+    for parent in ["", "power_budget", "progress"] {
+        let newer = with_field(&body, parent, "fan_rpm", &[ARRAY_OF_ONE, 7])?;
+        assert_eq!(facts_of(&newer)?, facts()?, "{parent}");
+    }
+
+    // From 16 fields on, a map has another marker.
+    let unknown = (0..20).flat_map(|number| [string(&format!("fact_{number}")), vec![NIL]].concat());
+    let many = [&body[..3], &[0xde, 0, 20 + (body[3] - EMPTY_MAP)], &Vec::from_iter(unknown), &body[4..]];
+    assert_eq!(facts_of(&many.concat())?, facts()?);
+    Ok(())
+}
+
+#[test]
+fn a_fact_that_cannot_be_read_costs_no_other() -> Outcome {
+    let with_fields = body_of(facts()?)?;
+    let without_fields = body_of(NodeFacts { stall_cause: Some(StallCause::Shedding), ..facts()? })?;
+    for newer in [
+        replaced(&with_fields, &string("power_budget"), &string("fan_noise"))?,
+        replaced(&without_fields, &string("shedding"), &string("lid_closed"))?,
+        replaced(&without_fields, &string("shedding"), &[ARRAY_OF_ONE, NIL])?,
+    ] {
+        assert_eq!(facts_of(&newer)?, NodeFacts { stall_cause: None, ..facts()? });
+    }
+
+    let newer = replaced(&with_fields, &string("tokens"), &string("images"))?;
+    assert_eq!(facts_of(&newer)?, NodeFacts { prefills: Vec::new(), ..facts()? });
+    Ok(())
+}
+
+#[test]
+fn facts_that_a_node_does_not_send_have_their_defaults() -> Outcome {
+    let empty = [&body_of(facts()?)?[..3], &[EMPTY_MAP]].concat();
+    assert_eq!(facts_of(&empty)?, NodeFacts::default());
+    Ok(())
+}
+
+#[test]
+fn facts_that_are_cut_deep_or_followed_by_bytes_are_refused() -> Outcome {
+    let body = body_of(facts()?)?;
+    for length in 2..body.len() {
+        assert!(facts_of(&body[..length]).is_err(), "{length}");
+    }
+
+    let deep = [vec![ARRAY_OF_ONE; 100_000], vec![NIL]].concat();
+    assert!(facts_of(&with_field(&body, "", "new", &deep)?).is_err());
+    assert!(facts_of(&[&body[..], &[NIL]].concat()).is_err());
+    Ok(())
+}
+
+#[test]
+fn facts_are_withheld_from_0_5_0() {
+    assert_eq!(Message::since(&NodeMessage::Facts(Box::default())), Some(28));
+}
+
+fn facts() -> Outcome<NodeFacts> {
+    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
+    Ok(NodeFacts {
+        stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
+        prefills: vec![RunningPrefill { model: "a/b".parse()?, progress }],
+    })
+}
+
+/// The frame of a node's facts, without its length.
+fn body_of(facts: NodeFacts) -> Outcome<Vec<u8>> {
+    Ok(encode(&NodeMessage::Facts(Box::new(facts)))?.split_off(4))
+}
+
+fn facts_of(body: &[u8]) -> Outcome<NodeFacts> {
+    match decode_body(body)? {
+        NodeMessage::Facts(facts) => Ok(*facts),
+        other => Err(format!("no facts: {other:?}").into()),
+    }
 }
 
 fn request() -> Outcome<Request> {

@@ -12,6 +12,7 @@
 //!   promised to continue, and a quarter of the nodes may do so at once.
 //! - A node forgets its level when no coordinator was in reach for five minutes.
 
+mod present_reason;
 mod signals;
 mod standing;
 mod stress;
@@ -19,7 +20,7 @@ mod stress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName, NodeId, Pools, ShedLevel, Shedding};
+use pomona_common::{Class, MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
 
 pub use signals::NodeSignals;
 pub use standing::{StalledBatch, standing};
@@ -131,13 +132,9 @@ impl Ladder {
             let room = room(*id, node, state, signals, now_s);
             let can_go = room > 0;
             let limits = Limits {
-                role: record.role,
-                // Comfort does not matter on unattended machines.
-                comfort: state.comfort(*id, &node.chip).filter(|_| !node.is_alone),
                 watts: watched.smooth(node, now),
-                is_needless: is_cramped(*id, node, state) && has_substitutes(node, state, signals, now_s),
                 can_go,
-                gates: state.gates.shed_levels(*id).collect(),
+                ..limits(*id, record.role, node, state, signals, now_s)
             };
             let stress = watched.observe(node, limits, before.shedding.shed_level, now);
             let may_move = before.shedding.shed_level >= ShedLevel::MoveQueued || moving < at_once;
@@ -312,6 +309,26 @@ impl ShedTracker {
             _ if stress.is_none() => ShedLevel::Hold,
             _ => ShedLevel::Tighten,
         })
+    }
+}
+
+/// A node's limits with its latest power reading, and without another node that takes its work.
+fn limits(
+    id: NodeId,
+    role: MachineRole,
+    node: &NodeSignals,
+    state: &ClusterState,
+    signals: &BTreeMap<NodeId, NodeSignals>,
+    now_s: u64,
+) -> Limits {
+    Limits {
+        role,
+        // Comfort does not matter on unattended machines.
+        comfort: state.comfort(id, &node.chip).filter(|_| !node.is_alone),
+        watts: node.power.value().map(|watts| watts.get()),
+        is_needless: is_cramped(id, node, state) && has_substitutes(node, state, signals, now_s),
+        can_go: false,
+        gates: state.gates.shed_levels(id).collect(),
     }
 }
 

@@ -13,7 +13,7 @@ use pomona_clocks::wall_s;
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::planner::{Rejected, switchable};
 use pomona_decide::{
-    ClusterState, DialTarget, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
+    ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
 
 use super::{Admin, AdminCaller, AdminError, Routes, coordinators, last_copies};
@@ -133,12 +133,12 @@ fn node(
         disk_free_bytes: snapshot.disk_free,
         slept_ms: snapshot.slept_ms,
         lease: state.leases.of_nodes.get(&id).copied(),
-        shed: state.offload.shed.get(&id).cloned(),
+        shed: Ladder::present_record(id, signals, state, now_s),
         stalled: standing(id, signals, state, now_s).map(Into::into),
         stalled_s: snapshot.stands_for().map(|time| time.as_secs()),
         speeds: snapshot.speeds,
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
-        prefills: snapshot.prefills.clone(),
+        prefills: snapshot.facts.prefills.clone(),
         comfort_watts,
         state: None,
         state_reason: None,

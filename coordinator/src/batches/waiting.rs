@@ -1,14 +1,17 @@
 //! Explains why a job makes no progress, from what any coordinator knows and from what the leader has noted.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
-use pomona_common::{Class, KeyId, ModelName};
-use pomona_decide::{ClusterState, JobRecord, JobStatus};
+use pomona_common::protocol::stall_cause::StallCause;
+use pomona_common::{Class, KeyId, ModelName, NodeId};
+use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals};
 
 use crate::endpoint::backend::CoordinatorBackend;
+use crate::nodes::inventory::signals;
 
 /// Batch work often yields for a moment, which needs no explanation.
 const NOTABLE_STALL: Duration = Duration::from_secs(10);
@@ -64,23 +67,30 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
             "no machine that has `{model}` may take this batch: see the key's pools and `pomona fallback show`"
         ));
     }
-    let obstacles = holders.iter().map(|holder| obstacle(&state, holder, now_s));
+    let signals = signals(&backend.sessions);
+    let obstacles = holders.iter().map(|holder| obstacle(&state, &signals, holder, now_s));
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
 }
 
 /// Why a machine that has the model runs no batch work.
-fn obstacle(state: &ClusterState, holder: &Reported, now_s: u64) -> Option<String> {
+fn obstacle(
+    state: &ClusterState,
+    signals: &BTreeMap<NodeId, NodeSignals>,
+    holder: &Reported,
+    now_s: u64,
+) -> Option<String> {
     let (node, name) = (holder.node, &holder.name);
     if state.sheds(node) {
-        let cause = &state.offload.shed.get(&node)?.reason;
+        let cause = Ladder::present_record(node, signals, state, now_s)?.reason;
         Some(format!("{name} sheds batch work: {cause}"))
     } else if state.availability(node, now_s).is_draining() {
         Some(format!("{name} is draining"))
     } else {
         let stalled = holder.stalled_for.filter(|stalled| *stalled >= NOTABLE_STALL)?;
-        Some(format!("{name} has had no time for batch work for {} s", stalled.as_secs()))
+        let cause = StallCause::describe(signals.get(&node)?.facts.stall_cause);
+        Some(format!("{name} has had no time for batch work for {} s: {cause}", stalled.as_secs()))
     }
 }
 

@@ -12,7 +12,7 @@ use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
-use pomona_common::protocol::prefill::RunningPrefill;
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::{KnobSet, ModelDigests, ModelName, ModelRecord, limits};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
@@ -32,8 +32,8 @@ pub(crate) struct Snapshot {
     pub(crate) speeds: Option<Speeds>,
     /// Empty for nodes and engines before protocol 26.
     pub(crate) model_speeds: ModelSpeeds,
-    /// Empty for nodes and engines before protocol 28.
-    pub(crate) prefills: Vec<RunningPrefill>,
+    /// For nodes before protocol 28 they are the defaults, with a guess at the cause of a stall.
+    pub(crate) facts: Arc<NodeFacts>,
     /// `None` for nodes before protocol 18.
     pub(crate) capacity: Option<Arc<NodeCapacity>>,
     /// `None` before its first report, and for nodes before protocol 25.
@@ -157,8 +157,9 @@ impl Snapshot {
         self.model_speeds = speeds.into_iter().take(limits::MODELS).collect();
     }
 
-    pub(crate) fn set_prefills(&mut self, prefills: Vec<RunningPrefill>) {
-        self.prefills = prefills.into_iter().take(MAX_PROGRESS_ENTRIES).collect();
+    pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
+        facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
+        self.facts = Arc::new(facts);
     }
 
     pub(crate) fn set_progress(&mut self, mut progress: Vec<ModelProgress>) {

@@ -14,8 +14,10 @@ use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEv
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
@@ -359,9 +361,13 @@ fn speed_messages() -> Vec<Vec<u8>> {
 
 fn prefill_messages() -> Vec<Vec<u8>> {
     let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
+    let facts = NodeFacts {
+        stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
+        prefills: vec![RunningPrefill { model: model().name, progress }],
+    };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
-        framed(0, &NodeMessage::Prefills(vec![RunningPrefill { model: model().name, progress }])),
+        framed(0, &NodeMessage::Facts(Box::new(facts))),
     ]
 }
 

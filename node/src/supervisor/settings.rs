@@ -6,6 +6,7 @@ mod features;
 use std::sync::Arc;
 
 use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol_versions::AGENT_PACE_SINCE;
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 
 use super::machine_now::MachineNow;
 use super::process::EngineProcess;
+use super::view::EngineView;
 use crate::cluster::instructions::Instructions;
 
 pub(crate) use features::Features;
@@ -182,6 +184,15 @@ impl Settings {
     /// Whether these settings may stall work of a class in a healthy engine.
     pub(super) fn may_stand(&self, class: Class) -> bool {
         may_stand(class, self.shed_level(), self.pace, self.is_short)
+    }
+
+    /// Publishes why batch work gets no time, by what the engine was told. Call it after the engine's report is in the view.
+    pub(super) fn describe(&self, view: &mut EngineView, machine: &MachineNow) {
+        let spent_budget = self.instructions.borrow().comfort.filter(|_| self.pace == 0);
+        let cause = StallCause::of(self.is_short, self.shed_level(), spent_budget, machine.warmth().watts);
+
+        // The engine's report shows a stall until its next one, and needs its cause for as long.
+        view.stall_cause = cause.or(view.stall_cause.filter(|_| view.stalled_since.is_some()));
     }
 
     pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {

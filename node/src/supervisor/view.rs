@@ -8,7 +8,9 @@ use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::EngineReport;
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{ModelDigests, ModelName, ModelRecord};
 
 /// The tested version and its outcome, by model.
@@ -26,6 +28,7 @@ pub(crate) struct EngineView {
     pub(crate) report: Option<Arc<EngineReport>>,
     /// Since when its batch work has had no time.
     pub(crate) stalled_since: Option<tokio::time::Instant>,
+    pub(super) stall_cause: Option<StallCause>,
     /// Percent of the time for agents, while they are paced.
     pub(crate) agent_pace: Option<u32>,
     /// Models of the target.
@@ -64,6 +67,11 @@ pub(crate) struct EngineView {
 }
 
 impl EngineView {
+    /// The facts for coordinators, and for this node's own endpoint.
+    pub(crate) fn facts(&self) -> NodeFacts {
+        NodeFacts { stall_cause: self.stall_cause, prefills: self.prefills.clone() }
+    }
+
     pub(crate) fn has_loaded(&self, model: &ModelName, digests: &ModelDigests) -> bool {
         let mut loaded = self.loaded_versions.iter();
         loaded.any(|record| record.name == *model && record.digests.loads_like(digests))

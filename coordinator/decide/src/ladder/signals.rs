@@ -7,6 +7,7 @@ use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::report::{NodeReport, Thermal};
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::unit::Reading;
 use pomona_common::{Bytes, Class, ModelName, Watts};
 
@@ -60,6 +61,7 @@ pub struct NodeSignals {
     pub late: Option<String>,
     /// The model to unload first when memory is short, if any.
     pub spare: Option<ModelName>,
+    pub facts: Arc<NodeFacts>,
     pub report_age: ReportAge,
 }
 

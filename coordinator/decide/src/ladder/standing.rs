@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::unit::Reading;
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{NodeId, ShedLevel};
 use serde::Serialize;
 
-use super::{NodeSignals, room};
+use super::{Ladder, NodeSignals, room};
 use crate::state::ClusterState;
 
 /// Stalled batch work of a node.
@@ -34,19 +34,11 @@ pub fn standing(
     let is_paused = state.shedding(id).shed_level >= ShedLevel::Pause;
     let gets_none = |node: &&NodeSignals| node.batch() > 0 && (node.stands || is_paused);
     let node = signals.get(&id).filter(gets_none)?;
-    let shed = state.offload.shed.get(&id);
-    let shed = shed.filter(|shed| shed.shedding.shed_level > ShedLevel::Normal);
-    let watts = |reading: &Reading<pomona_common::Watts>| reading.value().map(|watts| watts.get());
-    let reason = match (shed, watts(&node.power), state.comfort(id, &node.chip)) {
-        (Some(shed), ..) => shed.reason.clone(),
-        (None, Some(watts), Some(comfort)) if watts > comfort.get() => {
-            format!("it draws {watts:.0} W, over its power budget of {:.0} W", comfort.get())
-        }
-        (None, Some(_), Some(comfort)) => {
-            format!("it is cooling down to its power budget of {:.0} W", comfort.get())
-        }
-        (None, ..) => "it is low on memory".to_owned(),
-    };
+
+    // A node that the ladder has paused does not know why.
+    let paused = is_paused.then(|| Ladder::present_record(id, signals, state, now_s)).flatten();
+    let reason = paused.map_or_else(|| StallCause::describe(node.facts.stall_cause), |shed| shed.reason);
+
     Some(StalledBatch {
         requests: node.batch(),
         reason,

@@ -1,5 +1,6 @@
 mod limits;
 mod properties;
+mod reasons;
 
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::gate_counters::Speeds;
