@@ -81,7 +81,9 @@ fn update_from(released: &Path) -> Value {
         }
     });
     let (_, shown, _) = coordinators[0].pomona(&["nodes"]);
-    assert_eq!(shown.contains("runs another version"), released != programs(), "{shown}");
+    // Until the next release, today's programs have the number of the last one, and `nodes` cannot tell them apart.
+    let has_other_number = version_of(&nodes[0]) != version_of(&coordinators[0]);
+    assert_eq!(shown.contains("runs another version"), has_other_number, "{shown}");
     // None has to move if all end while their machines drain.
     let log = nodes[0].log();
     // The first text is that of the released programs.
@@ -105,6 +107,12 @@ fn update_from(released: &Path) -> Value {
         "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
         "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
     })
+}
+
+fn version_of(machine: &Machine) -> String {
+    let (ok, version, errors) = machine.pomona(&["--version"]);
+    assert!(ok, "{errors}");
+    version
 }
 
 fn lacks_stop(released: &Path) -> bool {
