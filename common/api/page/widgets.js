@@ -52,15 +52,12 @@ export function gauge(label, used, total, tone = "") {
   );
 }
 
-/** @param {Prefill} progress */
-export function prefillGauge({ done, tokens, left_ms }) {
+/** @param {Prefill} progress @param {boolean} [isShort] Leaves out the prompt's length. */
+export function prefillGauge({ done, tokens, left_ms }, isShort) {
+  const length = isShort ? "" : ` of ${count(tokens, "token")}`;
   const seconds = Math.ceil((left_ms ?? 0) / 1000);
   const left = left_ms === null ? "" : `, ${seconds < 120 ? number(seconds, "s") : duration(seconds)} left`;
-  return gauge(
-    `Prefill: ${Math.floor(100 * done / (tokens || 1))} % of ${count(tokens, "token")}${left}`,
-    done,
-    tokens,
-  );
+  return gauge(`Prefill: ${Math.floor(100 * done / (tokens || 1))} %${length}${left}`, done, tokens);
 }
 
 /** A message of the API, with the commands that it quotes in backticks as code. @param {string} message */

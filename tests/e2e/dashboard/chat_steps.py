@@ -197,6 +197,13 @@ def a_chat_outlasts_reloads_and_faults(page: Page) -> None:
     expect(page.get_by_text("will not survive a reload")).to_be_visible()
 
 
+def a_long_prefill_shows_its_progress(page: Page) -> None:
+    gauge = ask(page, "A long prompt").locator(".gauge")
+    expect(gauge).to_have_text(re.compile(r"Prefill: \d+ % of \d+\stokens, .+ left"))
+    press(page, "Stop")
+    expect(gauge).to_have_count(0)
+
+
 def unusable_images_are_explained(page: Page) -> None:
     files = page.locator("input[type=file]")
     for name, kind, message in (
@@ -250,6 +257,7 @@ def chat_steps(browser: Browser, operator: Page) -> None:
     markdown_is_drawn_and_copied(page)
     markup_in_an_answer_stays_text(page)
     a_chat_outlasts_reloads_and_faults(page)
+    a_long_prefill_shows_its_progress(page)
     unusable_images_are_explained(page)
     page.close()
     page = open_chat(browser, "vision")

@@ -42,6 +42,7 @@ with sync_playwright() as playwright:
     macs.a_mac_is_renamed(tab)
     macs.a_stopped_mac_is_removed(chromium)
     simulated.no_label_of_the_map_covers_another(tab)
+    simulated.prefills_show_on_the_map_and_the_macs_page(tab)
     simulated.charts_fit_the_time_with_data(tab)
     simulated.a_team_at_work_is_pictured(tab)
     overview.time_frames(tab)

@@ -12,6 +12,10 @@ from simulation import CLASSES, Json, feed, flow, mac, moves, open_simulated
 HOUR = 17
 # On either side of the width at which the map gets its arrows.
 WIDTHS_PX = (PHONE_PX, 999, 1000, DESKTOP_PX)
+PREFILLS = [
+    {"model": "qwen3.5-9b", "progress": {"done": 25_000, "tokens": 100_000, "left_ms": 74_500}},
+    {"model": "gpt-oss-20b", "progress": {"done": 0, "tokens": 900, "left_ms": None}},
+]
 # Every piece of text and every arrow's label, as far as it is visible; and the badges that a card cuts off.
 FAULTS = """(map) => {
   const boxes = [...map.querySelectorAll("svg g rect")].map((rect) => [rect.parentNode, rect.getBoundingClientRect()]);
@@ -61,6 +65,8 @@ def team(size: int, is_crowded: bool) -> Json:
         load = [{"class": of, "running": 16, "waiting": 10, "tokens": 400} for of in CLASSES]
         for node in nodes:
             node["report"] |= {"classes": load, "loaded": ["mlx-community/Qwen3-Coder-30B-A3B-Instruct-4bit"]}
+        for node in nodes[::2]:
+            node["prefills"] = PREFILLS
         flows = [flow(*link, 1 + nth % 9) for nth, link in enumerate(product([None, *names], names, CLASSES))]
         moved += moves(rack[0], hot, "batch", 12) + moves(rack[0], rack[1], "batch", 2)
     else:
@@ -91,6 +97,22 @@ def no_label_of_the_map_covers_another(operator: Page) -> None:
             counts = (int(count.replace(",", "")) for count in re.findall(r"\d[\d,]*", " ".join(labels)))
             assert sum(counts) == answers, (answers, labels)
     audit(page)
+    page.close()
+
+
+def prefills_show_on_the_map_and_the_macs_page(operator: Page) -> None:
+    page = open_simulated(operator, lambda _: 0, HOUR)
+    feed(page, {"nodes": [mac("mini-1", "rack", (2, 0, 0)) | {"prefills": PREFILLS}], "flows": [], "moves": []}, HOUR)
+    card = page.locator(".place.mac")
+    gauge = card.locator(".gauge", has_text="Prefill")
+    expect(gauge).to_have_text("Prefill: 25 %, 75 s left")
+    expect(gauge.locator("rect")).to_have_attribute("width", "25%")
+    assert card.evaluate("(card) => card.scrollHeight <= card.clientHeight"), "the card overflows"
+
+    card.get_by_role("link").press("Enter")
+    expect(page.locator(".mac-models .gauge")).to_have_text(
+        ["Prefill: 25 % of 100,000 tokens, 75 s left", "Prefill: 0 % of 900 tokens"]
+    )
     page.close()
 
 

@@ -95,7 +95,7 @@ function models({ id, report, progress, prefills }) {
   }
   const items = [...states].map(([name, shown]) => h("li", {}, h("span", {}, name), " ", shown));
   for (const { model, progress } of prefills ?? []) {
-    items.push(h("li", {}, h("span", {}, model), " ", prefillGauge(progress)));
+    items.push(h("li", { class: "prefill" }, h("span", {}, model), " ", prefillGauge(progress)));
   }
   const load = `${number(total(report, "running"))} running · ${number(total(report, "waiting"))} waiting`;
   return panel(

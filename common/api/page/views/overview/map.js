@@ -116,6 +116,9 @@ function readings(mac, report) {
     waiting > 0 && `${number(waiting)} waiting`,
     load.length > 0 && number(state.tokenRates.get(mac.id), "tok/s"),
   ];
+  // A card has a fixed height, so one prefill takes the place of the models. The Mac's page shows all.
+  const prefill = mac.prefills?.at(0);
+  const serves = prefill ? prefillGauge(prefill.progress, true) : h("span", { title: models }, models);
   return [
     h(
       "div",
@@ -123,10 +126,8 @@ function readings(mac, report) {
       h("div", {}, hint("Power"), powerGauge(mac)),
       h("div", {}, hint("Memory"), memoryGauge(mac)),
     ),
-    h("p", { class: "hint serves" }, h("span", { title: models }, models), pace.filter(Boolean).join(" · ")),
+    h("div", { class: "hint serves" }, serves, pace.filter(Boolean).join(" · ")),
     h("p", { class: "load" }, load.length > 0 ? load : waiting > 0 ? "None running" : "No requests"),
-    // A card has room for one; the Mac's page shows all.
-    mac.prefills?.slice(0, 1).map(({ progress }) => prefillGauge(progress)),
   ];
 }
 
