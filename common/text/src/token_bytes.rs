@@ -7,9 +7,10 @@ const SPACE_MARK: char = '▁';
 
 impl ModelText {
     /// The bytes that a token adds to a text, for clients that join the characters of log-probabilities.
-    pub fn token_bytes(&self, id: u32) -> Vec<u8> {
+    /// `text` is the token's [`token_text`](Self::token_text).
+    pub fn token_bytes(&self, id: u32, text: &str) -> Vec<u8> {
         let entry = self.tokenizer.id_to_token(id).unwrap_or_default();
-        bytes_of(&entry, &self.token_text(id))
+        bytes_of(&entry, text)
     }
 }
 

@@ -4,6 +4,8 @@ mod check;
 mod choice;
 mod continuation;
 pub(crate) mod deadline;
+mod event;
+mod finish;
 pub(crate) mod reader;
 
 use std::collections::VecDeque;
@@ -13,16 +15,17 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
 use pomona_common::protocol::prefill::PrefillProgress;
-use pomona_common::{Accounting, AnswerSource, Failure, FinishReason, Request, Reuse, TextPart};
-use pomona_text::{AnswerText, Call, Part};
+use pomona_common::{Accounting, AnswerSource, Failure, Request, Reuse, TextPart};
+use pomona_text::{Call, Part};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
 use crate::backend::context_limit::in_tokens;
 use crate::http::error;
-use crate::pipeline::answers::choice::{AtEndToken, Choice, Cut};
+use crate::pipeline::answers::choice::{Choice, Cut};
 use crate::pipeline::answers::deadline::Deadline;
+pub(crate) use crate::pipeline::answers::event::{AnswerUpdate, Ending, Event, Scored};
 use crate::pipeline::answers::reader::Delta;
 use crate::pipeline::running::{Resuming, Running};
 use crate::request::conversation::arguments as arguments_of;
@@ -34,39 +37,6 @@ pub(crate) const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 type Events = BoxStream<'static, (usize, Option<GenerationEvent>)>;
 
-/// Why an answer ended.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Ending {
-    /// The model ended it.
-    Stop,
-    /// It ended with calls.
-    Calls,
-    StopString(String),
-    Length,
-}
-
-/// A token with its log-probability; the first of a text has none.
-pub(crate) type Scored = (u32, Option<TokenLogprob>);
-
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// More of an answer, with the log-probabilities of the tokens that were read.
-    More {
-        choice: usize,
-        deltas: Vec<Delta>,
-        logprobs: Vec<Scored>,
-    },
-    /// An answer is complete.
-    End(usize, Ending),
-    Complete,
-    /// The client has got nothing for a while, or an answer has its slot.
-    KeepAlive,
-    /// Only a stream's comments carry it, so formats write nothing for it.
-    Prefill(PrefillProgress),
-    /// The rest is lost.
-    Failed(Failure),
-}
-
 /// Dropping it cancels all answers.
 pub(crate) struct Answers {
     pub(crate) running: Running,
@@ -74,8 +44,8 @@ pub(crate) struct Answers {
     choices: Vec<Choice>,
     /// An answer that waits for its continuation.
     resuming: Option<(usize, Resuming)>,
-    /// Events that were not returned yet.
-    ready: VecDeque<Event>,
+    /// Updates that were not returned yet.
+    ready: VecDeque<AnswerUpdate>,
     deadline: Deadline,
     has_slot: bool,
     has_text: bool,
@@ -138,13 +108,13 @@ impl Answers {
     /// its own HTTP status, which tells clients when to retry.
     pub(crate) async fn admitted(&mut self) -> Result<(), Failure> {
         let until = Instant::now() + self.running.waits + REFUSAL_DELAY;
-        while let Ok(Some(event)) = tokio::time::timeout_at(until, self.next()).await {
-            match event {
-                Event::KeepAlive if self.has_slot => break,
-                Event::KeepAlive => {}
-                Event::Failed(failure) => return Err(failure),
-                event => {
-                    self.ready.push_front(event);
+        while let Ok(Some(update)) = tokio::time::timeout_at(until, self.next()).await {
+            match update {
+                AnswerUpdate::Event(Event::KeepAlive) if self.has_slot => break,
+                AnswerUpdate::Event(Event::KeepAlive) => {}
+                AnswerUpdate::Event(Event::Failed(failure)) => return Err(failure),
+                update => {
+                    self.ready.push_front(update);
                     break;
                 }
             }
@@ -152,11 +122,11 @@ impl Answers {
         Ok(())
     }
 
-    /// The next event; `None` after the last one. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<Event> {
+    /// The next update; `None` after the last one. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<AnswerUpdate> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
-                return Some(event);
+            if let Some(update) = self.ready.pop_front() {
+                return Some(update);
             }
             if self.is_done {
                 return None;
@@ -213,7 +183,7 @@ impl Answers {
             Some(GenerationEvent::GrantedBy(node)) => self.running.source = AnswerSource::Node(node),
             Some(GenerationEvent::Granted) if !self.has_slot => {
                 self.has_slot = true;
-                self.ready.push_back(Event::KeepAlive);
+                self.emit(Event::KeepAlive);
             }
             Some(
                 GenerationEvent::Granted
@@ -253,34 +223,8 @@ impl Answers {
     fn on_prefill(&mut self, progress: PrefillProgress, best_ms: Option<u32>) {
         self.running.tally.note_best_prefill(best_ms);
         if !progress.is_complete() {
-            self.ready.push_back(Event::Prefill(progress));
+            self.ready.push_back(AnswerUpdate::Prefill(progress));
         }
-    }
-
-    fn on_finished(&mut self, index: usize, reason: FinishReason, accounting: Accounting) {
-        let choice = &mut self.choices[index];
-        let (counted, mut deltas) = (choice.tokens, Vec::new());
-        let at_end = match (&self.running.text, reason) {
-            (Some(model), FinishReason::Stop) => choice.read_end(model, &mut deltas),
-            _ => AtEndToken::Ends,
-        };
-        let ending = match (at_end, reason) {
-            (AtEndToken::Continues(rest), _) => {
-                // The mark that ends the reasoning counts too.
-                self.running.tally.took((choice.tokens - counted) as usize);
-                self.tell(index, deltas, Vec::new());
-                return self.resume(index, accounting, *rest);
-            }
-            (AtEndToken::LacksRoom, _) | (AtEndToken::Ends, FinishReason::Length) => Ending::Length,
-            (AtEndToken::Ends, FinishReason::Stop | FinishReason::Cancelled) => Ending::Stop,
-        };
-
-        let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
-        let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
-        self.tell(index, Vec::new(), first);
-        self.note_filled_context(index, reason);
-        self.account(index, accounting);
-        self.end(index, &rest, ending);
     }
 
     fn on_part(&mut self, index: usize, part: TextPart) {
@@ -300,19 +244,6 @@ impl Answers {
         };
         let deltas = choice.reader.push_part(part);
         self.advance(index, deltas, Vec::new(), None);
-    }
-
-    /// Notes an answer that is shorter than its request and its model allow, and is no loop.
-    fn note_filled_context(&self, index: usize, reason: FinishReason) {
-        let running = &self.running;
-        let choice = &self.choices[index];
-        let tokens = running.prompt(index).tokens.saturating_add(choice.tokens);
-        let asked = running.request.max_tokens.unwrap_or(u32::MAX);
-        let is_short = choice.tokens < asked && tokens < running.model.context;
-        let is_by_length = matches!(reason, FinishReason::Length) && choice.cycle_tokens.is_none();
-        if is_by_length && is_short && running.text.is_some() {
-            running.tally.context_filled(tokens);
-        }
     }
 
     /// Takes tokens one by one, so that clients see the same events with and without speculation.
@@ -362,23 +293,6 @@ impl Answers {
         choice.cut = Some((cut, Instant::now() + ACCOUNTING_TIMEOUT));
     }
 
-    /// Ends a stopped generation, and with it the answer unless that continues.
-    fn end_cut(&mut self, index: usize, reported: Option<Accounting>) {
-        let choice = &mut self.choices[index];
-        let Some((cut, _)) = choice.cut.take() else {
-            return;
-        };
-        choice.cancel.abort();
-        let accounting = self.running.cut(index, reported, choice.tokens);
-        match cut {
-            Cut::StopString => {
-                self.account(index, accounting);
-                self.end(index, "", Ending::Stop);
-            }
-            Cut::Budget(rest) => self.resume(index, accounting, *rest),
-        }
-    }
-
     /// Starts the generation that continues an answer after its reasoning.
     fn resume(&mut self, index: usize, of_reasoning: Accounting, rest: Request) {
         let choice = &mut self.choices[index];
@@ -402,46 +316,6 @@ impl Answers {
         (choice.stop_handle, choice.cancel) = (stream.stop_handle, cancel);
     }
 
-    fn account(&mut self, index: usize, accounting: Accounting) {
-        let choice = &mut self.choices[index];
-        let cost = choice.end(accounting);
-        self.running.finished(cost, choice.tokens);
-    }
-
-    fn end(&mut self, index: usize, rest: &str, ending: Ending) {
-        let reader = &mut self.choices[index].reader;
-        let mut deltas = reader.push(rest);
-        deltas.extend(reader.finish(ending == Ending::Length));
-        let is_broken = reader.has_broken_call();
-        let ending = match (reader.stop(), ending) {
-            (Some(stop), _) => Ending::StopString(stop.to_owned()),
-            (None, Ending::Stop) if reader.has_calls() => Ending::Calls,
-            (None, other) => other,
-        };
-        self.tell(index, deltas, Vec::new());
-        if is_broken {
-            return self.fail(broken_call());
-        }
-        // Agents take an empty answer for the end of their task.
-        if ending == Ending::Stop && self.choices[index].reader.has_only_dropped_calls() {
-            return self.fail(Failure::internal(error::FORBIDDEN_CALL));
-        }
-        if ending == Ending::Stop && self.choices[index].owes_answer {
-            return self.fail(Failure::internal(error::NO_ANSWER));
-        }
-        if let (Ending::Stop, Some(check), Some(output)) =
-            (&ending, self.choices[index].check.take(), &self.running.request.output)
-            && let Err(failure) = check.finish(output)
-        {
-            return self.fail(failure);
-        }
-        self.ready.push_back(Event::End(index, ending));
-        if self.choices.iter().all(|choice| choice.accounting.is_some()) {
-            self.is_done = true;
-            self.ready.push_back(Event::Complete);
-        }
-    }
-
     fn tell(&mut self, choice: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>) {
         if deltas.is_empty() && logprobs.is_empty() {
             return;
@@ -454,7 +328,11 @@ impl Answers {
             self.has_text = true;
             self.running.has_first_text();
         }
-        self.ready.push_back(Event::More { choice, deltas, logprobs });
+        self.emit(Event::More { choice, deltas, logprobs });
+    }
+
+    fn emit(&mut self, event: Event) {
+        self.ready.push_back(AnswerUpdate::Event(event));
     }
 
     fn fail(&mut self, failure: Failure) {
@@ -462,7 +340,7 @@ impl Answers {
         self.events.clear();
         self.resuming = None;
         self.running.tally.failed(error::code(&failure));
-        self.ready.push_back(Event::Failed(failure));
+        self.emit(Event::Failed(failure));
     }
 }
 
@@ -473,7 +351,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
-    Failure::internal(crate::http::error::MALFORMED_CALL)
+    Failure::internal(error::MALFORMED_CALL)
 }
 
 async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {

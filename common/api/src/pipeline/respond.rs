@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::pipeline::answers::reader::{Delta, Piece};
-use crate::pipeline::answers::{Answers, Ending, Event, Scored};
+use crate::pipeline::answers::{AnswerUpdate, Answers, Ending, Event, Scored};
 use crate::pipeline::running::Running;
 use crate::request::size::Size;
 use crate::request::tools::arguments_text;
@@ -130,7 +130,10 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
         begun: Default::default(),
     };
     let mut choices: Vec<WholeAnswer> = (0..count).map(|_| empty()).collect();
-    while let Some(event) = answers.next().await {
+    while let Some(update) = answers.next().await {
+        let AnswerUpdate::Event(event) = update else {
+            continue;
+        };
         match event {
             Event::More { choice, deltas, logprobs } => {
                 let choice = &mut choices[choice];
@@ -139,7 +142,7 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
             }
             Event::End(choice, ending) => choices[choice].ending = ending,
             Event::Failed(failure) => return Err(failure),
-            Event::Complete | Event::KeepAlive | Event::Prefill(_) => {}
+            Event::Complete | Event::KeepAlive => {}
         }
     }
     Ok(format.whole(&answers, &choices))
@@ -158,17 +161,20 @@ impl AnswerStream {
     /// The next text for the client; `None` after the last one.
     async fn next_text(&mut self) -> Option<String> {
         loop {
-            let event = timeout_at(self.keep_alive, self.answers.next()).await;
-            let event = event.unwrap_or(Some(Event::KeepAlive))?;
-            let is_keep_alive = matches!(event, Event::KeepAlive);
-            let comment = match &event {
-                Event::KeepAlive if self.has_comments => self.answers.running.keep_alive(),
-                Event::Prefill(progress) if self.has_comments => {
-                    format!("{PREFILL_COMMENT}{}\n\n", json!(progress))
+            let update = timeout_at(self.keep_alive, self.answers.next()).await;
+            let event = match update.unwrap_or(Some(AnswerUpdate::Event(Event::KeepAlive)))? {
+                AnswerUpdate::Event(event) => event,
+                AnswerUpdate::Prefill(progress) if self.has_comments => {
+                    return Some(format!("{PREFILL_COMMENT}{}\n\n", json!(progress)));
                 }
-                _ => String::new(),
+                AnswerUpdate::Prefill(_) => continue,
             };
 
+            let is_keep_alive = matches!(event, Event::KeepAlive);
+            let comment = match is_keep_alive && self.has_comments {
+                true => self.answers.running.keep_alive(),
+                false => String::new(),
+            };
             let text = self.format.event(&self.answers, event);
             if is_keep_alive || !text.is_empty() {
                 self.keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;

@@ -1,3 +1,5 @@
+use std::sync::LazyLock;
+
 use serde_json::Map;
 
 use super::*;
@@ -19,15 +21,17 @@ fn template(source: &str, special: &[&str]) -> Result<Template, TemplateError> {
 
 /// The prompt for a conversation.
 fn render(source: &str, messages: &[Message], tools: &[serde_json::Value]) -> Result<String, TemplateError> {
-    let conversation = Conversation {
-        messages,
-        tools,
-        callable: None,
-        required: None,
-        variables: &Map::new(),
-        grammar: None,
-    };
-    Ok(template(source, &[])?.render(&conversation)?.text)
+    Ok(template(source, &[])?.render(&conversation(messages, tools))?.text)
+}
+
+/// A conversation that restricts nothing.
+fn conversation<'a>(messages: &'a [Message], tools: &'a [serde_json::Value]) -> Conversation<'a> {
+    static NO_VARIABLES: LazyLock<Map<String, serde_json::Value>> = LazyLock::new(Map::new);
+    Conversation { messages, tools, callable: None, required: None, variables: &NO_VARIABLES, grammar: None }
+}
+
+fn read_tool() -> serde_json::Value {
+    serde_json::json!({ "type": "function", "function": { "name": "read" } })
 }
 
 fn hello() -> Vec<Message> {
@@ -43,7 +47,7 @@ fn chatml_renders_without_escapes() -> Result<(), TemplateError> {
 
 #[test]
 fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
-    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let tools = [read_tool()];
     let call = ToolCall {
         id: "1".into(),
         kind: "function",
@@ -92,16 +96,9 @@ fn reasoning_precedes_structured_output_and_constrained_calls() -> Result<(), Bo
         (bare, None, None, 0, false, false),
     ] {
         let tools = vec![tool.clone(); tools];
-        let conversation = Conversation {
-            messages: &hello(),
-            tools: &tools,
-            callable: None,
-            required: None,
-            variables: &Map::new(),
-            grammar,
-        };
         let special: Vec<&str> = special.into_iter().collect();
-        let rendered = template(source, &special)?.render(&conversation)?;
+        let rendered = template(source, &special)?
+            .render(&Conversation { grammar, ..conversation(&hello(), &tools) })?;
         assert_eq!(rendered.start.is_reasoning, is_reasoning, "{source}");
         assert_eq!(rendered.grammar.is_some(), has_grammar, "{source}");
         if let Some(grammar) = rendered.grammar {
@@ -115,7 +112,7 @@ fn reasoning_precedes_structured_output_and_constrained_calls() -> Result<(), Bo
 #[test]
 fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::Error>> {
     let source = "{{ tools }}<|start|>assistant{{ '' and '<|channel|>final<|message|>' }}";
-    let tool = serde_json::json!({ "type": "function", "function": { "name": "read" } });
+    let tool = read_tool();
     let typed = pomona_grammar::regex("[0-9]");
     let (named, any) = (RequiredTool::Named("read".into()), RequiredTool::Any);
     let mut continued = hello();
@@ -130,12 +127,9 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
     ] {
         let tools = vec![tool.clone(); tools];
         let rendered = template(source, &[])?.render(&Conversation {
-            messages: &messages,
-            tools: &tools,
-            callable: None,
             required,
-            variables: &Map::new(),
             grammar,
+            ..conversation(&messages, &tools)
         })?;
         assert!(rendered.text.ends_with(end), "{}", rendered.text);
         assert_eq!(rendered.start.is_call, required.is_some());
@@ -151,7 +145,7 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
 #[test]
 fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), TemplateError> {
     let source = "{# tools <tool_call><arg_key></think> #}<|assistant|>";
-    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let tools = [read_tool()];
     let any = RequiredTool::Any;
     for (special, thinks, required, end) in [
         (None, true, None, ""),
@@ -160,12 +154,9 @@ fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), Templa
         (Some("<arg_key>"), true, Some(&any), "<think></think><tool_call>\n{\"name\": \""),
     ] {
         let rendered = template(source, special.as_slice())?.render(&Conversation {
-            messages: &hello(),
-            tools: &tools,
-            callable: None,
             required,
             variables: &Map::from_iter([(THINKING.to_owned(), serde_json::Value::Bool(thinks))]),
-            grammar: None,
+            ..conversation(&hello(), &tools)
         })?;
         assert_eq!(rendered.text, format!("<|assistant|>{end}"));
     }
@@ -184,15 +175,9 @@ fn forbidden_calls_are_ruled_out_by_a_token_or_else_by_a_grammar() -> Result<(),
         ("<tool_call>", 1, &[], true),
         ("<tool_call>", 2, &[], false),
     ] {
-        let rendered =
-            template(source, &[])?.with_added_tokens([(7, added)].into_iter()).render(&Conversation {
-                messages: &hello(),
-                tools: &tools,
-                callable: Some(&tools[..callable]),
-                required: None,
-                variables: &Map::new(),
-                grammar: None,
-            })?;
+        let rendered = template(source, &[])?
+            .with_added_tokens([(7, added)].into_iter())
+            .render(&Conversation { callable: Some(&tools[..callable]), ..conversation(&hello(), &tools) })?;
         assert_eq!((&rendered.text, &rendered.forbidden_tokens[..]), (&prompt, tokens), "{added} {callable}");
         assert_eq!(rendered.grammar.is_some(), has_grammar, "{added} {callable}");
         if let Some(grammar) = rendered.grammar {
@@ -206,7 +191,7 @@ fn forbidden_calls_are_ruled_out_by_a_token_or_else_by_a_grammar() -> Result<(),
 /// As the templates of Qwen 3.8 and Gemma 4 do, these begin differently while reasoning is on.
 #[test]
 fn a_required_call_and_a_schema_keep_a_start_that_depends_on_reasoning() -> Result<(), TemplateError> {
-    let tools = [serde_json::json!({ "type": "function", "function": { "name": "read" } })];
+    let tools = [read_tool()];
     let (any, typed) = (RequiredTool::Any, pomona_grammar::regex("[0-9]"));
     for end in ["<think>", ""] {
         let source = format!(
@@ -214,12 +199,9 @@ fn a_required_call_and_a_schema_keep_a_start_that_depends_on_reasoning() -> Resu
         );
         for (required, grammar) in [(Some(&any), None), (None, Some(&*typed))] {
             let rendered = template(&source, &["</think>"])?.render(&Conversation {
-                messages: &hello(),
-                tools: &tools,
-                callable: None,
                 required,
-                variables: &Map::new(),
                 grammar,
+                ..conversation(&hello(), &tools)
             })?;
             assert!(
                 rendered.text.starts_with("Reason.hi") && !rendered.start.is_reasoning,

@@ -1,15 +1,17 @@
 //! The state of one of a request's answers: its tokens become deltas until something cuts it.
 
 use futures_util::stream::AbortHandle;
-use pomona_common::{Accounting, Energy, Request, Reuse};
+use pomona_common::{Accounting, Energy, Failure, Request, Reuse};
 use pomona_text::{AnswerText, ModelText};
 use tokio::time::Instant;
 
 use crate::backend::stop_handle::StopHandle;
+use crate::http::error::{FORBIDDEN_CALL, NO_ANSWER};
 use crate::pipeline::answers::check::AnswerCheck;
 use crate::pipeline::answers::continuation::Continuation;
 use crate::pipeline::answers::reader::{Delta, Piece, Reader};
 use crate::pipeline::running::Running;
+use crate::request::output::Output;
 use crate::telemetry::usage::Cost;
 
 /// Why the endpoint stopped a generation.
@@ -44,7 +46,7 @@ pub(crate) struct Choice {
     /// `None` once it is used, and for text from another program's server.
     pub(crate) continuation: Option<Continuation>,
     /// Whether the model has ended within its reasoning, and neither text nor a call has come since.
-    pub(crate) owes_answer: bool,
+    owes_answer: bool,
     /// Cost of the generation before the continuation.
     first_part: Option<Cost>,
     /// Ends it, but for its last event.
@@ -167,6 +169,20 @@ impl Choice {
     /// Notes whether these deltas have some of the answer itself.
     pub(crate) fn note_deltas(&mut self, deltas: &[Delta]) {
         self.owes_answer &= deltas.iter().all(|delta| matches!(delta, Delta::Piece(Piece::Reasoning(_))));
+    }
+
+    /// Checks an answer that the model has ended. Agents take an empty one for the end of their task.
+    pub(crate) fn check_answer(&mut self, output: Option<&Output>) -> Result<(), Failure> {
+        if self.reader.has_only_dropped_calls() {
+            return Err(Failure::internal(FORBIDDEN_CALL));
+        }
+        if self.owes_answer {
+            return Err(Failure::internal(NO_ANSWER));
+        }
+        match (self.check.take(), output) {
+            (Some(check), Some(output)) => check.finish(output),
+            _ => Ok(()),
+        }
     }
 
     fn append_mark(

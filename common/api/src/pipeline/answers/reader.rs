@@ -74,6 +74,10 @@ impl Reader {
         Self { allowed_tools, ..self }
     }
 
+    pub(crate) fn has_dropped_call(&self) -> bool {
+        self.has_dropped_call
+    }
+
     /// Whether the answer consists of calls that were forbidden.
     pub(crate) fn has_only_dropped_calls(&self) -> bool {
         self.has_dropped_call && !self.has_calls() && self.first_text.is_none()
@@ -196,6 +200,19 @@ fn text_delta(text: String) -> Option<Delta> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_forbidden_call_after_text_is_dropped_and_noted() {
+        let mut reader = Reader::new(AnswerParser::default(), Vec::new(), false, true)
+            .with_allowed_tools(Some(BTreeSet::from(["read".to_owned()])));
+        let text = reader.push_part(Part::Text("I erase it.".into()));
+        assert_eq!(text, [Delta::Piece(Piece::Text("I erase it.".into()))]);
+        assert!(!reader.has_dropped_call());
+
+        let call = Call { name: "erase".into(), arguments: serde_json::json!({}) };
+        assert_eq!(reader.push_part(Part::Call(call)), []);
+        assert!(reader.has_dropped_call() && !reader.has_only_dropped_calls());
+    }
 
     #[test]
     fn upstream_tool_call_is_dropped_only_if_truncated_by_max_tokens() {

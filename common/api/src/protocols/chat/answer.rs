@@ -74,8 +74,7 @@ impl Format for ChatFormat {
                 self.role(running, choice) + &self.data(running, choice, &json!({}), Value::Null, reason)
             }
             Event::Complete if running.request.include_usage => {
-                let mut last = self.head(running, true);
-                last["choices"] = json!([]);
+                let mut last = self.chunk(running, &[]);
                 last["usage"] = usage(answers);
                 last["pomona"] = accounting_json(answers);
                 format!("data: {last}\n\ndata: [DONE]\n\n")
@@ -85,14 +84,9 @@ impl Format for ChatFormat {
                 let body = ErrorReply::from(&failure).body(Dialect::OpenAi);
                 format!("data: {body}\n\ndata: [DONE]\n\n")
             }
-            Event::Prefill(_) => String::new(),
             Event::KeepAlive => match answers.unfinished().filter(|_| self.is_chat) {
                 // Load generators take the first chunk with a choice for the end of the prefill.
-                Some(_) if running.request.include_usage => {
-                    let mut chunk = self.head(running, true);
-                    (chunk["choices"], chunk["usage"]) = (json!([]), Value::Null);
-                    format!("data: {chunk}\n\n")
-                }
+                Some(_) if running.request.include_usage => format!("data: {}\n\n", self.chunk(running, &[])),
                 Some(choice) => self.data(running, choice, &json!({}), Value::Null, None),
                 // Load generators take each chunk of a plain completion for a token.
                 None => String::new(),
@@ -132,12 +126,16 @@ impl ChatFormat {
         }
         choice["logprobs"] = logprobs;
         choice["finish_reason"] = reason.into();
+        format!("data: {}\n\n", self.chunk(running, &[choice]))
+    }
+
+    fn chunk(&self, running: &Running, choices: &[Value]) -> Value {
         let mut body = self.head(running, true);
-        body["choices"] = json!([choice]);
+        body["choices"] = json!(choices);
         if running.request.include_usage {
             body["usage"] = Value::Null;
         }
-        format!("data: {body}\n\n")
+        body
     }
 
     /// The fields that every object of an answer starts with.
@@ -255,7 +253,10 @@ fn accounting_json(answers: &Answers) -> Value {
 }
 
 pub(crate) fn chat_logprobs(text: &ModelText, logprobs: &[Scored]) -> Value {
-    let entry = |token: u32, logprob: f32| json!({ "token": text.token_text(token), "logprob": logprob, "bytes": text.token_bytes(token) });
+    let entry = |token: u32, logprob: f32| {
+        let decoded = text.token_text(token);
+        json!({ "token": decoded, "logprob": logprob, "bytes": text.token_bytes(token, &decoded) })
+    };
     let item = |(token, logprob): &Scored| {
         let logprob = logprob.as_ref()?;
         let mut item = entry(*token, logprob.logprob);

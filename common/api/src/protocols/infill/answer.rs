@@ -99,7 +99,7 @@ impl Format for InfillFormat {
                 results.map(data).collect()
             }
             Event::Failed(failure) => data(ErrorReply::from(&failure).body(Dialect::OpenAi)),
-            Event::More { .. } | Event::KeepAlive | Event::Prefill(_) => String::new(),
+            Event::More { .. } | Event::KeepAlive => String::new(),
         }
     }
 }

@@ -79,7 +79,6 @@ impl Format for MessagesFormat {
                 let body = ErrorReply::from(&failure).body(Dialect::Anthropic);
                 format!("event: error\ndata: {body}\n\n")
             }
-            Event::Prefill(_) => String::new(),
             Event::KeepAlive => event("ping", json!({})),
         }
     }

@@ -76,7 +76,6 @@ impl Format for OllamaFormat {
                 let body = self.object(running, Parts::default(), &[]);
                 finish(body, answers, &self.streamed, &self.ending)
             }
-            Event::Prefill(_) => return String::new(),
             // Go's client fails on an empty line.
             Event::KeepAlive => self.object(running, Parts::default(), &[]),
             Event::Failed(failure) => ErrorReply::from(&failure).body(Dialect::Ollama),

@@ -137,7 +137,6 @@ impl Format for ResponsesFormat {
                 response["error"] = json!({ "code": error.code, "message": error.message });
                 self.emit("response.failed", json!({ "response": response }))
             }
-            Event::Prefill(_) => String::new(),
             Event::KeepAlive => {
                 // SDKs replace their snapshot with this one, and add the next delta to its open item.
                 let mut output = self.output.clone();
