@@ -91,21 +91,20 @@ struct ListedModel {
     task: Option<ModelTask>,
 }
 
-impl ListedModel {
-    fn check_chat(&self) -> anyhow::Result<()> {
-        let route = match self.task.unwrap_or_default() {
-            ModelTask::Chat => return Ok(()),
-            ModelTask::Embedding => "embeddings",
-            ModelTask::Rerank => "rerank",
-        };
-        bail!("{} is not a chat model: it answers at /v1/{route}", self.id)
-    }
+/// Fails for an embedding or rerank model.
+pub(crate) fn check_chat(model: &str, task: Option<ModelTask>) -> anyhow::Result<()> {
+    let route = match task.unwrap_or_default() {
+        ModelTask::Chat => return Ok(()),
+        ModelTask::Embedding => "embeddings",
+        ModelTask::Rerank => "rerank",
+    };
+    bail!("{model} is not a chat model: it answers at /v1/{route}")
 }
 
 impl ModelList {
     fn chat_models(self) -> anyhow::Result<Vec<String>> {
         let has_models = !self.data.is_empty();
-        let chat = self.data.into_iter().filter(|model| model.check_chat().is_ok());
+        let chat = self.data.into_iter().filter(|model| check_chat(&model.id, model.task).is_ok());
         let names: Vec<String> = chat.map(|model| model.id).collect();
         anyhow::ensure!(
             !has_models || !names.is_empty(),
@@ -174,17 +173,6 @@ impl Endpoint {
         response.body_mut().read_json().map_err(|error| self.failure(error))
     }
 
-    /// Whether the endpoint knows a model by this name or alias.
-    pub(crate) fn has_model(&self, name: &str) -> anyhow::Result<bool> {
-        Ok(self.model::<ListedModel>(name)?.is_some())
-    }
-
-    /// Fails for an embedding or rerank model. An unknown name is left to the request.
-    pub(crate) fn check_chat(&self, name: &str) -> anyhow::Result<()> {
-        let model = self.model::<ListedModel>(name)?;
-        model.map_or(Ok(()), |model| model.check_chat())
-    }
-
     fn model<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
         let encoded: String = name.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let response = self.query(&format!("models/{encoded}"))?;
@@ -210,11 +198,15 @@ impl Endpoint {
         list.map_err(|error| self.failure(error))
     }
 
+    /// Fails for an embedding or rerank model. An unknown name is left to the request.
     pub(crate) fn model_or_first(&self, given: Option<&str>) -> anyhow::Result<String> {
-        match given {
-            Some(model) => self.check_chat(model).map(|()| model.to_owned()),
-            None => default_model(self.chat_models()?, &self.readiness()?.loaded),
+        let Some(name) = given else {
+            return default_model(self.chat_models()?, &self.readiness()?.loaded);
+        };
+        if let Some(model) = self.model::<ListedModel>(name)? {
+            check_chat(&model.id, model.task)?;
         }
+        Ok(name.to_owned())
     }
 
     /// Sends a chat request; a refusal is an error.
@@ -307,11 +299,32 @@ fn has_serving_coordinator(config: &Config) -> bool {
     listed.is_some_and(|coordinators| coordinators.iter().any(|one| one.this))
 }
 
-/// The data of each event of a streamed chat, up to its end mark.
+#[derive(Debug, PartialEq)]
+pub(crate) enum StreamLine {
+    Data(String),
+    /// The whole line, with its colon.
+    Comment(String),
+}
+
+/// The events and comments of a streamed chat, up to its end mark.
+pub(crate) fn chat_lines(stream: impl BufRead) -> impl Iterator<Item = io::Result<StreamLine>> {
+    let classify = |line: String| match sse::data(&line) {
+        Some(data) => Some(StreamLine::Data(data.to_owned())),
+        None => line.starts_with(':').then_some(StreamLine::Comment(line)),
+    };
+    stream
+        .lines()
+        .filter_map(move |line| line.map(classify).transpose())
+        .take_while(|line| !matches!(line, Ok(StreamLine::Data(data)) if data == "[DONE]"))
+}
+
+/// The data of [`chat_lines`].
 pub(crate) fn chat_events(stream: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
-    let events =
-        stream.lines().filter_map(|line| line.map(|line| sse::data(&line).map(str::to_owned)).transpose());
-    events.take_while(|event| !matches!(event.as_deref(), Ok("[DONE]")))
+    chat_lines(stream).filter_map(|line| match line {
+        Ok(StreamLine::Data(data)) => Some(Ok(data)),
+        Ok(StreamLine::Comment(_)) => None,
+        Err(error) => Some(Err(error)),
+    })
 }
 
 /// Prefers a loaded model, and then any other to the starter model.
@@ -338,6 +351,10 @@ mod tests {
     fn chat_events_skip_heartbeats_and_end_at_the_mark() {
         let stream = ": ping\n\ndata: 1\n\ndata: 2\n\ndata: [DONE]\n\ndata: 3\n\n";
         assert_eq!(Vec::from_iter(chat_events(stream.as_bytes()).map(Result::unwrap)), ["1", "2"]);
+        assert_eq!(
+            chat_lines(stream.as_bytes()).next().unwrap().unwrap(),
+            StreamLine::Comment(": ping".into())
+        );
     }
 
     #[test]

@@ -180,7 +180,7 @@ impl JobFiles {
             schema: options.schema.as_deref().map(read_schema).transpose()?,
             model: match &options.model {
                 Some(model) => endpoint.model_or_first(Some(model))?,
-                None => super::choice::usual_model(config, endpoint, "--model")?,
+                None => super::choice::usual_model(config, endpoint, "--model")?.id,
             },
             system: options.system.clone(),
             max_tokens: options.max_tokens,

@@ -6,20 +6,47 @@ mod editor;
 mod images;
 mod piped;
 mod status_line;
+mod stream;
 
+use anyhow::Context;
 use pomona_cluster_config::Config;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::choice::usual_model;
 use crate::arguments::{Chat, ChatOptions, Run};
-use crate::client::endpoint::Endpoint;
-use crate::host::wait::try_wait_until;
+use crate::client::endpoint::models::ModelEntry;
+use crate::client::endpoint::{Endpoint, check_chat};
+use crate::host::wait::try_wait_for;
 use crate::models::store;
 use crate::terminal::progress::Progress;
 
 /// For a model without a temperature of its own. At the API's default of 1, small models ramble.
 const FALLBACK_TEMPERATURE: f32 = 0.7;
+
+struct ChatModel {
+    /// As the user wrote it, which may be an alias.
+    name: String,
+    /// `None` for an unknown name. That is left to the request, whose refusal names the nearest one.
+    entry: Option<ModelEntry>,
+}
+
+impl ChatModel {
+    fn look_up(endpoint: &Endpoint, name: &str) -> anyhow::Result<Self> {
+        Ok(Self { name: name.to_owned(), entry: endpoint.model_entry(name)? })
+    }
+
+    /// `None` if the endpoint does not know the name.
+    fn find(endpoint: &Endpoint, name: &str) -> anyhow::Result<Option<Self>> {
+        Ok(Some(Self::look_up(endpoint, name)?).filter(|model| model.entry.is_some()))
+    }
+}
+
+impl From<ModelEntry> for ChatModel {
+    fn from(entry: ModelEntry) -> Self {
+        Self { name: entry.id.clone(), entry: Some(entry) }
+    }
+}
 
 #[derive(Clone, Serialize)]
 struct ChatRequest {
@@ -74,8 +101,8 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let image_urls = images::data_urls(&chat.options.images)?;
     let endpoint = Endpoint::remote(config, &chat.remote)?.unwrap_or_else(|| Endpoint::new(config));
     let model = match &chat.model {
-        Some(model) => model.clone(),
-        None => usual_model(config, &endpoint, "--model")?,
+        Some(name) => ChatModel::look_up(&endpoint, name)?,
+        None => usual_model(config, &endpoint, "--model")?.into(),
     };
     converse(config, &endpoint, model, &chat.options, image_urls)
 }
@@ -87,9 +114,12 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
     let endpoint = Endpoint::new(config);
     let model = match &run.model {
         Some(typed) => find_or_pull(config, &endpoint, typed, progress)?,
-        None => usual_model(config, &endpoint, "`pomona run MODEL`")?,
+        None => usual_model(config, &endpoint, "`pomona run MODEL`")?.into(),
     };
-    endpoint.check_chat(&model)?;
+    if let Some(entry) = &model.entry {
+        check_chat(&entry.id, entry.task)?;
+    }
+
     let mut options = run.options.clone();
     if !options.message.is_empty() && !options.stdin {
         options.message = vec![piped::before(options.message.join(" "))?];
@@ -97,42 +127,39 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
     converse(config, &endpoint, model, &options, image_urls)
 }
 
-/// Returns the name under which the endpoint serves a model.
+/// Returns a model that the endpoint serves.
 fn find_or_pull(
     config: &Config,
     endpoint: &Endpoint,
     typed: &str,
     progress: &Progress,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<ChatModel> {
     let stored_as = store::default_name(typed).map(|name| name.to_string());
     for name in [typed.to_owned()].into_iter().chain(stored_as) {
-        if endpoint.has_model(&name)? {
-            return Ok(name);
+        if let Some(model) = ChatModel::find(endpoint, &name)? {
+            return Ok(model);
         }
     }
     if !typed.contains(['/', ':']) {
         let unknown = pomona_admin::unknown_name("model", typed, endpoint.models()?);
         anyhow::bail!("{unknown} ({})", store::hub_tip(typed));
     }
+
     let name = store::store(config, typed, None, progress)?.name;
-    let is_listed = try_wait_until(store::CATALOGUE_TIMEOUT, || endpoint.has_model(name.as_str()))?;
-    anyhow::ensure!(is_listed, "the endpoint does not list {name} yet: see `pomona status`");
-    Ok(name.to_string())
+    let model = try_wait_for(store::CATALOGUE_TIMEOUT, || ChatModel::find(endpoint, name.as_str()))?;
+    model.with_context(|| format!("the endpoint does not list {name} yet: see `pomona status`"))
 }
 
 fn converse(
     config: &Config,
     endpoint: &Endpoint,
-    model: String,
+    model: ChatModel,
     options: &ChatOptions,
     image_urls: Vec<String>,
 ) -> anyhow::Result<()> {
-    let mut request = ChatRequest::new(model, options);
-    if request.temperature.is_none() {
-        // An unknown name is left to the request, whose refusal names the nearest one.
-        let has_own =
-            endpoint.model_entry(&request.model)?.is_some_and(|model| endpoint.has_own_temperature(&model));
-        request.temperature = (!has_own).then_some(FALLBACK_TEMPERATURE);
+    let mut request = ChatRequest::new(model.name, options);
+    if request.temperature.is_none() && model.entry.is_some_and(|entry| endpoint.lacks_temperature(&entry)) {
+        request.temperature = Some(FALLBACK_TEMPERATURE);
     }
 
     let message = match options.message.join(" ") {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use anyhow::Context;
-use pomona_admin::status::STATUS;
+use pomona_admin::status::Status;
 use pomona_admin::tools::{Tool, is_chat_model};
 use pomona_cluster_config::Config;
 use pomona_common::ModelRecord;
@@ -13,7 +13,6 @@ use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::models::ModelEntry;
 use crate::host::machine::Machine;
-use crate::host::store_node;
 use crate::models::fit::Hardware;
 use crate::models::fleet;
 use crate::terminal::tables;
@@ -32,11 +31,21 @@ pub(super) struct Facts {
     pub(super) loaded: Vec<String>,
     /// This machine; `None` if its memory is unknown.
     pub(super) hardware: Option<Hardware>,
+    /// Why this machine's node cannot get the cluster's status.
+    cluster_error: Option<anyhow::Error>,
 }
 
 impl Facts {
     pub(super) fn is_loaded(&self, model: &str) -> bool {
         self.loaded.iter().any(|name| name == model)
+    }
+
+    /// Fails if the cluster is away and this machine has no model. Its node may still list the cluster's.
+    fn check_cluster(&mut self) -> anyhow::Result<()> {
+        match self.cluster_error.take() {
+            Some(error) if self.loaded.is_empty() && self.stored.is_empty() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Whether a model is stored on this machine, and fits it.
@@ -56,20 +65,21 @@ fn find<'a>(records: &'a [ModelRecord], model: &str) -> Option<&'a ModelRecord> 
 }
 
 /// Takes the model that `pomona launch claude` would, and says which. `other` is the way to name another.
-pub(super) fn usual_model(config: &Config, endpoint: &Endpoint, other: &str) -> anyhow::Result<String> {
-    let facts = gather_facts(config, endpoint)?;
-    let listed = list_models(config, endpoint, &facts)?;
-    if listed.is_empty() && endpoint.is_node() && !endpoint.is_remote() && !store_node::has_models(config) {
-        // The cause may be a cluster that cannot be reached.
-        admin::status(config)?;
-    }
+pub(super) fn usual_model(config: &Config, endpoint: &Endpoint, other: &str) -> anyhow::Result<ModelEntry> {
+    let mut facts = gather_facts(config, endpoint)?;
+    facts.check_cluster()?;
 
     // Without a model that suits an agent, any other may still answer, or its refusal says why not.
-    let model = match choose(endpoint, listed, &facts, Tool::Claude) {
-        Ok(model) => model.id,
-        Err(_) => endpoint.model_or_first(None)?,
+    let mut models = ranked(list_models(config, endpoint, &facts)?, &facts, Tool::Claude);
+    let model = if models.is_empty() {
+        let name = endpoint.model_or_first(None)?;
+        endpoint.model_entry(&name)?.with_context(|| format!("{name} was just removed"))?
+    } else {
+        let with_tools = models.iter().position(|model| !endpoint.lacks_tools(model));
+        models.swap_remove(with_tools.unwrap_or(0))
     };
-    tables::inform(&format!("The model is {model}; {other} chooses another."));
+
+    tables::inform(&format!("The model is {}; {other} chooses another.", model.id));
     Ok(model)
 }
 
@@ -79,13 +89,17 @@ pub(super) fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Resu
         return Ok(Facts { loaded, ..Facts::default() });
     }
     // Away from the cluster there is no status, and this machine's models still answer.
-    let status = admin::get(config, &STATUS).unwrap_or_default();
+    let (status, cluster_error) = match admin::status(config) {
+        Ok(status) => (status, None),
+        Err(error) => (Status::default(), endpoint.is_node().then_some(error)),
+    };
     loaded.extend(status.loaded.iter().map(ToString::to_string));
     Ok(Facts {
         hardware: fleet::own_hardware(config, &status),
         stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
+        cluster_error,
     })
 }
 
@@ -115,7 +129,7 @@ pub(super) fn choose(
     tool: Tool,
 ) -> anyhow::Result<ModelEntry> {
     let mut models = ranked(listed, facts, tool).into_iter();
-    let best = models.find(|model| !endpoint.lacks_tools(&model.id));
+    let best = models.find(|model| !endpoint.lacks_tools(model));
     best.context("no chat model is available: download one with `pomona pull OWNER/MODEL`")
 }
 
@@ -138,6 +152,7 @@ fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEn
 #[cfg(test)]
 mod tests {
     use pomona_common::{ModelDigests, ModelTask};
+    use serde_json::json;
 
     use super::*;
     use crate::models::fit::cases::cases;
@@ -156,7 +171,7 @@ mod tests {
     }
 
     fn entry(id: &str, context_window: u32, task: Option<ModelTask>) -> ModelEntry {
-        ModelEntry { id: id.into(), context_window, task, vision: None }
+        serde_json::from_value(json!({ "id": id, "context_window": context_window, "task": task })).unwrap()
     }
 
     fn best(models: &[(&str, u32)]) -> String {
@@ -165,6 +180,7 @@ mod tests {
             catalogue: vec![record("on-rack", 40), record("unplaced", 200)],
             loaded: vec!["small".into(), "on-rack".into()],
             hardware: Some(mac("Apple M4", 32, 9)),
+            cluster_error: None,
         };
         let listed = models.iter().map(|(id, context)| entry(id, *context, Some(ModelTask::Chat)));
         ranked(listed.collect(), &facts, Tool::Claude).remove(0).id
@@ -190,6 +206,17 @@ mod tests {
         assert_eq!(best(&[("large", 16_384), ("on-rack", 65_536)]), "on-rack");
         assert_eq!(best(&[("large", 8192), ("small", 16_384)]), "small");
         assert_eq!(best(&[("huge", 65_536), ("unplaced", 65_536), ("on-rack", 65_536)]), "on-rack");
+    }
+
+    #[test]
+    fn a_cluster_that_is_away_fails_the_choice_unless_a_model_is_here() {
+        let away =
+            || Facts { cluster_error: Some(anyhow::anyhow!("no coordinator answers")), ..Facts::default() };
+        assert_eq!(away().check_cluster().unwrap_err().to_string(), "no coordinator answers");
+
+        assert!(Facts { stored: vec![record("small", 2)], ..away() }.check_cluster().is_ok());
+        assert!(Facts { loaded: vec!["adopted".into()], ..away() }.check_cluster().is_ok());
+        assert!(Facts::default().check_cluster().is_ok());
     }
 
     #[test]

@@ -108,7 +108,7 @@ fn named(endpoint: &Endpoint, name: &str) -> anyhow::Result<ModelEntry> {
         }
         bail!("no model `{name}`: `pomona models` lists them, `pomona pull OWNER/MODEL` downloads one");
     };
-    if !model.task.unwrap_or_default().is_chat() || endpoint.lacks_tools(name) {
+    if !model.task.unwrap_or_default().is_chat() || endpoint.lacks_tools(&model) {
         bail!("{name} is not a chat model, so it cannot call tools: choose another, or leave out --model");
     }
     Ok(model)

@@ -2,13 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
+use std::sync::LazyLock;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use pomona_common::ModelName;
 
-/// All bars of this process; clones share the terminal.
-#[derive(Debug, Clone, Default)]
+/// All bars of this process. Every instance has the same ones, since there is only one standard error.
+#[derive(Debug, Clone)]
 pub(crate) struct Progress(MultiProgress);
+
+impl Default for Progress {
+    fn default() -> Self {
+        static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+        Self(BARS.clone())
+    }
+}
 
 impl Progress {
     /// A bar over bytes, without length yet.
@@ -32,6 +40,15 @@ impl Progress {
             bar.set_style(style);
         }
         bar
+    }
+
+    /// A spinner with its message beside it.
+    pub(crate) fn spinner(&self) -> ProgressBar {
+        let spinner = self.0.add(ProgressBar::new_spinner());
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg}") {
+            spinner.set_style(style);
+        }
+        spinner
     }
 
     /// Prints a line above the bars.

@@ -1,5 +1,7 @@
 //! What the endpoint that local tools use says of its models.
 
+use std::cell::OnceCell;
+
 use pomona_cluster_config::Config;
 use pomona_common::ModelTask;
 use serde::Deserialize;
@@ -19,6 +21,9 @@ pub(crate) struct ModelEntry {
     pub(crate) task: Option<ModelTask>,
     /// Whether it takes images; absent at older endpoints.
     pub(crate) vision: Option<bool>,
+    /// The answer of `/api/show`, once it was needed.
+    #[serde(skip)]
+    shown: OnceCell<Option<Shown>>,
 }
 
 #[derive(Deserialize)]
@@ -26,12 +31,18 @@ struct Entries {
     data: Vec<ModelEntry>,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 struct Shown {
     capabilities: Vec<String>,
-    /// Sampling defaults, as lines of a name and a value.
-    #[serde(default)]
-    parameters: String,
+    /// Sampling defaults, as lines of a name and a value. Absent if the endpoint cannot get the model's files.
+    parameters: Option<String>,
+}
+
+impl Shown {
+    fn lacks_temperature(&self) -> bool {
+        let has_temperature = |lines: &str| lines.lines().any(|line| line.starts_with("temperature "));
+        self.parameters.as_deref().is_some_and(|lines| !has_temperature(lines))
+    }
 }
 
 impl Endpoint {
@@ -54,22 +65,42 @@ impl Endpoint {
     }
 
     /// Whether the model is known not to call tools, as one without a chat template.
-    pub(crate) fn lacks_tools(&self, name: &str) -> bool {
-        self.shown(name).is_some_and(|shown| !shown.capabilities.iter().any(|name| name == "tools"))
+    pub(crate) fn lacks_tools(&self, model: &ModelEntry) -> bool {
+        self.shown(model).is_some_and(|shown| !shown.capabilities.iter().any(|name| name == "tools"))
     }
 
-    /// Whether a temperature is known that applies without the client's: the model's, an operator's, or an adopted server's.
-    pub(crate) fn has_own_temperature(&self, model: &ModelEntry) -> bool {
-        let has_line = |shown: Shown| shown.parameters.lines().any(|line| line.starts_with("temperature "));
-        model.task.is_none() || self.shown(&model.id).is_some_and(has_line)
+    /// Whether the model is known to have neither its own temperature nor an operator's. An adopted server has one.
+    pub(crate) fn lacks_temperature(&self, model: &ModelEntry) -> bool {
+        model.task.is_some() && self.shown(model).is_some_and(Shown::lacks_temperature)
     }
 
     /// `None` after any failure, as at an endpoint without Ollama's routes.
-    fn shown(&self, name: &str) -> Option<Shown> {
-        let url = format!("{}/api/show", self.origin());
-        let request = self.with_key(self.agent.post(url));
-        let request = request.config().timeout_global(Some(QUERY_TIMEOUT)).build();
-        let response = request.send_json(json!({ "model": name }));
-        response.and_then(|mut response| response.body_mut().read_json()).ok()
+    fn shown<'a>(&self, model: &'a ModelEntry) -> Option<&'a Shown> {
+        let ask = || -> Option<Shown> {
+            let url = format!("{}/api/show", self.origin());
+            let request = self.with_key(self.agent.post(url));
+            let request = request.config().timeout_global(Some(QUERY_TIMEOUT)).build();
+            let response = request.send_json(json!({ "model": model.id }));
+            response.and_then(|mut response| response.body_mut().read_json()).ok()
+        };
+        model.shown.get_or_init(ask).as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_temperature_is_lacking_only_if_the_defaults_are_known() {
+        for (mut body, is_lacking) in [
+            (json!({ "parameters": "" }), true),
+            (json!({ "parameters": "top_k 20" }), true),
+            (json!({ "parameters": "top_k 20\ntemperature 0.6" }), false),
+            (json!({}), false),
+        ] {
+            body["capabilities"] = json!(["tools"]);
+            assert_eq!(Shown::deserialize(&body).unwrap().lacks_temperature(), is_lacking, "{body}");
+        }
     }
 }

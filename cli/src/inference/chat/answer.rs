@@ -1,7 +1,7 @@
 //! Streams one answer. Silence may be a long prefill or a frozen process, so it starts a health check, not a timeout.
 
 use std::fmt;
-use std::io::{BufRead, BufReader};
+use std::io::BufReader;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -11,18 +11,16 @@ use parking_lot::Mutex;
 use pomona_admin::status::NodeStatus;
 use pomona_admin::{nearest, unknown_name};
 use pomona_cluster_config::Config;
-use pomona_common::protocol::prefill::PREFILL_COMMENT;
-use pomona_common::{ModelName, sse};
-use serde::Deserialize;
+use pomona_common::ModelName;
 use ureq::Body;
 use ureq::http::Response;
 
 use super::ChatRequest;
 use super::status_line::{Phase, StatusLine};
+use super::stream::{Ending, StreamEvent, read};
 use crate::client::admin;
 use crate::client::endpoint::{ApiError, Endpoint, Readiness};
 use crate::host::runtime;
-use crate::terminal::format::counted;
 use crate::terminal::tables;
 
 /// Silence after which the endpoint's health is checked.
@@ -35,11 +33,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Event {
-    Text(String),
-    /// The prefill or the reasoning goes on.
-    Progress(Phase),
-    /// Any other sign of life.
-    KeepAlive,
+    Streamed(StreamEvent),
     End(anyhow::Result<Ending>),
     /// The reason for the silence, or why no answer can come.
     Checked(anyhow::Result<String>),
@@ -83,65 +77,6 @@ impl fmt::Display for NoAnswer {
     }
 }
 
-/// What a stream has said besides its text.
-#[derive(Debug, Default)]
-struct Ending {
-    usage: Usage,
-    has_reasoned: bool,
-    is_cut: bool,
-    has_looped: bool,
-}
-
-impl Ending {
-    /// Where and why the answer was cut, if it was.
-    fn cut(&self, max_tokens: Option<u32>) -> Option<String> {
-        let tokens = self.usage.completion_tokens;
-        let cause = match max_tokens {
-            _ if !self.is_cut => return None,
-            _ if self.has_looped => ", since it repeated itself: ask again, or in other words",
-            Some(limit) if tokens >= limit => " by --max-tokens: raise that, or leave it out",
-            _ => " by the model's context, or by a limit of the API key or server: shorten the conversation",
-        };
-        Some(format!("after {}{cause}", counted(tokens, "token")))
-    }
-}
-
-#[derive(Deserialize)]
-struct Chunk {
-    #[serde(default)]
-    choices: Vec<Choice>,
-    usage: Option<Usage>,
-    #[serde(default)]
-    pomona: Vec<Accounting>,
-    error: Option<ApiError>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct Usage {
-    #[serde(default)]
-    completion_tokens: u32,
-    #[serde(default)]
-    unseen_images: u32,
-}
-
-#[derive(Deserialize)]
-struct Accounting {
-    ended_by: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Choice {
-    #[serde(default)]
-    delta: Delta,
-    finish_reason: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-struct Delta {
-    content: Option<String>,
-    reasoning_content: Option<String>,
-}
-
 /// Prints an answer as it arrives, and returns its text: after Ctrl-C, the part that was printed.
 pub(super) fn stream(
     config: &Config,
@@ -158,7 +93,10 @@ pub(super) fn stream(
     let own_config = config.clone();
     // Not joined: it ends with its connection.
     std::thread::spawn(move || {
-        let outcome = send(&own_config, &reader, &sent).and_then(|response| read(response, &to_main));
+        let outcome = send(&own_config, &reader, &sent).and_then(|response| {
+            let pass_on = |event| to_main.send(Event::Streamed(event)).ok().context("the chat ended");
+            read(BufReader::new(response.into_body().into_reader()), pass_on)
+        });
         drop(to_main.send(Event::End(outcome)));
     });
     let check = || {
@@ -174,7 +112,7 @@ pub(super) fn stream(
     tables::say("");
 
     let (text, ending) = answer?;
-    if let Some(warning) = unseen_warning(&request.model, &ending.usage) {
+    if let Some(warning) = ending.unseen_warning(&request.model) {
         tables::inform(&warning);
     }
     match ending.cut(request.max_tokens) {
@@ -183,17 +121,6 @@ pub(super) fn stream(
         None => {}
     }
     Ok(text)
-}
-
-fn unseen_warning(model: &str, usage: &Usage) -> Option<String> {
-    let images = match usage.unseen_images {
-        0 => return None,
-        1 => "1 image".to_owned(),
-        count => format!("{count} images"),
-    };
-    Some(format!(
-        "warning: the model answered without seeing {images}: `pomona model show {model}` says whether it sees"
-    ))
 }
 
 /// Collects the text. A failed check ends the answer only if nothing arrived while it ran.
@@ -206,7 +133,7 @@ fn follow(
     let (mut is_checking, mut is_silent, mut has_begun) = (false, false, false);
     loop {
         match events.recv_timeout(SILENCE) {
-            Ok(Event::Text(piece)) => {
+            Ok(Event::Streamed(StreamEvent::Text(piece))) => {
                 (is_silent, has_begun) = (false, true);
                 status.clear();
                 text.push_str(&piece);
@@ -214,13 +141,13 @@ fn follow(
                     return Ok((text, Ending::default()));
                 }
             }
-            Ok(Event::Progress(phase)) => {
+            Ok(Event::Streamed(StreamEvent::Progress(phase))) => {
                 (is_silent, has_begun) = (false, true);
                 if text.is_empty() {
                     status.show(phase);
                 }
             }
-            Ok(Event::KeepAlive) => is_silent = false,
+            Ok(Event::Streamed(StreamEvent::KeepAlive)) => is_silent = false,
             Ok(Event::End(outcome)) => return outcome.map(|ending| (text, ending)),
             Ok(Event::CtrlC) if text.is_empty() => return Err(anyhow::Error::msg(Interrupted)),
             Ok(Event::CtrlC) => return Ok((text, Ending::default())),
@@ -281,42 +208,6 @@ fn is_loading(node: &NodeStatus, model: &ModelName) -> bool {
     is_planned && is_sound && !node.has_loaded(model)
 }
 
-fn read(response: Response<Body>, events: &SyncSender<Event>) -> anyhow::Result<Ending> {
-    let mut ending = Ending::default();
-    for line in BufReader::new(response.into_body().into_reader()).lines() {
-        let line = line.context("the response was interrupted: see `pomona logs`")?;
-        let event = match (sse::data(&line), line.strip_prefix(PREFILL_COMMENT)) {
-            (Some("[DONE]"), _) => break,
-            (Some(data), _) => read_chunk(serde_json::from_str(data)?, &mut ending)?,
-            (None, Some(progress)) => Event::Progress(Phase::Prefill(serde_json::from_str(progress)?)),
-            (None, None) => continue,
-        };
-        events.send(event).ok().context("the chat ended")?;
-    }
-    Ok(ending)
-}
-
-fn read_chunk(chunk: Chunk, ending: &mut Ending) -> anyhow::Result<Event> {
-    if let Some(error) = chunk.error {
-        bail!("{error}");
-    }
-    if let Some(usage) = chunk.usage {
-        ending.usage = usage;
-    }
-    ending.has_looped |= chunk.pomona.iter().any(|answer| answer.ended_by.as_deref() == Some("loop_guard"));
-
-    let Some(Choice { delta, finish_reason }) = chunk.choices.into_iter().next() else {
-        return Ok(Event::KeepAlive);
-    };
-    ending.is_cut |= finish_reason.as_deref() == Some("length");
-    ending.has_reasoned |= delta.reasoning_content.is_some();
-    Ok(match delta.content.filter(|text| !text.is_empty()) {
-        Some(text) => Event::Text(text),
-        None if delta.reasoning_content.is_some() => Event::Progress(Phase::Thinking),
-        None => Event::KeepAlive,
-    })
-}
-
 fn check_health(config: &Config, endpoint: &Endpoint, model: &str) -> anyhow::Result<String> {
     let mut readiness = endpoint.readiness()?;
     // A node ends a request by itself when it loses its coordinators, so this only finds a better reason.
@@ -353,7 +244,8 @@ mod tests {
 
     #[test]
     fn idle_stream_aborts_only_if_the_health_check_fails() {
-        let (text, end) = (|| Event::Text("hi".into()), || Event::End(Ok(Ending::default())));
+        let (text, end) =
+            (|| Event::Streamed(StreamEvent::Text("hi".into())), || Event::End(Ok(Ending::default())));
         let frozen = || Event::Checked(Err(anyhow!("frozen")));
         let prefills = Event::Checked(Ok("prefill".into()));
         assert_eq!(after_silence(vec![prefills, text(), end()]).unwrap(), "hi");
@@ -369,41 +261,5 @@ mod tests {
         };
         assert!(reason_for_waiting(&readiness, "a").contains("prefilled"));
         assert_eq!(reason_for_waiting(&readiness, "b"), readiness.failing[0]);
-    }
-
-    #[test]
-    fn a_cut_answer_names_its_cause() {
-        let cut = |reason: &str, accounting: &str, max_tokens: Option<u32>| {
-            let last = format!(r#"{{"choices":[{{"delta":{{}},"finish_reason":"{reason}"}}]}}"#);
-            let usage =
-                format!(r#"{{"choices":[],"usage":{{"completion_tokens":9}},"pomona":[{accounting}]}}"#);
-            let stream = format!("data: {last}\n\ndata: {usage}\n\ndata: [DONE]\n\n");
-            let (sender, _events) = sync_channel(EVENT_QUEUE_CAPACITY);
-            read(Response::new(Body::builder().data(stream)), &sender).unwrap().cut(max_tokens)
-        };
-        assert_eq!(cut("stop", "{}", Some(9)), None);
-        for (accounting, max_tokens, cause) in [
-            ("{}", Some(9), "after 9 tokens by --max-tokens"),
-            ("{}", Some(10), "context"),
-            ("{}", None, "context"),
-            (r#"{"ended_by":"loop_guard"}"#, Some(9), "repeated itself"),
-        ] {
-            let said = cut("length", accounting, max_tokens).unwrap();
-            assert!(said.contains(cause), "{said}");
-        }
-    }
-
-    #[test]
-    fn unseen_images_get_a_warning() {
-        let warning = |usage: &str| {
-            let text = r#"{"choices":[{"delta":{"content":"hi"}}],"usage":null}"#;
-            let stream =
-                format!("data: {text}\n\ndata: {{\"choices\":[],\"usage\":{usage}}}\n\ndata: [DONE]\n\n");
-            let (sender, _events) = sync_channel(EVENT_QUEUE_CAPACITY);
-            let ending = read(Response::new(Body::builder().data(stream)), &sender).unwrap();
-            unseen_warning("m", &ending.usage)
-        };
-        assert_eq!(warning(r#"{"prompt_tokens":9}"#), None);
-        assert!(warning(r#"{"unseen_images":2}"#).unwrap().contains("2 images"));
     }
 }

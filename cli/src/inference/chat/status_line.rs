@@ -3,10 +3,11 @@
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use pomona_common::protocol::prefill::PrefillProgress;
 
 use crate::terminal::format::{prefill, span};
+use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
@@ -31,11 +32,7 @@ pub(super) struct StatusLine {
 
 impl StatusLine {
     pub(super) fn new() -> Self {
-        let spinner = ProgressBar::new_spinner();
-        if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg}") {
-            spinner.set_style(style);
-        }
-        Self { spinner, phase: None, last_line: Instant::now() }
+        Self { spinner: Progress::default().spinner(), phase: None, last_line: Instant::now() }
     }
 
     pub(super) fn show(&mut self, phase: Phase) {

@@ -67,7 +67,8 @@ fn model_or_name(fields: &Map<String, Value>) -> Result<String, Failure> {
 
 pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value {
     // Editors ask about every model, and give up the whole list if one of them fails.
-    let text = match record.task().is_chat() && !record.digests.is_adopted() {
+    let has_files = record.task().is_chat() && !record.digests.is_adopted();
+    let text = match has_files {
         true => backend.text(record).await.ok(),
         false => None,
     };
@@ -86,15 +87,20 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value
     };
     let mut modelfile = vec![format!("FROM {}\n", record.name)];
     modelfile.extend(parameters.iter().map(|line| format!("PARAMETER {line}\n")));
-    json!({
+    let mut shown = json!({
         "modelfile": modelfile.concat(),
-        "parameters": parameters.join("\n"),
         "template": template,
         "details": details(record),
         "model_info": info,
         "capabilities": capabilities,
         "modified_at": timestamp(record.created_s),
-    })
+    });
+
+    // Without the model's files its defaults are unknown, and an empty list would say that it has none.
+    if text.is_some() || !has_files {
+        shown["parameters"] = parameters.join("\n").into();
+    }
+    shown
 }
 
 /// Sampling defaults as lines of a name in Ollama's options and a value.
