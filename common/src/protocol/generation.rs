@@ -173,7 +173,7 @@ impl Reuse {
 /// Energy used for one answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Energy {
-    /// Power at the end, times the engine's working time for this answer.
+    /// Its share of the machine's energy while it held a slot. Up to 0.5.0: power at the end, times the engine's time.
     pub joules: f64,
     /// Source of the power reading; `scripted` is no measurement.
     pub source: String,

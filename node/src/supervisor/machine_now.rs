@@ -1,11 +1,13 @@
 //! The latest readings of the machine, for the engine's supervisor.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::Energy;
 use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::{Bytes, Percent};
+use pomona_node_decide::energy::EnergyMeter;
 use pomona_node_decide::tuning::PowerState;
 use pomona_node_decide::{Scarcity, Warmth};
 
@@ -13,6 +15,13 @@ use pomona_node_decide::{Scarcity, Warmth};
 pub(crate) struct MachineNow {
     began: Instant,
     read: Mutex<Read>,
+    meter: Mutex<EnergyMeter>,
+}
+
+/// A sequence's account of energy, while it holds a slot. Dropping it closes the account.
+pub(super) struct MeteredSlot {
+    machine: Arc<MachineNow>,
+    sequence: u64,
 }
 
 #[derive(Debug, Default)]
@@ -23,8 +32,8 @@ struct Read {
     warmth: Warmth,
     /// `None` before the first reading.
     power_state: Option<PowerState>,
-    /// Watts, and what they were read from.
-    power: Option<(f64, String)>,
+    /// Source of the latest power that was measured.
+    power_source: String,
     family: ProcessTree,
 }
 
@@ -39,13 +48,16 @@ pub(crate) struct ProcessTree {
 
 impl MachineNow {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), read: Mutex::default() }
+        Self { began: Instant::now(), read: Mutex::default(), meter: Mutex::default() }
     }
 
     /// Stores a reading, with the processes that work in the engine's place.
     pub(super) fn note(&self, machine: &MachineReport, family: ProcessTree) {
         let (pressure, power) = (machine.pressure.value(), machine.power.value());
         let (mut read, at) = (self.read(), self.began.elapsed());
+        self.meter.lock().note_reading(power.map(|watts| watts.get().into()), at);
+
+        let power_source = if power.is_some() { &machine.power_source } else { &read.power_source }.clone();
         let mut scarcity = read.scarcity;
         scarcity.look(pressure.map(Percent::get), at);
         *read = Read {
@@ -54,7 +66,7 @@ impl MachineNow {
             memory_available: machine.memory_available.value().map(Bytes::get),
             warmth: Warmth::of(machine),
             power_state: Some(PowerState::of(machine)),
-            power: power.map(|watts| (watts.get().into(), machine.power_source.clone())),
+            power_source,
             family,
         };
     }
@@ -81,13 +93,6 @@ impl MachineNow {
         self.read().power_state
     }
 
-    /// Energy of an answer for which the engine worked so many milliseconds, if power and time are known.
-    pub(super) fn energy(&self, milliseconds: f64) -> Option<Energy> {
-        let (watts, source) = self.read().power.clone().filter(|_| milliseconds > 0.0)?;
-        let joules = watts * milliseconds / 1e3;
-        Some(Energy { joules, source })
-    }
-
     /// The processes that work in the engine's place.
     pub(super) fn family(&self) -> ProcessTree {
         self.read().family.clone()
@@ -98,6 +103,34 @@ impl MachineNow {
     }
 }
 
+impl MeteredSlot {
+    pub(super) fn open(machine: &Arc<MachineNow>, sequence: u64) -> Self {
+        let slot = Self { machine: machine.clone(), sequence };
+        slot.note_work();
+        slot
+    }
+
+    pub(super) fn note_work(&self) {
+        self.machine.meter.lock().note_work(self.sequence, self.machine.began.elapsed());
+    }
+
+    /// Returns the sequence's energy, if the machine's power is known.
+    pub(super) fn close(self) -> Option<Energy> {
+        let joules = self.close_account()?;
+        Some(Energy { joules, source: self.machine.read().power_source.clone() })
+    }
+
+    fn close_account(&self) -> Option<f64> {
+        self.machine.meter.lock().close(self.sequence, self.machine.began.elapsed())
+    }
+}
+
+impl Drop for MeteredSlot {
+    fn drop(&mut self) {
+        self.close_account();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use pomona_common::unit::{Reading, Watts};
@@ -105,17 +138,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn energy_is_attributed_by_compute_time() {
-        let now = MachineNow::new();
-        assert_eq!(now.energy(200.0), None, "nobody has looked");
+    fn a_slot_gets_the_energy_of_its_time_and_a_dropped_one_takes_none_of_it() {
+        let held = Duration::from_millis(20);
+        let now = Arc::new(MachineNow::new());
+        assert_eq!(MeteredSlot::open(&now, 1).close(), None, "there is no reading yet");
+
         let machine = MachineReport {
             power: Reading::Measured(Watts(10.0)),
             power_source: "rails".into(),
             ..MachineReport::default()
         };
         now.note(&machine, ProcessTree::default());
-        let energy = now.energy(200.0).map(|energy| (energy.joules, energy.source));
-        assert_eq!(energy, Some((2.0, "rails".to_owned())));
-        assert_eq!(now.energy(0.0), None);
+        let began = Instant::now();
+        drop(MeteredSlot::open(&now, 2));
+        let slot = MeteredSlot::open(&now, 3);
+        std::thread::sleep(held);
+
+        let energy = slot.close().unwrap();
+        let drawn = 10.0 * held.as_secs_f64()..=10.0 * began.elapsed().as_secs_f64();
+        assert!(drawn.contains(&energy.joules), "{energy:?}");
+        assert_eq!(energy.source, "rails");
     }
 }

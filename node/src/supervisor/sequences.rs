@@ -5,6 +5,7 @@ mod active;
 mod answer_stats;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use pomona_api::StopSignal;
 use pomona_common::failure::InvalidCode;
@@ -240,6 +241,13 @@ impl Sequences {
         }
     }
 
+    /// Notes that a sequence holds a slot, and shares the machine's energy from now on.
+    pub(super) fn on_slot(&mut self, sequence: u64, machine: &Arc<MachineNow>) {
+        if let Some(active) = self.active.get_mut(&sequence) {
+            active.take_slot(sequence, machine);
+        }
+    }
+
     /// Tells the client that its sequence has left the engine's queue.
     pub(super) fn on_admitted(&self, sequence: u64) {
         if let Some(active) = self.active.get(&sequence) {
@@ -287,9 +295,8 @@ impl Sequences {
         accounting: &mut Accounting,
         slo: &Slo,
         prompts: &Prompts,
-        machine: &MachineNow,
     ) {
-        let Some(active) = self.active.get(&sequence) else {
+        let Some(active) = self.active.get_mut(&sequence) else {
             return;
         };
         accounting.node = Some(self.node);
@@ -301,12 +308,7 @@ impl Sequences {
         {
             prompts.note_answer(&active.request, accounting);
         }
-        // The watts are an average over steps and rests.
-        let percent = self.agent_pace.filter(|_| active.was_paced);
-        let stretch = percent.map_or(1.0, |percent| 100.0 / f64::from(percent));
-        if let Some(energy) = machine.energy(stretch * accounting.step_share_ms) {
-            active.notify_energy(energy);
-        }
+        active.notify_energy(accounting);
     }
 
     /// Passes an event of the engine on to its client.

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, SOON, eventually, greedy, hold_request};
-use serde_json::json;
+use pomona_tests::{Machine, SOON, eventually, greedy, hold_request, post_to};
+use serde_json::{Value, json};
 
 use super::{answered_by, is_loaded, node};
 use crate::sleep::seen;
@@ -50,4 +50,38 @@ fn a_paced_agent_is_explained_leaves_for_a_rack_and_is_paced_away_from_the_clust
     eventually("it runs", SOON, || laptop.pomona(&["why"]).1.contains("is idle"));
     let _agent = hold_request(laptop.node, greedy("Refactor this", 4500));
     eventually("it still knows its budget", SOON, || is_paced(&laptop));
+}
+
+#[test]
+fn paced_agents_are_booked_with_no_more_than_the_machine_drew() {
+    const WATTS: f64 = 30.0;
+    const AGENTS: usize = 3;
+    let coordinator = crate::coordinators::founder();
+    let script = coordinator.path("readings.json");
+    std::fs::write(&script, json!({ "power_watts": WATTS }).to_string()).unwrap();
+    let mut laptop = Machine::empty();
+    laptop.pull_model();
+    laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);
+    laptop.configure(&format!("[probe]\nscript = {script:?}\n[node]\npace_agents = true\n"));
+    laptop.start_node("echo:20");
+    eventually("it answers", SOON, || is_loaded(&coordinator, "laptop"));
+    let (ok, _, errors) = coordinator.pomona(&["node", "comfort", "laptop", "--watts", "20"]);
+    assert!(ok, "{errors}");
+
+    let (port, began) = (laptop.node, Instant::now());
+    std::thread::scope(|scope| {
+        for _ in 0..AGENTS {
+            scope.spawn(|| assert_eq!(post_to(port, "/v1/chat/completions", &greedy("Step", 60)).0, 200));
+        }
+    });
+    let drawn = WATTS * began.elapsed().as_secs_f64();
+
+    let mut booked = Vec::new();
+    eventually("each answer has its joules", SOON, || {
+        let lines = pomona_journal::lines(&laptop.path("node/usage")).unwrap();
+        let records = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        booked = records.filter_map(|record| record["answers"][0]["joules"].as_f64()).collect();
+        booked.len() == AGENTS
+    });
+    assert!(booked.iter().sum::<f64>() <= drawn, "{booked:?} of {drawn} J");
 }

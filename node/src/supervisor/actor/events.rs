@@ -54,7 +54,10 @@ impl Actor {
             }
             EngineEvent::Steadiness(percent) => self.status.on_steadiness(percent),
             EngineEvent::Prompt(step) => self.shared.prompts.note_step(&step),
-            EngineEvent::Admitted(sequence) => self.sequences.on_admitted(sequence),
+            EngineEvent::Admitted(sequence) => {
+                self.sequences.on_slot(sequence, &self.shared.machine);
+                self.sequences.on_admitted(sequence);
+            }
             // The event that follows either publishes the view.
             EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
             EngineEvent::Speeds(speeds) => self.status.on_speeds(speeds),
@@ -180,6 +183,13 @@ impl Actor {
         if matches!(event, GenerationEvent::Finished { .. }) {
             self.engine.on_answer();
         }
+        // The echo engine has no queue, so it admits what it grants.
+        if matches!(event, GenerationEvent::Granted)
+            && matches!(self.engine.program(), EngineProgram::Echo { .. })
+        {
+            self.sequences.on_slot(sequence, &self.shared.machine);
+        }
+
         let engine = self.engine.process();
         // The client does not learn of a failure that another attempt avoids.
         if self.sequences.retry_after(sequence, &event, &mut self.models, engine) {
@@ -187,8 +197,7 @@ impl Actor {
         }
         if let GenerationEvent::Finished { accounting, .. } = &mut event {
             let slo = self.settings.interactive_slo();
-            let shared = &self.shared;
-            self.sequences.account(sequence, accounting, &slo, &shared.prompts, &shared.machine);
+            self.sequences.account(sequence, accounting, &slo, &self.shared.prompts);
         }
         self.sequences.deliver(sequence, event, engine);
     }

@@ -1,11 +1,12 @@
 //! One sequence, and the stream of events to its client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
-use pomona_common::{Energy, NodeId, Request, Task, limits};
+use pomona_common::{Accounting, NodeId, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -13,6 +14,7 @@ use tokio_util::sync::DropGuard;
 use tracing::Span;
 
 use crate::kv::sockets::KvSockets;
+use crate::supervisor::machine_now::{MachineNow, MeteredSlot};
 use crate::supervisor::process::EngineProcess;
 
 /// Time after which a prefill's last progress is no longer shown: it was paused, or has lost its slot.
@@ -39,6 +41,8 @@ pub(super) struct Active {
     submitted: Option<Instant>,
     /// The latest progress of its prefill, and when that came.
     prefill: Option<(PrefillProgress, Instant)>,
+    /// `None` while it holds no slot.
+    slot: Option<MeteredSlot>,
     watcher: AbortHandle,
 }
 
@@ -68,6 +72,7 @@ impl Active {
             parked: Some(Instant::now()),
             submitted: None,
             prefill: None,
+            slot: None,
             watcher,
         }
     }
@@ -114,6 +119,14 @@ impl Active {
     /// Parks it, or restarts its wait.
     pub(super) fn park(&mut self) {
         self.parked = Some(Instant::now());
+        self.slot = None;
+    }
+
+    /// Begins to count its energy. A copy runs no step, and takes none.
+    pub(super) fn take_slot(&mut self, sequence: u64, machine: &Arc<MachineNow>) {
+        if self.slot.is_none() && !self.is_copy() {
+            self.slot = Some(MeteredSlot::open(machine, sequence));
+        }
     }
 
     /// Has the engine fetch its KV, if its request names another node than `own` as the source.
@@ -206,14 +219,21 @@ impl Active {
         let _ = self.events.try_send(event);
     }
 
-    pub(super) fn notify_energy(&self, energy: Energy) {
-        if self.has_spare_room() {
+    /// Tells the client the energy of a finished answer, if it took steps: an adopted server may be on another machine.
+    pub(super) fn notify_energy(&mut self, accounting: &Accounting) {
+        if let Some(energy) = self.slot.take().and_then(MeteredSlot::close)
+            && accounting.step_share_ms > 0.0
+            && self.has_spare_room()
+        {
             self.notify(GenerationEvent::Energy(energy));
         }
     }
 
     /// Passes an event of the engine on, if the client needs it.
     pub(super) fn deliver(&mut self, event: GenerationEvent) -> Delivery {
+        if let Some(slot) = &self.slot {
+            slot.note_work();
+        }
         if let GenerationEvent::Prefill { progress, .. } = event {
             self.prefill = Some((progress, Instant::now()));
         }
