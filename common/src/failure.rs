@@ -88,6 +88,9 @@ pub enum Failure {
 const TOO_OLD_FOR_IMAGES: &str = "too old for images";
 /// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal, likewise.
 const DECLINED: &str = "declined other people's requests";
+/// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
+const SPOILED_ANSWER: &str =
+    "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
 /// Most machines that a refusal names.
 const MAX_NAMED_MACHINES: usize = 8;
 
@@ -154,6 +157,15 @@ impl Failure {
     /// A bug of ours. The detail must hold no secret and no prompt.
     pub fn internal(detail: impl Into<String>) -> Self {
         Failure::Internal { detail: detail.into() }
+    }
+
+    /// The end of an answer whose output so far may come from spoiled weights. It can only start again from nothing.
+    pub fn spoiled_answer() -> Self {
+        Failure::internal(SPOILED_ANSWER)
+    }
+
+    pub fn is_spoiled_answer(&self) -> bool {
+        matches!(self, Failure::Internal { detail } if detail == SPOILED_ANSWER)
     }
 
     /// The refusal of images by programs that cannot see. `machines` is empty if their names are not known.

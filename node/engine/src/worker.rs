@@ -148,6 +148,7 @@ impl Worker {
         self.load_part()?;
         let wait = self.work()?;
         let wait = self.transfer_kv(wait)?;
+        let wait = self.verify_if_due(wait)?;
         let wait = self.tune(wait)?;
         Ok(if self.has_load_to_do() { Duration::ZERO } else { wait })
     }
@@ -414,7 +415,9 @@ impl Worker {
         }
         failure::blame_if_repaired(&step, models, &mut self.tuner);
         if let Some(lane) = models.lane_mut(&step.model) {
+            let is_request = |id| self.sequences.get(id).is_some_and(|sequence| !sequence.is_canary());
             lane.canary.note_step();
+            lane.canary.timer.note_step(took, step.rows.iter().any(|row| is_request(row.id)), now);
         }
         self.steps.complete(&mut step, &finished.outputs, &mut self.scheduler);
         self.answers.count_step(&step, took, &mut self.sequences);

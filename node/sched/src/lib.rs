@@ -66,6 +66,7 @@
 #![forbid(unsafe_code)]
 
 mod caching;
+mod canary_timer;
 mod chunk;
 mod draft_cost;
 mod draft_depth;
@@ -88,6 +89,7 @@ mod tier;
 mod tuning;
 
 pub use caching::{Caching, FollowUp};
+pub use canary_timer::CanaryTimer;
 pub use draft_cost::DraftCost;
 pub use draft_depth::{DraftDepth, Drafting, MAX_DRAFTER_SEQUENCES};
 pub use draft_vocabulary::DraftVocabulary;

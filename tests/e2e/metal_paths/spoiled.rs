@@ -86,6 +86,26 @@ fn spoiled_weights_are_loaded_again_twice_and_then_named() {
 }
 
 #[test]
+fn an_answer_to_a_short_prompt_meets_a_canary_and_starts_again() {
+    let mut machine = machine("metal-on-cpu", |_| {});
+    machine.set("POMONA_SPECULATION", "false");
+    // The canary after a trial would find it first.
+    machine.set("POMONA_TUNE", "false");
+    start(&mut machine);
+    let right = answer(&machine, "Hi");
+
+    // Answers that end before the canary are wrong, and nothing can know it yet.
+    spoil(&machine, 0x3f);
+    let mut last = Value::Null;
+    eventually("short prompts lead to a reload", 3 * SOON, || {
+        let was_reloading = machine.log().contains("loading the model again");
+        last = answer(&machine, "Hi");
+        was_reloading || machine.log().contains("starting a spoiled answer again")
+    });
+    assert_eq!(last, right);
+}
+
+#[test]
 fn an_idle_engine_finds_nan_by_its_health_check_and_is_not_killed_for_it() {
     let mut machine = machine("metal-on-cpu", |_| {});
     // The canary after a trial would find it first.

@@ -14,6 +14,7 @@ const TOKENS: u32 = 5;
 enum Node {
     Healthy,
     FailsAt(u32),
+    SpoiledAt(u32),
     Full,
 }
 
@@ -46,6 +47,7 @@ impl Targets for Cluster {
         let (end, last) = match *node {
             Node::Healthy => (TOKENS, finished()),
             Node::FailsAt(position) => (position, step_failed()),
+            Node::SpoiledAt(position) => (position, GenerationEvent::Failed(Failure::spoiled_answer())),
             Node::Full => {
                 return Err(Failure::Overloaded { detail: "full".into(), retry_after_s: 1 });
             }
@@ -112,4 +114,13 @@ async fn a_full_node_is_waited_for_and_does_not_hide_the_cause() {
     let answered = answer(&[Node::FailsAt(1), Node::Full]).await;
     assert_eq!(answered, (vec![0], step_failed(), vec![0]));
     assert_eq!(began.elapsed(), FAILOVER_TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
+    let spoiled = GenerationEvent::Failed(Failure::spoiled_answer());
+    for position in [2, TOKENS] {
+        let answered = answer(&[Node::SpoiledAt(position), Node::Healthy]).await;
+        assert_eq!(answered, (Vec::from_iter(0..position), spoiled.clone(), vec![0]));
+    }
 }

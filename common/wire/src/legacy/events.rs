@@ -52,6 +52,18 @@ mod tests {
     }
 
     #[test]
+    fn no_peer_may_continue_a_spoiled_answer() {
+        let failure = Failure::spoiled_answer();
+        assert!(!failure.is_retryable() && !failure.may_spill());
+
+        let spoiled = GenerationEvent::Failed(failure);
+        assert_eq!(spoiled.since(), None);
+        for protocol in [17, 21, 27] {
+            assert_eq!(event_for(spoiled.clone(), protocol, 0), spoiled);
+        }
+    }
+
+    #[test]
     fn peers_of_0_2_0_get_byte_context_errors_and_no_progress() {
         let exceeded = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 9, context: 8 });
         assert_eq!(event_for(exceeded.clone(), 21, 100), exceeded);

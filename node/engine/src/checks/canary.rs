@@ -6,6 +6,7 @@
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
+use pomona_sched::CanaryTimer;
 
 use crate::checks::probe::Probe;
 use crate::kv::KvSlabs;
@@ -31,6 +32,7 @@ pub(crate) struct Canary {
     steps: u64,
     /// Those of them that preceded the last run that passed.
     verified_steps: u64,
+    pub(crate) timer: CanaryTimer,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

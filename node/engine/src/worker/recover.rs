@@ -6,6 +6,7 @@ use mlx_rs::error::Exception;
 use pomona_common::{Failure, ModelName};
 use pomona_sched::SequenceId;
 
+use crate::checks::canary::Weights;
 use crate::checks::finite::NotFinite;
 use crate::checks::recovery::Cause;
 use crate::runtime::device::is_device_error;
@@ -59,7 +60,7 @@ impl Worker {
             return Ok(());
         }
         tracing::error!(%model, ?cause, "step failed on plain operations");
-        // The node starts the sequences of a spoiled model again, once it is reloaded.
+        // The sequences of a spoiled model end with its rejection.
         if !self.verify_now(model)? {
             return Ok(());
         }
@@ -108,7 +109,7 @@ impl Worker {
             // The node fails all answers over, and starts a new engine.
             return Err(Disconnected);
         }
-        self.close_lane(model, &Failure::EngineLost)?;
+        self.close_lane(model, &Failure::EngineLost, Weights::Unchanged)?;
         if let Some(lane) = self.models.lane_mut(model) {
             lane.take_kv();
         }
@@ -116,11 +117,22 @@ impl Worker {
         Ok(())
     }
 
-    /// Takes a model from the scheduler, and ends its sequences with a failure.
-    pub(super) fn close_lane(&mut self, model: &ModelName, failure: &Failure) -> Result<(), Disconnected> {
+    /// Takes a model from the scheduler, and ends its sequences with a failure. Those with output from spoiled weights
+    /// get one from which no target continues.
+    pub(super) fn close_lane(
+        &mut self,
+        model: &ModelName,
+        failure: &Failure,
+        weights: Weights,
+    ) -> Result<(), Disconnected> {
         self.steps.drop_queued(model);
         for id in self.scheduler.remove_model(model) {
-            self.sequences.fail(id, failure.clone(), &self.events)?;
+            let has_output = self.sequences.get(id).is_some_and(|sequence| sequence.has_output());
+            let failure = match weights {
+                Weights::Spoiled if has_output => Failure::spoiled_answer(),
+                Weights::Spoiled | Weights::Unchanged => failure.clone(),
+            };
+            self.sequences.fail(id, failure, &self.events)?;
         }
         self.steps.drop_ended_passes(&self.scheduler);
         self.buffers.note_unused();

@@ -168,6 +168,11 @@ impl Sequence {
         matches!(self.request.task, Task::Canary)
     }
 
+    /// Whether this engine has computed tokens or scores for it, which another attempt would build on.
+    pub(crate) fn has_output(&self) -> bool {
+        self.first_token.is_some() || self.scored > 1
+    }
+
     /// `len` known tokens from `start` on.
     pub(crate) fn known_tokens(&self, start: u32, len: u32) -> Vec<u32> {
         let prompt = &self.request.prompt;

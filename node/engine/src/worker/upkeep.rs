@@ -104,10 +104,10 @@ impl Worker {
         // Saves still need the digest of the weights, which is forgotten even if they fail.
         let retired = self.retire_kv(&model);
         self.transfers.forget_weights(&model);
-        retired?;
+        let weights = retired?;
         self.loads.forget(&model);
         let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: "it was unloaded".into() };
-        self.close_lane(&model, &failure)?;
+        self.close_lane(&model, &failure, weights)?;
         self.transfers.copies.fail_model(&model, &failure, &self.events)?;
         self.models.remove(&model);
         self.vision.forget(&model);

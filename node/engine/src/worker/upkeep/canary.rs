@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pomona_common::machine::tuning::Verdict;
 use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{Failure, ModelName};
+use pomona_common::{Class, Failure, ModelName};
 
 use crate::checks::canary::Weights;
 use crate::worker::Worker;
@@ -35,7 +35,21 @@ impl Worker {
         Ok(self.models.contains(model))
     }
 
-    /// Runs a slice of the canary that a save or another engine waits for.
+    /// Runs a slice of a canary that is due by a model's work. Takes and returns how long to wait for commands.
+    pub(in crate::worker) fn verify_if_due(&mut self, wait: Duration) -> Result<Duration, Disconnected> {
+        let now = self.clock.now();
+        let has_interactive =
+            self.sequences.iter().any(|(_, sequence)| sequence.request.class == Class::Interactive);
+        let due = self.models.lanes().find(|(_, lane)| lane.canary.timer.wants_slice(has_interactive, now));
+        let Some(model) = due.map(|(model, _)| model.clone()) else {
+            return Ok(wait);
+        };
+
+        self.verify_part(&model)?;
+        Ok(Duration::ZERO)
+    }
+
+    /// Runs a slice of a canary.
     pub(super) fn verify_part(&mut self, model: &ModelName) -> Result<(), Disconnected> {
         self.progress += 1;
         let slice = Duration::from_millis(self.scheduler.knobs().slice_ms.into());
@@ -57,9 +71,14 @@ impl Worker {
         self.wait_for_device()?;
         let began = self.clock.now();
         while let Some(lane) = self.models.lane_mut(model) {
-            match lane.canary.advance(&mut lane.decoder) {
-                Ok(None) if self.clock.now() - began < time => {}
-                Ok(result) => return Ok(result),
+            let advanced = lane.canary.advance(&mut lane.decoder);
+            let now = self.clock.now();
+            match advanced {
+                Ok(None) if now - began < time => {}
+                Ok(result) => {
+                    lane.canary.timer.note_slice(now - began, result.is_some(), now);
+                    return Ok(result);
+                }
                 Err(error) => {
                     tracing::error!(%model, error = %error.what(), "the GPU failed in a canary");
                     self.transfers.saves.halt();
@@ -81,9 +100,9 @@ impl Worker {
     pub(in crate::worker) fn reject(&mut self, model: &ModelName, reason: &str) -> Result<(), Disconnected> {
         tracing::error!(%model, reason, "the model is unloaded");
         self.loads.note_rejected(model.clone());
-        // This precedes the failures, so that the node holds their sequences for the next load.
+        // This precedes the failures, so that the node holds the sequences without output for the next load.
         self.events.send(EngineEvent::LoadFailed { model: model.clone(), reason: reason.to_owned() })?;
-        self.close_lane(model, &Failure::EngineLost)?;
+        self.close_lane(model, &Failure::EngineLost, Weights::Spoiled)?;
         self.unload(model.clone())
     }
 }

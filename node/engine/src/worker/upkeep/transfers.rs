@@ -5,6 +5,7 @@ use std::time::Duration;
 use pomona_common::{GenerationEvent, ModelName, Request};
 use pomona_sched::SequenceId;
 
+use crate::checks::canary::Weights;
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
 use crate::worker::transfers::{Copies, KvTransfers, POLL_INTERVAL, Parts, RestoreProgress};
@@ -194,15 +195,21 @@ impl Worker {
         self.settle_rows().inspect_err(|_| self.transfers.saves.halt())
     }
 
-    /// Sets the KV of a model that is about to be unloaded aside, if some of it is not saved yet.
-    pub(super) fn retire_kv(&mut self, model: &ModelName) -> Result<(), Disconnected> {
+    /// Sets the KV of a model that is about to be unloaded aside, if some of it is not saved yet. Returns what the canary
+    /// before that has found.
+    pub(super) fn retire_kv(&mut self, model: &ModelName) -> Result<Weights, Disconnected> {
         self.scheduler.release_saves(Some(model), self.clock.now());
         self.transfers.queue_saves(&self.models, &self.tuner, &mut self.scheduler);
-        if self.transfers.saves.need_rows_of(model) && !self.is_spoiled(model)? {
-            let now = self.settle_for_saves()?;
-            self.transfers.saves.retire_kv(model, now, &mut self.models, &self.scheduler);
+        if !self.transfers.saves.need_rows_of(model) {
+            return Ok(Weights::Unchanged);
         }
-        Ok(())
+        if self.is_spoiled(model)? {
+            return Ok(Weights::Spoiled);
+        }
+
+        let now = self.settle_for_saves()?;
+        self.transfers.saves.retire_kv(model, now, &mut self.models, &self.scheduler);
+        Ok(Weights::Unchanged)
     }
 
     /// Copies pending saves without pauses, for a bounded time.

@@ -7,7 +7,7 @@ use mlx_rs::Array;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::Verdict;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
-use pomona_common::{Failure, GenerationEvent, Hints, Request, Sampling};
+use pomona_common::{Failure, GenerationEvent, Hints, Request, Sampling, Task};
 
 use crate::models::decoder::{Decoder, Mlp};
 use crate::runtime::backend::Backend;
@@ -50,6 +50,7 @@ fn rejection(engine: &Engine) -> Vec<&'static str> {
         EngineEvent::Unloaded(_) => Some("unloaded"),
         EngineEvent::Sequence { event, .. } => match event {
             GenerationEvent::Failed(Failure::EngineLost) => Some("start again"),
+            GenerationEvent::Failed(failure) if failure.is_spoiled_answer() => Some("spoiled answer"),
             GenerationEvent::Failed(_) => Some("failed"),
             GenerationEvent::Chunk(_) => Some("token"),
             _ => None,
@@ -99,6 +100,72 @@ fn a_step_that_fails_on_spoiled_weights_starts_again_after_a_reload() {
     assert_eq!(rejection(&engine), ["load failed", "start again", "unloaded"]);
     engine.load(folder.path(), ModelOptions::default()).unwrap();
     engine.run(vec![turn(40)])[1].assert_equals(&want, "after the reload");
+}
+
+#[test]
+fn only_sequences_without_output_start_again_after_spoiled_weights() {
+    let folder = with_long_context(TINY);
+    let mut engine = Engine::like_metal(folder.path(), Emulation::default());
+    let answering = engine.start(Request { max_tokens: 200, ..turn(40) });
+    engine.work_until(|worker| !worker.sequences[answering].answer.is_empty());
+    // Its tokens are those of another node.
+    engine.start(Request { resume: letters(2), ..turn(30) });
+
+    spoil_norm(&engine, FINITE);
+    assert!(!engine.worker.verify_now(&model_name()).unwrap());
+    let mut events = rejection(&engine);
+    events.sort_unstable();
+    assert_eq!(events, ["load failed", "spoiled answer", "start again", "unloaded"]);
+}
+
+#[test]
+fn scores_from_spoiled_weights_are_not_continued() {
+    let folder = with_long_context(TINY);
+    let mut engine = Engine::like_metal(folder.path(), Emulation::default());
+    let sampling = Sampling { top_logprobs: Some(0), ..Sampling::greedy() };
+    let scoring = engine.start(Request { task: Task::Score, ..request(&letters(1500), sampling) });
+    while engine.worker.sequences[scoring].scored == 1 {
+        timeline::sleep(engine.worker.work().unwrap());
+    }
+
+    spoil_norm(&engine, FINITE);
+    assert!(!engine.worker.verify_now(&model_name()).unwrap());
+    assert!(rejection(&engine).ends_with(&["load failed", "spoiled answer", "unloaded"]));
+}
+
+#[test]
+fn an_unload_that_finds_spoiled_weights_lets_no_answer_continue() {
+    let (model, disk) = (with_long_context(TINY), tempfile::tempdir().unwrap());
+    let mut engine = Engine::like_metal(model.path(), Emulation::default());
+    engine.worker.handle_command(disk_cache(disk.path(), &[0])).unwrap();
+    engine.run(vec![turn(1100)]);
+    let answering = engine.start(Request { max_tokens: 200, ..request(&[9, 10, 11], Sampling::greedy()) });
+    engine.work_until(|worker| !worker.sequences[answering].answer.is_empty());
+
+    spoil_norm(&engine, FINITE);
+    engine.worker.unload(model_name()).unwrap();
+    assert_eq!(rejection(&engine), ["spoiled answer", "unloaded"]);
+}
+
+#[test]
+fn work_with_only_short_prompts_meets_a_canary() {
+    for is_spoiled in [false, true] {
+        simulated::start();
+        let folder = with_long_context(TINY);
+        let mut engine = Engine::on(Backend::emulated(Emulation::default()), false);
+        engine.load(folder.path(), ModelOptions::default()).unwrap();
+        if is_spoiled {
+            spoil_norm(&engine, FINITE);
+        }
+
+        // These steps take six simulated seconds.
+        engine.start(Request { max_tokens: 100, ..request(&letters(3), Sampling::greedy()) });
+        while !engine.worker.sequences.is_empty() {
+            timeline::sleep(engine.worker.take_turn().unwrap());
+        }
+        assert_eq!(rejection(&engine).contains(&"spoiled answer"), is_spoiled);
+        assert_eq!(engine.worker.models.contains(&model_name()), !is_spoiled);
+    }
 }
 
 #[test]

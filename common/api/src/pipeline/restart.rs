@@ -1,0 +1,37 @@
+//! Starts a request again from nothing when its answer is spoiled and its client has got none of it.
+
+use pomona_common::{Class, ClassReason, Failure, Request, limits};
+
+use crate::http::error;
+use crate::pipeline::answers::Answers;
+use crate::pipeline::running::Running;
+
+/// The restarts of one request that is not streamed.
+#[derive(Default)]
+pub(super) struct Restarts(u32);
+
+impl Restarts {
+    /// Returns new answers after a spoiled one, or else the failure. All choices start again, since those that have
+    /// finished may come from the same weights.
+    pub(super) async fn after(&mut self, failure: Failure, mut running: Running) -> Result<Answers, Failure> {
+        if !failure.is_spoiled_answer() || self.0 == limits::RETRIES || running.works.iter().any(is_line) {
+            return Err(failure);
+        }
+        self.0 += 1;
+        tracing::warn!("starting a spoiled answer again");
+
+        running.tally.start_again();
+        for work in running.works.clone() {
+            let started = (running.resume)(work);
+            let stream = started.await.inspect_err(|failure| running.tally.failed(error::code(failure)))?;
+            running.source = stream.source.clone();
+            running.streams.push(stream);
+        }
+        Ok(Answers::new(running))
+    }
+}
+
+/// A job runs its line again itself, and charges only the last attempt.
+fn is_line(work: &Request) -> bool {
+    work.class == Class::Batch && work.class_reason == ClassReason::Endpoint
+}

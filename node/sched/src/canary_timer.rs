@@ -1,0 +1,129 @@
+//! Decides when a model's weights are checked although none of its KV leaves the engine, as with short prompts.
+
+use std::time::Duration;
+
+/// Time between two canaries, in times of the last one. This keeps them under 1 % of the engine's time.
+const GAP_PER_COST: u32 = 125;
+/// Least time of steps that makes a canary urgent, also before the first one is timed.
+const MIN_WORK: Duration = Duration::from_secs(1);
+/// Time after which any unchecked step makes a canary due.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// Rest after a slice, in times of that slice, while interactive answers run. They lose at most a tenth of their speed.
+const REST_PER_SLICE: u32 = 9;
+
+/// The timer of one model. Only a step makes a canary due, so none wakes an idle engine.
+#[derive(Debug, Default)]
+pub struct CanaryTimer {
+    /// Time of the steps for requests since the last canary; `None` if there was none.
+    unchecked_work: Option<Duration>,
+    /// End of the last canary.
+    checked_at: Duration,
+    /// Time of the last canary.
+    cost: Duration,
+    /// Time of the slices of the canary that has begun.
+    spent: Duration,
+    rests_until: Duration,
+    is_due: bool,
+}
+
+impl CanaryTimer {
+    /// Notes a step. That of a health check needs no canary, but starts the one that earlier requests have left.
+    pub fn note_step(&mut self, took: Duration, is_for_request: bool, now: Duration) {
+        if is_for_request {
+            *self.unchecked_work.get_or_insert_default() += took;
+        }
+
+        let is_old = now >= self.checked_at + INTERVAL.max(self.gap());
+        self.is_due |= self.is_urgent() || (is_old && self.unchecked_work.is_some());
+    }
+
+    /// Whether a slice of the canary runs now. Unless it is urgent, it waits for the end of interactive answers.
+    pub fn wants_slice(&self, has_interactive: bool, now: Duration) -> bool {
+        self.is_due && (!has_interactive || (self.is_urgent() && now >= self.rests_until))
+    }
+
+    /// Notes a slice of any canary of the model, whatever has started it.
+    pub fn note_slice(&mut self, took: Duration, is_last: bool, now: Duration) {
+        self.spent += took;
+        self.rests_until = now + REST_PER_SLICE * took;
+        if is_last {
+            *self = Self { checked_at: now, cost: self.spent, ..Self::default() };
+        }
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.unchecked_work.is_some_and(|work| work >= MIN_WORK.max(self.gap()))
+    }
+
+    fn gap(&self) -> Duration {
+        GAP_PER_COST * self.cost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(50);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// The canaries of an hour, and their share of it, with a pause after each step. A canary has four slices.
+    fn run_for_an_hour(slice: Duration, pause: Duration, is_interactive: bool) -> (u32, f64) {
+        let (mut timer, mut now, mut slices) = (CanaryTimer::default(), Duration::ZERO, 0u32);
+        while now < HOUR {
+            now += STEP;
+            timer.note_step(STEP, true, now);
+            while timer.wants_slice(is_interactive, now) {
+                now += slice;
+                slices += 1;
+                timer.note_slice(slice, slices.is_multiple_of(4), now);
+            }
+            now += pause;
+        }
+        (slices / 4, (slices * slice).div_duration_f64(now))
+    }
+
+    #[test]
+    fn any_work_meets_canaries_for_under_a_hundredth_of_the_time() {
+        for slice_ms in [1, 30, 500] {
+            for (pause_s, is_interactive) in [(0, false), (0, true), (5, false)] {
+                let (slice, pause) = (Duration::from_millis(slice_ms), Duration::from_secs(pause_s));
+                let (canaries, share) = run_for_an_hour(slice, pause, is_interactive);
+                assert!(canaries >= 10 && share < 0.01, "{slice:?}, {pause:?}: {canaries}, {share}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_editors_answer_after_a_break_is_not_delayed() {
+        let mut timer = CanaryTimer::default();
+        timer.note_step(STEP, true, HOUR);
+        assert!(!timer.wants_slice(true, HOUR));
+        assert!(timer.wants_slice(false, HOUR));
+    }
+
+    #[test]
+    fn an_urgent_canary_rests_between_slices_beside_an_editor() {
+        let mut timer = CanaryTimer::default();
+        timer.note_step(MIN_WORK, true, HOUR);
+        assert!(timer.wants_slice(true, HOUR));
+
+        timer.note_slice(STEP, false, HOUR);
+        assert!(!timer.wants_slice(true, HOUR + 8 * STEP));
+        assert!(timer.wants_slice(true, HOUR + 9 * STEP));
+    }
+
+    #[test]
+    fn an_idle_engine_checks_its_last_work_once_at_a_health_check() {
+        let mut timer = CanaryTimer::default();
+        timer.note_step(STEP, true, STEP);
+        assert!(!timer.wants_slice(false, HOUR));
+
+        timer.note_step(STEP, false, HOUR);
+        assert!(timer.wants_slice(false, HOUR));
+
+        timer.note_slice(STEP, true, HOUR);
+        timer.note_step(STEP, false, 2 * HOUR);
+        assert!(!timer.wants_slice(false, 2 * HOUR));
+    }
+}
