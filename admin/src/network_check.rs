@@ -5,10 +5,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
+use pomona_common::StateFolder;
 use serde::{Deserialize, Serialize};
 
-/// In the state folder. `remote.sh` of `pomona node add` reads it too.
-const FILE_NAME: &str = "network-check.json";
 /// The terms of Apple's exemption (TN3179), and the way without it.
 const TERMS: &str = "That needs macOS 15.5, and exempts every program there from Local Network privacy for these addresses. Otherwise start Pomona from Terminal instead of as a service";
 const FILTER_REMEDY: &str = "let that machine's firewall, and any IPAddressDeny of the service, pass UDP";
@@ -57,7 +56,7 @@ pub struct Denial {
 
 impl NetworkCheck {
     pub fn path(state: &Path) -> PathBuf {
-        state.join(FILE_NAME)
+        StateFolder::new(state).network_check()
     }
 
     /// `None` if the file is missing or damaged.

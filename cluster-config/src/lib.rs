@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::stage::SharedPrefill;
-use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, Share, SloSet};
+use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, Share, SloSet, StateFolder};
 
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
@@ -211,6 +211,10 @@ impl Config {
             Some(_) if !address.ip().is_loopback() => "https",
             _ => "http",
         }
+    }
+
+    pub fn state_folder(&self) -> StateFolder {
+        StateFolder::new(&self.state)
     }
 
     /// HTTP address of this machine's node.

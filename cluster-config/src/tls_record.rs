@@ -84,12 +84,11 @@ impl Config {
         ))
     }
 
-    /// The coordinator's record lies beside the marker of its open port, so that a backup has both.
     fn tls_record_path(&self, endpoint: HttpEndpoint) -> PathBuf {
-        self.state.join(match endpoint {
-            HttpEndpoint::Coordinator => "cluster/listen-tls",
-            HttpEndpoint::Node => "node/listen-tls",
-        })
+        match endpoint {
+            HttpEndpoint::Coordinator => self.state_folder().coordinator_tls_record(),
+            HttpEndpoint::Node => self.state_folder().node_tls_record(),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! The vocabulary of Pomona: ids, units, limits, classes, knobs, reports, plans, messages and
-//! failures. No async, no clock, and no I/O outside [`durable`] and [`lasting`].
+//! failures. No async, no clock, and no I/O outside [`durable`], [`lasting`] and [`state_folder`].
 #![forbid(unsafe_code)]
 
 mod batch;
@@ -24,6 +24,7 @@ pub mod quantile;
 mod recently_used;
 pub mod request;
 pub mod sse;
+pub mod state_folder;
 mod store_key;
 mod turnover;
 pub mod unit;
@@ -62,6 +63,7 @@ pub use recently_used::RecentlyUsed;
 pub use request::encoding::{EncoderInput, Encoding, Vectors};
 pub use request::text_request::{TextPart, TextPrompt, TextRequest, Usage};
 pub use request::{Hints, Request, Seek, Task};
+pub use state_folder::StateFolder;
 pub use store_key::StoreKey;
 pub use turnover::Turnover;
 pub use unit::{Bytes, Millis, Percent, Tokens, Watts};

@@ -61,7 +61,6 @@ use ports::reception::Reception;
 use ports::{dial_back, wake};
 use transfers::weights::WeightsRelay;
 
-const USAGE_FOLDER: &str = "coordinator/usage";
 /// Time limit for the election in a cluster of one, which takes one election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
@@ -130,7 +129,7 @@ fn random() -> Result<u128, CoordinatorError> {
 }
 
 fn open_blobs(config: &Config) -> Result<BlobFolder, CoordinatorError> {
-    let path = BlobFolder::coordinator_path(&config.state);
+    let path = config.state_folder().coordinator_blobs();
     BlobFolder::open(&path, pomona_probe::disk_free).map_err(state_error(&path))
 }
 
@@ -163,9 +162,10 @@ impl Coordinator {
         authority: Arc<Authority>,
         machine: (String, bool),
     ) -> Result<Self, CoordinatorError> {
-        let cluster_folder = authority_folder(config);
+        let state = config.state_folder();
+        let cluster_folder = state.authority();
         let number = coordinator_credentials::read_number(&cluster_folder)?;
-        let folder = config.state.join("coordinator");
+        let folder = state.coordinator();
         fs::create_dir_all(&folder).map_err(state_error(&folder))?;
         let port = HttpPort::open(config, &authority, &machine.0)?;
         let id = number.unwrap_or(FOUNDER);
@@ -173,8 +173,8 @@ impl Coordinator {
         let endpoint = Endpoint::server_with_resets(config.quic, identity, authority.reset_key(id))?;
         let endpoint = Arc::new(endpoint);
         let known = coordinator_credentials::read_coordinators(&cluster_folder)?;
-        let ledger = Ledger::new(id, folder.join("ledger"), config.state.join(USAGE_FOLDER));
-        let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "handover");
+        let ledger = Ledger::new(id, state.ledger(), state.coordinator_usage());
+        let admin = pomona_admin::Client::new(state.admin_socket(), "handover");
         let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
         if replica.is_restored()
@@ -206,7 +206,7 @@ impl Coordinator {
             endpoint,
             tasks: JoinSet::new(),
             stop: CancellationToken::new(),
-            socket: config.state.join("admin.sock"),
+            socket: state.admin_socket(),
         };
         this.spawn_tasks(config, authority, peers, announcement, (port, quic))?;
         pomona_dispatch::end_process_on_panic(&mut this.tasks);
@@ -227,7 +227,7 @@ impl Coordinator {
         keys::learn(&access, replica);
         tasks.spawn(until_stop(stop, keys::follow(replica.clone(), access.clone())));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
-        let usage = config.state.join(USAGE_FOLDER);
+        let usage = config.state_folder().coordinator_usage();
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
         Ok(Arc::new(CoordinatorBackend::new(

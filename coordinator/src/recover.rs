@@ -15,7 +15,7 @@ use crate::membership::authority::{FOUNDER, authority_folder};
 pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> {
     let number = coordinator_credentials::read_number(&authority_folder(config))?.unwrap_or(FOUNDER);
     let mut lost = Vec::new();
-    pomona_raft::recover(&config.state.join("coordinator"), number, |state| {
+    pomona_raft::recover(&config.state_folder().coordinator(), number, |state| {
         let others = state.coordinators.keys().filter(|other| **other != number);
         lost.extend(others.copied());
         let remove = |other: &u64| {
@@ -36,5 +36,5 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
 /// It runs, or its files cannot be read.
 pub fn stored_state(config: &Config) -> Result<(u64, ClusterState), CoordinatorError> {
     let number = coordinator_credentials::read_number(&authority_folder(config))?.unwrap_or(FOUNDER);
-    Ok((number, pomona_raft::stored_state(&config.state.join("coordinator"))?))
+    Ok((number, pomona_raft::stored_state(&config.state_folder().coordinator())?))
 }

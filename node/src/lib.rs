@@ -131,7 +131,7 @@ impl Node {
         let mut tasks = JoinSet::new();
         let services = Services::start(config, state, &mut tasks, &stop)?;
         let backend = Arc::new(services.backend(usage.clone()));
-        let admin = pomona_admin::Client::new(config.state.join("admin.sock"), "").into_router();
+        let admin = pomona_admin::Client::new(config.state_folder().admin_socket(), "").into_router();
         let http = HttpServer::start(listener, pomona_api::router(backend, &config.state, admin), tls);
         let view = services.supervisor.view();
         services.keep_awake(config, &mut tasks, stop.clone());

@@ -55,6 +55,7 @@ pub(crate) struct LocalState {
     instance: u64,
     folder: PathBuf,
     models: PathBuf,
+    usage: PathBuf,
     /// `None` if the node belongs to no cluster.
     credentials: Option<Arc<Credentials>>,
     on_coordinator: bool,
@@ -63,16 +64,17 @@ pub(crate) struct LocalState {
 impl LocalState {
     /// Opens the state folder, after completing the deletion that an ended lease may have begun.
     pub(crate) fn open(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
-        let folder = config.state.join("node");
+        let state = config.state_folder();
+        let folder = state.node();
         let vault = Arc::new(Vault::at(&folder));
         lease::finish(&folder).map_err(state_error(&folder))?;
-        let models = folder.join("models");
+        let models = state.models();
         pomona_store::links::create_folder(&models).map_err(state_error(&models))?;
         let on_coordinator = authority.is_some();
-        let credentials = Credentials::find(authority, &config.state.join("cluster"), &folder)?;
+        let credentials = Credentials::find(authority, &state)?;
         let id = match credentials.as_ref().and_then(Credentials::node) {
             Some(id) => id,
-            None => node_id(&folder.join("id"))?,
+            None => node_id(&state.own_id())?,
         };
         Ok(Self {
             id,
@@ -80,18 +82,14 @@ impl LocalState {
             instance: random()? as u64,
             folder,
             models,
+            usage: state.node_usage(),
             credentials: credentials.map(Arc::new),
             on_coordinator,
         })
     }
 
-    fn usage_folder(&self) -> PathBuf {
-        self.folder.join("usage")
-    }
-
     pub(crate) fn start_usage_log(&self) -> Result<UsageLog, NodeError> {
-        let folder = self.usage_folder();
-        UsageLog::start(&folder).map_err(state_error(&folder))
+        UsageLog::start(&self.usage).map_err(state_error(&self.usage))
     }
 
     /// The coordinators as known before the first session, without the addresses that the user gave.
@@ -275,7 +273,7 @@ impl Services {
             blobs: open_blobs(config)?,
             drain: self.drain,
             instructed: self.instructed.clone(),
-            usage: self.state.usage_folder(),
+            usage: self.state.usage.clone(),
             usage_losses: usage.losses().clone(),
         });
         let context = SessionContext {
@@ -343,7 +341,7 @@ impl Services {
         let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
         tasks.spawn(self.coordinators.clone().follow_given(given, configured, stop.clone()));
         if !self.state.on_coordinator {
-            let socket = config.state.join("admin.sock");
+            let socket = config.state_folder().admin_socket();
             tasks.spawn(admin_proxy::serve(socket, self.coordinators.clone(), own, stop.clone()));
         }
         let coordinators = self.coordinators.clone();
@@ -416,7 +414,7 @@ fn engine_program(config: &Config) -> Result<EngineProgram, NodeError> {
 }
 
 fn open_blobs(config: &Config) -> Result<BlobFolder, NodeError> {
-    let path = BlobFolder::node_path(&config.state);
+    let path = config.state_folder().node_blobs();
     BlobFolder::open(&path, pomona_probe::disk_free).map_err(state_error(&path))
 }
 

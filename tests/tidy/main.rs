@@ -5,6 +5,7 @@ mod circles;
 mod limits;
 mod manual;
 mod renames;
+mod state_paths;
 mod zsh;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,6 +9,7 @@ use pomona_admin::{shell_quoted, shell_word};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::ModelName;
 use pomona_common::machine::capacity::RESERVE_BYTES;
+use pomona_common::state_folder::node_entry;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_node::adopted::servers::{self, Found, KNOWN};
 use pomona_node::adopted::{self, Adopted, GpuLease, local_address, ollama};
@@ -124,7 +125,7 @@ fn is_own(config: &Config, port: u16) -> bool {
 }
 
 fn models(node: &Path) -> PathBuf {
-    node.join("models")
+    node.join(node_entry::MODELS)
 }
 
 fn offer(found: &[Found]) {

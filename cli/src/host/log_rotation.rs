@@ -10,6 +10,7 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use pomona_common::StateFolder;
 use pomona_common::lasting::EndOnPanic;
 
 use crate::arguments::Command;
@@ -21,7 +22,7 @@ const SIZE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file to which the service of a `node` or `coordinator` logs.
 pub(crate) fn log_path(state: &Path, part: Part) -> PathBuf {
-    state.join(format!("{part}.log"))
+    StateFolder::new(state).service_log(part)
 }
 
 /// Rotates the log until it is dropped.

@@ -1,6 +1,5 @@
 //! This machine as its state folder shows it: where things are kept, what it is in a cluster, and what runs.
 
-use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -27,30 +26,30 @@ impl<'a> Machine<'a> {
     }
 
     pub(crate) fn admin_socket(self) -> PathBuf {
-        self.config.state.join("admin.sock")
+        self.config.state_folder().admin_socket()
     }
 
     pub(crate) fn node_folder(self) -> PathBuf {
-        self.config.state.join("node")
+        self.config.state_folder().node()
     }
 
     pub(crate) fn models_folder(self) -> PathBuf {
-        self.node_folder().join("models")
+        self.config.state_folder().models()
     }
 
     /// Whether it has a coordinator, running or not.
     pub(crate) fn has_coordinator(self) -> bool {
-        self.config.state.join("cluster/ca.key").exists()
+        self.config.state_folder().has_coordinator()
     }
 
     /// Whether the cluster goes on without its coordinator, whose files are still in place.
     pub(crate) fn has_removed_coordinator(self) -> bool {
-        coordinator_credentials::is_marked_removed(&pomona_coordinator::authority_folder(self.config))
+        coordinator_credentials::is_marked_removed(&self.config.state_folder().authority())
     }
 
     /// Whether its node has a membership, with or without a coordinator beside it.
     pub(crate) fn has_joined(self) -> bool {
-        self.node_folder().join("membership").exists()
+        self.config.state_folder().has_joined()
     }
 
     /// Whether it is a node, with the coordinators on other machines.
@@ -58,11 +57,11 @@ impl<'a> Machine<'a> {
         !self.has_coordinator() && self.has_joined()
     }
 
+    /// The id of its node as a command's argument, for a command that cannot do without it.
     pub(crate) fn node_id(self) -> anyhow::Result<String> {
-        let read = |name| fs::read_to_string(self.node_folder().join(name)).ok();
-        let id = read("membership/node").or_else(|| read("id"));
+        let id = self.config.state_folder().node_id();
         let id = id.context("no node runs on this machine: `pomona nodes` lists the cluster's nodes")?;
-        Ok(id.trim().to_owned())
+        Ok(id.to_string())
     }
 
     /// The settings that a part publishes while it runs.

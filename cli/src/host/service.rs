@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
-use pomona_common::durable;
 use pomona_common::platform::is_macos;
+use pomona_common::{StateFolder, durable};
 
 use crate::arguments::ServiceOptions;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::root;
-use crate::host::settings::{FILE_NAME, Process, Settings, absolute, default_file, network_variables};
+use crate::host::settings::{Process, Settings, absolute, default_file, network_variables};
 use crate::host::wait::wait_until;
 use crate::terminal::tables;
 
@@ -240,8 +240,8 @@ fn with_settings(config: &Config, settings: Settings, part: Part) -> anyhow::Res
     let mut environment: Vec<(String, String)> = variables.collect();
     environment.push(("POMONA_STATE".into(), state.to_string_lossy().into_owned()));
     // A default file that sets `state` does not lie in the folder where the service would look.
-    let elsewhere =
-        Some(default_file(&Process)).filter(|path| path.exists() && *path != state.join(FILE_NAME));
+    let elsewhere = Some(default_file(&Process))
+        .filter(|path| path.exists() && *path != StateFolder::new(&state).config_file());
     Ok(Service {
         part,
         program,

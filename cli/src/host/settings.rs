@@ -8,14 +8,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use pomona_cluster_config::{Config, Environment, HttpEndpoint, TlsConfig, variable_names};
-use pomona_common::durable;
 use pomona_common::platform::is_macos;
+use pomona_common::{StateFolder, durable};
 use serde::{Deserialize, Serialize};
 
 use crate::host::part::Part;
 
-/// The configuration file in the state folder.
-pub(crate) const FILE_NAME: &str = "config.toml";
 /// Variables of other programs that say how to reach the hub and clouds.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE];
@@ -190,7 +188,7 @@ pub(crate) fn apply_stored(config: &mut Config) {
 /// The file that is read unless another one is named.
 pub(crate) fn default_file(environment: &dyn Environment) -> PathBuf {
     let (config, _) = Config::inspect("", environment);
-    absolute(&config.state.join(FILE_NAME))
+    absolute(&config.state_folder().config_file())
 }
 
 pub(crate) fn read_text(file: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<String> {
@@ -207,7 +205,7 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
 }
 
 fn path(state: &Path, part: Part) -> PathBuf {
-    state.join(format!("running-{part}.json"))
+    StateFolder::new(state).running_settings(part)
 }
 
 #[cfg(test)]

@@ -14,15 +14,13 @@ use pomona_node::{Node, NodeError};
 use crate::host::machine::Machine;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Shows that the node's identity was made for a store node.
-pub(crate) const MARKER: &str = "node/store-only";
 
 /// Waits until a store node is needed, and runs it for as long as it is.
 pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::Result<()> {
     while !(is_needed(config) && has_models(config)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    durable::write(&config.state.join(MARKER), "")?;
+    durable::write(&config.state_folder().store_only_marker(), "")?;
     // The configured ports stay free for a real node.
     let without_engine = Config {
         engine: EngineKind::None,
@@ -41,7 +39,7 @@ pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::R
 
 /// Starts a real node, which ends a store node and takes over its identity.
 pub(crate) async fn replace(config: &Config, authority: Option<Arc<Authority>>) -> Result<Node, NodeError> {
-    let (marker, was_needed) = (config.state.join(MARKER), is_needed(config));
+    let (marker, was_needed) = (config.state_folder().store_only_marker(), is_needed(config));
     if fs::remove_file(&marker).is_ok() {
         tokio::time::sleep(2 * POLL_INTERVAL).await;
     }
@@ -53,8 +51,8 @@ pub(crate) async fn replace(config: &Config, authority: Option<Arc<Authority>>) 
 }
 
 pub(crate) fn is_needed(config: &Config) -> bool {
-    let exists = |name| config.state.join(name).exists();
-    exists(MARKER) || !(exists("node/id") || exists("node/membership"))
+    let state = config.state_folder();
+    state.store_only_marker().exists() || !(state.own_id().exists() || state.has_joined())
 }
 
 pub(crate) fn has_models(config: &Config) -> bool {

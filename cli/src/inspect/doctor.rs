@@ -90,7 +90,7 @@ fn running(config: &Config) -> Config {
 fn facts(config: &Config) -> Facts {
     let machine = Machine::of(config);
     let metadata = std::fs::metadata(&config.state).ok();
-    let is_coordinator = pomona_coordinator::authority_folder(config).join("ca.key").exists();
+    let is_coordinator = machine.has_coordinator();
     let (belonging, damaged) = match pomona_node::reach::belonging(config) {
         Ok(belonging) => (belonging, None),
         Err(error) => (None, Some(format!("{:#}", anyhow::Error::from(error)))),
@@ -192,7 +192,7 @@ fn statuses(config: &Config) -> (Option<anyhow::Result<Status>>, Option<NodeStat
         let alone = scope.spawn(|| machine.is_member().then(|| admin::own_status(config)));
         (cluster_status(config), result(alone).flatten())
     });
-    let id = machine.node_id().ok().and_then(|id| id.parse().ok());
+    let id = config.state_folder().node_id();
     let known = status.iter().flatten().chain(alone.iter().map(|reply| &reply.value));
     let own = known.take(1).find_map(|status| status.node(id?)).cloned();
     (status, own)

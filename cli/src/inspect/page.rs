@@ -33,7 +33,7 @@ pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Res
 
 /// Passes the link in a private file, since other users can read a process's arguments.
 fn start_browser(config: &Config, link: &str) -> std::io::Result<()> {
-    let file = config.state.join("page.html");
+    let file = config.state_folder().sign_in_page();
     std::fs::write(&file, format!("<!doctype html><meta http-equiv=refresh content=\"0;url={link}\">"))?;
     let opener = if pomona_common::platform::is_macos() { "open" } else { "xdg-open" };
     Command::new(opener)

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, bail};
 use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
-use pomona_common::{NodeId, durable};
+use pomona_common::{NodeId, StateFolder, durable};
 use pomona_link::{Authority, Membership, Standing};
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
@@ -17,25 +17,12 @@ use zip::{CompressionMethod, ZipArchive, ZipWriter};
 use crate::client::admin::call;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
-use crate::host::store_node;
 use crate::terminal::tables;
 
 /// File with a backup's metadata.
 const MANIFEST: &str = "backup.json";
 /// Version of the file's layout.
 const FORMAT_VERSION: u64 = 1;
-/// Folders below the state folder that make a coordinator. Blobs are not among them: they hold prompts and answers.
-const FOLDERS: [&str; 2] = ["cluster", "coordinator"];
-/// The identity of this machine's node, to which its name, role and pins belong. Versions before 0.3.0 neither
-/// write nor read these entries.
-const NODE_FILES: [&str; 4] = ["node/id", "node/join.key", store_node::MARKER, MEMBERSHIP];
-const MEMBERSHIP: &str = "node/membership";
-/// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
-const FIND_NODE_MARKER: &str = "coordinator/find-node";
-/// Databases that a running coordinator writes to; it hands out copies.
-pub(crate) const DATABASES: [&str; 2] = ["coordinator/log.redb", "coordinator/state.redb"];
-/// Files without which a coordinator cannot start.
-const REQUIRED_FILES: [&str; 3] = ["cluster/ca.key", "cluster/number", "coordinator/log.redb"];
 /// Far more than logs and journals of years.
 const MAX_UNPACKED_BYTES: u64 = 16 << 30;
 
@@ -52,23 +39,50 @@ struct Manifest {
     at_s: u64,
 }
 
+/// The folders that make a coordinator. Blobs are not among them: they hold prompts and answers.
+fn coordinator_folders(state: &StateFolder) -> [PathBuf; 2] {
+    [state.authority(), state.coordinator()]
+}
+
+/// The identity of this machine's node, to which its name, role and pins belong. Versions before 0.3.0 neither
+/// write nor read these entries.
+fn node_files(state: &StateFolder) -> [PathBuf; 4] {
+    [state.own_id(), state.join_key(), state.store_only_marker(), state.membership()]
+}
+
+/// The names of the files and folders in a backup.
+fn contents() -> impl Iterator<Item = PathBuf> {
+    let names = StateFolder::relative();
+    coordinator_folders(&names).into_iter().chain(node_files(&names))
+}
+
+/// Databases that a running coordinator writes to; it hands out copies.
+pub(crate) fn databases(state: &StateFolder) -> [PathBuf; 2] {
+    [state.raft_log(), state.raft_state()]
+}
+
+/// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
+fn find_node_marker(state: &StateFolder) -> PathBuf {
+    state.coordinator().join("find-node")
+}
+
 pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Result<()> {
     let machine = Machine::of(config);
-    let state = &config.state;
+    let state = config.state_folder();
     if !machine.has_coordinator() {
         bail!("no coordinator runs on this machine: back up one that `pomona coordinator list` shows");
     }
     if file.exists() {
         bail!("{} exists already: give another name", file.display());
     }
-    let copies = state.join("coordinator/copy");
-    let databases = if machine.serves_admin() {
+    let copies = state.database_copies();
+    let database_folder = if machine.serves_admin() {
         call(config, &pomona_admin::backup::COPY, [], &())?;
         copies.clone()
     } else {
-        state.join("coordinator")
+        state.coordinator()
     };
-    let written = write(state, &databases, file);
+    let written = write(&config.state, &database_folder, file);
     let _ = fs::remove_dir_all(&copies);
     let manifest = written.with_context(|| format!("cannot write {}", file.display()))?;
     if json {
@@ -84,9 +98,10 @@ pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     Ok(())
 }
 
-fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Manifest> {
-    let cluster = fs::read_to_string(state.join("cluster/cluster"))?;
-    let number = fs::read_to_string(state.join("cluster/number"))
+fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Manifest> {
+    let state = StateFolder::new(root);
+    let cluster = fs::read_to_string(state.authority_cluster_id())?;
+    let number = fs::read_to_string(state.coordinator_number())
         .ok()
         .context("the coordinator has never run, so it has no state yet: start it with `pomona up` first")?;
     let manifest = Manifest {
@@ -105,16 +120,16 @@ fn write(state: &Path, databases: &Path, file: &Path) -> anyhow::Result<Manifest
         SimpleFileOptions::default().compression_method(CompressionMethod::Deflated).large_file(true);
     archive.start_file(MANIFEST, options)?;
     archive.write_all(&serde_json::to_vec(&manifest)?)?;
-    for folder in FOLDERS.into_iter().chain(NODE_FILES) {
-        for path in files(&state.join(folder))? {
-            let name = path.strip_prefix(state)?;
-            let is_database = DATABASES.iter().any(|database| name == Path::new(database));
+    for folder in contents() {
+        for path in files(&root.join(folder))? {
+            let name = path.strip_prefix(root)?;
+            let is_database = databases(&state).contains(&path);
             // A cursor that is copied later than the ledger would skip records after a restore.
-            if name.starts_with("coordinator/copy") || name.starts_with("coordinator/ledger/cursors") {
+            if path.starts_with(state.database_copies()) || path.starts_with(state.ledger().join("cursors")) {
                 continue;
             }
             let from = match name.file_name() {
-                Some(database) if is_database => databases.join(database),
+                Some(database) if is_database => database_folder.join(database),
                 _ => path.clone(),
             };
             archive.start_file_from_path(name, options)?;
@@ -153,10 +168,10 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     let (mut archive, manifest) = open(file)?;
     refuse_occupied(config, &manifest.cluster)?;
 
-    // The folder lies in the state folder, so that renames can move its files into place.
-    let unpacked = config.state.join("restore.partial");
+    let unpacked = config.state_folder().unpacked_backup();
     let _ = fs::remove_dir_all(&unpacked);
-    let prepared = unpack(&mut archive, &unpacked).and_then(|()| renew_membership(&unpacked));
+    let prepared =
+        unpack(&mut archive, &unpacked).and_then(|()| renew_membership(&StateFolder::new(&unpacked)));
     if let Err(error) = prepared {
         let _ = fs::remove_dir_all(&unpacked);
         return Err(error.context(format!("{} is damaged; nothing was changed", file.display())));
@@ -200,19 +215,22 @@ fn report_restored(config: &Config, manifest: &Manifest) {
 
 /// A restore replaces nothing: the machine must be in no cluster, and run no node.
 fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
-    let state = &config.state;
-    let memberships = [("cluster/cluster", "has cluster"), ("node/membership/cluster", "belongs to cluster")];
+    let state = config.state_folder();
+    let memberships = [
+        (state.authority_cluster_id(), "has cluster"),
+        (state.membership_cluster_id(), "belongs to cluster"),
+    ];
     for (path, what) in memberships {
-        if let Ok(own) = fs::read_to_string(state.join(path)) {
+        if let Ok(own) = fs::read_to_string(path) {
             let own = own.trim();
             bail!(
                 "this machine {what} {own} already, and the backup is of {cluster}: move {} away first",
-                state.display()
+                config.state.display()
             );
         }
     }
-    if FOLDERS.iter().any(|folder| state.join(folder).exists()) {
-        bail!("this machine already has partial cluster state: move {} away first", state.display());
+    if coordinator_folders(&state).iter().any(|folder| folder.exists()) {
+        bail!("this machine already has partial cluster state: move {} away first", config.state.display());
     }
     if Machine::of(config).runs(Part::Node) {
         bail!("a node is running on this machine: stop it with `pomona down` first");
@@ -221,10 +239,10 @@ fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
 }
 
 /// The certificate of a node that had joined may have expired since the backup.
-fn renew_membership(unpacked: &Path) -> anyhow::Result<()> {
-    let folder = unpacked.join(MEMBERSHIP);
+fn renew_membership(unpacked: &StateFolder) -> anyhow::Result<()> {
+    let folder = unpacked.membership();
     if let Some(mut membership) = Membership::open(&folder)? {
-        let authority = Authority::open(&unpacked.join("cluster"))?;
+        let authority = Authority::open(&unpacked.authority())?;
         let certificate =
             authority.certify_node(membership.node(), Standing::Authority, &membership.public_key()?)?;
         membership.renew(&folder, certificate)?;
@@ -233,19 +251,20 @@ fn renew_membership(unpacked: &Path) -> anyhow::Result<()> {
 }
 
 fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
-    let node = state.join("node");
-    let has_node_id = unpacked.join("node/id").exists() || state.join("node/id").exists();
+    let names = StateFolder::relative();
+    let node = state.join(names.node());
+    let has_node_id = unpacked.join(names.own_id()).exists() || state.join(names.own_id()).exists();
     if !has_node_id {
-        fs::write(unpacked.join(FIND_NODE_MARKER), "")?;
+        fs::write(unpacked.join(find_node_marker(&names)), "")?;
     }
     // Syncs come before and after the renames only, so that a power cut hardly ever falls between two of them.
     durable::sync_tree(unpacked)?;
-    for name in NODE_FILES.into_iter().filter(|name| unpacked.join(name).exists()) {
+    for name in node_files(&names).into_iter().filter(|name| unpacked.join(name).exists()) {
         fs::create_dir_all(&node)?;
-        durable::rename_unsynced(&unpacked.join(name), &state.join(name))?;
+        durable::rename_unsynced(&unpacked.join(&name), &state.join(name))?;
     }
-    for folder in FOLDERS {
-        durable::rename_unsynced(&unpacked.join(folder), &state.join(folder))?;
+    for folder in coordinator_folders(&names) {
+        durable::rename_unsynced(&unpacked.join(&folder), &state.join(folder))?;
     }
     if node.exists() {
         durable::sync(&node)?;
@@ -256,18 +275,18 @@ fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
 
 /// At the first start after a restore without a node id, gives this machine's node the id that it had.
 pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: bool) -> io::Result<()> {
-    let marker = config.state.join(FIND_NODE_MARKER);
+    let state = config.state_folder();
+    let marker = find_node_marker(&state);
     if !marker.exists() {
         return Ok(());
     }
-    let node_folder = Machine::of(config).node_folder();
-    let id_file = node_folder.join("id");
+    let id_file = state.own_id();
     match former.filter(|_| !id_file.exists()) {
         Some(node) => {
-            fs::create_dir_all(&node_folder)?;
+            fs::create_dir_all(state.node())?;
             if !starts_node {
                 // Otherwise the id would mean that a real node offers this machine's models.
-                durable::write(&config.state.join(store_node::MARKER), "")?;
+                durable::write(&state.store_only_marker(), "")?;
             }
             durable::write(&id_file, node.to_string())?;
             tracing::info!(%node, "this machine's node is restored");
@@ -304,9 +323,12 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
             bail!("it is larger than any backup");
         }
     }
-    for needed in REQUIRED_FILES {
-        if !to.join(needed).exists() {
-            bail!("{needed} is missing");
+
+    // A coordinator cannot start without these files.
+    let names = StateFolder::relative();
+    for needed in [names.authority_key(), names.coordinator_number(), names.raft_log()] {
+        if !to.join(&needed).exists() {
+            bail!("{} is missing", needed.display());
         }
     }
     Ok(())
@@ -315,7 +337,7 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
 /// Whether an entry is one that a backup has. Other names could write anywhere, also outside the state folder.
 fn is_restored(name: &Path) -> bool {
     let is_plain = name.components().all(|part| matches!(part, Component::Normal(_)));
-    is_plain && FOLDERS.iter().chain(&NODE_FILES).any(|known| name.starts_with(known))
+    is_plain && contents().any(|known| name.starts_with(known))
 }
 
 #[cfg(test)]
@@ -325,6 +347,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::host::store_node;
 
     #[test]
     fn a_backup_of_a_newer_version_is_refused_by_name() -> anyhow::Result<()> {
@@ -348,8 +371,8 @@ mod tests {
     fn restored(folder: &Path, files: &[(&str, &str)]) -> anyhow::Result<Config> {
         let mut config = Config::load("", &BTreeMap::new())?;
         config.state = folder.join("old");
-        let needed =
-            ["cluster/cluster", "cluster/number", "cluster/ca.key", DATABASES[0]].map(|name| (name, "1"));
+        let needed = ["cluster/cluster", "cluster/number", "cluster/ca.key", "coordinator/log.redb"]
+            .map(|name| (name, "1"));
         for (name, text) in needed.iter().chain(files) {
             let path = config.state.join(name);
             fs::create_dir_all(path.parent().context("no folder")?)?;
@@ -364,7 +387,7 @@ mod tests {
     #[test]
     fn the_node_id_is_restored_but_no_model_or_blob() -> anyhow::Result<()> {
         let folder = tempfile::tempdir()?;
-        let blob = pomona_link::blobs::BlobFolder::coordinator_path(Path::new("")).join("a");
+        let blob = StateFolder::relative().coordinator_blobs().join("a");
         let files = [
             ("node/id", "own"),
             ("node/models/a/weights", ""),

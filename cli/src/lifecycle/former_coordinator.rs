@@ -4,9 +4,7 @@ use std::fs;
 
 use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
-use pomona_common::durable;
-use pomona_coordinator::authority_folder;
-use pomona_link::blobs::BlobFolder;
+use pomona_common::{StateFolder, durable};
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
 use crate::host::machine::Machine;
@@ -32,9 +30,9 @@ pub(crate) fn become_node(config: &Config) -> anyhow::Result<()> {
 }
 
 fn convert(config: &Config) -> anyhow::Result<()> {
-    let authority = authority_folder(config);
+    let own = config.state_folder();
     let (_, state) = pomona_coordinator::stored_state(config)?;
-    let mut addresses = coordinator_credentials::read_coordinators(&authority)?;
+    let mut addresses = coordinator_credentials::read_coordinators(&own.authority())?;
     for (_, address) in state.coordinator_addresses() {
         if !addresses.contains(&address) {
             addresses.push(address);
@@ -44,20 +42,21 @@ fn convert(config: &Config) -> anyhow::Result<()> {
     let given_addresses = given.read()?;
     pomona_node::issue_own_membership(config, addresses)?;
 
-    let aside = config.state.join(format!("former-coordinator-{}", pomona_clocks::wall_s()));
+    let aside = own.former_coordinator(pomona_clocks::wall_s());
     fs::create_dir_all(&aside)?;
+    let former = StateFolder::new(&aside);
     // The authority is last: while it is there, this is repeated.
-    for (folder, name) in [
-        (BlobFolder::coordinator_path(&config.state), "blobs"),
-        (config.state.join("coordinator"), "coordinator"),
-        (authority, "cluster"),
+    for (folder, place) in [
+        (own.coordinator_blobs(), former.blobs()),
+        (own.coordinator(), former.coordinator()),
+        (own.authority(), former.authority()),
     ] {
         if folder.exists() {
-            durable::rename(&folder, &aside.join(name))?;
+            durable::rename(&folder, &place)?;
         }
     }
     given.write(&given_addresses)?;
-    fs::remove_file(aside.join("cluster/ca.key"))?;
+    fs::remove_file(former.authority_key())?;
     tables::inform(&format!(
         "This machine's coordinator was removed, so it is a plain node now. The coordinator's logs and data are in {}.",
         aside.display()

@@ -173,7 +173,7 @@ pub(crate) fn is_accepted(config: &Config, own: &ClusterMembership) -> Option<bo
 /// What this machine is in the token's cluster by an earlier join.
 fn joined_earlier(config: &Config, token: &JoinToken, was_dialled: bool) -> Option<Parts> {
     if let Ok(authority) = Authority::open(&pomona_coordinator::authority_folder(config)) {
-        let has_joined = config.state.join("node/join.key").exists();
+        let has_joined = config.state_folder().join_key().exists();
         return (has_joined && authority.cluster() == token.cluster()).then_some(Parts::Coordinator);
     }
     let own = belonging(config).ok()??;

@@ -81,7 +81,7 @@ async fn run_parts(
     let parts = if is_up && is_plain_node(config) { Parts::Node } else { parts };
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let folders = [pomona_coordinator::authority_folder(config), config.state.join("coordinator")];
+    let folders = [config.state_folder().authority(), config.state_folder().coordinator()];
     let is_new = !folders.iter().any(|folder| folder.exists());
     let authority = open_authority(config, parts)?;
     let started = start(config, parts, authority.clone()).await;
@@ -171,14 +171,14 @@ fn open_authority(config: &Config, parts: Parts) -> anyhow::Result<Option<Arc<Au
             Some(pomona_coordinator::open_authority(config, new_cluster()?)?)
         }
         // On the machine of the coordinator the node uses the same authority.
-        Parts::Node if folder.join("ca.key").exists() => Some(Authority::open(&folder)?.into()),
+        Parts::Node if config.state_folder().has_coordinator() => Some(Authority::open(&folder)?.into()),
         Parts::Node => None,
     })
 }
 
 /// Whether this machine has joined a cluster as a node, and not as a coordinator.
 fn is_plain_node(config: &Config) -> bool {
-    let number = pomona_coordinator::authority_folder(config).join("number");
+    let number = config.state_folder().coordinator_number();
     Machine::of(config).is_member() && !number.exists()
 }
 

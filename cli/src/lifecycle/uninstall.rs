@@ -28,7 +28,8 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
         service.has_state(&config.state)
             || (installation.is_some() && Installation::of_program(&service.program) == installation)
     });
-    let node = machine.node_id().ok().filter(|_| machine.is_member());
+    let is_member = machine.is_member();
+    let node = machine.node_id().ok().filter(|_| is_member);
     match &node {
         Some(node) => job_losses::announce_of_node(config, node),
         None => job_losses::announce_of_own_cluster(
@@ -48,7 +49,8 @@ pub(crate) fn run(config: &Config, options: &Uninstall, json: bool) -> anyhow::R
     }
     process::stop(config, Part::Node)?;
     process::stop(config, Part::Coordinator)?;
-    if node.is_some() {
+    // Also with a damaged id: a rented machine must lose its data.
+    if is_member {
         pomona_node::leave_cluster(config)?;
     }
     delete_private_data(config)?;
@@ -78,10 +80,10 @@ fn question(config: &Config) -> &'static str {
 fn delete_private_data(config: &Config) -> anyhow::Result<()> {
     let state = &config.state;
     let failed = || format!("cannot delete the disk cache and batch data in {}", state.display());
-    if state.join("node").exists() {
+    if config.state_folder().node().exists() {
         pomona_node::disk_cache::clear(config).with_context(failed)?;
     }
-    or_absent(std::fs::remove_dir_all(state.join("blobs"))).with_context(failed)?;
+    or_absent(std::fs::remove_dir_all(config.state_folder().blobs())).with_context(failed)?;
     saved_state::discard(state).with_context(failed)
 }
 

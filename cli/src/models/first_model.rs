@@ -13,12 +13,9 @@ use crate::models::store;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
-/// Keeps a model that was removed on purpose from coming back.
-const MARKER: &str = "node/had-model";
-
 /// Pulls the first model if one is due; false if that failed.
 pub(crate) fn ensure(config: &Config, progress: &Progress) -> bool {
-    let is_due = !config.state.join(MARKER).exists();
+    let is_due = !config.state_folder().had_model_marker().exists();
     let Some(model) = config.first_model.as_ref().filter(|_| is_due) else {
         return true;
     };
@@ -45,5 +42,5 @@ fn pull(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Resu
         let record = store::download(config, &store::puller(config)?, &snapshot, model, progress)?;
         store::report(config, &record, false)?;
     }
-    Ok(fs::write(config.state.join(MARKER), "")?)
+    Ok(fs::write(config.state_folder().had_model_marker(), "")?)
 }

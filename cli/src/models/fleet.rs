@@ -13,7 +13,6 @@ use pomona_decide::Availability;
 
 use super::fit::{Hardware, MIN_AGENT_TOKENS, MacSpeed, fit};
 use super::shape::Shape;
-use crate::host::machine::Machine;
 use crate::terminal::format;
 
 /// Machines on which a model has the same context and speed.
@@ -67,7 +66,7 @@ pub(crate) fn hardware_of(node: &NodeStatus) -> Option<Hardware> {
 
 /// This machine as the planner sees it, or by its sensors and settings while its node is in no status.
 pub(crate) fn own_hardware(config: &Config, status: &Status) -> Option<Hardware> {
-    let id = Machine::of(config).node_id().ok().and_then(|id| id.parse().ok());
+    let id = config.state_folder().node_id();
     let reported = id.and_then(|id| status.node(id)).and_then(hardware_of);
     reported.or_else(|| probed_hardware(config, None))
 }

@@ -14,7 +14,6 @@ use super::untagged;
 use crate::arguments::Stop;
 use crate::client::admin;
 use crate::client::nodes::find_node;
-use crate::host::machine::Machine;
 use crate::terminal::tables;
 
 /// Longest wait for the unload. The stop holds beyond it.
@@ -76,8 +75,8 @@ fn chosen_nodes(config: &Config, options: &Stop, status: &Status) -> anyhow::Res
     }
     if options.nodes.is_empty() {
         // A coordinator may have no node.
-        let own = Machine::of(config).node_id().unwrap_or_default();
-        return Ok(ids.filter(|id| id.to_string() == own).collect());
+        let own = config.state_folder().node_id();
+        return Ok(ids.filter(|id| Some(*id) == own).collect());
     }
     options.nodes.iter().map(|text| Ok(find_node(&status.nodes, text)?.id)).collect()
 }

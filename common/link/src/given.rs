@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use pomona_common::HostPort;
+use pomona_common::{HostPort, StateFolder};
 
 use crate::error::LinkError;
 use crate::files::{file_error, write_private};
@@ -20,7 +20,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of given addresses in one state folder.
 #[derive(Debug, Clone)]
 pub struct GivenAddresses {
-    state: PathBuf,
+    state: StateFolder,
 }
 
 impl GivenAddresses {
@@ -28,7 +28,7 @@ impl GivenAddresses {
     pub const MAX: usize = 16;
 
     pub fn in_state(state: &Path) -> Self {
-        Self { state: state.to_owned() }
+        Self { state: StateFolder::new(state) }
     }
 
     /// The addresses; none without the file.
@@ -113,10 +113,9 @@ impl GivenAddresses {
 
     /// Beside the credentials, so that it is backed up and deleted with them.
     fn path(&self) -> PathBuf {
-        let authority = self.state.join("cluster");
-        match authority.join("ca.key").exists() {
-            true => authority.join(FILE),
-            false => self.state.join("node/membership").join(FILE),
+        match self.state.has_coordinator() {
+            true => self.state.authority().join(FILE),
+            false => self.state.membership().join(FILE),
         }
     }
 }

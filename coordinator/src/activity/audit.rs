@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_common::ClusterId;
+use pomona_common::{ClusterId, StateFolder};
 use pomona_decide::{AuditBook, AuditEntry, ClusterState};
 use pomona_journal::{Bounds, Journal};
 use pomona_raft::Replica;
@@ -28,7 +28,7 @@ impl Chain {
     /// neither read as this one's nor lost.
     pub(crate) fn changes(state: &Path, cluster: ClusterId) -> Self {
         Self {
-            folder: state.join("coordinator/audit").join(cluster.to_string()),
+            folder: StateFolder::new(state).coordinator().join("audit").join(cluster.to_string()),
             bounds: CHANGE_LOG_SIZE,
             book: |state| &state.audit,
         }
@@ -37,7 +37,7 @@ impl Chain {
     /// Log of requests sent to clouds, likewise by cluster.
     pub(crate) fn spills(state: &Path, cluster: ClusterId) -> Self {
         Self {
-            folder: state.join("coordinator/spills").join(cluster.to_string()),
+            folder: StateFolder::new(state).coordinator().join("spills").join(cluster.to_string()),
             bounds: SPILL_LOG_SIZE,
             book: |state| &state.clouds.spills,
         }

@@ -16,7 +16,7 @@ pub(crate) const FOUNDER: u64 = 1;
 /// The files cannot be read or written.
 pub fn open_authority(config: &Config, new_cluster: ClusterId) -> Result<Arc<Authority>, LinkError> {
     let folder = authority_folder(config);
-    if coordinator_credentials::read_number(&folder)?.is_some() && !folder.join("ca.key").exists() {
+    if coordinator_credentials::read_number(&folder)?.is_some() && !config.state_folder().has_coordinator() {
         let why = "this machine has not finished joining: repeat `pomona join`";
         return Err(LinkError::Certificate(why.into()));
     }
@@ -26,5 +26,5 @@ pub fn open_authority(config: &Config, new_cluster: ClusterId) -> Result<Arc<Aut
 
 /// Folder with a coordinator's certificate authority and number.
 pub fn authority_folder(config: &Config) -> PathBuf {
-    config.state.join("cluster")
+    config.state_folder().authority()
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pomona_common::{ClusterId, HostPort, NodeId, durable};
+use pomona_common::{ClusterId, HostPort, NodeId, StateFolder, durable};
 use pomona_link::{
     Authority, GivenAddresses, Identity, LinkError, Membership, Role, coordinator_credentials,
 };
@@ -22,19 +22,17 @@ pub(crate) enum Credentials {
 }
 
 impl Credentials {
-    /// Finds the membership below the node's folder, else the authority, else none. A node that joined keeps its
+    /// Finds the membership in the state folder, else the authority, else none. A node that joined keeps its
     /// identity when its machine becomes a coordinator as well.
     pub(crate) fn find(
         authority: Option<Arc<Authority>>,
-        authority_folder: &Path,
-        node_folder: &Path,
+        state: &StateFolder,
     ) -> Result<Option<Self>, LinkError> {
-        let folder = membership_folder(node_folder);
+        let folder = state.membership();
         if let Some(membership) = Membership::open(&folder)? {
             return Ok(Some(Credentials::Member { folder, membership: Mutex::new(membership) }));
         }
-        Ok(authority
-            .map(|authority| Credentials::Authority { folder: authority_folder.to_owned(), authority }))
+        Ok(authority.map(|authority| Credentials::Authority { folder: state.authority(), authority }))
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -111,11 +109,6 @@ impl Credentials {
             Credentials::Member { membership, .. } => Ok(membership.lock().coordinators().to_vec()),
         }
     }
-}
-
-/// Where a membership is kept, below the node's state folder.
-pub(crate) fn membership_folder(node_folder: &Path) -> PathBuf {
-    node_folder.join("membership")
 }
 
 /// The number of coordinators that the cluster named last, from a membership's folder.

@@ -10,15 +10,13 @@ use pomona_common::NodeId;
 use pomona_link::Authority;
 use pomona_link::https::{Tls, TlsError};
 
-use crate::cluster::credentials::membership_folder;
-
 const NO_CLUSTER: &str =
     "this machine is in no cluster; join one, or set tls.certificate and tls.key instead of tls.issuer";
 const NO_CLUSTER_ANY_MORE: &str = "this endpoint served TLS, and its machine is in no cluster; join one, set tls.certificate and tls.key, or allow plain HTTP with `pomona listen --http --no-tls`";
 
 /// The file with the certificate that a coordinator issued. It is deleted with the membership.
 pub fn issued_certificate(config: &Config) -> PathBuf {
-    membership_folder(&config.state.join("node")).join("https.pem")
+    config.state_folder().membership().join("https.pem")
 }
 
 /// `authority` is there on a coordinator's machine, and `machine` is that machine's name.
@@ -46,7 +44,7 @@ pub(crate) fn start(
         }
         files => files?,
     };
-    let is_member = membership_folder(&config.state.join("node")).exists();
+    let is_member = config.state_folder().has_joined();
     let tls = match (files, authority) {
         (Some(tls), _) => tls,
         (None, Some(authority)) => Tls::from_authority(authority, pomona_probe::certified_names(&machine))?,
@@ -66,7 +64,7 @@ pub(crate) fn start(
 
 fn from_coordinator(config: &Config, node: NodeId) -> Tls {
     // The node's own socket forwards the call to a live coordinator.
-    let client = Client::new(config.state.join("admin.sock"), "");
+    let client = Client::new(config.state_folder().admin_socket(), "");
     let request = move |public_key: Vec<u8>| certify(client.clone(), node, public_key);
     Tls::from_coordinator(issued_certificate(config), request)
 }

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use pomona_cluster_config::server_address;
 use pomona_common::hex;
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use pomona_common::state_folder::node_entry;
 use pomona_common::{ModelDigests, ModelName, ModelRecord, ServerAddress, durable};
 use pomona_upstream::Client;
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ use crate::files;
 /// File in a model's folder that names its server, in place of weights.
 const ADOPTED_FILE: &str = "adopted.json";
 /// File in the node's folder that names the server with the GPU, while it is lent.
-const GPU_LEASE_FILE: &str = "gpu.json";
+const GPU_LEASE_FILE: &str = node_entry::GPU_LEASE;
 
 /// A model that a server has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use pomona_common::ModelName;
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::machine::tuning::{FOLDER, RunningStep, STEP_FILE, TuningRecord};
+use pomona_common::machine::tuning::{RunningStep, STEP_FILE, TuningRecord};
+use pomona_common::{ModelName, StateFolder};
 
 use crate::files;
 
@@ -15,12 +15,12 @@ const MAX_RECORD_BYTES: u64 = 1 << 20;
 
 /// The records in a machine's state folder, ordered by their models. Damaged files are skipped.
 pub fn records(state: &Path) -> Vec<TuningRecord> {
-    read_folder(&state.join(FOLDER))
+    read_folder(&StateFolder::new(state).tuning())
 }
 
 /// The folder of the records, which lies beside the node's own.
 pub(crate) fn folder(node_folder: &Path) -> PathBuf {
-    node_folder.with_file_name(FOLDER)
+    StateFolder::containing(node_folder).tuning()
 }
 
 /// Whether a record shows a running trial of one of these models.

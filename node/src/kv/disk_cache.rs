@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pomona_cluster_config::{Config, EngineKind};
+use pomona_common::state_folder::node_entry;
 use pomona_common::{MachineRole, ModelRecord};
 use pomona_node_decide::disk_cache::CacheHost;
 pub use pomona_node_decide::disk_cache::DiskCacheOff;
 use pomona_store::blocks;
 pub use pomona_store::blocks::{Counters, Usage};
 
-use crate::cluster::credentials;
 use crate::cluster::keys;
 use crate::{files, store};
 pub(crate) use keeper::Keeper;
 
 /// In the node's folder.
-const BLOCKS: &str = "kv-cache";
+const BLOCKS: &str = node_entry::KV_CACHE;
 /// Outside the blocks' folder, so that a copy of that folder is unreadable.
 const SECRET: &str = "kv-cache.key";
 
@@ -43,9 +43,9 @@ pub struct Status {
 /// # Errors
 /// The state folder cannot be read.
 pub fn status(config: &Config) -> io::Result<Status> {
-    let node = node_folder(config);
-    let is_in_cluster =
-        credentials::membership_folder(&node).exists() || config.state.join("cluster/ca.key").exists();
+    let state = config.state_folder();
+    let node = state.node();
+    let is_in_cluster = state.has_joined() || state.has_coordinator();
     let folder = node.join(BLOCKS);
     let summary = blocks::summarize(&folder)?;
     let (usage, max_bytes) = (summary.total(), config.disk_cache.max_bytes());
@@ -69,7 +69,7 @@ pub fn status(config: &Config) -> io::Result<Status> {
 /// # Errors
 /// A file cannot be deleted.
 pub fn clear(config: &Config) -> io::Result<Usage> {
-    blocks::clear(&node_folder(config).join(BLOCKS))
+    blocks::clear(&config.state_folder().node().join(BLOCKS))
 }
 
 /// Deletes the blocks of models that are no longer in the store.
@@ -77,12 +77,12 @@ pub fn clear(config: &Config) -> io::Result<Usage> {
 /// # Errors
 /// A file cannot be deleted.
 pub fn delete_removed_models(config: &Config) -> io::Result<()> {
-    let node = node_folder(config);
-    let folder = node.join(BLOCKS);
+    let state = config.state_folder();
+    let folder = state.node().join(BLOCKS);
     if !folder.exists() {
         return Ok(());
     }
-    retain_models(&folder, &store::scan(&node.join("models")))
+    retain_models(&folder, &store::scan(&state.models()))
 }
 
 /// Deletes the secret and all blocks of a stopped node.
@@ -95,10 +95,6 @@ pub(crate) fn erase(node_folder: &Path) -> io::Result<()> {
 fn retain_models(folder: &Path, models: &[ModelRecord]) -> io::Result<()> {
     let weights = Vec::from_iter(models.iter().map(|model| model.digests.weights.as_str()));
     blocks::retain_weights(folder, &weights).map(drop)
-}
-
-fn node_folder(config: &Config) -> PathBuf {
-    config.state.join("node")
 }
 
 fn host(config: &Config, is_in_cluster: bool, role: Option<MachineRole>) -> CacheHost {

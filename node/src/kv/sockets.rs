@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::kv_permit::KvRequest;
-use pomona_common::{NodeId, Request, limits};
+use pomona_common::{NodeId, Request, StateFolder, limits};
 use pomona_link::LinkError;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// macOS limits a socket's path to 104 bytes. With six digits, `run/NUMBER` fits wherever `admin.sock` does.
-const FOLDER: &str = "run";
+/// Six digits keep the path short enough: see [`StateFolder::kv_sockets`].
 const SOCKET_NUMBERS: u32 = 1_000_000;
 /// Time for the engine to connect, which it does between two steps.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,7 +93,7 @@ impl KvSockets {
         let (fetch_sender, fetch_receiver) = mpsc::channel(limits::KV_PENDING_TRANSFERS);
         let (serve_sender, serve_receiver) = mpsc::channel(limits::KV_TRANSFERS);
         let sockets = Self {
-            folder: state.join(FOLDER),
+            folder: StateFolder::new(state).kv_sockets(),
             last_number: 0,
             fetches: fetch_sender,
             own_engine: SourceEngine(serve_sender.clone()),

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::coordinators::Coordinators;
-use crate::cluster::credentials::{Credentials, membership_folder};
+use crate::cluster::credentials::Credentials;
 use crate::{NodeError, join_cluster};
 
 /// Coordinators dial every few seconds.
@@ -25,7 +25,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// # Errors
 /// The stored address is damaged.
 pub fn dial_back_address(config: &Config) -> Result<Option<SocketAddr>, LinkError> {
-    dial_back::stored_address(&membership_folder(&config.state.join("node")))
+    dial_back::stored_address(&config.state_folder().membership())
 }
 
 /// As [`join_cluster`], through a coordinator that dials this machine at `listen`. Returns its address too.
@@ -50,7 +50,7 @@ pub async fn join_when_dialled(
         let address = dial.finish(None).await?.address;
         match join_cluster(config, token, address, name).await {
             Ok(joined) => {
-                dial_back::store_address(&membership_folder(&config.state.join("node")), listen)?;
+                dial_back::store_address(&config.state_folder().membership(), listen)?;
                 // Also if there are none: without the file, the router's temporary address would count as given.
                 file.write(&given)?;
                 return Ok((joined, address));

@@ -4,11 +4,9 @@ use std::fs;
 use std::net::SocketAddr;
 
 use pomona_cluster_config::Config;
-use pomona_link::blobs::BlobFolder;
 use pomona_link::join::{self, Joined};
 use pomona_link::{Authority, JoinToken, LinkError, Membership};
 
-use crate::cluster::credentials;
 use crate::kv::disk_cache;
 use crate::membership::lease;
 use crate::{NodeError, files, node_id, state_error};
@@ -23,15 +21,15 @@ pub async fn join_cluster(
     coordinator: SocketAddr,
     name: &str,
 ) -> Result<Joined, NodeError> {
-    let folder = config.state.join("node");
+    let state = config.state_folder();
+    let folder = state.node();
     lease::finish(&folder).map_err(state_error(&folder))?;
     fs::create_dir_all(&folder).map_err(state_error(&folder))?;
-    let authority = config.state.join("cluster");
-    if authority.join("ca.key").exists() {
+    if state.has_coordinator() {
         return Err(NodeError::OwnCluster(config.state.clone()));
     }
-    let place = credentials::membership_folder(&folder);
-    let (id_file, key_file) = (folder.join("id"), folder.join("join.key"));
+    let place = state.membership();
+    let (id_file, key_file) = (state.own_id(), state.join_key());
     let own = Membership::open(&place)?;
     join::check_cluster(token, own.as_ref().map(Membership::cluster))?;
     let id = match &own {
@@ -43,7 +41,7 @@ pub async fn join_cluster(
     let joined = match join::join(coordinator, token, &applicant).await {
         // A revoked id and key are refused for ever: the token lets the machine in under new ones.
         Err(LinkError::Revoked) => {
-            for gone in [&BlobFolder::node_path(&config.state), &place, &id_file, &key_file] {
+            for gone in [&state.node_blobs(), &place, &id_file, &key_file] {
                 files::remove(gone).map_err(state_error(gone))?;
             }
             let applicant = join::Applicant::open(&key_file, node_id(&id_file)?, name.to_owned())?;
@@ -60,7 +58,7 @@ pub async fn join_cluster(
             membership.save(&place)?;
         }
         Joined::Coordinator(commission) => {
-            commission.save(&authority)?;
+            commission.save(&state.authority())?;
         }
     }
     Ok(joined)
@@ -71,14 +69,15 @@ pub async fn join_cluster(
 /// # Errors
 /// The authority cannot be read, or the membership not written.
 pub fn issue_own_membership(config: &Config, coordinators: Vec<SocketAddr>) -> Result<(), NodeError> {
-    let folder = config.state.join("node");
-    let place = credentials::membership_folder(&folder);
+    let state = config.state_folder();
+    let folder = state.node();
+    let place = state.membership();
     if Membership::open(&place)?.is_some() {
         return Ok(());
     }
     fs::create_dir_all(&folder).map_err(state_error(&folder))?;
-    let authority = Authority::open(&config.state.join("cluster"))?;
-    Membership::issue(&authority, node_id(&folder.join("id"))?, coordinators)?.save(&place)?;
+    let authority = Authority::open(&state.authority())?;
+    Membership::issue(&authority, node_id(&state.own_id())?, coordinators)?.save(&place)?;
     Ok(())
 }
 
@@ -88,17 +87,12 @@ pub fn issue_own_membership(config: &Config, coordinators: Vec<SocketAddr>) -> R
 /// # Errors
 /// Something cannot be removed.
 pub fn leave_cluster(config: &Config) -> Result<(), NodeError> {
-    let folder = config.state.join("node");
+    let state = config.state_folder();
+    let folder = state.node();
     lease::destroy_if_rented(&folder).map_err(state_error(&folder))?;
     disk_cache::erase(&folder).map_err(state_error(&folder))?;
     // The membership goes last: while it is there, the command can be repeated.
-    for path in [
-        BlobFolder::node_path(&config.state),
-        folder.join("join.key"),
-        crate::engines::tuning::folder(&folder),
-        folder.join("id"),
-        credentials::membership_folder(&folder),
-    ] {
+    for path in [state.node_blobs(), state.join_key(), state.tuning(), state.own_id(), state.membership()] {
         files::remove(&path).map_err(state_error(&path))?;
     }
     Ok(())

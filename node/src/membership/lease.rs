@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_common::durable;
+use pomona_common::state_folder::node_entry::{MEMBERSHIP, MODELS};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -32,11 +33,9 @@ const DELETION_MARKER: &str = "evicting";
 const LEASE_END_FILE: &str = "lease";
 /// Marks the machine as rented.
 const RENTED_MARKER: &str = "rented";
-/// Deleted last: the node needs it to report that it is done.
-const MEMBERSHIP: &str = "membership";
 /// Folders that may be symbolic links to a user's disk: the models, and their name while they are moved into an
 /// encrypted volume.
-const LINKABLE_FOLDERS: [&str; 2] = ["models", vault::CLEAR];
+const LINKABLE_FOLDERS: [&str; 2] = [MODELS, vault::CLEAR];
 
 /// When the lease ends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -255,6 +254,7 @@ fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
             note(remove(&entry.path(), follow));
         }
     }
+    // Deleted last: the node needs its membership to report that it is done.
     let membership = folder.join(MEMBERSHIP);
     if membership.exists() {
         for entry in fs::read_dir(&membership)? {

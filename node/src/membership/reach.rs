@@ -11,7 +11,7 @@ use pomona_link::{
     any_port_toward, coordinator_credentials, renew, resolve,
 };
 
-use crate::cluster::credentials::{coordinator_count, membership_folder};
+use crate::cluster::credentials::coordinator_count;
 
 /// A coordinator that refuses a node says so within this time.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -36,7 +36,7 @@ pub struct ClusterMembership {
 /// # Errors
 /// The stored membership is damaged.
 pub fn belonging(config: &Config) -> Result<Option<ClusterMembership>, LinkError> {
-    let folder = membership_folder(&config.state.join("node"));
+    let folder = config.state_folder().membership();
     let Some(membership) = Membership::open(&folder)? else {
         return Ok(None);
     };
@@ -71,10 +71,11 @@ impl Prober {
     /// # Errors
     /// They are damaged.
     pub fn open(config: &Config) -> Result<Option<Self>, LinkError> {
-        let folder = config.state.join("cluster");
-        let has_coordinator = folder.join("ca.key").exists();
+        let state = config.state_folder();
+        let folder = state.authority();
+        let has_coordinator = state.has_coordinator();
         let mut stored = coordinator_credentials::read_coordinators(&folder)?;
-        let (cluster, caller) = match Membership::open(&membership_folder(&config.state.join("node")))? {
+        let (cluster, caller) = match Membership::open(&state.membership())? {
             Some(membership) => {
                 stored.extend_from_slice(membership.coordinators());
                 (membership.cluster(), Caller::Member(ClusterMembership::of(&membership)))

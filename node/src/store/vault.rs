@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use parking_lot::{Mutex, MutexGuard};
+use pomona_common::state_folder::node_entry;
 use pomona_common::{StoreKey, durable};
 
 /// The image, beside the folder that it is mounted at.
@@ -243,7 +244,7 @@ impl Vault {
     }
 
     fn models(&self) -> PathBuf {
-        self.folder.join("models")
+        self.folder.join(node_entry::MODELS)
     }
 
     fn clear(&self) -> PathBuf {

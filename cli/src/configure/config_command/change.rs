@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use pomona_cluster_config::edit::EditError;
 use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Setting, overriding_variable};
-use pomona_common::durable;
+use pomona_common::{StateFolder, durable};
 use serde_json::{Value, json};
 
 use super::no_effect::{self, MachineFacts};
@@ -148,7 +148,7 @@ fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
         let is_service = service.is_some();
         let settings = service.or_else(|| Settings::of_running(state, part))?;
         let (name, default) = match is_service {
-            true => (format!("the {part}'s service"), state.join(settings::FILE_NAME)),
+            true => (format!("the {part}'s service"), StateFolder::new(state).config_file()),
             false => (format!("the running {part}"), settings::default_file(shell.environment)),
         };
         let file = settings.file.as_deref().unwrap_or(&default);

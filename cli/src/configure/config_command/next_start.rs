@@ -43,7 +43,7 @@ pub(super) fn problems(part: Part, (before, after): (&Config, &Config), own_port
 /// A node that has run without a cluster. On a new machine, `pomona up` founds one.
 fn is_lone_node(config: &Config) -> bool {
     let machine = Machine::of(config);
-    machine.node_id().is_ok() && !machine.has_coordinator() && !machine.is_member()
+    config.state_folder().own_id().exists() && !machine.has_coordinator() && !machine.is_member()
 }
 
 pub(super) fn addresses(part: Part, config: &Config) -> [(&'static str, SocketAddr); 2] {

@@ -45,11 +45,11 @@ impl MachineFacts {
     pub(super) fn read(config: &Config, parts: &[Part]) -> Self {
         let machine = Machine::of(config);
         let is_plain_node = machine.is_member();
-        let node = machine.node_id().ok();
+        let node = config.state_folder().node_id();
         let node = node.filter(|_| is_plain_node || machine.has_coordinator());
         let status: Option<Status> = admin::call_within(config, QUERY_TIMEOUT, &STATUS, []);
         let mut nodes = status.iter().flat_map(|status| &status.nodes);
-        let own = nodes.find(|one| Some(one.id.to_string()) == node);
+        let own = nodes.find(|one| Some(one.id) == node);
         let whole = status.as_ref().filter(|status| !status.restricted);
         let knobs = whole.and_then(|_| admin::call_within(config, QUERY_TIMEOUT, &knobs::SHOW, []));
         let slos = whole.and_then(|_| admin::call_within(config, QUERY_TIMEOUT, &slo::SHOW, []));
@@ -60,7 +60,7 @@ impl MachineFacts {
             role: own.map(|own| own.role),
             lacks_power_budget: own.is_some_and(|own| own.connected && own.comfort_watts.is_none()),
             catalogue: whole.map(|status| status.models.iter().map(|one| one.record.name.clone()).collect()),
-            node,
+            node: node.map(|node| node.to_string()),
             is_plain_node,
             is_plain_coordinator: parts == [Part::Coordinator],
             has_agreed_knobs: knobs.is_some_and(|knobs| knobs.agreed),

@@ -6,12 +6,13 @@ use std::path::Path;
 use pomona_cluster_config::{
     Config, ConfigError, Environment, HttpEndpoint, Setting, Source, TlsRecord, TlsSource,
 };
+use pomona_common::StateFolder;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Shell;
 use crate::host::part::Part;
-use crate::host::settings::{FILE_NAME, Settings};
+use crate::host::settings::Settings;
 use crate::terminal::tables;
 
 #[derive(Debug, Serialize)]
@@ -51,7 +52,7 @@ pub(super) fn of_process(state: &Path, settings: &Settings) -> Option<Vec<Settin
     let (mut config, _) = Config::inspect(&text, &settings.variables);
     config.state = state.to_owned();
     // It follows this setting of its file.
-    let file = settings.file.clone().unwrap_or_else(|| state.join(FILE_NAME));
+    let file = settings.file.clone().unwrap_or_else(|| StateFolder::new(state).config_file());
     let now = std::fs::read_to_string(file).unwrap_or_default();
     config.share = Config::inspect(&now, &settings.variables).0.share;
     Some(in_effect(&config, &text, &settings.variables))

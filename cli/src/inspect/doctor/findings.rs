@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use pomona_admin::attention::Severity;
 use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk};
 use pomona_admin::shell_word;
+use pomona_common::StateFolder;
 use pomona_common::machine::selftest::FastPath;
 use pomona_node::engine_check::Outcome;
 use pomona_store::links::DanglingLink;
@@ -305,7 +306,7 @@ fn ports(facts: &Facts) -> impl Iterator<Item = Finding> {
 fn place(facts: &Facts) -> Finding {
     let what = PLACE;
     if let Some(why) = &facts.damaged {
-        let folder = shell_word(&facts.state.join("node/membership").to_string_lossy());
+        let folder = shell_word(&StateFolder::new(&facts.state).membership().to_string_lossy());
         let advice = format!(
             "`rm -r {folder}`; then run `pomona token create` on an operator's machine, and the line that it prints here"
         );

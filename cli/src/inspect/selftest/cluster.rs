@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, variable_names};
-use pomona_common::Class;
 use pomona_common::machine::report::ClassReport;
 use pomona_common::machine::selftest::DISABLE_VARIABLE;
+use pomona_common::{Class, StateFolder};
 use pomona_node::pull::Puller;
 
 use super::{answers, model};
@@ -46,7 +46,7 @@ impl Cluster {
             ["state", "model", "readings.json", "pomona.toml", "log"].map(|name| folder.join(name));
         model::write(&source)?;
         let puller = Puller {
-            models: state.join("node/models"),
+            models: StateFolder::new(&state).models(),
             engine: None,
             served: pomona_node::pull::Served::default(),
         };

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
-use pomona_common::durable;
+use pomona_common::state_folder::node_entry;
+use pomona_common::{StateFolder, durable};
 use pomona_link::{Authority, JoinToken};
 
 use crate::client::admin;
@@ -22,20 +23,16 @@ use crate::terminal::tables;
 
 /// Entries of the node's folder that belong to the machine. All others came from its cluster.
 const MACHINE_ENTRIES: [&str; 7] = [
-    "models",
+    node_entry::MODELS,
     // The configuration may keep the node's port open.
-    "listen-tls",
-    "had-model",
+    node_entry::TLS_RECORD,
+    node_entry::HAD_MODEL,
     "adopted.json",
-    "gpu.json",
-    "engine-selftest.json",
+    node_entry::GPU_LEASE,
+    node_entry::ENGINE_CHECK,
     // Emptied instead: it is large, and useless without the old cluster's keys.
-    "kv-cache",
+    node_entry::KV_CACHE,
 ];
-/// `cluster` is last: while it is there, the command can be repeated.
-const CLUSTER_FOLDERS: [&str; 3] = ["blobs", "coordinator", "cluster"];
-/// Records that the coordinator's endpoint serves TLS.
-const COORDINATOR_TLS: &str = "cluster/listen-tls";
 
 /// Whether this machine has a coordinator of another cluster than the token's.
 pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
@@ -58,14 +55,14 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
         service::refuse_sudo()?;
     }
     // It outlasts a failure, because a used token admits only the same key again.
-    let state = config.state.join(format!("joining-{}", token.cluster()));
+    let state = config.state_folder().staged_join(token.cluster());
     create_private(&state).with_context(|| format!("cannot create {}", state.display()))?;
     Ok(Config { state, ..config.clone() })
 }
 
 /// Stops the old cluster, moves it aside, and puts the new membership from `staged` in its place.
 pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
-    let aside = config.state.join(format!("former-cluster-{}", pomona_clocks::wall_s()));
+    let aside = config.state_folder().former_cluster(pomona_clocks::wall_s());
     let swapped = stop(config).and_then(|()| Ok(swap(&config.state, staged, &aside)?));
     swapped.context("joined, but this machine still has its own cluster: run this line again")?;
     let _ = fs::remove_dir_all(staged);
@@ -124,29 +121,34 @@ fn other_members(config: &Config) -> anyhow::Result<Vec<String>> {
             others.map(|(_, other)| other.name).collect(),
         )
     };
-    let own = machine.node_id().unwrap_or_default();
-    let nodes = nodes.into_iter().filter(|(id, _)| id.to_string() != own);
+    let own = config.state_folder().node_id();
+    let nodes = nodes.into_iter().filter(|(id, _)| Some(*id) != own);
     let coordinators = coordinators.into_iter().map(|name| format!("the coordinator {name}"));
     Ok(nodes.map(|(_, name)| name).chain(coordinators).collect())
 }
 
 /// Makes all moves, or none.
 fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
-    // With a coordinator's token, a port that the configuration keeps open must not fall back to plain HTTP.
-    if staged.join("cluster").exists() && state.join(COORDINATOR_TLS).exists() {
-        fs::copy(state.join(COORDINATOR_TLS), staged.join(COORDINATOR_TLS))?;
-    }
-    let is_kept = |entry: &PathBuf| MACHINE_ENTRIES.iter().any(|name| entry.ends_with(name));
-    let mut old = entries(state, "node")?;
-    old.retain(|entry| !is_kept(entry));
-    let folders = CLUSTER_FOLDERS.into_iter().map(PathBuf::from);
-    old.extend(folders.filter(|folder| state.join(folder).exists()));
-    let mut new = entries(staged, "node")?;
-    new.retain(|entry| !is_kept(entry));
-    new.extend(entries(staged, "")?.into_iter().filter(|entry| !entry.ends_with("node")));
+    let names = StateFolder::relative();
+    let (node, tls_record) = (names.node(), names.coordinator_tls_record());
 
-    create_private(&aside.join("node"))?;
-    create_private(&state.join("node"))?;
+    // With a coordinator's token, a port that the configuration keeps open must not fall back to plain HTTP.
+    if staged.join(names.authority()).exists() && state.join(&tls_record).exists() {
+        fs::copy(state.join(&tls_record), staged.join(&tls_record))?;
+    }
+
+    let is_kept = |entry: &PathBuf| MACHINE_ENTRIES.iter().any(|name| entry.ends_with(name));
+    let mut old = entries(state, &node)?;
+    old.retain(|entry| !is_kept(entry));
+    // The authority is last: while it is there, the command can be repeated.
+    let folders = [names.blobs(), names.coordinator(), names.authority()].into_iter();
+    old.extend(folders.filter(|folder| state.join(folder).exists()));
+    let mut new = entries(staged, &node)?;
+    new.retain(|entry| !is_kept(entry));
+    new.extend(entries(staged, Path::new(""))?.into_iter().filter(|entry| *entry != node));
+
+    create_private(&aside.join(&node))?;
+    create_private(&state.join(&node))?;
     let out = old.iter().map(|entry| (state.join(entry), aside.join(entry)));
     let moves = Vec::from_iter(out.chain(new.iter().map(|entry| (staged.join(entry), state.join(entry)))));
     // No sync lies between the renames, so that a power cut hardly ever does.
@@ -159,15 +161,15 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
             return Err(io::Error::other(format!("cannot move {}: {error}", from.display())));
         }
     }
-    let folders = [aside.join("node"), aside.to_owned(), state.join("node"), state.to_owned()];
+    let folders = [aside.join(&node), aside.to_owned(), state.join(&node), state.to_owned()];
     folders.iter().try_for_each(|folder| durable::sync(folder))
 }
 
 /// Entries of a folder that may be missing, relative to `root`.
-fn entries(root: &Path, folder: &str) -> io::Result<Vec<PathBuf>> {
+fn entries(root: &Path, folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(root.join(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed?.map(|entry| entry.map(|entry| Path::new(folder).join(entry.file_name()))).collect(),
+        listed => listed?.map(|entry| entry.map(|entry| folder.join(entry.file_name()))).collect(),
     }
 }
 

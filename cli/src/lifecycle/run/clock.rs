@@ -4,15 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use pomona_common::durable;
+use pomona_common::{StateFolder, durable};
 
-const FILE_NAME: &str = "clock";
 /// A jump's hold begins when it is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Call it before anything is deleted by age.
 pub(super) fn resume(state: &Path) {
-    pomona_clocks::resume_jumps(&fs::read_to_string(state.join(FILE_NAME)).unwrap_or_default());
+    let record = fs::read_to_string(StateFolder::new(state).clock_jumps()).unwrap_or_default();
+    pomona_clocks::resume_jumps(&record);
 }
 
 /// Logs and records jumps; never returns.
@@ -27,7 +27,7 @@ pub(super) async fn watch(state: &Path) {
         let record = pomona_clocks::record_jumps();
         if record != saved {
             saved.clone_from(&record);
-            let path = state.join(FILE_NAME);
+            let path = StateFolder::new(state).clock_jumps();
             let written = tokio::task::spawn_blocking(move || durable::write(&path, record)).await;
             if let Ok(Err(error)) = written {
                 tracing::debug!(%error, "the clock's setting is not recorded");

@@ -118,9 +118,9 @@ fn stored_models(store: &Path) -> Vec<ModelRecord> {
 fn loaded_models(config: &Config) -> BTreeSet<ModelName> {
     let status = admin::status(config).ok();
     let status = status.or_else(|| Some(admin::own_status(config)?.value));
-    let own = Machine::of(config).node_id().unwrap_or_default();
+    let own = config.state_folder().node_id();
     let mut nodes = status.iter().flat_map(|status| &status.nodes);
-    let engine = nodes.find(|node| node.id.to_string() == own).and_then(|node| node.engine());
+    let engine = nodes.find(|node| Some(node.id) == own).and_then(|node| node.engine());
     engine.iter().flat_map(|engine| engine.models.keys().cloned()).collect()
 }
 

@@ -8,20 +8,19 @@ use std::process::Command;
 
 use anyhow::Context;
 use pomona_admin::shell_quoted;
-use pomona_common::durable;
+use pomona_common::{StateFolder, durable};
 
 use crate::lifecycle::update::installation::{Installation, or_absent};
 use crate::lifecycle::update::package::{self, STAGE_TIMEOUT};
-use crate::lifecycle::update::saved_state::{self, SAVED};
+use crate::lifecycle::update::saved_state;
 
 const PROGRAMS: &str = "programs";
-/// With a new marker a coordinator knows that it is a copy, and catches up before it votes.
-const RAFT_MARKER: &str = "coordinator/marker";
 
 /// Moves the saved state and the replaced programs to where later updates leave them alone.
 pub(super) fn keep(state: &Path, installation: &Installation) -> anyhow::Result<()> {
-    let kept = state.join(format!("{SAVED}-{}", pomona_clocks::wall_s()));
-    durable::rename(&state.join(SAVED), &kept)?;
+    let state = StateFolder::new(state);
+    let kept = state.kept_update(pomona_clocks::wall_s());
+    durable::rename(&state.before_update(), &kept)?;
     // The prefix may be on another disk.
     let partial = kept.join(PROGRAMS).with_extension("partial");
     copy_tree(&installation.previous(), &partial)?;
@@ -58,7 +57,7 @@ pub(super) fn stage(kept: &Path, installation: &Installation) -> anyhow::Result<
 
 /// Restores the state as a backup: the coordinator has voted or committed since.
 pub(super) fn restore(kept: &Path, state: &Path) -> io::Result<()> {
-    or_absent(fs::remove_file(state.join(RAFT_MARKER)))?;
+    or_absent(fs::remove_file(StateFolder::new(state).raft_marker()))?;
     saved_state::restore_from(kept, state)
 }
 
@@ -66,7 +65,7 @@ pub(super) fn restore(kept: &Path, state: &Path) -> io::Result<()> {
 fn all(state: &Path) -> Vec<PathBuf> {
     let is_kept = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with(SAVED) && path.join(PROGRAMS).is_dir()
+        name.starts_with(StateFolder::BEFORE_UPDATE) && path.join(PROGRAMS).is_dir()
     };
     let entries = fs::canonicalize(state).and_then(fs::read_dir).into_iter().flatten();
     let mut folders: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_kept).collect();

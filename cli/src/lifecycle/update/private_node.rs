@@ -10,19 +10,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, edit, variable_names};
-use pomona_common::{ModelRecord, ModelTask};
+use pomona_common::{ModelRecord, ModelTask, StateFolder};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::host::part::Part;
 use crate::host::process;
-use crate::host::settings::{FILE_NAME, Settings};
+use crate::host::settings::Settings;
 use crate::host::wait::{try_wait_until, wait_until};
 use crate::lifecycle::update::installation::Installation;
 
 /// A link in the update's folder to the node's state folder, whose path has to be short enough for sockets.
 const LINK: &str = "private-node";
-const LOG: &str = "log";
 /// A new engine may test itself and compile kernels for minutes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Slowest disk that a load gets time for.
@@ -69,7 +68,7 @@ impl<'a> PrivateNode<'a> {
     }
 
     pub(super) fn store(&self) -> PathBuf {
-        self.state.path().join("node/models")
+        StateFolder::new(self.state.path()).models()
     }
 
     /// Starts `programs` with the settings of the machine's node, and has them answer with a model of [`Self::store`].
@@ -99,7 +98,7 @@ impl<'a> PrivateNode<'a> {
         for table in DROPPED_TABLES {
             text = edit::unset(&text, table)?;
         }
-        fs::write(state.join(FILE_NAME), text)?;
+        fs::write(StateFolder::new(state).config_file(), text)?;
         let mut command = Command::new(programs.pomona());
         for name in variable_names() {
             command.env_remove(name);
@@ -109,12 +108,12 @@ impl<'a> PrivateNode<'a> {
             command.env_remove(name);
         }
         command.envs(OWN_VARIABLES).env("POMONA_STATE", state);
-        command.env("POMONA_CONFIG", state.join(FILE_NAME));
+        command.env("POMONA_CONFIG", StateFolder::new(state).config_file());
         let engine = config.engine_program.as_ref().and_then(|path| path.canonicalize().ok());
         if engine.is_some_and(|engine| engine.starts_with(self.installation.programs())) {
             command.env("POMONA_ENGINE_PROGRAM", programs.programs().join("pomona-engine"));
         }
-        let log = File::create(state.join(LOG))?;
+        let log = File::create(StateFolder::new(state).private_node_log())?;
         command.arg("node").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(command)
     }
@@ -129,7 +128,10 @@ impl<'a> PrivateNode<'a> {
         let client = Client::new(http, Instant::now() + within);
         let has_answered = try_wait_until(within, || {
             if let Some(status) = child.try_wait()? {
-                bail!("it ended with {status}: {}", last_line(&self.state.path().join(LOG)));
+                bail!(
+                    "it ended with {status}: {}",
+                    last_line(&StateFolder::new(self.state.path()).private_node_log())
+                );
             }
             // Its settings show that the port is this node's.
             let is_own_port = Settings::of_running(self.state.path(), Part::Node).is_some();
@@ -142,7 +144,7 @@ impl<'a> PrivateNode<'a> {
     /// Returns once the engine has given its memory back.
     fn stop(&self, child: &mut Child, config: &Config) {
         let state = self.state.path().to_owned();
-        let engine = pomona_node::engine_pid(&state.join("node"));
+        let engine = pomona_node::engine_pid(&StateFolder::new(&state).node());
         if process::stop(&Config { state, ..config.clone() }, Part::Node).unwrap_or(false) {
             wait_until(EXIT_TIMEOUT, || !matches!(child.try_wait(), Ok(None)));
         }

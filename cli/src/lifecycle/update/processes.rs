@@ -29,7 +29,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time for which a process must stay healthy: it may crash at its first message.
 const HEALTHY_FOR: Duration = Duration::from_secs(2);
-const TRIAL_LOG: &str = "update.log";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Processes {
@@ -144,7 +143,7 @@ impl Processes {
     /// Starts what does not run yet, and waits until all is healthy.
     pub(super) fn start<'a>(&self, config: &'a Config, pomona: &Path) -> anyhow::Result<Trial<'a>> {
         let mut trial = Trial { config, children: Vec::new() };
-        let _ = fs::remove_file(config.state.join(TRIAL_LOG));
+        let _ = fs::remove_file(config.state_folder().update_log());
         for process in self.running.iter().filter(|process| !process.runs(config)) {
             if process.is_service {
                 process.parts().try_for_each(control::start)?;
@@ -197,7 +196,7 @@ impl Process {
     }
 
     fn spawn(&self, config: &Config, pomona: &Path) -> anyhow::Result<Child> {
-        let log = File::options().create(true).append(true).open(config.state.join(TRIAL_LOG))?;
+        let log = File::options().create(true).append(true).open(config.state_folder().update_log())?;
         let mut command = Command::new(pomona);
         for name in variable_names().chain(["POMONA_CONFIG"]) {
             command.env_remove(name);
@@ -217,7 +216,7 @@ impl Trial<'_> {
     fn check(&mut self) -> anyhow::Result<()> {
         for child in &mut self.children {
             if let Some(status) = child.try_wait()? {
-                let log = fs::read_to_string(self.config.state.join(TRIAL_LOG)).unwrap_or_default();
+                let log = fs::read_to_string(self.config.state_folder().update_log()).unwrap_or_default();
                 let last = log.lines().next_back().unwrap_or("no output");
                 bail!("it ended with {status}: {last}");
             }
@@ -248,6 +247,6 @@ fn runs(config: &Config, part: Part, may_be_oldest: bool) -> bool {
 }
 
 fn is_connected(config: &Config, status: &Status) -> bool {
-    let own = Machine::of(config).node_id().unwrap_or_default();
-    status.nodes.iter().any(|one| one.connected && one.id.to_string() == own)
+    let own = config.state_folder().node_id();
+    status.nodes.iter().any(|one| one.connected && Some(one.id) == own)
 }

@@ -7,19 +7,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use pomona_common::durable;
+use pomona_common::{StateFolder, durable};
 use pomona_coordinator::LogPosition;
 
 use crate::lifecycle::backup;
 use crate::lifecycle::update::decide::Logs;
 use crate::lifecycle::update::installation::or_absent;
 
-/// Below the state folder, which only its user can read: the copy has the cluster's key.
-pub(super) const SAVED: &str = "before-update";
-const WHOLE_FOLDERS: [&str; 2] = ["cluster", "node/membership"];
-/// Saved without their subfolders: those have models, caches, and records that other machines may have read.
-const FLAT_FOLDERS: [&str; 2] = ["coordinator", "node"];
-const LOG: &str = "coordinator/log.redb";
 /// Left free for logs and databases.
 const SPARE_BYTES: u64 = 64 << 20;
 
@@ -45,20 +39,21 @@ pub(super) fn bytes(state: &Path) -> io::Result<u64> {
 /// Whether a coordinator has its databases open. It closes them a moment after it has withdrawn its settings.
 pub(super) fn is_in_use(state: &Path) -> bool {
     let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-    let databases = backup::DATABASES.iter();
-    databases.filter_map(|name| File::open(state.join(name)).ok()).any(is_locked)
+    let databases = backup::databases(&StateFolder::new(state));
+    databases.iter().filter_map(|path| File::open(path).ok()).any(is_locked)
 }
 
 pub(super) fn save(state: &Path) -> io::Result<()> {
     discard(state)?;
+    let saved = StateFolder::new(state).before_update();
     for name in names(state)? {
-        overwrite(&state.join(&name), &state.join(SAVED).join(name))?;
+        overwrite(&state.join(&name), &saved.join(name))?;
     }
-    or_absent(durable::sync(&state.join(SAVED)).and_then(|()| durable::sync(state)))
+    or_absent(durable::sync(&saved).and_then(|()| durable::sync(state)))
 }
 
 pub(super) fn restore(state: &Path) -> io::Result<()> {
-    restore_from(&state.join(SAVED), state)
+    restore_from(&StateFolder::new(state).before_update(), state)
 }
 
 /// Rewrites only the files that differ, and in place: a coordinator whose log has another inode takes itself for a
@@ -81,11 +76,12 @@ pub(super) fn restore_from(saved: &Path, state: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn discard(state: &Path) -> io::Result<()> {
-    or_absent(fs::remove_dir_all(state.join(SAVED)))
+    or_absent(fs::remove_dir_all(StateFolder::new(state).before_update()))
 }
 
 pub(super) fn logs(state: &Path) -> Logs {
-    let (saved, present) = (state.join(SAVED).join(LOG), state.join(LOG));
+    let folder = StateFolder::new(state);
+    let (saved, present) = (StateFolder::new(folder.before_update()).raft_log(), folder.raft_log());
     // From a copy, since opening a database changes its bytes.
     let position = |log: &Path| {
         let copy = tempfile::NamedTempFile::new_in(state).ok()?;
@@ -118,11 +114,13 @@ pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
 
 /// The files that are saved, relative to `root`.
 fn names(root: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let state = StateFolder::new(root);
     let mut paths = Vec::new();
-    for folder in WHOLE_FOLDERS {
-        paths.extend(backup::files(&root.join(folder))?);
+    for folder in [state.authority(), state.membership()] {
+        paths.extend(backup::files(&folder)?);
     }
-    for folder in FLAT_FOLDERS.map(|folder| root.join(folder)) {
+    // Saved without their subfolders: those have models, caches, and records that other machines may have read.
+    for folder in [state.coordinator(), state.node()] {
         if folder.is_dir() {
             for entry in fs::read_dir(folder)? {
                 paths.push(entry?.path());
@@ -149,6 +147,8 @@ mod tests {
 
     use super::*;
 
+    const LOG: &str = "coordinator/log.redb";
+
     #[test]
     fn the_state_returns_in_place_and_models_are_left_alone() {
         let folder = tempfile::tempdir().unwrap();
@@ -164,7 +164,7 @@ mod tests {
         let inode = || fs::metadata(state.join(LOG)).unwrap().ino();
         let before = inode();
         save(state).unwrap();
-        assert!(logs(state).same_bytes && !state.join(SAVED).join("node/models").exists());
+        assert!(logs(state).same_bytes && !state.join("before-update").join("node/models").exists());
         for name in names {
             write(name, "older");
         }

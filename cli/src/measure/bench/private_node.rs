@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, TlsConfig};
-use pomona_common::ModelName;
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::machine::tuning::{self, TuningRecord};
+use pomona_common::machine::tuning::TuningRecord;
+use pomona_common::{ModelName, StateFolder};
 use pomona_node::Node;
 use pomona_node::engine_check::{Outcome, Record};
 use tokio::runtime::{Builder, Runtime};
@@ -21,8 +21,6 @@ use crate::client::endpoint::Endpoint;
 use crate::host::machine::Machine;
 use crate::host::wait::wait_until;
 
-/// The result of the engine's first self-test, with the fast paths that it switched off.
-const ENGINE_CHECK: &str = "node/engine-selftest.json";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for an ended engine to give its memory back.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -84,7 +82,7 @@ impl NodeLauncher {
 
     /// The fast paths that failed the self-test of the last node's engine.
     pub(super) fn switched_off(&self) -> BTreeSet<FastPath> {
-        match Record::read(&self.previous.join("node")).map(|record| record.outcome) {
+        match Record::read(&StateFolder::new(&self.previous).node()).map(|record| record.outcome) {
             Some(Outcome::Tested { switched_off, .. }) => switched_off,
             _ => BTreeSet::new(),
         }
@@ -93,7 +91,8 @@ impl NodeLauncher {
     /// Fills a new state folder, and returns the user's settings of the engine with that folder.
     fn prepare(&self, drafts: bool) -> anyhow::Result<Config> {
         let state = self.folder.join(self.starts.to_string());
-        let (stored, linked) = (self.config.state.join("node/models"), state.join("node/models"));
+        let (previous, next) = (StateFolder::new(&self.previous), StateFolder::new(&state));
+        let (stored, linked) = (self.config.state_folder().models(), next.models());
         fs::create_dir_all(&linked)?;
         let settings = self.config.models.get(&self.model);
         let draft_model = settings.and_then(|settings| settings.draft_model.as_ref());
@@ -103,8 +102,8 @@ impl NodeLauncher {
             }
         }
         // Without these the engine tests itself again, and computes with its defaults.
-        let _ = fs::copy(self.previous.join(ENGINE_CHECK), state.join(ENGINE_CHECK));
-        let (from, to) = (self.previous.join(tuning::FOLDER), state.join(tuning::FOLDER));
+        let _ = fs::copy(previous.engine_check(), next.engine_check());
+        let (from, to) = (previous.tuning(), next.tuning());
         fs::create_dir_all(&to)?;
         for record in fs::read_dir(from).into_iter().flatten().flatten() {
             let _ = fs::copy(record.path(), to.join(record.file_name()));

@@ -20,11 +20,11 @@ pub(super) fn is_for_itself(config: &Config, arguments: &PullArguments) -> bool 
     if !arguments.pools.is_empty() || is_operator(config) {
         return false;
     }
-    let (Ok(id), Ok(status)) = (Machine::of(config).node_id(), admin::status(config)) else {
+    let (Some(id), Ok(status)) = (config.state_folder().node_id(), admin::status(config)) else {
         return false;
     };
     let mut named = arguments.nodes.iter().map(|text| find_node(&status.nodes, text));
-    named.all(|node| node.is_ok_and(|node| node.id.to_string() == id))
+    named.all(|node| node.is_ok_and(|node| node.id == id))
 }
 
 fn is_operator(config: &Config) -> bool {

@@ -38,15 +38,6 @@ struct Entry {
 }
 
 impl BlobFolder {
-    /// Folder of a coordinator's blobs. It is outside the coordinator's own folder, which backups copy.
-    pub fn coordinator_path(state: &Path) -> PathBuf {
-        state.join("blobs/coordinator")
-    }
-
-    pub fn node_path(state: &Path) -> PathBuf {
-        state.join("blobs/node")
-    }
-
     /// Opens a folder that need not exist, and deletes the temporary files of an earlier process. `disk_free` returns
     /// the free bytes of a path's disk.
     ///

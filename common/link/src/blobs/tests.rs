@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use pomona_common::{BlobRef, limits};
+use pomona_common::{BlobRef, StateFolder, limits};
 
 use super::*;
 
@@ -27,7 +27,7 @@ async fn store(folder: &BlobFolder, content: &[u8]) -> BlobRef {
 #[tokio::test]
 async fn a_blob_is_a_private_file_named_by_its_sha256() {
     let state = tempfile::tempdir().unwrap();
-    let path = BlobFolder::node_path(state.path());
+    let path = StateFolder::new(state.path()).node_blobs();
     let folder = BlobFolder::open(&path, |_| None).unwrap();
     assert_eq!(folder.list().await.unwrap(), []);
     assert!(!path.exists());

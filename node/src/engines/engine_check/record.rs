@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pomona_common::machine::selftest::FastPath;
+use pomona_common::state_folder::node_entry;
 use serde::{Deserialize, Serialize};
 
 use super::{EngineInfo, disabled_by_user};
 use crate::files::write_json;
 
 /// In the node's folder.
-const FILE: &str = "engine-selftest.json";
+const FILE: &str = node_entry::ENGINE_CHECK;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

@@ -14,7 +14,7 @@ use pomona_store::blocks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{BLOCKS, host, node_folder, open_secret, retain_models};
+use super::{BLOCKS, host, open_secret, retain_models};
 use crate::cluster::keys::Keys;
 use crate::store::Store;
 
@@ -35,7 +35,7 @@ pub(crate) struct Keeper {
 impl Keeper {
     pub(crate) fn new(config: &Config, is_in_cluster: bool, keys: Keys) -> Self {
         Self {
-            node_folder: node_folder(config),
+            node_folder: config.state_folder().node(),
             bounds: config.disk_cache,
             host: host(config, is_in_cluster, None),
             keys,
@@ -169,7 +169,7 @@ mod tests {
         let state = tempfile::tempdir()?;
         let mut config = Config::load("", &BTreeMap::<String, String>::new())?;
         config.state = state.path().to_owned();
-        let folder = node_folder(&config);
+        let folder = config.state_folder().node();
         std::fs::create_dir(&folder)?;
         let keys = Keys::open(&folder, Access::new(false, 1), Some(ClusterId::from_bits(1)))?;
         let keeper = Keeper::new(&config, true, keys.clone());

@@ -4,6 +4,7 @@ use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::engine_crashes;
 use pomona_admin::shell_word;
 use pomona_admin::status::NodeStatus;
+use pomona_common::StateFolder;
 
 use super::{COORDINATOR_HERE, Finding, Level, finding};
 use crate::inspect::doctor::facts::Facts;
@@ -46,7 +47,7 @@ pub(super) fn unlisted(facts: &Facts) -> Option<Finding> {
     let is_beside_coordinator = facts.is_coordinator && facts.node.is_none() && facts.setup.node.is_running;
     let is_unlisted = matches!(facts.status, Some(Ok(_))) && facts.own.is_none();
     (is_beside_coordinator && is_unlisted).then(|| {
-        let id = shell_word(&facts.state.join("node/id").to_string_lossy());
+        let id = shell_word(&StateFolder::new(&facts.state).own_id().to_string_lossy());
         finding(
             Level::Warning,
             NODE,
