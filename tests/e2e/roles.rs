@@ -75,7 +75,7 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
         (NodeMessage::Capacity(Box::default()), true),
         (NodeMessage::LengthRefusals(Default::default()), true),
         (NodeMessage::ModelSpeeds(Default::default()), true),
-        (NodeMessage::Prefills(Vec::new()), true),
+        (NodeMessage::Facts(Box::default()), true),
         (NodeMessage::Serves { port: 1 }, true),
         (NodeMessage::Woke { slept_ms: u64::MAX }, true),
         // It was not told to: it stays a member.

@@ -21,5 +21,6 @@ pub(crate) mod random;
 mod reasoning;
 pub(crate) mod resolve;
 pub(crate) mod respond;
+mod restart;
 pub(crate) mod running;
 mod start;

@@ -15,6 +15,7 @@ mod protocols;
 mod reasoning;
 mod reciter;
 mod reuse;
+mod spoiled;
 mod timing;
 
 use std::sync::{Arc, Mutex};

@@ -346,6 +346,7 @@ impl Backend for CoordinatorBackend {
                     report: snapshot.report.clone()?,
                     shed_level: state.shedding(node).shed_level,
                     stalled_for: snapshot.stands_for(),
+                    stall_cause: snapshot.facts.stall_cause,
                     gates: Some(state.gates.stages(node)),
                     capacity: snapshot.capacity.as_ref().and_then(|capacity| capacity.engine.clone()),
                 })

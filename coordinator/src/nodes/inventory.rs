@@ -51,6 +51,7 @@ fn node_signals(connected: &Connected) -> Option<NodeSignals> {
     let mut signals = NodeSignals {
         speeds: snapshot.speeds,
         kill_causes: snapshot.kill_causes.clone(),
+        facts: snapshot.facts.clone(),
         ..NodeSignals::of(report, snapshot.gate_counters.clone(), connected.report_age())
     };
     if let Some(capacity) = &snapshot.capacity {

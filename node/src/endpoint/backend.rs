@@ -177,6 +177,8 @@ impl Backend for NodeBackend {
     fn reports(&self) -> Vec<Reported> {
         let report = self.reporter.latest().borrow().report.clone();
         let made = UNIX_EPOCH + Duration::from_millis(report.wall_ms);
+        let stalled_since = self.supervisor.view().borrow().stalled_since;
+        let stall_cause = self.supervisor.view().borrow().facts().stall_cause;
         vec![Reported {
             node: self.id,
             name: self.name.clone(),
@@ -184,7 +186,8 @@ impl Backend for NodeBackend {
             age: made.elapsed().unwrap_or_default(),
             report,
             shed_level: self.ingress.shed_level(),
-            stalled_for: self.supervisor.view().borrow().stalled_since.map(|since| since.elapsed()),
+            stalled_for: stalled_since.map(|since| since.elapsed()),
+            stall_cause,
             gates: None,
             capacity: self.supervisor.capacity().engine,
         }]

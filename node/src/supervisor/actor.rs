@@ -405,6 +405,7 @@ impl Actor {
             self.engine.describe(view);
             self.kills.describe(view);
             self.status.describe(view);
+            self.settings.describe(view, &self.shared.machine);
             self.models.describe(view);
             self.sequences.describe(view);
         });

@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::pipeline::answers::reader::{Delta, Piece};
 use crate::pipeline::answers::{AnswerUpdate, Answers, Ending, Event, Scored};
+use crate::pipeline::restart::Restarts;
 use crate::pipeline::running::Running;
 use crate::request::size::Size;
 use crate::request::tools::arguments_text;
@@ -130,6 +131,7 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
         begun: Default::default(),
     };
     let mut choices: Vec<WholeAnswer> = (0..count).map(|_| empty()).collect();
+    let mut restarts = Restarts::default();
     while let Some(update) = answers.next().await {
         let AnswerUpdate::Event(event) = update else {
             continue;
@@ -141,7 +143,10 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
                 deltas.into_iter().for_each(|delta| choice.apply(delta));
             }
             Event::End(choice, ending) => choices[choice].ending = ending,
-            Event::Failed(failure) => return Err(failure),
+            Event::Failed(failure) => {
+                answers = Box::pin(restarts.after(failure, answers.running)).await?;
+                choices.fill_with(empty);
+            }
             Event::Complete | Event::KeepAlive => {}
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{NodeId, ShedLevel};
 
 /// The last report of a node.
@@ -22,6 +23,7 @@ pub struct Reported {
     pub shed_level: ShedLevel,
     /// For how long its batch work has had no time.
     pub stalled_for: Option<Duration>,
+    pub stall_cause: Option<StallCause>,
     /// Stages of its gates that are not clear, where known.
     pub gates: Option<BTreeMap<Gate, Stage>>,
 }

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use pomona_common::ShedLevel;
-use pomona_common::machine::conditions::PRESSURE_MAX;
+use pomona_common::protocol::stall_cause::StallCause;
 
 use crate::telemetry::reported::Reported;
 
@@ -20,17 +19,8 @@ impl<'a> Stall<'a> {
     pub(crate) fn of(reported: &'a Reported) -> Option<Self> {
         let requests = reported.report.engine.as_ref()?.standing();
         let seconds = reported.stalled_for.filter(|_| requests > 0)?.as_secs();
-        let machine = &reported.report.machine;
-        let has_memory = machine.pressure.value().is_none_or(|percent| percent.get() <= PRESSURE_MAX);
-        let (reason, detail) = match machine.power.value() {
-            _ if has_memory && reported.shed_level >= ShedLevel::Pause => {
-                ("shedding", "it sheds batch work".to_owned())
-            }
-            Some(watts) if has_memory => {
-                ("power", format!("its power budget is exhausted at {:.0} W", watts.get()))
-            }
-            _ => ("memory", "it is low on memory".to_owned()),
-        };
+        let reason = reported.stall_cause.map_or("unknown", StallCause::label);
+        let detail = StallCause::describe(reported.stall_cause);
         Some(Self { node: &reported.name, requests, seconds, reason, detail })
     }
 }

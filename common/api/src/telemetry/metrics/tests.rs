@@ -1,8 +1,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::machine::report::NodeReport;
-use pomona_common::{Histogram, NodeId, ShedLevel};
+use pomona_common::machine::report::{ClassReport, EngineReport, NodeReport};
+use pomona_common::protocol::stall_cause::StallCause;
+use pomona_common::{Class, EngineKnobs, Histogram, NodeId, ShedLevel};
 
 use super::*;
 
@@ -29,6 +30,7 @@ fn samples_have_help_and_escaped_labels() {
         capacity: None,
         shed_level: ShedLevel::Pause,
         stalled_for: None,
+        stall_cause: None,
         gates: None,
     };
     let text = render(&[reported], &IngressStats::default(), 4);
@@ -44,6 +46,36 @@ fn samples_have_help_and_escaped_labels() {
         assert!(text.lines().any(|other| other == line), "{line} in\n{text}");
     }
     assert!(!text.contains("pomona_node_power_watts"), "{text}");
+}
+
+#[test]
+fn a_stall_is_labelled_with_the_cause_that_its_node_names() {
+    let engine = EngineReport {
+        knobs: EngineKnobs::default().paced(0),
+        classes: [(Class::Batch, ClassReport { waiting: 1, ..ClassReport::default() })].into(),
+        ..EngineReport::default()
+    };
+    let report = Arc::new(NodeReport { engine: Some(engine), ..NodeReport::default() });
+
+    for (stall_cause, label) in [
+        (Some(StallCause::MemoryPressure), "memory"),
+        (Some(StallCause::Shedding), "shedding"),
+        (None, "unknown"),
+    ] {
+        let reported = Reported {
+            node: NodeId::from_bits(7),
+            name: "laptop".to_owned(),
+            age: Duration::ZERO,
+            report: report.clone(),
+            capacity: None,
+            shed_level: ShedLevel::Normal,
+            stalled_for: Some(Duration::from_secs(4)),
+            stall_cause,
+            gates: None,
+        };
+        let text = render(&[reported], &IngressStats::default(), 0);
+        assert!(text.contains(&format!(r#"reason="{label}"}} 4"#)), "{text}");
+    }
 }
 
 #[test]

@@ -126,6 +126,11 @@ impl Tally {
         }
     }
 
+    /// Forgets an attempt of which the client gets nothing. Its tokens still count for the key's limits.
+    pub(crate) fn start_again(&self) {
+        *self.progress() = Progress::default();
+    }
+
     pub(crate) fn failed(&self, code: &'static str) {
         self.progress().failed = Some(code);
     }
