@@ -177,6 +177,9 @@ pub struct Copies {
     pub in_catalogue: bool,
     /// Connected nodes that store it.
     pub nodes: Vec<String>,
+    /// Those of them whose owners decline other people's requests, so that the team cannot get their copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub declining: Vec<String>,
     /// Nodes whose stores are unknown.
     pub disconnected: Vec<String>,
     /// Whether pins or a number of replicas copy it to nodes that lack it.

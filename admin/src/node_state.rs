@@ -15,6 +15,9 @@ use crate::shell_word;
 /// Begins the reason in [`NodeReport::blocked`], after a model's name. Coordinators up to 0.4.0 show it as a failed load.
 pub const ENGINE_CRASHES: &str = "the engine keeps crashing";
 
+/// The reason of a node that serves only its owner.
+pub const DECLINES: &str = "its owner declines other people's requests (`node.share`)";
+
 /// State of a node. Where several apply, the first in this order is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -117,11 +120,12 @@ impl Stalled {
 
 /// Inputs of [`node_state`]. Coordinators of every version send them in their status, but up to 0.4.0 not `stopped`.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeFacts<'a> {
+pub struct StateInputs<'a> {
     pub name: &'a str,
     pub approved: bool,
     pub presence: Presence,
     pub stopped: bool,
+    pub declines: bool,
     /// Planned models; `None` until the planner has seen the node's first report.
     pub planned: Option<usize>,
     pub availability: Availability,
@@ -133,11 +137,16 @@ pub struct NodeFacts<'a> {
 }
 
 /// The state of a node, and its reason as a clause.
-pub fn node_state(facts: NodeFacts<'_>) -> (NodeState, Reason) {
-    disconnected(facts)
+pub fn node_state(facts: StateInputs<'_>) -> (NodeState, Reason) {
+    let (state, reason) = disconnected(facts)
         .or_else(|| crashing(facts))
         .or_else(|| restricted(facts))
-        .unwrap_or_else(|| serving(facts))
+        .unwrap_or_else(|| serving(facts));
+
+    match state {
+        NodeState::Working | NodeState::Idle if facts.declines => (state, Reason::new(DECLINES)),
+        _ => (state, reason),
+    }
 }
 
 /// How the engine keeps crashing, if a report says that it does.
@@ -146,12 +155,12 @@ pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
     why.starts_with(ENGINE_CRASHES).then_some(why)
 }
 
-fn crashing(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
+fn crashing(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
     let crashes = engine_crashes(facts.report?)?;
     Some((NodeState::Crashing, Reason::with_remedy(crashes, "run `pomona doctor` there")))
 }
 
-fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
+fn disconnected(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
     if !facts.approved {
         let remedy = format!("`pomona node approve {}`", shell_word(facts.name));
         return Some((NodeState::Unapproved, Reason::with_remedy("it awaits approval", remedy)));
@@ -182,7 +191,7 @@ fn disconnected(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
     })
 }
 
-fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
+fn restricted(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
     if facts.lease.is_some_and(|lease| lease.evicting) {
         let reason = Reason::new("it deletes its models and credentials, and leaves the cluster");
         return Some((NodeState::Leaving, reason));
@@ -216,7 +225,7 @@ fn restricted(facts: NodeFacts<'_>) -> Option<(NodeState, Reason)> {
     })
 }
 
-fn serving(facts: NodeFacts<'_>) -> (NodeState, Reason) {
+fn serving(facts: StateInputs<'_>) -> (NodeState, Reason) {
     let Some(report) = facts.report else {
         return (NodeState::Preparing, Reason::new("its first report is pending"));
     };
@@ -246,7 +255,7 @@ fn serving(facts: NodeFacts<'_>) -> (NodeState, Reason) {
     }
 }
 
-fn loaded_models(facts: NodeFacts<'_>) -> usize {
+fn loaded_models(facts: StateInputs<'_>) -> usize {
     let engine = facts.report.and_then(|report| report.engine.as_ref());
     engine.map_or(0, |engine| engine.models.len())
 }
@@ -275,12 +284,13 @@ mod tests {
         report
     }
 
-    fn facts(report: &NodeReport) -> NodeFacts<'_> {
-        NodeFacts {
+    fn facts(report: &NodeReport) -> StateInputs<'_> {
+        StateInputs {
             name: "mini-9",
             approved: true,
             presence: Presence::Here,
             stopped: false,
+            declines: false,
             planned: Some(1),
             availability: Availability::Open,
             lease: None,

@@ -76,6 +76,9 @@ pub struct NodeOverview {
     /// As [`NodeStatus::stopped`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// As [`NodeStatus::declines`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub declines: bool,
     pub availability: Availability,
     pub lease: Option<Lease>,
     pub shed: Option<ShedSummary>,
@@ -149,6 +152,7 @@ impl NodeOverview {
             approved: node.approved,
             presence: node.presence,
             stopped: node.stopped,
+            declines: node.declines,
             availability: node.availability,
             lease: node.lease,
             shed,

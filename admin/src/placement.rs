@@ -188,6 +188,9 @@ pub struct LastCopy {
     pub copying_to: Option<String>,
     /// Why it cannot be copied, if so.
     pub blocked: Option<String>,
+    /// Whether a node could keep it for the team if its owner did not decline other people's requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_owner: bool,
 }
 
 impl fmt::Display for LastCopy {

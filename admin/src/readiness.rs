@@ -71,6 +71,32 @@ pub fn unavailable_models(
     expected.take(MAX_EXAMINED).filter_map(examine).collect()
 }
 
+/// Lists the declined models that have an alias or replicas. Demand or a pin may be for the owner's own use.
+pub fn declined_models(
+    state: &ClusterState,
+    is_declined: impl Fn(&ModelName) -> bool,
+) -> Vec<UnavailableModel> {
+    let aliases = state.aliases.in_force();
+    let mut declined = Vec::new();
+    for model in state.catalogue.keys().filter(|model| is_declined(model)) {
+        let alias = aliases.models.iter().find(|(_, target)| *target == model);
+        let expected = match (alias, state.placement.policy(model).replicas) {
+            (Some((alias, _)), _) => format!("alias {alias}"),
+            (None, Replicas::Count(1)) => "1 replica".to_owned(),
+            (None, Replicas::Count(count @ 2..)) => format!("{count} replicas"),
+            (None, _) => continue,
+        };
+
+        declined.push(UnavailableModel {
+            model: model.clone(),
+            expected,
+            cause: "the owners of its machines declined other people's requests (`node.share`)".to_owned(),
+            advice: "pull it on another machine".to_owned(),
+        });
+    }
+    declined
+}
+
 /// Why policy or requests call for a model, if they do.
 fn expectation(state: &ClusterState, model: &ModelName, now_s: u64) -> Option<String> {
     let policy = state.placement.policy(model);

@@ -1,5 +1,6 @@
 //! The status of the cluster: coordinators, nodes with their whole reports, models, and readiness.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use pomona_decide::{Availability, Lease, Presence, ShedRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinators::CoordinatorStatus;
-use crate::node_state::{NodeFacts, NodeState, Reason, Stalled, node_state};
+use crate::node_state::{NodeState, Reason, Stalled, StateInputs, node_state};
 use crate::placement::LastCopy;
 use crate::readiness::UnavailableModel;
 use crate::{Access, Endpoint, Route};
@@ -42,7 +43,7 @@ pub struct Status {
     pub plan: u64,
     pub nodes: Vec<NodeStatus>,
     pub models: Vec<ModelStatus>,
-    /// Models that are loaded on a connected node.
+    /// Models that are loaded on a connected node that serves the caller.
     pub loaded: Vec<ModelName>,
     /// Reasons why the cluster is not ready, those of `unavailable` included; empty when it is.
     pub not_ready: Vec<String>,
@@ -108,6 +109,9 @@ pub struct NodeStatus {
     /// Whether it was told to stop. Its `state` is then `lost` or `away`, as scripts know it from releases.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Whether its owner declines other people's requests now. Its `state` is that of its work for the owner.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub declines: bool,
     pub connected_s: Option<u64>,
     pub version: Option<String>,
     pub report_age_ms: Option<u64>,
@@ -138,6 +142,9 @@ pub struct NodeStatus {
     /// The prefills that have run for a second or more.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub prefills: Vec<RunningPrefill>,
+    /// Numbers of the requests that wait there for models which are not loaded.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parked: BTreeMap<ModelName, u32>,
     /// Its power budget.
     pub comfort_watts: Option<Watts>,
     /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
@@ -153,7 +160,7 @@ pub struct ModelStatus {
     /// `None` for an adopted server's model.
     pub task: Option<ModelTask>,
     pub trained_context: Option<u32>,
-    /// Largest usable context on any node; `None` until a node reports one.
+    /// Largest usable context on any node that serves the caller; `None` until a node reports one.
     pub usable_context: Option<u32>,
 }
 
@@ -226,6 +233,7 @@ impl NodeStatus {
             words: None,
             connected: false,
             stopped: false,
+            declines: false,
             connected_s: None,
             version: None,
             report_age_ms: None,
@@ -248,6 +256,7 @@ impl NodeStatus {
             speeds: None,
             model_speeds: ModelSpeeds::new(),
             prefills: Vec::new(),
+            parked: BTreeMap::new(),
             comfort_watts: None,
             state: None,
             state_reason: None,
@@ -262,6 +271,7 @@ impl NodeStatus {
     pub fn state_name(&self) -> String {
         match self.state() {
             NodeState::Lost | NodeState::Away if self.stopped => "stopped".to_owned(),
+            NodeState::Working | NodeState::Idle if self.declines => "declining".to_owned(),
             state => state.to_string(),
         }
     }
@@ -313,12 +323,13 @@ impl NodeStatus {
         ))
     }
 
-    fn facts(&self) -> NodeFacts<'_> {
-        NodeFacts {
+    fn facts(&self) -> StateInputs<'_> {
+        StateInputs {
             name: &self.name,
             approved: self.approved,
             presence: self.presence,
             stopped: self.stopped,
+            declines: self.declines,
             planned: self.target.as_ref().map(|target| target.models.len()),
             availability: self.availability,
             lease: self.lease,

@@ -39,7 +39,7 @@ pub use histogram::Histogram;
 pub use host_port::{HostPort, InvalidHostPort};
 pub use id::{BatchId, ClusterId, FileId, KeyId, ModelName, NodeId, RequestId, TokenId};
 pub use machine::line::Line;
-pub use machine::share::Share;
+pub use machine::share::{Audience, Share};
 pub use policy::alias::{AliasPattern, Aliases};
 pub use policy::class::{Class, ClassReason, PerClass};
 pub use policy::cloud::{CloudName, Money, Prices, ServerAddress};

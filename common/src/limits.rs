@@ -129,6 +129,9 @@ pub const REQUESTS_OF_CLASS: usize = 512;
 pub const OPEN_FILES: u64 = 2 * HTTP_CONNECTIONS as u64 + 1024;
 /// Requests waiting for a slot in one process, and how long one waits before its 429.
 pub const QUEUE: QueueBound = QueueBound { capacity: 256, wait: Duration::from_secs(30) };
+/// Time after its last request for which a model counts as in use, and so gives way to no less urgent work. It outlasts
+/// most of an agent's tool calls and a person's pauses in typing.
+pub const MODEL_IN_USE: Duration = Duration::from_secs(120);
 /// Events buffered for one stream before its sequence is cancelled: at one token an event this
 /// is several times the 256 KiB a client may lag behind.
 pub const STREAM_EVENTS: usize = 4096;

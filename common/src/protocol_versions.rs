@@ -119,3 +119,5 @@ pub const SHARE_SINCE: u16 = 27;
 pub const PREFILLS_SINCE: u16 = 28;
 /// Facts with named fields (`NodeMessage::Facts`), among them the cause of a stall.
 pub const FACTS_SINCE: u16 = 28;
+/// Requests that wait for their model on a node (`GenerationEvent::Parked`, `Hints::awaits_place`).
+pub const PARKING_SINCE: u16 = 28;

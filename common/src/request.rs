@@ -165,6 +165,9 @@ pub struct Hints {
     /// Set by a node for its engine, because an older node cannot read `GenerationEvent::Prefill`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub wants_prefill_progress: bool,
+    /// A more urgent class uses the models in its way. The node parks it, although no plan has its model there yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_place: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -14,7 +14,7 @@ use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol_versions::FACTS_SINCE;
-use pomona_common::{KeyPrint, NodeId};
+use pomona_common::{Audience, KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
 use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
 use pomona_raft::Replica;
@@ -183,6 +183,7 @@ fn unsent(
     updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
+    updates.extend(sent.facts(state, id, &backend.sessions));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
     let version = connected.session.version();
@@ -194,6 +195,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
     match message {
         NodeMessage::Hello { models, .. } | NodeMessage::Store { models } => {
             connected.set_stored(models);
+            sessions.update_offer();
             sessions.changed.notify_one();
         }
         NodeMessage::Versions(model, versions) => {
@@ -220,11 +222,17 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::Capacity(capacity) => {
             let has_other_contexts = connected.snapshot_mut().set_capacity(*capacity);
             if has_other_contexts {
-                sessions.update_contexts();
+                sessions.update_offer();
             }
         }
         NodeMessage::EngineProtocol(protocol) => connected.snapshot_mut().engine_protocol = Some(protocol),
-        NodeMessage::Declines(declines) => connected.snapshot_mut().declines = declines,
+        NodeMessage::Declines(declines) => {
+            let audience = Audience::of(id, declines);
+            let before = std::mem::replace(&mut connected.snapshot_mut().audience, audience);
+            if before != audience {
+                sessions.update_offer();
+            }
+        }
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
         NodeMessage::Facts(facts) => connected.snapshot_mut().set_facts(*facts),
@@ -241,6 +249,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
             }
             let is_first = connected.snapshot_mut().set_report(*report);
             if is_first {
+                sessions.update_offer();
                 sessions.changed.notify_one();
             }
         }

@@ -1,14 +1,12 @@
 //! Dispatch of requests: asks the nodes in the order that `pomona_decide::dispatch` gives, and then the clouds.
 
 pub(crate) mod clouds;
-mod share;
 mod stages;
 mod standby;
 mod stops;
 mod switches;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,7 +16,7 @@ use pomona_api::{GenerationStream, IngressStats};
 use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
 use pomona_common::request::stage::SharedPrefill;
-use pomona_common::{Failure, ModelName, NodeId, Request, ShedLevel, Task, TextRequest};
+use pomona_common::{Failure, ModelName, NodeId, Request, ShedLevel, StateFolder, Task, TextRequest};
 use pomona_decide::dispatch::{
     Cluster, KvSource, NodeSnapshot, Search, is_handover, not_loaded, waits_for_replica,
 };
@@ -33,8 +31,6 @@ use crate::dispatch::clouds::Clouds;
 use crate::nodes::connected::InFlight;
 use crate::nodes::inventory::{inventory, is_stale};
 use crate::nodes::sessions::Sessions;
-
-pub(crate) use switches::own_node;
 
 /// Time limit for a node's grant or refusal. Its engine gives that after the running slice or interactive step.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +58,7 @@ pub(crate) struct Dispatcher {
     affinity: Arc<Mutex<Affinity>>,
     copies: Arc<standby::Copies>,
     shared_prefill: SharedPrefill,
-    state_folder: Arc<Path>,
+    state_folder: Arc<StateFolder>,
     stats: Arc<IngressStats>,
     clouds: Arc<Clouds>,
     began: Instant,
@@ -91,7 +87,7 @@ impl Dispatcher {
             affinity: Arc::default(),
             copies: Arc::default(),
             shared_prefill: config.shared_prefill,
-            state_folder: config.state.as_path().into(),
+            state_folder: Arc::new(config.state_folder()),
             stats,
             clouds,
             began: Instant::now(),
@@ -104,9 +100,9 @@ impl Dispatcher {
         Self { ingress: Some(node), ..self.clone() }
     }
 
-    /// The node on this coordinator's machine.
+    /// The node on this coordinator's machine. It may be created after the coordinator's start.
     pub(crate) fn own_node(&self) -> Option<NodeId> {
-        own_node(&self.state_folder)
+        self.state_folder.node_id()
     }
 
     /// Like [`generate`](Self::generate), for a client of this coordinator: clouds may answer what no machine does, and
@@ -137,28 +133,25 @@ impl Dispatcher {
         Ok(stream)
     }
 
-    /// Waits until a node is connected that is planned to have the model. Demand for an unplanned model is recorded,
-    /// which may get it planned; nothing is ever downloaded for it. Nodes in `except` do not count.
-    async fn expect_replica(&self, model: &ModelName, except: &[NodeId]) {
-        if self.is_expected(model, except) {
+    /// Waits until a node is connected that is planned to have the request's model. Demand for an unplanned model is
+    /// recorded, which may get it planned; nothing is ever downloaded for it.
+    async fn expect_replica(&self, request: &Request) {
+        let is_expected = || self.decide(request, |cluster| cluster.is_expected_for(request));
+        if is_expected() {
             return;
         }
-        let asked = self.demand(model).await;
-        let timeout = if self.is_planned(model, except) { REPLICA_TIMEOUT } else { asked };
-        wait_until(timeout, || self.is_expected(model, except)).await;
+
+        let asked = self.demand(&request.model).await;
+        let timeout = if self.is_planned(request) { REPLICA_TIMEOUT } else { asked };
+        wait_until(timeout, is_expected).await;
     }
 
-    /// Whether a connected node is planned to have the model.
-    fn is_expected(&self, model: &ModelName, except: &[NodeId]) -> bool {
-        let state = self.replica.known();
-        let mut nodes = state.plan.nodes.iter().filter(|(id, _)| !except.contains(id));
-        nodes.any(|(id, target)| target.models.contains_key(model) && self.sessions.get(*id).is_some())
+    fn is_planned(&self, request: &Request) -> bool {
+        self.decide(request, |cluster| cluster.is_planned_for(request))
     }
 
-    fn is_planned(&self, model: &ModelName, except: &[NodeId]) -> bool {
-        let state = self.replica.known();
-        let mut nodes = state.plan.nodes.iter().filter(|(id, _)| !except.contains(id));
-        nodes.any(|(_, target)| target.models.contains_key(model))
+    fn is_withheld(&self, request: &Request) -> bool {
+        self.decide(request, |cluster| cluster.is_withheld(request))
     }
 
     /// Records the demand for a model, and returns how long a new plan may take.
@@ -183,7 +176,7 @@ impl Dispatcher {
     fn not_loaded_for(&self, request: &Request) -> Failure {
         let state = self.replica.known();
         let cluster = self.snapshot(&state, request);
-        let refusal = self.refusal_of_owner(request).or_else(|| cluster.restriction(request));
+        let refusal = cluster.refusal_of_owner(request).or_else(|| cluster.restriction(request));
         let refusal = refusal.or_else(|| cluster.refusal_of_images(request));
         refusal.unwrap_or_else(|| self.with_obstacle(request, self.not_loaded(&request.model)))
     }
@@ -214,9 +207,12 @@ impl Dispatcher {
             let engine = report.as_ref().and_then(|report| report.engine.as_ref());
             let is_loaded = engine.is_some_and(|engine| engine.models.contains_key(model));
             // No decision needs the other nodes, and a report's age locks the node's connection.
-            if is_loaded || state.is_planned_on(model, id) {
+            let stores_model = reported.stored_as(model).is_some();
+            if is_loaded || stores_model || state.is_planned_on(model, id) {
                 nodes.push(NodeSnapshot {
                     id,
+                    audience: reported.audience,
+                    stores_model,
                     report,
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
@@ -230,6 +226,11 @@ impl Dispatcher {
             }
         }
         Cluster { state, nodes, now_s: wall_s() }
+    }
+
+    fn decide<T>(&self, request: &Request, decide: impl FnOnce(&Cluster<'_>) -> T) -> T {
+        let state = self.replica.known();
+        decide(&self.snapshot(&state, request))
     }
 
     async fn worth_asking(&self, search: Search<'_>, hashes: &PrefixHashes) -> Vec<Candidate> {
@@ -279,6 +280,28 @@ impl Dispatcher {
         search.request_for(&state, target, protocol, sources)
     }
 
+    /// Sends a request to one node, and counts it there for as long as its stream lasts.
+    async fn ask(
+        &self,
+        search: Search<'_>,
+        hashes: &PrefixHashes,
+        node: NodeId,
+    ) -> Option<Result<GrantedStream, Failure>> {
+        let (connected, class) = (self.sessions.get(node)?, search.request.class);
+        let mut sent = self.request_for(search, hashes, node, connected.session.version());
+        let stages = self.offer_stages(search, node, &mut sent);
+        // Counted before the node is asked, so that simultaneous requests spread.
+        let in_flight = InFlight::new(connected.clone()).vouching_for(&sent);
+
+        let answer = pomona_dispatch::request_from_node(&connected.session, node, sent, GRANT_TIMEOUT).await;
+        Some(answer.map(|granted| {
+            self.affinity.lock().note(hashes, node, self.began.elapsed());
+            let flow = self.sessions.flows.begin((self.ingress, node, class));
+            // The maker is the node that was asked, whatever it reports.
+            granted.made_by(node).holding((in_flight.granted(class), flow)).with_stages(stages)
+        }))
+    }
+
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
         let connected = self.sessions.get(node)?;
         Some(KvSource { node, protocol: connected.session.version(), report_age: connected.report_age() })
@@ -297,54 +320,41 @@ impl Targets for Dispatcher {
     type Target = NodeId;
 
     async fn select(&self, request: &Request, avoid: &[NodeId]) -> Result<(NodeId, GrantedStream), Failure> {
-        if self.is_withheld(&request.model, request.hints.origin) {
+        if self.is_withheld(request) {
             return Err(self.not_loaded_for(request));
         }
-        let request = &*self.without_decliners(request);
+
         let search = Search { request, avoid, ingress: self.ingress };
         self.require_majority(request).await?;
         self.resume_at_ingress(request).await;
         let hashes = PrefixHashes::of(request);
         let candidates = self.worth_asking(search, &hashes).await;
+
         // Nodes that cannot hold the prompt are not asked, and count as having refused.
         let too_small = candidates.iter().filter_map(|candidate| candidate.context.refusal());
         let mut refusal = too_small.reduce(soonest_retry);
         for route in search.tries(candidates) {
-            let Some(connected) = self.sessions.get(route.node) else {
-                continue;
-            };
             tracing::debug!(node = %route.node, reason = route.reason, "routed");
-            let mut sent = self.request_for(search, &hashes, route.node, connected.session.version());
-            let stages = self.offer_stages(search, route.node, &mut sent);
-            // Counted before the node is asked, so that simultaneous requests spread.
-            let in_flight = InFlight::new(connected.clone()).vouching_for(&sent);
-            match pomona_dispatch::request_from_node(&connected.session, route.node, sent, GRANT_TIMEOUT)
-                .await
-            {
-                Ok(granted) => {
-                    self.affinity.lock().note(&hashes, route.node, self.began.elapsed());
-                    let in_flight = in_flight.granted(request.class);
-                    let flow = self.sessions.flows.begin((self.ingress, route.node, request.class));
-                    // The maker is the node that was asked, whatever it reports.
-                    let granted = granted.made_by(route.node).holding((in_flight, flow));
-                    return Ok((route.node, granted.with_stages(stages)));
-                }
-                Err(failure) => {
-                    if fails_everywhere(&failure) {
-                        return Err(failure);
-                    }
-                    refusal = Some(refusal.map_or(failure.clone(), |before| soonest_retry(before, failure)));
-                }
+            match self.ask(search, &hashes, route.node).await {
+                Some(Ok(granted)) => return Ok((route.node, granted)),
+                Some(Err(failure)) if fails_everywhere(&failure) => return Err(failure),
+                Some(Err(failure)) => refusal = refusal.into_iter().chain([failure]).reduce(soonest_retry),
+                None => {}
             }
+        }
+
+        let lacks_model = matches!(refusal, None | Some(Failure::ModelNotLoaded { .. }));
+        if lacks_model && let Some(parked) = self.park(search, &hashes).await {
+            return parked;
         }
         Err(refusal.unwrap_or_else(|| self.not_loaded_for(request)))
     }
 
     async fn expects_model(&self, request: &Request) -> bool {
-        if self.is_withheld(&request.model, request.hints.origin) {
+        if self.is_withheld(request) {
             return false;
         }
-        let request = &*self.without_decliners(request);
+
         // Reports lag behind: the model may just have been unloaded, or the node learns of its new target after this
         // request.
         self.resume_if_unserved(request).await;
@@ -367,6 +377,10 @@ impl Targets for Dispatcher {
         while !self.replica.known().availability(node, wall_s()).is_draining() {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
+    }
+
+    async fn finds_place(&self, parked_on: NodeId, request: &Request) {
+        self.await_other_place(request, parked_on).await;
     }
 
     fn answered(&self, turn: &Request, node: NodeId) {

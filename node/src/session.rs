@@ -355,6 +355,7 @@ impl SessionContext {
             CoordinatorMessage::Contexts(contexts) => {
                 coordinators.learn_contexts(session.peer().role, contexts)
             }
+            CoordinatorMessage::Facts(facts) => coordinators.learn_facts(session.peer().role, *facts),
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }

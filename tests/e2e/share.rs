@@ -2,7 +2,7 @@
 
 use pomona_rig::http::agent;
 use pomona_tests::batches::{Client, input};
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to};
+use pomona_tests::{MODEL, Machine, SOON, eventually, get_from, greedy, hold_stream, model_folder, post_to};
 use serde_json::{Value, json};
 
 use crate::command::on_terminal;
@@ -124,4 +124,80 @@ fn join_offers_mains_only_to_a_laptop_on_a_terminal() {
 
     let shown = on_terminal(&asked, &join(), "y\n");
     assert!(shown.contains("plugged in?") && shown.contains("node.share = mains"), "{shown}");
+}
+
+/// A machine that stores a tiny model under the default model's name.
+fn with_tiny_model(machine: Machine) -> Machine {
+    let folder = machine.path("tiny");
+    model_folder::write(&folder, 1);
+    machine.json(&["pull", folder.to_str().unwrap(), "--name", MODEL]);
+    machine
+}
+
+fn declining_laptop(office: &Machine) -> Machine {
+    let mut laptop = with_tiny_model(new_laptop());
+    laptop.join(office, &["token", "create", "--role", "laptop", "--name", "ada"]);
+    laptop.json(&["config", "set", "node.share", "never"]);
+    laptop.start_node(ECHO);
+    eventually("its owner is answered", SOON, || answers(laptop.node, CHAT));
+    laptop
+}
+
+#[test]
+fn a_declined_model_is_offered_only_to_its_owner() {
+    let mut office = Machine::empty();
+    office.start_up(ECHO);
+    eventually("it leads", SOON, || office.pomona(&["status"]).0);
+    let laptop = declining_laptop(&office);
+
+    for port in [office.coordinator, office.node] {
+        eventually("the cause is named", SOON, || {
+            let (status, ready) = get_from(port, "/v1/ready");
+            status == 503 && ready.contains("node.share")
+        });
+        assert!(get_from(port, "/v1/models").1.contains(r#""declined":true"#));
+    }
+    assert_eq!(get_from(laptop.node, "/v1/ready").0, 200);
+    assert!(!get_from(laptop.node, "/v1/models").1.contains("declined"));
+    assert_ne!(office.json(&["status"])["not_ready"], json!([]));
+    assert_eq!(laptop.json(&["status"])["not_ready"], json!([]));
+
+    for command in ["nodes", "status"] {
+        assert!(office.pomona(&[command]).1.contains("ada: its owner declines"), "{command}");
+    }
+    let invitation = on_terminal(&office, "key create anna", "");
+    assert!(!invitation.contains("ANTHROPIC_MODEL"), "{invitation}");
+}
+
+#[test]
+fn a_rented_mac_leaves_only_once_the_team_has_a_usable_copy() {
+    let (office, mut rented, mut mini) = (office(), with_tiny_model(Machine::empty()), Machine::empty());
+    rented.join(&office, &["token", "create", "--role", "rented", "--lease-hours", "720"]);
+    rented.start_node(ECHO);
+    let _laptop = declining_laptop(&office);
+    eventually("both have loaded it", SOON, || office.json(&["ps"]).as_array().unwrap().len() == 2);
+
+    let (has_left, _, errors) = rented.pomona(&["leave", "--yes", "--within", "1"]);
+    assert!(!has_left && errors.contains("node.share always"), "{errors}");
+    assert!(rented.pomona(&["model", "list"]).1.contains(MODEL));
+
+    mini.join(&office, &["token", "create", "--role", "rack"]);
+    mini.start_node(ECHO);
+    let (has_left, _, errors) = rented.pomona(&["leave", "--yes"]);
+    assert!(has_left, "{errors}");
+    eventually("the team is answered", SOON, || answers(office.coordinator, CHAT));
+}
+
+#[test]
+fn an_owners_job_runs_while_another_coordinator_leads() {
+    let (leader, mut studio) = (office(), with_tiny_model(Machine::empty()));
+    studio.join(&leader, &["coordinator", "add"]);
+    studio.set("POMONA_SHARE", "never");
+    studio.start_up(ECHO);
+    eventually("its owner is answered", SOON, || answers(studio.node, CHAT));
+
+    let client = Client { port: studio.node, key: "none" };
+    client.wait_ready();
+    client.complete_output(&client.submit(&input([greedy("Hi", 2)])), 1);
+    assert_eq!(leader.json(&["status"])["raft"]["leads"], true);
 }

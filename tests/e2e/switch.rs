@@ -1,5 +1,7 @@
 //! Two models, and memory for one.
 
+mod classes;
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use pomona_common::machine::capacity::RESERVE_BYTES;

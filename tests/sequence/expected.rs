@@ -203,7 +203,8 @@ impl Expected {
             | Kind::LoseQuorum
             | Kind::JumpClock
             | Kind::CutPower
-            | Kind::FillDisk => {}
+            | Kind::FillDisk
+            | Kind::GoPrivate => {}
         }
         if step.kind.changes_members() {
             self.backup = None;

@@ -11,6 +11,7 @@ mod failure;
 mod faults;
 mod isolation;
 mod jobs;
+mod owners;
 mod perform;
 mod plan;
 mod refusals;

@@ -8,7 +8,7 @@ use crate::expected::{Expected, Part};
 use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
-use crate::{chats, checks, faults, jobs, refusals};
+use crate::{chats, checks, faults, jobs, owners, refusals};
 
 /// Longer than the silence after which a node is lost.
 const FREEZE: Duration = Duration::from_secs(3);
@@ -77,6 +77,7 @@ pub(crate) fn perform(world: &mut World, expected: &Expected, step: &Step) -> Ou
         Kind::LoseQuorum | Kind::JumpClock | Kind::CutPower | Kind::FillDisk => {
             return faults::inject(world, expected, step);
         }
+        Kind::GoPrivate => return owners::go_private(world, expected, step),
         Kind::Submit | Kind::SubmitWithKey => return jobs::submit(world, expected, step),
         Kind::Cancel => return cancel(world, expected, step),
         Kind::Mistake | Kind::CommandWithoutGrant => {

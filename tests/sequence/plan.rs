@@ -181,7 +181,7 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         Kind::JumpClock | Kind::CutPower | Kind::FillDisk => are_all_present,
         // A machine has to be left that can report it.
         Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
-        Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep => is_calm,
+        Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate => is_calm,
         // A second lost disk could have the other copy of a job's data.
         Kind::Restore => is_calm && !expected.has_lost_disk,
         Kind::Submit => accepts_uploads(expected),
@@ -236,6 +236,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             let keeps_quorum = expected.coordinator_count() == MAX_COORDINATORS;
             expected.present(|part| keeps_quorum || part != Part::Coordinator)
         }
+        Kind::GoPrivate => expected.team(),
         Kind::Uncordon => Vec::from_iter(expected.drained),
         Kind::Return => Vec::from_iter(expected.away),
         Kind::Restore => Vec::from_iter(expected.backup.as_ref().map(|backup| backup.0)),

@@ -50,10 +50,13 @@ pub(crate) enum Kind {
     CutPower,
     /// A machine's disk fills up, and gets room again.
     FillDisk,
+    /// An owner declines the team, and uses two private models that do not fit together.
+    GoPrivate,
 }
 
 /// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
-pub(crate) const FAULTS: [Kind; 4] = [Kind::LoseQuorum, Kind::JumpClock, Kind::CutPower, Kind::FillDisk];
+pub(crate) const FAULTS: [Kind; 5] =
+    [Kind::LoseQuorum, Kind::JumpClock, Kind::CutPower, Kind::FillDisk, Kind::GoPrivate];
 
 /// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
 pub(crate) const KINDS: [(Kind, usize); 34] = [
@@ -135,6 +138,7 @@ impl Kind {
                 | Self::FallAsleep
                 | Self::LoseQuorum
                 | Self::CutPower
+                | Self::GoPrivate
         )
     }
 }

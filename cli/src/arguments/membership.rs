@@ -58,7 +58,7 @@ pub(crate) struct Leave {
     /// Deadline of the drain, in seconds.
     #[arg(long, default_value_t = 300)]
     pub(crate) within: u64,
-    /// Do not ask, even if the cluster loses a model.
+    /// Do not ask, even if the cluster loses a model that no other machine could keep.
     #[arg(long)]
     pub(crate) yes: bool,
     /// Leave without draining or telling the cluster, for when no coordinator is reachable.

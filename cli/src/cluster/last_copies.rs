@@ -174,6 +174,7 @@ mod tests {
             model: "coder".parse().unwrap(),
             bytes: 20_000_000_000,
             nodes: vec!["mini-9".into()],
+            awaits_owner: false,
             copying_to: None,
             blocked: blocked.map(str::to_owned),
         };

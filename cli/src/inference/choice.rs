@@ -139,6 +139,7 @@ fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEn
     models.sort_by_key(|model| {
         let runs_here = facts.runs_here(&model.id);
         Reverse((
+            !model.declined,
             runs_here || facts.is_loaded(&model.id),
             model.context_window > tool.first_prompt_tokens(),
             model.context_window >= tool.working_context(),
@@ -206,6 +207,14 @@ mod tests {
         assert_eq!(best(&[("large", 16_384), ("on-rack", 65_536)]), "on-rack");
         assert_eq!(best(&[("large", 8192), ("small", 16_384)]), "small");
         assert_eq!(best(&[("huge", 65_536), ("unplaced", 65_536), ("on-rack", 65_536)]), "on-rack");
+    }
+
+    #[test]
+    fn a_model_that_its_owner_declines_comes_last() {
+        let mut declined = entry("large", 65_536, Some(ModelTask::Chat));
+        declined.declined = true;
+        let listed = vec![declined, entry("short", 2048, Some(ModelTask::Chat))];
+        assert_eq!(ranked(listed, &Facts::default(), Tool::Claude)[0].id, "short");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pomona_admin::attention::cluster::mixed_versions;
 use pomona_admin::history::{HISTORY, History, HistoryPoint};
-use pomona_admin::node_state::NodeState;
+use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{NodeStatus, STATUS, Status};
 use pomona_cluster_config::Config;
 use pomona_common::Bytes;
@@ -108,11 +108,12 @@ fn listed(status: &Status, power: Option<&History>, screen: Option<Screen>) -> S
 
 /// Says why a node does not serve as usual, if it does not.
 fn explanation(node: &NodeStatus) -> Option<String> {
-    match node.state() {
-        NodeState::Stalled => node.stalled_line(),
-        state if state.is_routine() && !node.stopped => None,
-        _ => Some(format!("{}: {}", node.name, node.state_reason())),
-    }
+    let line = match node.state() {
+        NodeState::Stalled => node.stalled_line()?,
+        state if state.is_routine() && !node.stopped && !node.declines => return None,
+        _ => format!("{}: {}", node.name, node.state_reason()),
+    };
+    Some(if node.declines && !line.ends_with(DECLINES) { format!("{line}; {DECLINES}") } else { line })
 }
 
 /// Continues a table that is too wide below itself, again with the nodes' names.

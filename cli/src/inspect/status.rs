@@ -6,7 +6,7 @@ mod view;
 use pomona_admin::attention::clocks;
 use pomona_admin::attention::cluster::MEND_DISK;
 use pomona_admin::attention::machines::of_state;
-use pomona_admin::node_state::NodeState;
+use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::prefill::PrefillProgress;
@@ -107,6 +107,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         format!("ready     {}", readiness(status, url)),
     ]);
     lines.extend(status.nodes.iter().filter(|node| is_troubled(node)).map(node_line));
+    lines.extend(declining_lines(status));
     lines.extend(alerts(status));
     lines.extend(voters::warnings(&status.coordinators));
     lines
@@ -120,7 +121,13 @@ fn urgent_warnings(status: &Status) -> Vec<String> {
     }
     lines.extend(by_urgency(status).into_iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(alerts(status));
+    lines.extend(declining_lines(status));
     lines
+}
+
+fn declining_lines(status: &Status) -> impl Iterator<Item = String> {
+    let declining = status.nodes.iter().filter(|node| node.declines);
+    declining.map(|node| format!("node      {}: {DECLINES}", node.name))
 }
 
 fn stopped_line(status: &Status) -> Option<String> {
@@ -251,14 +258,15 @@ pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
             replica.waiting.to_string(),
         ]
     };
+    let parked = parked_rows(&view.status);
     if json {
         view.require_cluster()?;
         tables::print_json(&replicas);
-    } else if replicas.is_empty() {
+    } else if replicas.is_empty() && parked.is_empty() {
         tables::say("No model is loaded. `pomona models` lists the stored ones.");
     } else {
         let header = ["MODEL", "NODE", "SIZE", "ENGINE", "CONTEXT", "RUNNING", "WAITING"];
-        tables::table(&header, replicas.iter().map(row).collect());
+        tables::table(&header, replicas.iter().map(row).chain(parked).collect());
         for Replica { model, node, prefills, .. } in &replicas {
             for progress in prefills {
                 tables::say(&format!("{node} prefills for {model}: {}", prefill(*progress)));
@@ -267,6 +275,18 @@ pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
     }
     view.note_unreachable();
     Ok(())
+}
+
+/// The rows of `ps` for models that requests wait for.
+fn parked_rows(status: &Status) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for node in &status.nodes {
+        for (model, waiting) in &node.parked {
+            let cells = [model.as_str(), &node.name, "-", "not loaded", "-", "0", &waiting.to_string()];
+            rows.push(cells.map(str::to_owned).into());
+        }
+    }
+    rows
 }
 
 /// Parts of a status for tests.

@@ -60,13 +60,14 @@ pub(crate) fn run(config: &Config, all: bool, json: bool) -> anyhow::Result<()> 
     let status = &view.status;
     let machine = Machine::of(config);
     let folder = machine.node_folder();
-    let id = machine.node_id().ok().and_then(|id| id.parse::<NodeId>().ok());
+    let id = config.state_folder().node_id();
     let id = id.context("this machine has no node: `pomona nodes` lists the machines that do the work")?;
     let node = status
         .node(id)
         .context("this machine's node is not registered with the cluster: run `pomona doctor`")?;
     let now_s = pomona_clocks::wall_s();
-    let answered = answered_elsewhere(&folder.join("usage"), id, now_s.saturating_sub(RECENT_S))?;
+    let answered =
+        answered_elsewhere(&config.state_folder().node_usage(), id, now_s.saturating_sub(RECENT_S))?;
     // A node that was killed leaves its last state behind.
     let is_running = node.connected || view.unreachable.is_some();
     let offload = pomona_node::offload::read(&folder).filter(|_| is_running);

@@ -83,6 +83,9 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
         .and_then(|_| wait_until_empty(config, &node, UNINSTALL_DRAIN, if_blocked));
     if let Err(error) = drained {
         tables::inform(&format!("warning: {error:#}."));
+        if yes && let Ok((held, _)) = holdings(config, &node) {
+            require_no_owner_in_the_way(&held)?;
+        }
         if !yes && !confirmed("Leave anyway? [y/N] ")? {
             bail!("nothing was removed, and this machine stays drained: `pomona node uncordon` ends that");
         }
@@ -123,6 +126,10 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
     if !is_stuck(&held) {
         return Err(error.context("this machine has not left"));
     }
+    if options.yes {
+        require_no_owner_in_the_way(&held)?;
+    }
+
     for copy in &held.last_copies {
         tables::inform(&format!("The cluster loses: {copy}."));
     }
@@ -133,6 +140,21 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// `--yes` gives up the models that no machine could keep, but none that an owner's setting would save.
+fn require_no_owner_in_the_way(held: &NodeHoldings) -> anyhow::Result<()> {
+    let Some(copy) = held.last_copies.iter().find(|copy| copy.awaits_owner) else {
+        return Ok(());
+    };
+
+    bail!(
+        "this machine has not left, because it has the last copy of {model} that the team can use, and only a machine \
+         whose owner declines could keep it. Run `pomona config set node.share always` there, add a node, or give the \
+         model up with `pomona rm {model}` here, and repeat the command. `pomona node uncordon {}` ends the drain",
+        shell_word(&held.name),
+        model = copy.model,
+    )
 }
 
 /// Whether waiting longer would save no model.
@@ -172,6 +194,7 @@ mod tests {
                 model: "coder".parse().unwrap(),
                 bytes: 20_000_000_000,
                 nodes: Vec::new(),
+                awaits_owner: false,
                 copying_to: None,
                 blocked: blocked.then(|| "no disk".to_owned()),
             };

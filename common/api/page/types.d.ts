@@ -146,6 +146,7 @@ interface Mac {
   approved: boolean;
   presence: string;
   stopped?: boolean;
+  declines?: boolean;
   state?: string | null;
   state_reason?: string | null;
   availability: "Open" | "Cordoned" | { Draining: { until_s: number } };

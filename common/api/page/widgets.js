@@ -140,10 +140,12 @@ const TONES = {
  * @param {Mac} mac
  * @returns {[string, string, string]}
  */
-export function condition({ state, state_reason, presence, stopped, availability }) {
+export function condition({ state, state_reason, presence, stopped, declines, availability }) {
   const name = state ?? presence;
   const reason = state_reason ? sentence(state_reason) : "";
   const hasDeadline = name === "draining" && typeof availability === "object";
   const deadline = hasDeadline ? ` The deadline is ${time(availability.Draining.until_s)}.` : "";
+  if (declines && ["working", "idle"].includes(name)) return ["declining", "", reason];
+
   return [stopped && name === presence ? "stopped" : words(name), TONES[name] ?? "warn", reason + deadline];
 }

@@ -24,7 +24,7 @@ use pomona_common::{
 use pomona_text::ModelText;
 use tokio::sync::mpsc;
 
-use crate::access::Access;
+use crate::access::{Access, Caller};
 use crate::backend::stop_handle::StopHandle;
 use crate::http::error::ErrorReply;
 use crate::telemetry::ingress_stats::IngressStats;
@@ -63,9 +63,14 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Largest usable context of a model on any node behind this endpoint, in tokens of prompt and answer. `None`
-    /// when no node has reported one.
-    fn usable_context(&self, model: &ModelRecord) -> Option<u32>;
+    /// Largest usable context of a model on any node that serves a client on the machine of the node `origin`, in tokens
+    /// of prompt and answer. `None` when no such node has reported one.
+    fn usable_context(&self, model: &ModelRecord, origin: Option<NodeId>) -> Option<u32>;
+
+    /// Whether only nodes that decline such a client have a model.
+    fn is_declined(&self, _model: &ModelName, _origin: Option<NodeId>) -> bool {
+        false
+    }
 
     fn aliases(&self) -> Aliases;
 
@@ -135,9 +140,14 @@ pub trait Backend: Send + Sync + 'static {
 
     fn ingress_stats(&self) -> &Arc<IngressStats>;
 
-    /// Reasons why this endpoint is not ready, if any.
-    fn not_ready(&self) -> Vec<String>;
+    /// Reasons why this endpoint is not ready for a client on the machine of the node `origin`, if any.
+    fn not_ready(&self, origin: Option<NodeId>) -> Vec<String>;
 
-    /// Models that some node has loaded now.
-    fn loaded(&self) -> Vec<ModelName>;
+    /// Models that some node has loaded now for such a client.
+    fn loaded(&self, origin: Option<NodeId>) -> Vec<ModelName>;
+}
+
+/// The node on a caller's machine, by which a node tells its owner's requests from other people's.
+pub(crate) fn origin_of(backend: &impl Backend, caller: &Caller) -> Option<NodeId> {
+    caller.origin(|| backend.own_node())
 }

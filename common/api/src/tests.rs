@@ -191,7 +191,7 @@ async fn requests_time_out_only_without_progress() {
 #[test]
 fn models_show_the_usable_and_the_trained_context() {
     let backend = scripted(Ok(Vec::new()));
-    let listed = crate::endpoint::router::model_json(&*backend, "m", &backend.models()[0], false);
+    let listed = crate::endpoint::router::model_json(&*backend, "m", &backend.models()[0], false, None);
     assert_eq!(listed["context_window"], 512);
     assert_eq!(listed["trained_context_window"], 2048);
 }

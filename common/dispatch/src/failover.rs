@@ -92,6 +92,7 @@ impl<T: Targets> Forwarder<T> {
         let mut is_stopped = false;
         loop {
             let held_until = search.as_ref().and_then(|search| search.held_until);
+            let may_leave_parking = self.failover.may_leave_parking() && !is_stopped;
             let next = tokio::select! {
                 // Events come before a search's result.
                 biased;
@@ -108,6 +109,9 @@ impl<T: Targets> Forwarder<T> {
                     search = None;
                     not_before = Instant::now() + self.on_found(targets, found);
                     continue;
+                }
+                () = targets.finds_place(self.failover.target(), self.failover.rest()), if may_leave_parking => {
+                    self.failover.leave_parking()
                 }
                 // The target is late, sheds work or is drained: look for a better one while it goes on.
                 reason = should_migrate(targets, &self.failover, asked, not_before), if search.is_none() && !is_stopped => {
@@ -182,6 +186,10 @@ impl<T: Targets> Forwarder<T> {
     }
 
     fn on_event(&mut self, targets: &T, event: Option<GenerationEvent>) -> Next {
+        if let Some(event) = &event {
+            self.failover.note_parking(event);
+        }
+
         match event {
             // A coordinator has moved the answer to another of its nodes.
             Some(GenerationEvent::GrantedBy(node)) if T::tries_others(self.failover.target()) => {

@@ -198,6 +198,7 @@ async fn request_grant(
         | GenerationEvent::Prompt(_)
         | GenerationEvent::Progress
         | GenerationEvent::Prefill { .. }
+        | GenerationEvent::Parked { .. }
         | GenerationEvent::Vectors(_)
         | GenerationEvent::Energy(_)
         | GenerationEvent::Reuse(_)

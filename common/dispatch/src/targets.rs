@@ -54,6 +54,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// Waits until a request that is parked behind another model would get its own sooner elsewhere. Cancel-safe.
+    fn finds_place(&self, _parked_on: Self::Target, _request: &Request) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Notes an answer that finished, and that one machine generated from the first token on.
     fn ended(&self, _generation: &Request, _accounting: &Accounting) {}
 

@@ -51,6 +51,8 @@ pub struct FailoverStream<P> {
     step_failure: Option<Failure>,
     /// Whether the current target has sent a token, known before or not.
     has_begun: bool,
+    /// Whether it waits at the current target for the memory of another model.
+    is_behind_model: bool,
     /// Whether the current target has generated it from its first token on.
     is_whole: bool,
     /// Whether any target has sent text.
@@ -91,6 +93,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             was_too_small: false,
             step_failure: None,
             has_begun: false,
+            is_behind_model: false,
             said_text: false,
             has_vectors: false,
             migrations: moves,
@@ -146,6 +149,25 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.migrations += 1;
     }
 
+    /// Whether it waits for the memory of another model, and may look for a node where it need not.
+    pub fn may_leave_parking(&self) -> bool {
+        self.is_behind_model && self.may_migrate()
+    }
+
+    /// Gives up such a wait. Nothing runs there, so it moves as after a loss, but uses up no failover.
+    pub fn leave_parking(&mut self) -> Next {
+        self.migrate();
+        self.avoid_target()
+    }
+
+    /// Follows the start and the end of such a wait, also in events that [`Self::on_event`] does not get.
+    pub fn note_parking(&mut self, event: &GenerationEvent) {
+        match event {
+            GenerationEvent::Parked { behind } => self.is_behind_model = behind.is_some(),
+            other => self.is_behind_model &= !other.is_from_engine(),
+        }
+    }
+
     /// Targets that failed this answer, the latest last.
     pub fn failed(&self) -> &[P] {
         &self.failed
@@ -157,6 +179,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.node = node;
         self.latest_node = node;
         self.has_begun = false;
+        self.is_behind_model = false;
         self.is_whole = self.request.resume.is_empty();
         self.energy = None;
         self.reuse = Reuse::default();
@@ -197,7 +220,9 @@ impl<P: Copy + Eq> FailoverStream<P> {
             GenerationEvent::Granted | GenerationEvent::GrantedBy(_) | GenerationEvent::AwaitsStages => {
                 Next::Wait
             }
-            GenerationEvent::Progress | GenerationEvent::Prefill { .. } => Next::Pass(event),
+            GenerationEvent::Progress | GenerationEvent::Prefill { .. } | GenerationEvent::Parked { .. } => {
+                Next::Pass(event)
+            }
             GenerationEvent::Vectors(vectors) => self.on_vectors(vectors),
             GenerationEvent::Chunk(_) if is_encoding => self.leave(Failure::NodeLost),
             GenerationEvent::Chunk(chunk) => self.on_chunk(chunk),
@@ -350,6 +375,10 @@ impl<P: Copy + Eq> FailoverStream<P> {
             return Next::Last(GenerationEvent::Failed(failure));
         }
         self.failovers += 1;
+        self.avoid_target()
+    }
+
+    fn avoid_target(&mut self) -> Next {
         self.failed.retain(|target| *target != self.target);
         self.failed.push(self.target);
         Next::Move

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::NodeId;
 use crate::machine::conditions::Supply;
 
 /// When other people's requests run on a machine, and its models are copied to theirs.
@@ -35,6 +36,34 @@ impl Share {
             Self::Mains => "mains",
             Self::Never => "never",
         }
+    }
+}
+
+/// The people whom a machine serves now. Every rule that counts a node's answers, models or copies asks this.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Audience {
+    #[default]
+    Team,
+    /// Only the clients on the machine of this node, whose owner declines all others.
+    Owner(NodeId),
+}
+
+impl Audience {
+    pub const fn of(node: NodeId, declines: bool) -> Self {
+        if declines { Self::Owner(node) } else { Self::Team }
+    }
+
+    /// Whether it includes a client on the machine of the node `origin`; `None` stands for any other client.
+    pub fn includes(self, origin: Option<NodeId>) -> bool {
+        match self {
+            Self::Team => true,
+            Self::Owner(node) => origin == Some(node),
+        }
+    }
+
+    /// Whether the team can count on the machine's answers and copies.
+    pub fn is_team(self) -> bool {
+        self.includes(None)
     }
 }
 

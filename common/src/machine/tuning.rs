@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::selftest::FastPath;
 
-/// Name of the folder with the records.
-pub const FOLDER: &str = "tuning";
-/// File in that folder with the [`RunningStep`] as JSON, or `null`.
+/// File in the records' folder with the [`RunningStep`] as JSON, or `null`.
 pub const STEP_FILE: &str = "running-step";
 /// Lost steps after which a variant is blamed although each may have had another cause.
 const MAX_LOST_STEPS: u32 = 2;

@@ -23,6 +23,7 @@ use crate::policy::shedding::Shedding;
 use crate::policy::slo::SloSet;
 use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
+use crate::protocol::coordinator_facts::CoordinatorFacts;
 use crate::protocol::node_facts::NodeFacts;
 use crate::protocol_versions::{
     ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, FACTS_SINCE, KEYS_REQUIRED_SINCE,
@@ -209,7 +210,7 @@ pub enum CoordinatorMessage {
     Slos(Box<SloSet>),
     /// Aliases of models, sent like the knobs.
     Aliases(Box<Aliases>),
-    /// Largest usable context of each model on any node, in tokens, after every change.
+    /// Largest usable context of each model on any node that serves the team, in tokens, after every change.
     Contexts(BTreeMap<ModelName, u32>),
     /// Sampling defaults that operators have set, sent like the knobs.
     Sampling(Box<SamplingOverrides>),
@@ -237,6 +238,9 @@ pub enum CoordinatorMessage {
         applied: u64,
         models: BTreeSet<ModelName>,
     },
+    /// Sent after every change; they replace the earlier ones. It stays last, like [`NodeMessage::Facts`].
+    #[serde(skip)]
+    Facts(Box<CoordinatorFacts>),
 }
 
 impl CoordinatorMessage {
@@ -256,6 +260,7 @@ impl CoordinatorMessage {
         match self {
             CoordinatorMessage::Aliases(_) => Some(ALIASES_SINCE),
             CoordinatorMessage::Kept { .. } => Some(TURNS_SINCE),
+            CoordinatorMessage::Facts(_) => Some(FACTS_SINCE),
             CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
             CoordinatorMessage::Sampling(set) if !set.efforts.is_empty() => Some(EFFORTS_SINCE),
             CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::id::NodeId;
+use crate::id::{ModelName, NodeId};
 use crate::policy::cloud::CloudName;
 use crate::protocol::prefill::PrefillProgress;
 use crate::protocol_versions::{
-    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PREFILLS_SINCE, PROMPT_LOGPROBS_SINCE,
-    REUSE_SINCE, STAGES_SINCE, STEP_FAILURES_SINCE,
+    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PARKING_SINCE, PREFILLS_SINCE,
+    PROMPT_LOGPROBS_SINCE, REUSE_SINCE, STAGES_SINCE, STEP_FAILURES_SINCE,
 };
 use crate::request::encoding::Vectors;
 use crate::request::text_request::TextPart;
@@ -138,6 +138,11 @@ pub enum GenerationEvent {
         /// Time of the whole prefill at the best speed since the model's load; `None` until one is measured.
         best_ms: Option<u32>,
     },
+    /// The node has granted the request, but no engine has it yet. Any sign of the engine ends that.
+    Parked {
+        /// A model whose memory it waits for; `None` if it waits only for a load or an engine.
+        behind: Option<ModelName>,
+    },
 }
 
 /// Tokens of one answer that came from the disk cache, another node or drafts.
@@ -192,6 +197,11 @@ impl Energy {
 }
 
 impl GenerationEvent {
+    /// Whether it shows that an engine has given the request a slot, so that it is no longer parked.
+    pub const fn is_from_engine(&self) -> bool {
+        !matches!(self, Self::Parked { .. } | Self::GrantedBy(_) | Self::GrantedByCloud(_) | Self::Failed(_))
+    }
+
     /// First protocol version that knows it; `None` if all supported ones do.
     pub fn since(&self) -> Option<u16> {
         match self {
@@ -204,6 +214,7 @@ impl GenerationEvent {
             GenerationEvent::Looped { .. } => Some(LOOP_GUARD_SINCE),
             GenerationEvent::AwaitsStages => Some(STAGES_SINCE),
             GenerationEvent::Prefill { .. } => Some(PREFILLS_SINCE),
+            GenerationEvent::Parked { .. } => Some(PARKING_SINCE),
             GenerationEvent::Prompt(_) => Some(PROMPT_LOGPROBS_SINCE),
             GenerationEvent::Part(_) => Some(GRAMMARS_SINCE),
             _ => None,

@@ -1,8 +1,12 @@
 //! Facts about a node that a coordinator may skip. They travel by name, so a new fact is a new field and needs no new
 //! version of the protocol.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
+use crate::id::ModelName;
+use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::stall_cause::StallCause;
 
@@ -17,4 +21,11 @@ pub struct NodeFacts {
     pub stall_cause: Option<StallCause>,
     /// The prefills that have run for a second or more.
     pub prefills: Vec<RunningPrefill>,
+    /// The use of its models, but for those whose load has met no request yet. A node that sends this also parks the
+    /// requests that [await a place](crate::Hints::awaits_place).
+    pub uses: Option<BTreeMap<ModelName, ModelUse>>,
+    /// Requests that wait for a model which is not loaded.
+    pub parked: BTreeMap<ModelName, u32>,
+    /// Models whose load has failed lately, also if its target no longer has them.
+    pub failed_loads: BTreeSet<ModelName>,
 }

@@ -31,6 +31,7 @@ impl StallDetector {
             | GenerationEvent::Vectors(_)
             | GenerationEvent::Progress
             | GenerationEvent::Prefill { .. }
+            | GenerationEvent::Parked { behind: Some(_) }
             | GenerationEvent::Finished { .. }
             | GenerationEvent::Failed(_) => (0, false),
             // After a failover, another target starts to prefill.
@@ -40,6 +41,7 @@ impl StallDetector {
             GenerationEvent::Energy(_)
             | GenerationEvent::Reuse(_)
             | GenerationEvent::Looped { .. }
+            | GenerationEvent::Parked { behind: None }
             | GenerationEvent::AwaitsStages => return false,
         };
         self.tokens = self.tokens.saturating_add(generated);

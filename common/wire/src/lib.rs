@@ -7,20 +7,20 @@
 //! A frame of another kind or of a newer version is refused by name before its payload is
 //! looked at, and nothing longer than the kind's limit is read.
 //!
-//! Payloads are bincode, except for a [`Request`](pomona_common::Request), a request to a cloud and a node's facts:
+//! Payloads are bincode, except for a [`Request`](pomona_common::Request), a request to a cloud and the peers' facts:
 //! those are MessagePack with named fields, so that they can grow. [`legacy`] translates requests for 0.3.0 and older.
 //!
 //! [`pomona_common::protocol_versions`] lists what each version of the protocol brought, and [`stored::VERSION`] does so
 //! for stored values.
 #![forbid(unsafe_code)]
 
+mod control_message;
 mod engine_command;
 mod error;
 mod frame;
 pub mod legacy;
 mod message;
 mod named;
-mod node_message;
 mod positional;
 pub mod stored;
 mod stream_request;

@@ -1,7 +1,7 @@
 //! The kinds of frame.
 
 use pomona_common::protocol::admin::AdminFrame;
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
@@ -12,7 +12,7 @@ use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, SamplingDefaults, limits};
 
 use crate::error::WireError;
-use crate::{engine_command, node_message, positional, stream_request};
+use crate::{engine_command, positional, stream_request};
 
 /// A value that is sent in frames.
 pub trait Message: Sized {
@@ -88,26 +88,7 @@ macro_rules! request_message {
     };
 }
 
-impl Message for NodeMessage {
-    const KIND: u8 = 1;
-    const VERSION: u8 = 2;
-    const OLDEST: u8 = 2;
-    const LIMIT: usize = limits::CONTROL_FRAME_BYTES;
-
-    fn since(&self) -> Option<u16> {
-        NodeMessage::since(self)
-    }
-
-    fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
-        node_message::encode(self, frame)
-    }
-
-    fn decode_payload(payload: &[u8]) -> Result<Self, WireError> {
-        node_message::decode(payload)
-    }
-}
-
-message!(CoordinatorMessage, kind 2, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES, since CoordinatorMessage::since);
+// Kinds 1 and 2 are in `control_message`.
 request_message!(StreamRequest, kind 3, stream_request);
 message!(GenerationEvent, kind 4, versions 1 to 1, limit limits::STREAM_FRAME_BYTES, since GenerationEvent::since);
 message!(TextBundle, kind 5, versions 1 to 1, limit limits::TEXT_BUNDLE_BYTES);

@@ -1,5 +1,5 @@
 //! Values in MessagePack, with named fields. In a request, unknown hints are skipped, and any other unknown name is
-//! refused. In a node's facts, every field that cannot be read is skipped.
+//! refused. In a peer's facts, every field that cannot be read is skipped.
 
 use std::io::{self, Read};
 

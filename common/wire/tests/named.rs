@@ -162,6 +162,7 @@ fn facts() -> Outcome<NodeFacts> {
     Ok(NodeFacts {
         stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
         prefills: vec![RunningPrefill { model: "a/b".parse()?, progress }],
+        ..NodeFacts::default()
     })
 }
 

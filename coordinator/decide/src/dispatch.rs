@@ -2,6 +2,7 @@
 //!
 //! | step | function |
 //! |---|---|
+//! | refuse it if only owners who decline it have the model | [`Cluster::is_withheld`] |
 //! | describe the nodes that have the model loaded | [`Cluster::candidates`] |
 //! | if none can take the request, end the stops that are in its way | [`Cluster::stops_in_the_way`] |
 //! | if there are none, wait for one | [`waits_for_replica`] |
@@ -9,7 +10,7 @@
 //! | order them | [`Search::tries`] |
 //! | list those that may have KV without this coordinator's knowledge | [`Cluster::rendezvous_order`] |
 //! | name a source of KV for each | [`Search::request_for`] |
-//! | if none was asked, say why | [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
+//! | if none was asked, say why | [`Cluster::refusal_of_owner`], [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
 //!
 //! After the answer, [`Cluster::standby_targets`] chooses the node for its standby copy.
 
@@ -18,6 +19,7 @@ mod cluster;
 mod deadline;
 mod kv_source;
 mod not_loaded;
+mod owners;
 mod search;
 mod standby;
 mod stops;

@@ -420,11 +420,12 @@ fn room(
     taking.map(|(_, other)| other.free_slots).sum()
 }
 
-/// Whether a node that has a model loaded may run batch on it, by the class's fallback list and the gates. Limits of
+/// Whether a node that has a model loaded may run batch on it, by its owner, the fallback list and the gates. Limits of
 /// API keys are unknown here: they are checked for each request when it moves.
 fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterState, now_s: u64) -> bool {
     let list = state.fallback(Class::Batch);
     node.loaded.contains(model)
+        && node.audience.is_team()
         && state.rank(&list, (model, &Pools::default()), id).is_some()
         && !state.gates.relocates(id, model, now_s)
 }

@@ -23,6 +23,7 @@ pub mod patience;
 pub mod planner;
 pub mod presence;
 pub mod proposal;
+mod readiness;
 mod records;
 mod smoothing;
 pub mod stages;
@@ -46,6 +47,7 @@ pub use planner::{
 };
 pub use presence::{Presence, presence};
 pub use proposal::{Proposal, TOO_LATE, apply_proposal};
+pub use readiness::{Readiness, TeamOffer, readiness};
 pub use records::audit::{AuditBook, AuditEntry, AuditHash, AuditRecord};
 pub use records::batch_jobs::{JobError, JobRecord, JobSpec, JobStatus, JobTimes, JobTotals, Segment};
 pub use records::batches::{BatchBook, FilePurpose, FileRecord};

@@ -10,6 +10,7 @@ mod copies;
 mod demand;
 mod explain;
 mod fit;
+mod giving_way;
 mod inventory;
 mod last_copies;
 mod own_copies;
@@ -37,7 +38,7 @@ pub use rejection::Rejected;
 pub use score::Score;
 use score::score;
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
-pub use switch::{Switch, switch, switchable};
+pub use switch::{Switch, has_other_place, switch, switchable};
 
 /// Limit on moves of one plan: the next one, half a second later, makes more. It is low, so that a mistake is seen
 /// before it is everywhere.
@@ -178,10 +179,10 @@ impl<'a> Planning<'a> {
         self.add(model, &policy);
         self.let_go(model, &policy);
         self.remove_surplus(model, &policy);
-        if !self.has_place(model, &policy, &[]) {
+        if !self.has_place(model, &policy) {
             self.push_out_others(model, &policy);
         }
-        if !self.has_place(model, &policy, &[]) {
+        if !self.has_place(model, &policy) {
             // Better where memory was short, or the engine was killed with it, than nowhere.
             for site in self.sites.values_mut() {
                 site.homeless.insert(&model.name);
@@ -194,13 +195,9 @@ impl<'a> Planning<'a> {
         None
     }
 
-    /// Whether a node outside `except` holds it. An unfinished copy on demand does not count: requests must not wait
-    /// minutes for it.
-    fn has_place(&self, model: &ModelRecord, policy: &ModelPolicy, except: &[NodeId]) -> bool {
-        self.sites.values().filter(|site| !except.contains(&site.id)).any(|site| {
-            let is_on_demand = !policy.copies_to(site.id);
-            site.holds.contains(&model.name) && !(is_on_demand && site.awaits(model))
-        })
+    /// Whether a node that serves the team holds it.
+    fn has_place(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
+        self.sites.values().any(|site| site.node.audience.is_team() && site.is_place_of(model, policy))
     }
 
     /// Whether its time to live is over, and no request uses it.
@@ -237,12 +234,12 @@ impl<'a> Planning<'a> {
     /// Adds replicas until `count` of them stay on nodes that answer everybody.
     fn fill(&mut self, model: &'a ModelRecord, policy: &ModelPolicy, count: usize) {
         let staying = self.staying(model, policy);
-        let mut missing = count.saturating_sub(self.shared(&staying).len());
+        let mut missing = count.saturating_sub(self.serving_team(&staying).len());
         if missing == 0 {
             return;
         }
         let able = Vec::from_iter(self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)));
-        let mut candidates = self.shared(&able);
+        let mut candidates = self.serving_team(&able);
         if candidates.is_empty() && staying.is_empty() {
             // Their owners can still use it.
             candidates = able;
@@ -275,7 +272,7 @@ impl<'a> Planning<'a> {
     /// unless its last copy is still being saved.
     fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let staying = self.staying(model, policy);
-        let is_replaced = self.enough_answer(&staying, model, policy);
+        let is_replaced = self.enough_answer(&self.serving_team(&staying), model, policy);
         for id in self.holders(&model.name) {
             if !staying.contains(&id)
                 && let Some(site) = self.sites.get(&id)
@@ -339,7 +336,7 @@ impl<'a> Planning<'a> {
             return;
         };
         let count = (count as usize).max(policy.pins.len());
-        let mut staying = self.shared(&self.staying(model, policy));
+        let mut staying = self.serving_team(&self.staying(model, policy));
         while staying.len() > count {
             let Some(id) = self.worst_replica(&staying, model, policy) else {
                 return;
@@ -377,10 +374,9 @@ impl<'a> Planning<'a> {
         holders.filter(|site| may_stay(site, model, policy)).map(|site| site.id).collect()
     }
 
-    /// Those of these nodes whose owners do not decline other people's requests.
-    fn shared(&self, ids: &[NodeId]) -> Vec<NodeId> {
+    fn serving_team(&self, ids: &[NodeId]) -> Vec<NodeId> {
         let sites = ids.iter().filter_map(|id| self.sites.get(id));
-        sites.filter(|site| !site.node.declines).map(|site| site.id).collect()
+        sites.filter(|site| site.node.audience.is_team()).map(|site| site.id).collect()
     }
 
     /// How many of these answer for a model already.

@@ -89,7 +89,7 @@ impl<'a> Updates<'a> {
             versions.is_some_and(|versions| versions.iter().any(|own| own.files == proposed.files))
         };
         let sources = || self.inventory.values().filter(|node| has_proposed(node));
-        let is_withheld = sources().next().is_some() && sources().all(|node| node.declines);
+        let is_withheld = sources().next().is_some() && sources().all(|node| !node.audience.is_team());
         let stage_of = |node: &NodeInventory| match holder_stage(node, proposed) {
             HolderStage::Copying if is_withheld => HolderStage::Blocked(Rejected::Withheld.to_string()),
             stage => stage,
@@ -101,7 +101,7 @@ impl<'a> Updates<'a> {
             if is_holder {
                 holders.insert(*id, stage_of(node));
             }
-            is_on_shared |= !self.state.is_personal(*id) && (is_holder || has_proposed(node));
+            is_on_shared |= !self.is_personal(*id) && (is_holder || has_proposed(node));
         }
         if is_on_shared {
             return holders;
@@ -129,17 +129,21 @@ impl<'a> Updates<'a> {
         }
         let holders = self.holders(proposed);
         let is_ready = |stage: &HolderStage| *stage == HolderStage::Ready;
-        let is_shared_ready =
-            holders.iter().any(|(id, stage)| is_ready(stage) && !self.state.is_personal(*id));
+        let is_shared_ready = holders.iter().any(|(id, stage)| is_ready(stage) && !self.is_personal(*id));
         let is_awaited = |(id, stage): (&NodeId, &HolderStage)| match stage {
             // A laptop on slow Wi-Fi keeps its own version until the copy has arrived.
-            _ if is_shared_ready && self.state.is_personal(*id) => false,
+            _ if is_shared_ready && self.is_personal(*id) => false,
             HolderStage::Copying | HolderStage::Loading | HolderStage::Blocked(_) => true,
             // The team's model must not move from the rack to a laptop.
-            HolderStage::Failed(_) => !is_shared_ready && !self.state.is_personal(*id),
+            HolderStage::Failed(_) => !is_shared_ready && !self.is_personal(*id),
             HolderStage::Ready => false,
         };
         holders.is_empty() || (holders.values().any(is_ready) && !holders.iter().any(is_awaited))
+    }
+
+    /// Whether a node is a laptop or declines the team, so that the team's model must not depend on it.
+    fn is_personal(&self, id: NodeId) -> bool {
+        self.state.is_personal(id) || self.inventory.get(&id).is_some_and(|node| !node.audience.is_team())
     }
 
     /// The copies that updates need now: of proposed versions to their holders, and of the catalogue's to outdated nodes.

@@ -5,6 +5,8 @@
 mod copies;
 #[path = "planner/own_copies.rs"]
 mod own_copies;
+#[path = "planner/owners.rs"]
+mod owners;
 #[path = "planner/stops.rs"]
 mod stops;
 #[path = "planner/switches.rs"]
@@ -15,7 +17,7 @@ use std::collections::BTreeSet;
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity, RESERVE_BYTES};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::policy::gate::{Gate, Stage};
-use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
+use pomona_common::{Audience, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::MAX_MOVES_PER_PLAN;
 use pomona_decide::{
     Availability, ClusterState, Command, Inventory, Keep, Lease, ModelPolicy, Move, NodeInventory,

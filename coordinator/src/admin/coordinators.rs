@@ -6,15 +6,14 @@ use pomona_admin::access::Caller;
 use pomona_admin::batches::{BatchData, Removal};
 use pomona_admin::coordinators::{self as api, CoordinatorStatus, Retirement};
 use pomona_admin::{Changed, ErrorCode};
-use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
+use pomona_common::{BatchOwner, StateFolder};
 use pomona_decide::Command;
 use pomona_raft::{Replica, STORED, Transport};
 
 use super::handover::hand_over;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
 use crate::coordinators::peers::Peers;
-use crate::dispatch::own_node;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::LIST, list).add(&api::REMOVE, remove)
@@ -35,7 +34,7 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
     let replica = &admin.backend.replica;
     let is_move = admin.origin == Caller::Local && number == replica.number();
     // Only the machine itself knows a node that has not started yet.
-    let own = admin.authority_folder.parent().filter(|_| is_move).and_then(own_node);
+    let own = StateFolder::containing(&admin.authority_folder).node_id().filter(|_| is_move);
     let own = own.filter(|node| !state.revoked.contains_key(node));
     let heir = own.or_else(|| state.node_beside(number));
     let owner = BatchOwner::Keyless(IngressId::Coordinator(number));

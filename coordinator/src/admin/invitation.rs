@@ -69,11 +69,14 @@ async fn invitation(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<In
 /// The key's best model for Claude Code, whose prompts are the longest.
 async fn target(admin: &Admin, terms: &KeyTerms, origin: &str) -> Option<Target> {
     let backend = &*admin.backend;
-    let (mut models, loaded) = (backend.models(), backend.loaded());
+    let (mut models, loaded) = (backend.models(), backend.loaded(None));
     models.retain(|model| {
-        terms.allow_model(&model.name) && is_chat_model(model.name.as_str(), model.known_task())
+        terms.allow_model(&model.name)
+            && is_chat_model(model.name.as_str(), model.known_task())
+            && !backend.is_declined(&model.name, None)
     });
-    let sized = models.iter().map(|model| (model, backend.usable_context(model).unwrap_or(model.context)));
+    let sized =
+        models.iter().map(|model| (model, backend.usable_context(model, None).unwrap_or(model.context)));
     let (model, context) = sized.max_by_key(|(model, context)| {
         (
             *context > Tool::Claude.first_prompt_tokens(),

@@ -43,6 +43,7 @@ pub(super) fn lost_with(admin: &Admin, node: NodeId) -> Vec<LastCopy> {
 fn with_names(state: &ClusterState, copy: pomona_decide::LastCopy) -> LastCopy {
     let destination = copy.destinations.last().filter(|_| copy.blocked.is_none());
     LastCopy {
+        awaits_owner: copy.awaits_owner,
         copying_to: destination.map(|id| name_of(state, *id)),
         nodes: copy.sources.iter().map(|id| name_of(state, *id)).collect(),
         model: copy.model,

@@ -71,9 +71,12 @@ fn copies(admin: &Admin, model: &ModelName) -> Copies {
     let (state, connected) = (admin.backend.replica.known(), admin.backend.sessions.all());
     let policy = state.placement.policy(model);
     let away = state.nodes.keys().filter(|id| !connected.contains_key(id));
+    let mut declining = holders(admin, model);
+    declining.retain(|_, node| !node.snapshot().audience.is_team());
     Copies {
         in_catalogue: state.catalogue.contains_key(model),
         nodes: holders(admin, model).keys().map(|id| state.node_name(*id)).collect(),
+        declining: declining.keys().map(|id| state.node_name(*id)).collect(),
         disconnected: away.map(|id| state.node_name(*id)).collect(),
         is_replicated: policy.replicas != Replicas::Everywhere || !policy.pins.is_empty(),
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use pomona_admin::node_state::NodeState;
-use pomona_admin::readiness::{UnavailableModel, unavailable_models};
+use pomona_admin::readiness::{UnavailableModel, declined_models, unavailable_models};
 use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Status, TeamEndpoint};
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
@@ -16,7 +16,7 @@ use pomona_decide::{
     ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
 };
 
-use super::{Admin, AdminCaller, AdminError, Routes, coordinators, last_copies};
+use super::{AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::coordinators::address::reachable;
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{inventory, signals};
@@ -35,8 +35,10 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
 }
 
 /// The status with all nodes, which a rented one must not get.
-pub(super) async fn whole(admin: &Admin) -> Status {
+pub(super) async fn whole(admin: &AdminCaller) -> Status {
     let backend = &admin.backend;
+    // What is ready and loaded depends on who asks: a node that declines the team still serves its owner.
+    let origin = admin.origin.node().or_else(|| backend.own_node());
     let (replica, sessions) = (&backend.replica, &backend.sessions);
     let summary = replica.summary();
     let raft = RaftStatus {
@@ -51,14 +53,17 @@ pub(super) async fn whole(admin: &Admin) -> Status {
     let (state, now_s) = (replica.known(), wall_s());
     let mut nodes = nodes(&state, sessions, now_s);
     explain_empty_nodes(&mut nodes, &state, sessions, now_s);
-    let unavailable = unavailable(&nodes, &state, sessions, now_s);
-    let mut not_ready = backend.not_ready();
+    let mut unavailable = unavailable(&nodes, &state, sessions, now_s);
+    let declined = declined_models(&state, |model| backend.is_declined(model, origin));
+    unavailable.retain(|other| declined.iter().all(|model| model.model != other.model));
+    unavailable.extend(declined);
+    let mut not_ready = backend.not_ready(origin);
     not_ready.extend(unavailable.iter().map(ToString::to_string));
     let models = state.catalogue.values().map(|model| ModelStatus {
         record: model.clone(),
         task: model.known_task(),
         trained_context: Some(model.context),
-        usable_context: backend.usable_context(model),
+        usable_context: backend.usable_context(model, origin),
     });
     let coordinators = coordinators::listed(replica, &admin.peers);
     Status {
@@ -70,7 +75,7 @@ pub(super) async fn whole(admin: &Admin) -> Status {
         plan: state.plan.id,
         nodes,
         models: models.collect(),
-        loaded: backend.loaded(),
+        loaded: backend.loaded(origin),
         not_ready,
         unavailable,
         last_copies: last_copies::at_risk(admin),
@@ -117,6 +122,7 @@ fn node(
         words: record.key.map(|key| key.words()),
         connected: connected.is_some(),
         stopped: connected.is_none() && sessions.was_stopped(id),
+        declines: !snapshot.audience.is_team(),
         connected_s: connected.map(|connected| connected.since.elapsed().as_secs()),
         version: connected.map(|connected| connected.version.clone()),
         report_age_ms: snapshot.age().map(|age| age.as_millis() as u64),
@@ -139,6 +145,7 @@ fn node(
         speeds: snapshot.speeds,
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
         prefills: snapshot.facts.prefills.clone(),
+        parked: snapshot.facts.parked.clone(),
         comfort_watts,
         state: None,
         state_reason: None,

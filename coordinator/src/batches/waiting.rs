@@ -68,7 +68,9 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
         ));
     }
     let signals = signals(&backend.sessions);
-    let obstacles = holders.iter().map(|holder| obstacle(&state, &signals, holder, now_s));
+    let obstacles = holders
+        .iter()
+        .map(|holder| obstacle(&state, &signals, holder, state.job_origin(job.spec.owner), now_s));
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
@@ -79,10 +81,13 @@ fn obstacle(
     state: &ClusterState,
     signals: &BTreeMap<NodeId, NodeSignals>,
     holder: &Reported,
+    origin: Option<NodeId>,
     now_s: u64,
 ) -> Option<String> {
     let (node, name) = (holder.node, &holder.name);
-    if state.sheds(node) {
+    if signals.get(&node).is_some_and(|signals| !signals.audience.includes(origin)) {
+        Some(format!("the owner of {name} declined other people's requests (`node.share`)"))
+    } else if state.sheds(node) {
         let cause = Ladder::present_record(node, signals, state, now_s)?.reason;
         Some(format!("{name} sheds batch work: {cause}"))
     } else if state.availability(node, now_s).is_draining() {

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pomona_common::protocol::control::CoordinatorMessage;
+use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::updates::VersionCopy;
@@ -40,6 +41,7 @@ pub(crate) struct SentState {
     is_draining: Option<bool>,
     comfort: Option<Option<Watts>>,
     contexts: BTreeMap<ModelName, u32>,
+    facts: CoordinatorFacts,
     keys: keys::SentKeys,
     /// Open fetch orders.
     orders: BTreeMap<ModelName, SentOrder>,
@@ -210,9 +212,11 @@ impl SentState {
         node: NodeId,
         sessions: &Sessions,
     ) -> Option<CoordinatorMessage> {
-        let all = sessions.contexts();
+        let offer = sessions.offer();
         let listed = || {
-            all.iter()
+            offer
+                .contexts
+                .iter()
                 .filter(|(model, _)| state.catalogue.contains_key(*model) && may_know(state, node, model))
         };
         if listed().eq(&self.contexts) {
@@ -220,6 +224,24 @@ impl SentState {
         }
         self.contexts = listed().map(|(model, context)| (model.clone(), *context)).collect();
         Some(CoordinatorMessage::Contexts(self.contexts.clone()))
+    }
+
+    /// The cluster's facts, if they have changed since the last call.
+    pub(crate) fn facts(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        sessions: &Sessions,
+    ) -> Option<CoordinatorMessage> {
+        let mut withheld = sessions.offer().withheld.clone();
+        withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
+
+        let facts = CoordinatorFacts { withheld };
+        if facts == self.facts {
+            return None;
+        }
+        self.facts = facts.clone();
+        Some(CoordinatorMessage::Facts(Box::new(facts)))
     }
 
     /// Refusals of long inputs, if they have changed since the last call. They name the team's models and machines.

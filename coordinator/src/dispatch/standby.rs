@@ -97,9 +97,7 @@ impl Dispatcher {
     }
 
     fn standby_targets(&self, turn: &Turn) -> Result<Vec<NodeId>, NoCopy> {
-        let state = self.replica.known();
-        let request = self.without_decliners(&turn.request).into_owned();
-        self.snapshot(&state, &request).standby_targets(&Turn { request, ..*turn })
+        self.decide(&turn.request, |cluster| cluster.standby_targets(turn))
     }
 
     fn note_copy(&self, turn: &Turn, target: NodeId) {

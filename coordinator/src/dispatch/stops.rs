@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use pomona_clocks::wall_s;
 use pomona_common::{ModelName, NodeId, Request};
 use pomona_decide::Command;
-use pomona_decide::dispatch::Cluster;
 
 use super::{Dispatcher, PLAN_TIMEOUT, REPLICA_TIMEOUT, wait_until};
 
@@ -35,16 +34,12 @@ impl Dispatcher {
     /// suffices.
     pub(crate) async fn expect_copy(&self, model: &ModelName, is_stored: impl Fn() -> bool) {
         let is_stopped = self.replica.known().stops.contains_key(model);
-        if is_stopped || self.is_withheld(model, None) {
+        let of_team = Request::new(model.clone());
+        if is_stopped || self.is_withheld(&of_team) {
             wait_until(REPLICA_TIMEOUT, is_stored).await;
         } else {
-            self.expect_replica(model, &[]).await;
+            self.expect_replica(&of_team).await;
         }
-    }
-
-    fn decide<T>(&self, request: &Request, decide: impl FnOnce(&Cluster<'_>) -> T) -> T {
-        let state = self.replica.known();
-        decide(&self.snapshot(&state, request))
     }
 
     /// Ends the stop on the node whose own endpoint got a new request.

@@ -1,12 +1,14 @@
 //! Requests whose model needs the memory of another one: the shell around `pomona_decide::planner::switch`.
 
-use std::path::Path;
 use std::time::Duration;
 
 use pomona_clocks::wall_s;
 use pomona_common::{Failure, ModelName, NodeId, Request};
-use pomona_decide::planner::{Switch, switch};
+use pomona_decide::dispatch::Search;
+use pomona_decide::planner::{Switch, has_other_place, switch};
 use pomona_decide::{Command, Reply};
+use pomona_dispatch::GrantedStream;
+use pomona_routing::PrefixHashes;
 
 use super::Dispatcher;
 use crate::nodes::inventory::inventory;
@@ -15,30 +17,73 @@ use crate::nodes::inventory::inventory;
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Commits of one switch, of which the leader's plans and other switches may overtake some.
 const SWITCH_ATTEMPTS: usize = 4;
+/// Nodes report once a second, so a parked request has no news sooner.
+const PLACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Room {
+    /// A switch was committed, or other plans were faster.
+    Made,
+    /// The request has to wait until a more urgent class has left the models in its way unused.
+    Awaited,
+    Unchanged,
+}
 
 impl Dispatcher {
     /// Like [`expect_replica`](Self::expect_replica), but other models give way if there is no other place. Returns
     /// whether they did: a later switch may have overtaken this one already.
     pub(super) async fn expect_place(&self, request: &Request) -> bool {
-        let (model, decliners) = (&request.model, self.decliners(request.hints.origin));
         // A planned node that is not connected may be about to return.
-        if self.is_planned(model, &decliners) {
-            self.expect_replica(model, &decliners).await;
-            return self.make_room(request).await;
+        if self.is_planned(request) {
+            self.expect_replica(request).await;
+            return self.make_room(request).await == Room::Made;
         }
-        let has_switched = self.make_room(request).await;
-        if !has_switched {
-            self.expect_replica(model, &decliners).await;
+
+        let room = self.make_room(request).await;
+        if room == Room::Unchanged {
+            self.expect_replica(request).await;
         }
-        has_switched
+        room == Room::Made
     }
 
-    /// Refuses a request for a model that its own node stores, if that needs a plan and none can be made.
+    /// Lets a request wait on a node whose models a more urgent class uses. `None` if it has no such node.
+    pub(super) async fn park(
+        &self,
+        search: Search<'_>,
+        hashes: &PrefixHashes,
+    ) -> Option<Result<(NodeId, GrantedStream), Failure>> {
+        if search.request.seek.is_optional() {
+            return None;
+        }
+        let Switch::Wait(node) = self.switch(search.request)? else {
+            return None;
+        };
+
+        let mut waiting = search.request.clone();
+        waiting.hints.awaits_place = true;
+        let answer = self.ask(Search { request: &waiting, ..search }, hashes, node).await?;
+        Some(answer.map(|granted| (node, granted)))
+    }
+
+    /// Chooses again and again for a parked request, until another node has a place for its model.
+    pub(super) async fn await_other_place(&self, request: &Request, parked_on: NodeId) {
+        loop {
+            tokio::time::sleep(PLACE_POLL_INTERVAL).await;
+            self.make_room(request).await;
+
+            let state = self.replica.known();
+            if has_other_place(&state, &inventory(&self.sessions), request, parked_on, wall_s()) {
+                return;
+            }
+        }
+    }
+
+    /// Without a quorum no plan can load the model. This refusal tells the asking node to load its own copy.
     pub(super) async fn require_majority(&self, request: &Request) -> Result<(), Failure> {
         let model = &request.model;
         let ingress = self.ingress.and_then(|node| self.sessions.get(node));
         let needs_plan = !request.seek.is_optional()
-            && !self.is_expected(model, &[])
+            && !self.decide(request, |cluster| cluster.is_expected_for(request))
             && ingress.is_some_and(|node| node.snapshot().find(model, &request.digests).is_some());
         if !needs_plan {
             return Ok(());
@@ -64,7 +109,9 @@ impl Dispatcher {
         let state = self.replica.known();
         let own = self.own_node().filter(|node| state.is_planned_on(model, *node));
         let why = match own {
-            None if !self.is_expected(model, &[]) => return Ok(()),
+            None if self.sessions.all().keys().all(|node| !state.is_planned_on(model, *node)) => {
+                return Ok(());
+            }
             None => {
                 return Err(format!("it is on other machines; `pomona stop {model} --all` unloads it"));
             }
@@ -81,12 +128,19 @@ impl Dispatcher {
         Err(format!("{why}; `pomona stop {model}` unloads it"))
     }
 
-    /// Commits a switch to the request's model, if it needs one. Returns whether it did, or other plans were faster.
-    async fn make_room(&self, request: &Request) -> bool {
+    /// Commits a switch to the request's model, if it needs one and may have it now.
+    async fn make_room(&self, request: &Request) -> Room {
         for _ in 0..SWITCH_ATTEMPTS {
-            let Some(Switch::Step(step)) = self.switch(request) else {
-                return false;
+            let step = match self.switch(request) {
+                Some(Switch::Step(step)) => step,
+                Some(Switch::Wait(_)) => {
+                    // The planner may copy a model in demand to another machine.
+                    self.demand(&request.model).await;
+                    return Room::Awaited;
+                }
+                Some(Switch::Refused(_)) | None => return Room::Unchanged,
             };
+
             // First, or the planner could take the model for unused, and give the memory back.
             self.demand(&request.model).await;
             let now_s = wall_s();
@@ -94,39 +148,19 @@ impl Dispatcher {
                 Ok(Reply::Refused(_)) => {}
                 Ok(Reply::Done | Reply::Unchanged) => {
                     tracing::info!(model = %request.model, "plan: switch to a requested model");
-                    return true;
+                    return Room::Made;
                 }
                 Err(error) => {
                     tracing::warn!(model = %request.model, %error, "failed to switch to a requested model");
-                    return false;
+                    return Room::Unchanged;
                 }
             }
         }
-        true
+        Room::Made
     }
 
     fn switch(&self, request: &Request) -> Option<Switch> {
-        let (state, model) = (self.replica.known(), &request.model);
-        let decliners = self.decliners(request.hints.origin);
-        // A node that is still copying the model is no place for a request.
-        let has_place = self.sessions.all().iter().any(|(id, node)| {
-            !decliners.contains(id)
-                && state.is_planned_on(model, *id)
-                && node.snapshot().find(model, &request.digests).is_some()
-        });
-        if has_place {
-            return None;
-        }
         let own = self.ingress.or_else(|| self.own_node());
-        switch(&state, &inventory(&self.sessions), request, own, wall_s())
+        switch(&self.replica.known(), &inventory(&self.sessions), request, own, wall_s())
     }
-}
-
-/// The node that shares this state folder. It may be created after the coordinator's start.
-pub(crate) fn own_node(state_folder: &Path) -> Option<NodeId> {
-    let read = |name: &str| {
-        let id = std::fs::read_to_string(state_folder.join("node").join(name));
-        id.ok()?.trim().parse().ok()
-    };
-    read("membership/node").or_else(|| read("id"))
 }

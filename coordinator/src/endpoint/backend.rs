@@ -1,6 +1,7 @@
 //! The cluster's `/v1`: requests go to a node that has the model, by the last plan and the last
 //! reports, with or without a leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,7 @@ use pomona_common::{
     Aliases, Class, Effort, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Slo, TextRequest, Truncation,
 };
+use pomona_decide::{Readiness, readiness};
 use pomona_dispatch::VisionAnswer;
 use pomona_raft::Replica;
 use pomona_text::ModelText;
@@ -30,6 +32,7 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::clouds::Clouds;
 use crate::endpoint::router_slot::{AdminService, RouterSlot};
 use crate::nodes::connected::Connected;
+use crate::nodes::inventory::inventory;
 use crate::nodes::rented;
 use crate::nodes::sessions::Sessions;
 
@@ -168,16 +171,6 @@ impl CoordinatorBackend {
         holders
     }
 
-    /// Whether a connected node stores a model that is stopped there, which the next request loads.
-    fn has_stopped_copy(&self) -> bool {
-        let state = self.replica.known();
-        state.stops.iter().any(|(model, nodes)| {
-            let mut connected = nodes.keys().filter_map(|id| self.sessions.get(*id));
-            let record = state.catalogue.get(model);
-            record.is_some_and(|record| connected.any(|node| node.snapshot().stores(record)))
-        })
-    }
-
     /// Refusals of long inputs at any endpoint, of the models that would still refuse.
     pub(crate) fn length_refusals(&self) -> LengthRefusals {
         let mut refusals = self.ingress_stats.length_refusals();
@@ -278,9 +271,17 @@ impl Backend for CoordinatorBackend {
         self.dispatcher.own_node()
     }
 
-    fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
-        let usable = *self.sessions.contexts().get(&model.name)?;
+    fn usable_context(&self, model: &ModelRecord, origin: Option<NodeId>) -> Option<u32> {
+        let own = origin.and_then(|node| self.sessions.get(node));
+        let own = own.and_then(|own| own.snapshot().capacity.as_ref()?.context(&model.name));
+        let usable = own.max(self.sessions.offer().contexts.get(&model.name).copied())?;
         Some(usable.min(model.context))
+    }
+
+    fn is_declined(&self, model: &ModelName, origin: Option<NodeId>) -> bool {
+        let own = origin.and_then(|node| self.sessions.get(node));
+        self.sessions.offer().withheld.contains(model)
+            && own.is_none_or(|own| own.snapshot().stored_as(model).is_none())
     }
 
     fn timeouts(&self) -> ProgressTimeouts {
@@ -358,28 +359,34 @@ impl Backend for CoordinatorBackend {
         &self.ingress_stats
     }
 
-    fn not_ready(&self) -> Vec<String> {
-        let nodes = self.sessions.all();
-        let mut failing = Vec::new();
+    fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
+        let (state, nodes) = (self.replica.known(), self.sessions.all());
         if nodes.is_empty() {
-            failing.push("no node is connected".to_owned());
-        } else if self.loaded().is_empty() {
-            let blocked = nodes.values().find_map(|node| node.snapshot().report.as_ref()?.blocked.clone());
-            let unloaded = (!self.has_stopped_copy()).then(|| "no model is loaded yet".to_owned());
-            failing.extend(blocked.or(unloaded));
+            return vec!["no node is connected".to_owned()];
         }
-        failing
+
+        let blocked = || nodes.values().find_map(|node| node.snapshot().report.as_ref()?.blocked.clone());
+        Vec::from_iter(match readiness(&state, &inventory(&self.sessions), origin) {
+            Readiness::Loaded => None,
+            Readiness::LoadsOnRequest => blocked(),
+            Readiness::Declined(node) => Some(format!(
+                "no model is loaded but on {}, whose owner declined other people's requests (`node.share`); pull one \
+                 on another machine",
+                state.node_name(node)
+            )),
+            Readiness::NothingLoaded => blocked().or_else(|| Some("no model is loaded yet".to_owned())),
+        })
     }
 
-    fn loaded(&self) -> Vec<ModelName> {
-        let mut models: Vec<ModelName> = self
-            .reports()
-            .iter()
-            .filter_map(|reported| reported.report.engine.as_ref())
-            .flat_map(|engine| engine.models.keys().cloned())
-            .collect();
-        models.sort();
-        models.dedup();
-        models
+    fn loaded(&self, origin: Option<NodeId>) -> Vec<ModelName> {
+        let mut models = BTreeSet::new();
+        for connected in self.sessions.all().values() {
+            let node = connected.snapshot();
+            let engine = node.report.as_ref().and_then(|report| report.engine.as_ref());
+            if let Some(engine) = engine.filter(|_| node.audience.includes(origin)) {
+                models.extend(engine.models.keys().cloned());
+            }
+        }
+        models.into_iter().collect()
     }
 }

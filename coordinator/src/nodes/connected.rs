@@ -139,7 +139,7 @@ impl Connected {
     /// Whether it serves weights through a coordinator. A node that serves any has reported its port.
     pub(crate) fn gives_through(&self) -> bool {
         let snapshot = self.snapshot();
-        snapshot.weights_port.is_some() && !snapshot.declines
+        snapshot.weights_port.is_some() && snapshot.audience.is_team()
     }
 
     pub(crate) fn presence(&self, role: MachineRole) -> Presence {

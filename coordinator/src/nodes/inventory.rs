@@ -26,13 +26,14 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
         versions: snapshot.versions.clone(),
         removed: snapshot.removed.clone(),
         copying: copy.map(|progress| progress.model.clone()),
-        declines: snapshot.declines,
+        audience: snapshot.audience,
         copy_on_demand: sessions.copy_on_demand,
         lacks_encoders: protocol < ENCODINGS_SINCE,
         lacks_yes_no: protocol < YES_NO_SINCE,
         lacks_turns: protocol < TURNS_SINCE,
         ..NodeInventory::of(report, connected.report_age(), store, sessions.collector.joules_per_token(id))
     };
+    node.apply_facts(&snapshot.facts);
     if let Some(capacity) = &snapshot.capacity {
         node.apply_capacity(capacity);
     }
@@ -52,6 +53,7 @@ fn node_signals(connected: &Connected) -> Option<NodeSignals> {
         speeds: snapshot.speeds,
         kill_causes: snapshot.kill_causes.clone(),
         facts: snapshot.facts.clone(),
+        audience: snapshot.audience,
         ..NodeSignals::of(report, snapshot.gate_counters.clone(), connected.report_age())
     };
     if let Some(capacity) = &snapshot.capacity {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::{KeyPrint, ModelName, NodeId, limits};
+use pomona_common::{KeyPrint, NodeId, limits};
+use pomona_decide::TeamOffer;
 use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
 
@@ -19,8 +20,8 @@ pub(crate) struct Sessions {
     nodes: Mutex<BTreeMap<NodeId, Arc<Connected>>>,
     /// Nodes whose last session ended because they were told to stop.
     stopped: Mutex<BTreeSet<NodeId>>,
-    /// Largest usable context of each model. Cached, because every session reads it after each message.
-    contexts: Mutex<Arc<BTreeMap<ModelName, u32>>>,
+    /// Cached, because every session reads it after each message.
+    offer: Mutex<Arc<TeamOffer>>,
     /// History of the nodes' reports.
     pub(crate) collector: Collector,
     /// The answers that this coordinator has dispatched.
@@ -63,23 +64,21 @@ impl Sessions {
         stopped.insert(id);
     }
 
-    /// Largest usable context of each model on any connected node, in tokens.
-    pub(crate) fn contexts(&self) -> Arc<BTreeMap<ModelName, u32>> {
-        self.contexts.lock().clone()
+    pub(crate) fn offer(&self) -> Arc<TeamOffer> {
+        self.offer.lock().clone()
     }
 
-    /// Recomputes the largest contexts after a node's have changed, or a node has left.
-    pub(crate) fn update_contexts(&self) {
+    /// Recomputes the offer after a change of a node's store, contexts or audience, or of the nodes.
+    pub(crate) fn update_offer(&self) {
         // Held throughout, so that an older result cannot replace a newer one.
-        let mut contexts = self.contexts.lock();
-        let mut largest = BTreeMap::new();
-        for capacity in self.all().values().filter_map(|node| node.snapshot().capacity.clone()) {
-            for (model, context) in capacity.engine.iter().flat_map(|engine| &engine.contexts) {
-                let known = largest.entry(model.clone()).or_insert(*context);
-                *known = (*known).max(*context);
-            }
+        let mut known = self.offer.lock();
+        let mut offer = TeamOffer::default();
+        for connected in self.all().values() {
+            let node = connected.snapshot();
+            let engine = node.capacity.as_ref().and_then(|capacity| capacity.engine.as_ref());
+            offer.add(node.audience, &node.stored, engine.into_iter().flat_map(|engine| &engine.contexts));
         }
-        *contexts = Arc::new(largest);
+        *known = Arc::new(offer);
     }
 
     /// Whether an answer of any node passes through here.
@@ -156,7 +155,7 @@ impl Drop for Registered<'_> {
             }
         }
         drop(nodes);
-        self.sessions.update_contexts();
+        self.sessions.update_offer();
         self.sessions.changed.notify_one();
     }
 }

@@ -13,7 +13,7 @@ use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::{KnobSet, ModelDigests, ModelName, ModelRecord, limits};
+use pomona_common::{Audience, KnobSet, ModelDigests, ModelName, ModelRecord, limits};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
 
@@ -46,8 +46,7 @@ pub(crate) struct Snapshot {
     pub(crate) configured: Option<KnobSet>,
     /// Port on which it serves weights.
     pub(crate) weights_port: Option<u16>,
-    /// Whether its owner declines other people's requests, and copies of its models.
-    pub(crate) declines: bool,
+    pub(crate) audience: Audience,
     /// Free bytes of the disk with its store.
     pub(crate) disk_free: Option<u64>,
     /// Latest usage of API keys at its endpoint, and when it was reported.

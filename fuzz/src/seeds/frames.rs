@@ -10,10 +10,12 @@ use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
+use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
+use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
@@ -52,7 +54,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         vision_messages(),
         speed_messages(),
         owner_messages(),
-        prefill_messages(),
+        facts_and_waits(),
     ]
     .concat()
 }
@@ -359,15 +361,21 @@ fn speed_messages() -> Vec<Vec<u8>> {
     ]
 }
 
-fn prefill_messages() -> Vec<Vec<u8>> {
+fn facts_and_waits() -> Vec<Vec<u8>> {
     let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
     let facts = NodeFacts {
         stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
         prefills: vec![RunningPrefill { model: model().name, progress }],
+        uses: Some([(model().name, ModelUse { class: Some(Class::Batch), idle_s: 3 })].into()),
+        parked: [(model().name, 2)].into(),
+        failed_loads: [model().name].into(),
     };
+    let withheld = CoordinatorFacts { withheld: [model().name].into() };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Facts(Box::new(facts))),
+        framed(1, &CoordinatorMessage::Facts(Box::new(withheld))),
+        framed(3, &GenerationEvent::Parked { behind: Some(model().name) }),
     ]
 }
 

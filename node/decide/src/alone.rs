@@ -62,6 +62,8 @@ impl Memory {
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::Class;
+
     use super::*;
     use crate::turns::Activity;
 
@@ -129,7 +131,7 @@ mod tests {
         turns.advance(Duration::ZERO, |_| Activity::default());
         for (used_s, model) in (1..).zip(["small", "old", "recent"]) {
             turns.on_load(&name(model), Duration::ZERO);
-            turns.on_request(&name(model), Duration::from_secs(used_s));
+            turns.on_request(&name(model), Class::Interactive, Duration::from_secs(used_s));
         }
         for (gib, kept, expected) in [
             (3, None, Some("new small old recent")),

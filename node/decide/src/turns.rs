@@ -5,23 +5,22 @@
 //!
 //! | a model that has to leave | takes new requests | is unloaded |
 //! |---|---|---|
+//! | is used by a more urgent class than the waiting one | yes | once that class has left it unused |
 //! | is within its turn, and in use | yes | after a pause in its requests |
-//! | is past its turn | no | when its running answers have ended |
+//! | is past its turn, or used only by less urgent classes | editors', while an older answer runs | when its answers have ended |
+//!
+//! Batch answers are the only ones that a switch cuts off: at once for an interactive request, otherwise after a grace.
+
+mod times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::protocol::model_use::ModelUse;
+use pomona_common::{Class, ModelName, Request};
 
-/// A turn lasts this many times as long as the model's load, so that loads take at most a quarter of the time.
-const TURN_PER_LOAD: u32 = 3;
-const MIN_TURN: Duration = Duration::from_secs(5);
-/// With a load and a long answer, a waiting request stays well within the default progress timeout.
-const MAX_TURN: Duration = Duration::from_secs(180);
-/// A pause of half the load's time ends a turn early. Shorter ones are an agent's tool calls.
-const LOAD_PER_PAUSE: u32 = 2;
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(15);
+use times::{MIN_PAUSE, ModelTimes};
+
 /// Time that batch answers have to finish after a turn. They may be paused for an hour, and resume elsewhere or later.
 const BATCH_GRACE: Duration = Duration::from_secs(30);
 /// Time that the request for which a target was made has to reach the node.
@@ -32,31 +31,62 @@ const MAX_WAITING_TARGETS: usize = 16;
 /// Models that fit in memory together.
 pub type Target = BTreeSet<ModelName>;
 
+/// Whether a request was marked as interactive, as editors' are. Agents' requests are so only by default.
+pub fn is_editor(request: &Request) -> bool {
+    request.class == Class::Interactive && !request.has_default_class()
+}
+
 /// The state of one model on the node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
-    pub is_loaded: bool,
-    /// Whether it has any request, in the engine or waiting for it.
-    pub has_requests: bool,
+    is_loaded: bool,
+    /// Of all its requests, in the engine or waiting for it.
+    most_urgent: Option<Class>,
     /// Whether the engine has interactive or background requests for it.
-    pub is_answering: bool,
-    pub is_running_batch: bool,
+    is_answering: bool,
+    /// Whether one of those began before the model was closed.
+    has_older_answer: bool,
+    is_running_batch: bool,
+    is_prefilling_batch: bool,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Times {
-    load_began: Duration,
-    load_ended: Duration,
-    used: Duration,
+/// A request that the engine computes.
+#[derive(Debug, Clone, Copy)]
+pub struct RunningRequest {
+    pub class: Class,
+    pub has_answered: bool,
+    /// Whether it began although its model was closed.
+    pub is_latecomer: bool,
 }
 
-impl Times {
-    fn is_turn_over(&self, now: Duration) -> bool {
-        let load = self.load_ended.saturating_sub(self.load_began);
-        let turn = (load * TURN_PER_LOAD).clamp(MIN_TURN, MAX_TURN);
-        let pause = (load / LOAD_PER_PAUSE).clamp(MIN_PAUSE, MAX_PAUSE);
-        now >= self.load_ended + turn || now >= self.used + pause
+impl Activity {
+    /// `requests` has the classes of all the model's requests, and `running` those that the engine computes.
+    pub fn of(
+        is_loaded: bool,
+        requests: impl IntoIterator<Item = Class>,
+        running: impl IntoIterator<Item = RunningRequest>,
+    ) -> Self {
+        let mut activity = Self { is_loaded, most_urgent: requests.into_iter().min(), ..Self::default() };
+        for request in running {
+            if request.class == Class::Batch {
+                activity.is_running_batch = true;
+                activity.is_prefilling_batch |= !request.has_answered;
+            } else {
+                activity.is_answering = true;
+                activity.has_older_answer |= !request.is_latecomer;
+            }
+        }
+        activity
     }
+}
+
+/// The time in which the models that the next target lacks finish their answers.
+#[derive(Debug, Clone, Copy)]
+struct Closure {
+    /// When their batch answers are cut off.
+    batch_due: Duration,
+    /// While an older answer delays the switch anyway, editors' short requests cost it little.
+    takes_editors: bool,
 }
 
 #[derive(Debug)]
@@ -71,9 +101,8 @@ pub struct Turns {
     current: Target,
     current_since: Duration,
     waiting: VecDeque<Waiting>,
-    /// Time since which the models that the next target lacks take no new requests.
-    closed_since: Option<Duration>,
-    times: BTreeMap<ModelName, Times>,
+    closure: Option<Closure>,
+    times: BTreeMap<ModelName, ModelTimes>,
 }
 
 impl Turns {
@@ -100,7 +129,29 @@ impl Turns {
     /// Whether a new request may go to the engine, once its model is loaded.
     pub fn is_open(&self, model: &ModelName) -> bool {
         let stays = self.waiting.front().is_some_and(|next| next.target.contains(model));
-        self.current.contains(model) && (self.closed_since.is_none() || stays)
+        self.current.contains(model) && (self.closure.is_none() || stays)
+    }
+
+    /// Like [`Self::is_open`], but a closed model may still take an editor's request.
+    pub fn takes(&self, request: &Request) -> bool {
+        let takes_editors = self.closure.is_some_and(|closure| closure.takes_editors);
+        self.is_open(&request.model)
+            || (is_editor(request) && takes_editors && self.current.contains(&request.model))
+    }
+
+    /// A model whose memory a request for `model` waits for; `None` if it waits at most for the load.
+    pub fn in_the_way(&self, model: &ModelName) -> Option<&ModelName> {
+        if self.is_open(model) {
+            return None;
+        }
+
+        let targets = || self.waiting.iter().map(|waiting| &waiting.target);
+        let own = targets().find(|target| target.contains(model));
+        let earlier = targets().take_while(|target| !target.contains(model)).flatten();
+        let others = self.current.iter().chain(earlier).filter(|other| *other != model);
+        others
+            .filter(|other| own.is_none_or(|own| !own.contains(*other)))
+            .max_by_key(|other| self.used(other))
     }
 
     /// Whether a new request is answered in this turn or a later one.
@@ -110,7 +161,19 @@ impl Turns {
 
     /// When a model was last in use; `None` if it has not been loaded in this turn.
     pub fn used(&self, model: &ModelName) -> Option<Duration> {
-        self.times.get(model).map(|times| times.used)
+        self.times.get(model).map(ModelTimes::idle_since)
+    }
+
+    /// The use of the models that are loaded, or have had a request since their load began.
+    pub fn uses(&self, now: Duration) -> BTreeMap<ModelName, ModelUse> {
+        let mut uses = BTreeMap::new();
+        for (model, times) in &self.times {
+            let recent = times.recent_use(now);
+            if recent.class.is_some() || times.load_ended >= times.load_began {
+                uses.insert(model.clone(), recent);
+            }
+        }
+        uses
     }
 
     /// Follows a planner's target. One that only removes models holds at once, as at the deadline of a drain.
@@ -144,14 +207,14 @@ impl Turns {
 
     pub fn on_loaded(&mut self, model: &ModelName, now: Duration) {
         if let Some(times) = self.times.get_mut(model) {
-            (times.load_ended, times.used) = (now, now);
+            times.load_ended = now;
         }
     }
 
     /// Notes a request, which may end before the next [`advance`](Self::advance).
-    pub fn on_request(&mut self, model: &ModelName, now: Duration) {
+    pub fn on_request(&mut self, model: &ModelName, class: Class, now: Duration) {
         if let Some(times) = self.times.get_mut(model) {
-            times.used = now;
+            times.used[class] = Some(now);
         }
     }
 
@@ -159,31 +222,60 @@ impl Turns {
     pub fn advance(&mut self, now: Duration, activity: impl Fn(&ModelName) -> Activity) -> bool {
         self.times.retain(|model, _| self.current.contains(model));
         for (model, times) in &mut self.times {
-            if activity(model).has_requests {
-                times.used = now;
+            if let Some(class) = activity(model).most_urgent {
+                times.used[class] = Some(now);
             }
         }
-        let before = (self.waiting.len(), self.closed_since);
-        while self.is_next_abandoned(now, &activity) {
+
+        let before = (self.waiting.len(), self.closure.is_some());
+        while self.waiting.len() > 1
+            && (self.is_next_abandoned(now, &activity) || self.is_next_outranked(now, &activity))
+        {
             self.waiting.pop_front();
-            self.closed_since = None;
+            self.closure = None;
         }
-        if self.may_switch(now, &activity)
+
+        if self.is_next_outranked(now, &activity) {
+            self.closure = None;
+        } else if self.may_switch(now, &activity)
             && let Some(next) = self.waiting.pop_front()
         {
             (self.current, self.current_since) = (next.target, now);
-            self.closed_since = None;
+            self.closure = None;
         }
-        before != (self.waiting.len(), self.closed_since)
+        before != (self.waiting.len(), self.closure.is_some())
     }
 
-    /// Whether the next target is outdated, and no request waits for it.
+    /// The most urgent class that waits for a model which a target adds.
+    fn waiting_class(&self, target: &Target, activity: impl Fn(&ModelName) -> Activity) -> Option<Class> {
+        target.difference(&self.current).filter_map(|model| activity(model).most_urgent).min()
+    }
+
+    /// Whether no request waits for the next target.
     fn is_next_abandoned(&self, now: Duration, activity: impl Fn(&ModelName) -> Activity) -> bool {
-        let Some(next) = self.waiting.front().filter(|_| self.waiting.len() > 1) else {
+        self.waiting.front().is_some_and(|next| {
+            let has_arrived = now >= next.since + ARRIVAL_GRACE || next.target.is_subset(&self.current);
+            has_arrived && self.waiting_class(&next.target, activity).is_none()
+        })
+    }
+
+    /// Whether a more urgent class than the next target's uses a model that would leave, or waits for a later target.
+    /// Coordinators plan no such switch, unless the urgent request came a moment later, or they are older.
+    fn is_next_outranked(&self, now: Duration, activity: impl Fn(&ModelName) -> Activity) -> bool {
+        let Some(next) = self.waiting.front() else {
             return false;
         };
-        let mut added = next.target.difference(&self.current);
-        added.all(|model| !activity(model).has_requests && now >= next.since + ARRIVAL_GRACE)
+        let Some(class) = self.waiting_class(&next.target, &activity) else {
+            return false;
+        };
+
+        let leaving = self.current.difference(&next.target);
+        let users = leaving.filter_map(|model| match self.times.get(model) {
+            Some(times) => times.recent_use(now).class,
+            None => activity(model).most_urgent,
+        });
+        let later = self.waiting.iter().filter_map(|later| self.waiting_class(&later.target, &activity));
+        users.chain(later).any(|other| other < class)
     }
 
     /// Closes the models that the next target lacks once all have had their turn. Returns whether they are idle too.
@@ -192,20 +284,46 @@ impl Turns {
             return false;
         };
         let leaving = &self.current - &next.target;
+        let rival = self.waiting_class(&next.target, &activity);
+
         // Turns bound the loads, and a target that only removes models causes none.
         let is_removal = next.target.is_subset(&self.current);
-        let has_had_turn = |model: &ModelName| match activity(model) {
-            Activity { is_loaded: true, .. } => {
-                is_removal || self.times.get(model).is_none_or(|times| times.is_turn_over(now))
-            }
-            Activity { has_requests, .. } => !has_requests && now >= self.current_since + MIN_PAUSE,
-        };
-        if self.closed_since.is_none() && !leaving.iter().all(has_had_turn) {
+        let have_had_turns =
+            leaving.iter().all(|model| self.has_had_turn(model, activity(model), rival, is_removal, now));
+        if self.closure.is_none() && !have_had_turns {
             return false;
         }
-        let is_batch_due = now >= *self.closed_since.get_or_insert(now) + BATCH_GRACE;
-        let mut activities = leaving.iter().map(activity);
-        activities.all(|model| !model.is_answering && (!model.is_running_batch || is_batch_due))
+
+        let leaving = Vec::from_iter(leaving.iter().map(activity));
+        let closure =
+            self.closure.get_or_insert(Closure { batch_due: now + BATCH_GRACE, takes_editors: false });
+        closure.takes_editors = leaving.iter().any(|model| model.has_older_answer);
+        // An unloaded model loses its prefills, so two that cut each other's might never finish one.
+        if rival == Some(Class::Batch) && leaving.iter().any(|model| model.is_prefilling_batch) {
+            closure.batch_due = now + BATCH_GRACE;
+        }
+
+        let is_batch_due = rival == Some(Class::Interactive) || now >= closure.batch_due;
+        leaving.iter().all(|model| !model.is_answering && (!model.is_running_batch || is_batch_due))
+    }
+
+    /// `rival` is the class that waits for the model's memory; without one, any use counts for its turn.
+    fn has_had_turn(
+        &self,
+        model: &ModelName,
+        activity: Activity,
+        rival: Option<Class>,
+        is_removal: bool,
+        now: Duration,
+    ) -> bool {
+        let rival = rival.unwrap_or(Class::Batch);
+        match activity.most_urgent {
+            _ if activity.is_loaded => {
+                is_removal || self.times.get(model).is_none_or(|times| times.is_turn_over(rival, now))
+            }
+            Some(class) => rival < class,
+            None => now >= self.current_since + MIN_PAUSE,
+        }
     }
 }
 

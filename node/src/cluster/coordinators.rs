@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::{HostPort, ModelName, ModelRecord};
 use pomona_link::dial_back::Caller;
 use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source};
@@ -31,6 +32,7 @@ struct Inner {
     catalogues: Mutex<BTreeMap<u64, Catalogue>>,
     /// Largest usable context of each model, by coordinator.
     contexts: Mutex<BTreeMap<u64, BTreeMap<ModelName, u32>>>,
+    facts: Mutex<BTreeMap<u64, CoordinatorFacts>>,
     contacts_changed: Notify,
     /// When the machine woke last, and after how long, in milliseconds.
     woke: Mutex<Option<(Instant, u64)>>,
@@ -65,6 +67,7 @@ impl Coordinators {
             sessions: Mutex::default(),
             catalogues: Mutex::default(),
             contexts: Mutex::default(),
+            facts: Mutex::default(),
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
@@ -196,6 +199,17 @@ impl Coordinators {
         contexts.values().filter_map(|of_one| of_one.get(model).copied()).max()
     }
 
+    pub(crate) fn learn_facts(&self, peer: Role, facts: CoordinatorFacts) {
+        if let Some(number) = peer.coordinator() {
+            self.0.facts.lock().insert(number, facts);
+        }
+    }
+
+    /// Whether a coordinator in reach sees a model only on nodes whose owners decline other people's requests.
+    pub(crate) fn is_withheld(&self, model: &ModelName) -> bool {
+        self.0.facts.lock().values().any(|facts| facts.withheld.contains(model))
+    }
+
     /// Coordinators that can be asked now.
     pub(crate) fn reachable(&self) -> Vec<Reachable> {
         let sessions = self.0.sessions.lock();
@@ -314,6 +328,7 @@ impl Drop for SessionGuard {
             self.coordinators.0.sessions.lock().remove(&self.peer);
             self.coordinators.0.catalogues.lock().remove(&self.peer);
             self.coordinators.0.contexts.lock().remove(&self.peer);
+            self.coordinators.0.facts.lock().remove(&self.peer);
             self.coordinators.0.paths.lock().ended(self.peer);
             // Answers that come through the session hold handles of it.
             session.close("the node closed the session");

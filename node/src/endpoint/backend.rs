@@ -103,9 +103,13 @@ impl Backend for NodeBackend {
         Some(self.id)
     }
 
-    fn usable_context(&self, model: &ModelRecord) -> Option<u32> {
-        let usable = self.ingress.usable_context(&model.name)?;
+    fn usable_context(&self, model: &ModelRecord, origin: Option<NodeId>) -> Option<u32> {
+        let usable = self.ingress.usable_context(&model.name, origin)?;
         Some(usable.min(model.context))
+    }
+
+    fn is_declined(&self, model: &ModelName, origin: Option<NodeId>) -> bool {
+        self.ingress.is_declined(model, origin)
     }
 
     fn timeouts(&self) -> ProgressTimeouts {
@@ -159,7 +163,7 @@ impl Backend for NodeBackend {
 
     /// Background work leaves a node that sheds it, but the keystrokes that need this cache stay.
     async fn fill_cache(&self, request: Request) -> Result<GenerationStream, Failure> {
-        if request.pools.is_any() && self.loaded().contains(&request.model) {
+        if request.pools.is_any() && self.loaded(request.hints.origin).contains(&request.model) {
             return self.ingress.generate_here(request).await;
         }
         let for_clouds = Err("the request only fills the cache");
@@ -197,23 +201,11 @@ impl Backend for NodeBackend {
         &self.ingress_stats
     }
 
-    fn not_ready(&self) -> Vec<String> {
-        if self.ingress.has_elsewhere() {
-            return Vec::new();
-        }
-        let view = self.supervisor.view();
-        let view = view.borrow();
-        let mut failing = Vec::new();
-        if view.pid.is_none() {
-            failing.push("the engine is not running".to_owned());
-        }
-        if view.loaded.is_empty() {
-            failing.push(view.blocked().unwrap_or_else(|| "no model is loaded yet".to_owned()));
-        }
-        failing
+    fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
+        self.ingress.not_ready(origin)
     }
 
-    fn loaded(&self) -> Vec<ModelName> {
-        self.supervisor.view().borrow().loaded.iter().cloned().collect()
+    fn loaded(&self, origin: Option<NodeId>) -> Vec<ModelName> {
+        self.ingress.loaded(origin)
     }
 }

@@ -8,6 +8,7 @@ mod alone;
 mod fetches;
 mod kv_sources;
 mod models;
+mod readiness;
 mod refusals;
 mod selection;
 mod unload;
@@ -25,6 +26,7 @@ use pomona_common::{
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, soonest_retry};
 use pomona_node_decide::offload::{LocalEngine, is_unmarked};
+use pomona_node_decide::turns::is_editor;
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -144,11 +146,6 @@ impl Ingress {
         Ok(GenerationStream { source: AnswerSource::Node(self.id), events, stop_handle })
     }
 
-    /// Largest usable context of a model on this node or any other, in tokens.
-    pub(crate) fn usable_context(&self, model: &ModelName) -> Option<u32> {
-        self.supervisor.context(model).max(self.coordinators.context(model))
-    }
-
     pub(crate) fn aliases(&self) -> Aliases {
         self.instructions.borrow().agreed.aliases.clone().unwrap_or_default()
     }
@@ -166,7 +163,7 @@ impl Ingress {
     }
 
     /// Whether a request could be answered elsewhere.
-    pub(crate) fn has_elsewhere(&self) -> bool {
+    fn has_elsewhere(&self) -> bool {
         self.coordinators.any() && !self.coordinators.catalogue().is_empty()
     }
 
@@ -201,6 +198,11 @@ impl Ingress {
         if !view.loaded.contains(model) {
             return if view.wanted.contains(model) { LocalModel::Expected } else { LocalModel::Absent };
         }
+        // A coordinator may know a node on which the request need not wait for its model's next turn.
+        if view.closed.contains(model) && !is_editor(request) {
+            return LocalModel::Expected;
+        }
+
         let context = view.capacity.context(model);
         drop(view);
         if ContextFit::of(request, context).is_poor() && self.coordinators.context(model) > context {

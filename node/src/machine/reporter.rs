@@ -138,7 +138,7 @@ fn report(
         wall_ms: pomona_clocks::wall_ms(),
         sequence,
         machine,
-        engine: view.report.as_deref().cloned(),
+        engine: view.report_with_parked(),
         first_byte_ms: ingress_stats.first_bytes(),
         dequantizes: !has_gpu,
         kv_budget_bytes: view.kv_budget_bytes,

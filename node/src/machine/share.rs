@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pomona_common::machine::conditions::Supply;
-use pomona_common::{Failure, NodeId, Request, RequestId, Share};
+use pomona_common::{Audience, Failure, NodeId, Request, RequestId, Share};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -72,6 +72,10 @@ impl ShareGate {
         self.0.declines.subscribe()
     }
 
+    pub(crate) fn audience(&self) -> Audience {
+        Audience::of(self.0.node, *self.0.declines.borrow())
+    }
+
     /// Remembers a request of this machine: a coordinator before 0.5.0 sends it back without its origin.
     pub(crate) fn remember(&self, request: &Request) -> Option<OwnRequest> {
         (request.hints.origin == Some(self.0.node)).then(|| {
@@ -81,8 +85,7 @@ impl ShareGate {
     }
 
     pub(crate) fn check(&self, request: &Request) -> Result<(), Failure> {
-        let declines = *self.0.declines.borrow();
-        if declines && !self.is_own(request) {
+        if !self.audience().includes(self.origin(request)) {
             return Err(Failure::declined(&request.model, "its machine"));
         }
         Ok(())
@@ -90,11 +93,12 @@ impl ShareGate {
 
     /// Counts another person's request until the token is dropped; `None` for the owner's.
     pub(crate) fn count(&self, request: &Request) -> Option<TaskTrackerToken> {
-        (!self.is_own(request)).then(|| self.0.others.token())
+        (self.origin(request) != Some(self.0.node)).then(|| self.0.others.token())
     }
 
-    fn is_own(&self, request: &Request) -> bool {
-        request.hints.origin == Some(self.0.node) || self.0.own.lock().contains_key(&request.id)
+    fn origin(&self, request: &Request) -> Option<NodeId> {
+        let is_remembered = self.0.own.lock().contains_key(&request.id);
+        if is_remembered { Some(self.0.node) } else { request.hints.origin }
     }
 
     /// Follows the setting and the machine's supply until the stop.

@@ -193,6 +193,9 @@ impl Actor {
         let memory = super::alone::memory(&self.shared.view.borrow(), &self.shared.machine, &stored, model)?;
         let target = memory.target_with(model, turns, self.settings.kept().as_ref());
         let target = target.ok_or("it does not fit in this machine's free memory")?;
+        if self.models.has_failed_lately(model) && !self.models.turns().latest().is_subset(&target) {
+            return Err("it has failed to load here, and `pomona logs` says why");
+        }
         if !self.set_own_target(target, model) {
             return Err("it is not placed on this node");
         }
@@ -217,10 +220,14 @@ impl Actor {
         stop_signal: StopSignal,
     ) {
         // A planned model that this node had given up returns with its first request.
-        if self.models.on_request(&request.model) {
+        if self.models.on_request(&request) {
             self.reconcile();
             self.publish();
+        } else if self.models.turns().is_switching() {
+            // The request may outrank the one for which its model was closed.
+            self.reconcile();
         }
+
         if let Some(refusal) = self.refusal(&request) {
             let _ = events.try_send(GenerationEvent::Failed(refusal));
             return;
@@ -238,7 +245,7 @@ impl Actor {
         // Without an engine the answer is not known yet.
         let has_disk_cache = engine.is_none_or(|engine| self.settings.has_disk_cache(engine));
         self.models
-            .refusal(&request.model)
+            .refusal_of(request)
             .or_else(|| engine?.refusal(request))
             .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
             .or_else(|| ContextFit::of(request, context).refusal())
@@ -324,7 +331,7 @@ impl Actor {
             self.check_server();
             self.health.on_tick(&mut self.engine, &mut self.sequences, &self.models, &self.settings);
         }
-        self.sequences.expire_parked(&self.models);
+        self.sequences.review_parked(&self.models);
         self.models.forget_outdated_failures();
         self.reconcile();
     }

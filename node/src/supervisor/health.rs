@@ -67,6 +67,7 @@ impl Health {
             | GenerationEvent::Vectors(_)
             | GenerationEvent::Progress
             | GenerationEvent::Prefill { .. }
+            | GenerationEvent::Parked { .. }
             | GenerationEvent::Energy(_)
             | GenerationEvent::Reuse(_)
             | GenerationEvent::Looped { .. }

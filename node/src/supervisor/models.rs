@@ -109,9 +109,9 @@ impl Models {
     }
 
     /// Notes a request. Returns whether it brings back a planned model that this node had given up by itself.
-    pub(super) fn on_request(&mut self, model: &ModelName) -> bool {
-        let now = self.started.elapsed();
-        self.turns.on_request(model, now);
+    pub(super) fn on_request(&mut self, request: &Request) -> bool {
+        let (model, now) = (&request.model, self.started.elapsed());
+        self.turns.on_request(model, request.class, now);
         let returns = self.planned.contains(model) && !self.turns.admits(model);
         if returns {
             (self.has_left_plan, self.awaits_plan) = (false, false);
@@ -158,6 +158,24 @@ impl Models {
             || (self.is_reloading(model) && self.is_loading())
     }
 
+    /// Why a new request is refused, if it is.
+    pub(super) fn refusal_of(&self, request: &Request) -> Option<Failure> {
+        let model = &request.model;
+        if !self.turns.admits(model) && (self.turns.takes(request) || request.hints.awaits_place) {
+            return None;
+        }
+        // It has a target already, and would only wait here.
+        if request.seek.is_optional() && self.turns.in_the_way(model).is_some() && !self.turns.takes(request)
+        {
+            return Some(Failure::not_loaded(model, "it waits for its turn on this node"));
+        }
+        self.refusal(model)
+    }
+
+    pub(super) fn has_failed_lately(&self, model: &ModelName) -> bool {
+        self.loads.failed_lately().contains(model)
+    }
+
     /// Why requests for a model are refused, if they are.
     pub(super) fn refusal(&self, model: &ModelName) -> Option<Failure> {
         let detail = if self.turns.admits(model) {
@@ -176,7 +194,7 @@ impl Models {
     /// has to wait.
     pub(super) fn use_version_for(&mut self, request: &Request) -> Option<ModelName> {
         let Request { model, digests, .. } = request;
-        if !self.turns.is_open(model) {
+        if !self.turns.takes(request) {
             return None;
         }
         // A canary names no weights.
@@ -359,6 +377,9 @@ impl Models {
         view.generation = self.target_generation.filter(|_| !self.awaits_plan).unwrap_or(0);
         view.wanted = self.target();
         view.wanted.retain(|model| self.turns.admits(model));
+        view.closed =
+            self.loaded().iter().filter(|model| self.turns.in_the_way(model).is_some()).cloned().collect();
+        view.uses = self.turns.uses(self.started.elapsed());
         self.loads.describe(view);
         view.test_loads.clone_from(self.changes.test_loads());
         let serving = self.loaded().iter().filter_map(|model| self.loads.serving(model));

@@ -3,8 +3,9 @@
 
 mod active;
 mod answer_stats;
+mod parked;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pomona_api::StopSignal;
@@ -13,7 +14,7 @@ use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
 use pomona_node_decide::pace::is_agent;
-use pomona_node_decide::turns::Activity;
+use pomona_node_decide::turns::{Activity, RunningRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -73,20 +74,18 @@ impl Sequences {
     }
 
     pub(super) fn activity(&self, model: &ModelName, is_loaded: bool) -> Activity {
-        let computed = || self.with_engine().filter(|request| request.model == *model);
-        Activity {
-            is_loaded,
-            has_requests: self.active.values().any(|active| active.request.model == *model),
-            is_answering: computed().any(|request| request.class != Class::Batch),
-            is_running_batch: computed().any(|request| request.class == Class::Batch),
-        }
+        let own = || self.active.values().filter(|active| active.request.model == *model);
+        let running = own().filter(|active| active.is_computed()).map(|active| RunningRequest {
+            class: active.request.class,
+            has_answered: active.has_answered,
+            is_latecomer: active.is_latecomer,
+        });
+        Activity::of(is_loaded, own().map(|active| active.request.class), running)
     }
 
-    /// The requests that the engine computes. A copy runs no step, and may end with its model.
+    /// The requests that the engine computes.
     pub(super) fn with_engine(&self) -> impl Iterator<Item = &Request> {
-        let submitted = self.active.values().filter(|active| !active.is_parked());
-        let computed = submitted.filter(|active| !active.is_copy());
-        computed.map(|active| &active.request)
+        self.active.values().filter(|active| active.is_computed()).map(|active| &active.request)
     }
 
     pub(super) fn has_agents(&self) -> bool {
@@ -112,16 +111,6 @@ impl Sequences {
             sequence = next_stopped(&mut self.watchers) => Demand::Cancel(sequence),
             Some(pending) = self.kv_sockets.serves.recv() => Demand::ServeKv(pending),
         }
-    }
-
-    /// Why a request of this class cannot wait here, if so. Less urgent classes do not count.
-    pub(super) fn refusal(&self, class: Class) -> Option<Failure> {
-        let parked = self.active.values().filter(|active| active.is_parked());
-        let ahead = parked.filter(|active| active.request.class <= class).count();
-        (ahead >= limits::QUEUE.capacity).then(|| Failure::Overloaded {
-            detail: "the engine is starting and this node's queue is full".into(),
-            retry_after_s: 5,
-        })
     }
 
     /// Refuses a copy on a node without a disk cache, in the way that makes a coordinator choose another one.
@@ -184,6 +173,7 @@ impl Sequences {
             let request = Box::new(Request { model, ..active.request.clone() });
             if engine.send(EngineCommand::Start { sequence, request }) {
                 tracing::debug!(sequence, "submitted to the engine");
+                active.is_latecomer = !models.turns().is_open(&active.request.model);
                 active.mark_submitted();
                 return;
             }
@@ -193,13 +183,7 @@ impl Sequences {
             self.fail_without_model(sequence, "the engine cannot take it now");
         } else {
             active.grant();
-        }
-    }
-
-    /// Submits the sequences that wait for a model.
-    pub(super) fn resume_parked(&mut self, model: &ModelName, models: &mut Models, engine: &EngineProcess) {
-        for sequence in self.parked(|of| of == model) {
-            self.submit(sequence, models, Some(engine));
+            active.announce_parking(models.turns().in_the_way(&active.request.model));
         }
     }
 
@@ -329,39 +313,6 @@ impl Sequences {
         }
     }
 
-    /// Fails the sequences that wait for a model that could not be loaded: they go elsewhere.
-    pub(super) fn fail_parked(&mut self, model: &ModelName, reason: &str) {
-        for sequence in self.parked(|of| of == model) {
-            self.fail_without_model(sequence, reason);
-        }
-    }
-
-    /// Fails the sequences that wait for a model outside the target: they go elsewhere.
-    pub(super) fn fail_unwanted(&mut self, target: &BTreeSet<ModelName>) {
-        for sequence in self.parked(|model| !target.contains(model)) {
-            self.fail_without_model(sequence, "it is no longer placed on this node");
-        }
-    }
-
-    /// Fails the sequences that have been parked for too long.
-    pub(super) fn expire_parked(&mut self, models: &Models) {
-        let mut expired = Vec::new();
-        for (sequence, active) in &mut self.active {
-            if !active.is_parked_longer_than(limits::QUEUE.wait) {
-                continue;
-            }
-            // The watchdog bounds a load, a deadline the drain before it, and the client's timeout the wait for a turn.
-            if models.is_changing(&active.request.model) {
-                active.park();
-            } else {
-                expired.push(*sequence);
-            }
-        }
-        for sequence in expired {
-            self.fail_without_model(sequence, "the engine did not restart in time");
-        }
-    }
-
     /// Parks sequences for the next engine, and fails those that cannot start again.
     pub(super) fn on_engine_exit(&mut self, was_closed: bool) {
         self.active.retain(|_, active| {
@@ -377,6 +328,7 @@ impl Sequences {
         self.stats.describe(view);
         view.agent_pace = self.agent_pace;
         view.prefills = self.active.values().filter_map(Active::running_prefill).collect();
+        view.parked = self.parked_counts();
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so
@@ -385,24 +337,6 @@ impl Sequences {
         let fetching = self.active.values().filter(|active| active.kv_fetch.is_some());
         let of_batch = fetching.filter(|active| active.request.class == Class::Batch);
         class != Class::Batch || of_batch.count() < limits::KV_PENDING_TRANSFERS / 2
-    }
-
-    /// Parked sequences whose model `accepts` accepts.
-    fn parked(&self, accepts: impl Fn(&ModelName) -> bool) -> Vec<u64> {
-        self.active
-            .iter()
-            .filter(|(_, active)| active.is_parked() && accepts(&active.request.model))
-            .map(|(sequence, _)| *sequence)
-            .collect()
-    }
-
-    fn fail_without_model(&mut self, sequence: u64, detail: &str) {
-        if let Some(active) = self.active.remove(&sequence) {
-            active.notify(GenerationEvent::Failed(Failure::ModelNotLoaded {
-                model: active.request.model.to_string(),
-                detail: detail.to_owned(),
-            }));
-        }
     }
 }
 

@@ -8,10 +8,11 @@ use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::report::EngineReport;
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
+use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{ModelDigests, ModelName, ModelRecord};
+use pomona_common::{Class, ModelDigests, ModelName, ModelRecord};
 
 /// The tested version and its outcome, by model.
 pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
@@ -31,9 +32,15 @@ pub(crate) struct EngineView {
     pub(super) stall_cause: Option<StallCause>,
     /// Percent of the time for agents, while they are paced.
     pub(crate) agent_pace: Option<u32>,
+    /// Numbers of the requests that no engine has yet.
+    pub(super) parked: BTreeMap<(ModelName, Class), u32>,
+    pub(super) uses: BTreeMap<ModelName, ModelUse>,
+    pub(super) failed_loads: BTreeSet<ModelName>,
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
     pub(crate) loaded: BTreeSet<ModelName>,
+    /// Those of them that finish their answers before another model's turn.
+    pub(crate) closed: BTreeSet<ModelName>,
     /// The versions that can answer: two of a model during its update.
     pub(super) loaded_versions: Vec<ModelRecord>,
     /// Outcomes of the test loads of next versions.
@@ -69,7 +76,32 @@ pub(crate) struct EngineView {
 impl EngineView {
     /// The facts for coordinators, and for this node's own endpoint.
     pub(crate) fn facts(&self) -> NodeFacts {
-        NodeFacts { stall_cause: self.stall_cause, prefills: self.prefills.clone() }
+        let mut parked = BTreeMap::new();
+        for ((model, _), count) in &self.parked {
+            if self.report.as_ref().is_none_or(|report| !report.models.contains_key(model)) {
+                *parked.entry(model.clone()).or_default() += count;
+            }
+        }
+
+        NodeFacts {
+            stall_cause: self.stall_cause,
+            prefills: self.prefills.clone(),
+            uses: Some(self.uses.clone()),
+            parked,
+            failed_loads: self.failed_loads.clone(),
+        }
+    }
+
+    /// The engine's report, in which the parked requests count as waiting.
+    pub(crate) fn report_with_parked(&self) -> Option<EngineReport> {
+        let mut report = self.report.as_deref()?.clone();
+        for ((model, class), count) in &self.parked {
+            report.classes.entry(*class).or_default().waiting += count;
+            if let Some(loaded) = report.models.get_mut(model) {
+                loaded.waiting += count;
+            }
+        }
+        Some(report)
     }
 
     pub(crate) fn has_loaded(&self, model: &ModelName, digests: &ModelDigests) -> bool {

@@ -2,6 +2,7 @@
 //! coordinator's targets are nodes; those of a node's endpoint are its engine and the coordinators.
 
 mod migration;
+mod parking;
 
 use std::collections::BTreeMap;
 
@@ -367,6 +368,7 @@ impl<P: Copy + Eq> Answers<P> {
         let Some(relay) = &mut answer.relay else {
             return Vec::new();
         };
+        relay.note_parking(&event);
         let next = relay.on_event(event);
         effects.extend(self.follow(number, next, now));
         effects

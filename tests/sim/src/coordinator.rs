@@ -2,6 +2,7 @@
 
 mod errands;
 mod events;
+mod switches;
 mod view;
 
 use std::borrow::Cow;
@@ -19,7 +20,8 @@ use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ModelRecord, NodeId, Request, Shedding};
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
@@ -47,6 +49,8 @@ const REPORT_LAG_MS: u64 = REPORT_LAG.as_millis() as u64;
 pub struct Connected {
     end: End,
     stored: Vec<ModelRecord>,
+    audience: Audience,
+    facts: NodeFacts,
     report: Option<(u64, Arc<NodeReport>)>,
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
@@ -102,6 +106,8 @@ pub struct Coordinator {
     gates: GateWatch,
     ladder: Ladder,
     planned: u64,
+    /// When it last chose again for the parked answers.
+    reviewed_parked: u64,
     last_keep_alive: u64,
     /// Error of its wall clock, in seconds.
     pub clock_off_s: i64,
@@ -127,6 +133,7 @@ impl Coordinator {
             gates: GateWatch::default(),
             ladder: Ladder::default(),
             planned: 0,
+            reviewed_parked: 0,
             last_keep_alive: 0,
             clock_off_s: 0,
         }
@@ -153,7 +160,10 @@ impl Coordinator {
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
             let store = StoreInventory { stored: connected.stored.clone(), ..StoreInventory::default() };
-            Some((*id, NodeInventory::of(report, report_age(awake - at), store, None)))
+            let mut node = NodeInventory::of(report, report_age(awake - at), store, None);
+            node.audience = connected.audience;
+            node.apply_facts(&connected.facts);
+            Some((*id, node))
         });
         seen.collect()
     }
@@ -204,6 +214,8 @@ impl Coordinator {
             effects.extend(self.lead(now, now_s));
         }
         if !self.answers.is_empty() {
+            effects.extend(self.make_room(now, now_s));
+            effects.extend(self.move_parked(now, now_s));
             let next = self.with_view(now, now_s, |answers, view| answers.tick(view, now));
             effects.extend(self.follow(next, now));
         }
@@ -310,6 +322,7 @@ impl Coordinator {
         due.extend(lease::due(&self.state, now_s));
         due.extend(self.charges(now, now_s));
         let (inventory, mut signals) = (self.inventory(now), self.signals(now));
+        due.extend(self.uses_to_record(&inventory, now_s));
         let awake = Duration::from_millis(self.machine.awake(now));
         let mut known = RoundState::of(&self.state, &due);
         if self.router.is_none() {
@@ -362,7 +375,7 @@ impl Coordinator {
             let (at, report) = connected.report.as_ref()?;
             let age = report_age(awake - at);
             let mut signals = NodeSignals::of(report, connected.gate_counters.clone(), age);
-            signals.speeds = connected.speeds;
+            (signals.speeds, signals.audience) = (connected.speeds, connected.audience);
             Some((*id, signals))
         });
         seen.collect()
@@ -374,6 +387,8 @@ impl Coordinator {
         let connected = Connected {
             end: End { session, last_received: since },
             stored: Vec::new(),
+            audience: Audience::Team,
+            facts: NodeFacts::default(),
             report: None,
             gate_counters: None,
             speeds: None,
@@ -455,6 +470,8 @@ impl Coordinator {
             NodeMessage::GateCounters(gate_counters) => {
                 connected.gate_counters = Some(Arc::new(*gate_counters))
             }
+            NodeMessage::Declines(declines) => connected.audience = Audience::of(node, declines),
+            NodeMessage::Facts(facts) => connected.facts = *facts,
             NodeMessage::Spent(batch) => connected.spent = Some(batch),
             NodeMessage::Speeds(speeds) => connected.speeds = Some(speeds),
             NodeMessage::ModelSpeeds(speeds) => connected.model_speeds = speeds,
@@ -468,8 +485,10 @@ impl Coordinator {
     /// Adds a request that waits up to `hold` milliseconds for a target.
     pub fn ask(&mut self, number: u64, request: Request, hold: u64, now: u64, now_s: u64) -> Vec<Effect> {
         self.answers.ask(number, request, hold, now);
+        let mut effects = self.make_room(now, now_s);
         let next = self.with_view(now, now_s, |answers, view| answers.advance_one(number, view, now));
-        self.follow(next, now)
+        effects.extend(self.follow(next, now));
+        effects
     }
 
     /// Cancels a client's request.

@@ -274,6 +274,11 @@ impl Engine {
         self.sequences.get(id).map(|sequence| &sequence.request)
     }
 
+    pub fn has_answered(&self, asked: (Requester, u64)) -> bool {
+        let sequence = self.ids.get(&asked).and_then(|id| self.sequences.get(id));
+        sequence.is_some_and(|sequence| sequence.began.is_some())
+    }
+
     /// Prompt tokens of an answer taken from the prefix cache, once it has a slot.
     pub fn cached_of(&self, asked: (Requester, u64)) -> Option<u32> {
         self.sequences.get(self.ids.get(&asked)?)?.cached

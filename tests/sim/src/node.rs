@@ -5,9 +5,11 @@ mod ingress;
 mod offload;
 mod power;
 mod prompts;
+mod share;
+mod turns;
 mod watched;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,7 +20,9 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::unit::{Bytes, Reading};
-use pomona_common::{Class, EngineKnobs, ModelName, ModelRecord, NodeId, Request, ShedLevel, Shedding};
+use pomona_common::{
+    Class, EngineKnobs, ModelName, ModelRecord, NodeId, Request, Share, ShedLevel, Shedding,
+};
 use pomona_link::{Contacts, Source};
 use pomona_node_decide::{IngressTarget, Pacer, Promptness, Scarcity, Watchdog};
 
@@ -31,8 +35,9 @@ use crate::policy::Rules;
 use crate::quotas::Quota;
 use crate::wire::{End, IDLE_TIMEOUT_MS, Wire};
 pub use offload::Offload;
+use turns::ModelTurns;
 
-/// Milliseconds that a load takes.
+/// Milliseconds that a load takes, unless a scenario is about loads.
 const LOAD_MS: u64 = 400;
 const REPORT_INTERVAL_MS: u64 = 1000;
 
@@ -49,7 +54,13 @@ pub struct Node {
     pub sessions: BTreeMap<u64, End>,
     slept_ms: Option<u64>,
     pub generation: u64,
-    pub target: BTreeSet<ModelName>,
+    turns: ModelTurns,
+    pub load_ms: u64,
+    /// Whether it reports the use of its models. That decides nothing where they fit side by side.
+    pub reports_use: bool,
+    pub share: Share,
+    /// Since when it declines other people's requests, while it does.
+    pub declines_since: Option<u64>,
     loading: BTreeMap<ModelName, u64>,
     pub engine: Engine,
     /// Answers of its own endpoint.
@@ -132,7 +143,11 @@ impl Node {
             sessions: BTreeMap::new(),
             slept_ms: None,
             generation: 0,
-            target: BTreeSet::new(),
+            turns: ModelTurns::default(),
+            load_ms: LOAD_MS,
+            reports_use: false,
+            share: Share::Always,
+            declines_since: None,
             loading: BTreeMap::new(),
             engine: Engine::new(knobs.clone(), 0),
             answers: Answers::default(),
@@ -183,6 +198,8 @@ impl Node {
         (self.comfort, self.is_paced) = (old.comfort, old.is_paced);
         (self.guards_memory, self.clock_off_s) = (old.guards_memory, old.clock_off_s);
         self.leaves_late = old.leaves_late;
+        (self.load_ms, self.reports_use) = (old.load_ms, old.reports_use);
+        (self.share, self.declines_since) = (old.share, old.declines_since);
         self.wedged = old.wedged;
         self.engine.tokens = old.engine.tokens;
         (self.engine.prefilled, self.busy_s) = (old.engine.prefilled, old.busy_s);
@@ -258,7 +275,9 @@ impl Node {
                 effects.push(Effect::Dial(address));
             }
         }
+        effects.extend(self.follow_share(now));
         self.end_loads(awake);
+        effects.extend(self.advance_turns(now));
         if !self.answers.is_empty() {
             effects.extend(self.advance_answers(now));
         }
@@ -276,17 +295,6 @@ impl Node {
         effects
     }
 
-    fn end_loads(&mut self, awake: u64) {
-        let done = self.loading.iter().filter(|(_, ready)| awake >= **ready);
-        for model in done.map(|(model, _)| model.clone()).collect::<Vec<ModelName>>() {
-            self.loading.remove(&model);
-            if let Some(record) = self.stored.iter().find(|record| record.name == model) {
-                self.engine.add_model(record);
-                self.promptness.forget(&model);
-            }
-        }
-    }
-
     /// Messages sent every second.
     fn reports(&mut self, now: u64) -> Vec<Effect> {
         let report = NodeMessage::Report(Box::new(self.report(now)));
@@ -301,6 +309,7 @@ impl Node {
         let model_speeds = NodeMessage::ModelSpeeds(self.engine.model_speeds());
         let capacity = self.offload.as_ref().map(|_| self.engine.capacity());
         let capacity = capacity.map(|capacity| NodeMessage::Capacity(Box::new(capacity)));
+        let facts = self.reports_use.then(|| NodeMessage::Facts(Box::new(self.facts(now))));
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
@@ -308,6 +317,7 @@ impl Node {
                 .into_iter()
                 .chain(capacity.clone())
                 .chain(spent);
+            let messages = facts.clone().into_iter().chain(messages);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
         effects
@@ -348,7 +358,8 @@ impl Node {
         };
         let woke = self.slept_ms.map(|slept_ms| NodeMessage::Woke { slept_ms });
         let report = NodeMessage::Report(Box::new(self.report(now)));
-        [Some(hello), woke, Some(report)]
+        let declines = self.declines_since.map(|_| NodeMessage::Declines(true));
+        [Some(hello), woke, declines, Some(report)]
             .into_iter()
             .flatten()
             .map(|message| Effect::Send(number, Wire::FromNode(Box::new(message))))
@@ -361,6 +372,7 @@ impl Node {
             self.contacts.ended(coordinator);
         }
         self.engine.cancel_all_of(Requester::Coordinator(coordinator));
+        self.turns.forget(|(requester, _)| requester == Requester::Coordinator(coordinator));
         let next = self.answers.lose(IngressTarget::Coordinator(coordinator), now);
         self.follow(next, now)
     }
@@ -379,10 +391,10 @@ impl Node {
         match wire {
             Wire::Close => effects.extend(self.lose(coordinator, now)),
             Wire::Open(answer, request) => {
-                let event = self.start((Requester::Coordinator(coordinator), answer), *request);
+                let event = self.start((Requester::Coordinator(coordinator), answer), *request, now);
                 effects.extend(event.map(|event| Effect::Send(coordinator, Wire::Event(answer, event))));
             }
-            Wire::Cancel(answer) => self.engine.cancel((Requester::Coordinator(coordinator), answer)),
+            Wire::Cancel(answer) => self.cancel((Requester::Coordinator(coordinator), answer)),
             Wire::FromCoordinator(message) => effects.extend(self.obey(coordinator, *message, now)),
             Wire::Event(answer, event) => {
                 let place = IngressTarget::Coordinator(coordinator);
@@ -403,8 +415,14 @@ impl Node {
         self.guards_memory && self.scarcity.is_short()
     }
 
-    /// Passes work to the engine, unless the node sheds it.
-    fn start(&mut self, asked: (Requester, u64), request: Request) -> Option<GenerationEvent> {
+    /// Passes work to the engine, unless the node declines or sheds it.
+    fn start(&mut self, asked: (Requester, u64), request: Request, now: u64) -> Option<GenerationEvent> {
+        if !self.audience().includes(request.hints.origin) {
+            return Some(GenerationEvent::Failed(pomona_common::Failure::declined(
+                &request.model,
+                "its machine",
+            )));
+        }
         if request.class != Class::Interactive && self.is_short_of_memory() {
             return Some(GenerationEvent::Failed(pomona_common::Failure::Overloaded {
                 detail: "this node is short of memory".into(),
@@ -420,7 +438,7 @@ impl Node {
                 retry_after_s: 5,
             }));
         }
-        self.engine.start(asked, request)
+        self.start_or_park(asked, request, now)
     }
 
     fn obey(&mut self, coordinator: u64, message: CoordinatorMessage, now: u64) -> Vec<Effect> {
@@ -430,8 +448,7 @@ impl Node {
             {
                 self.went_back |= target.generation < self.generation;
                 self.generation = target.generation;
-                self.target = target.models.into_keys().collect();
-                self.follow_target(now)
+                self.set_target(target.models.into_keys().collect(), now)
             }
             CoordinatorMessage::Shedding { applied, shedding } if applied >= self.shedding.0 => {
                 self.shedding = (applied, shedding);
@@ -445,10 +462,9 @@ impl Node {
             }
             CoordinatorMessage::Evict => {
                 self.stored.clear();
-                self.target.clear();
                 self.generation = u64::MAX;
                 self.gone = true;
-                let mut effects = self.follow_target(now);
+                let mut effects = self.set_target(Default::default(), now);
                 let evicted = Wire::FromNode(Box::new(NodeMessage::Evicted));
                 effects.push(Effect::Send(coordinator, evicted));
                 effects
@@ -478,21 +494,6 @@ impl Node {
         if let Some(record) = models.max_by_key(|record| record.weight_bytes) {
             *self.kills.entry(record.name.clone()).or_default() += 1;
         }
-    }
-
-    fn follow_target(&mut self, now: u64) -> Vec<Effect> {
-        self.loading.retain(|model, _| self.target.contains(model));
-        let awake = self.machine.awake(now);
-        for model in &self.target {
-            let stored = self.stored.iter().any(|record| record.name == *model);
-            if stored && !self.engine.has(model) {
-                self.loading.entry(model.clone()).or_insert(awake + LOAD_MS);
-            }
-        }
-        let loaded: Vec<ModelName> = self.engine.models().map(|record| record.name.clone()).collect();
-        let unwanted = loaded.iter().filter(|model| !self.target.contains(*model));
-        let out: Vec<EngineEvent> = unwanted.flat_map(|model| self.engine.remove_model(model)).collect();
-        self.pass_on(out, now)
     }
 
     /// Memory for KV caches, bytes.

@@ -5,6 +5,7 @@ mod memory;
 mod offload;
 mod paced_agents;
 mod slowed;
+mod small_team;
 mod standstills;
 
 use pomona_common::Class;
@@ -30,8 +31,12 @@ fn all_finished(world: &World, seed: u64) {
 
 /// Seeds of a run: more of them when a number is given.
 fn seeds() -> u64 {
+    seeds_or(130)
+}
+
+fn seeds_or(default: u64) -> u64 {
     let wanted = std::env::var("POMONA_TEST_SEEDS").ok();
-    wanted.and_then(|text| text.parse().ok()).unwrap_or(130)
+    wanted.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 #[test]

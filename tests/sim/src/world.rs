@@ -4,6 +4,7 @@ pub mod actions;
 pub mod client;
 pub mod invariants;
 mod miscounts;
+mod owners;
 pub mod spills;
 mod transfers;
 
@@ -206,6 +207,7 @@ impl World {
                 let effects = self.nodes[node].tick(self.now);
                 self.apply_node_effects(node, effects);
                 self.move_kv(node);
+                self.check_runs_only_for_owner(node);
                 if self.nodes[node].mac.has_gone_out() {
                     self.nodes[node].machine.sleep(self.now);
                 }
@@ -412,6 +414,9 @@ impl World {
                         && request.class == Class::Interactive
                     {
                         self.check_stays(number, *answer, id);
+                    }
+                    if let Wire::Open(_, request) = &wire {
+                        self.check_is_not_declined(id, request);
                     }
                     let session = self.coordinator(number).session(id);
                     if let Some(node) = self.nodes.iter().position(|node| node.id == id) {

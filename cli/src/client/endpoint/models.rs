@@ -21,6 +21,9 @@ pub(crate) struct ModelEntry {
     pub(crate) task: Option<ModelTask>,
     /// Whether it takes images; absent at older endpoints.
     pub(crate) vision: Option<bool>,
+    /// Whether only machines have it whose owners decline this client.
+    #[serde(default)]
+    pub(crate) declined: bool,
     /// The answer of `/api/show`, once it was needed.
     #[serde(skip)]
     shown: OnceCell<Option<Shown>>,

@@ -46,14 +46,28 @@ fn loss_here(model: &ModelName, copies: Option<&Copies>, own: &[String]) -> Opti
         return Some(format!("This may delete the last copy of {model}: the cluster cannot be asked."));
     };
     let is_last = copies.nodes.iter().all(|node| own.contains(node));
-    is_last.then(|| last_copy_on(model, copies, "this machine"))
+    let loss = is_last.then(|| last_copy_on(model, copies, "this machine"));
+    loss.or_else(|| loss_for_team(model, copies, |node| own.contains(node)))
 }
 
 /// `cleared` is `None` for every node.
 fn loss_on_nodes(model: &ModelName, copies: &Copies, cleared: Option<&[String]>) -> Option<String> {
     let is_cleared = |node: &String| cleared.is_none_or(|cleared| cleared.contains(node));
     let is_last = !copies.nodes.is_empty() && copies.nodes.iter().all(is_cleared);
-    is_last.then(|| last_copy_on(model, copies, &some_of(&copies.nodes)))
+    let loss = is_last.then(|| last_copy_on(model, copies, &some_of(&copies.nodes)));
+    loss.or_else(|| loss_for_team(model, copies, is_cleared))
+}
+
+/// The loss of a removal that leaves copies only on machines whose owners decline the team.
+fn loss_for_team(model: &ModelName, copies: &Copies, is_cleared: impl Fn(&String) -> bool) -> Option<String> {
+    let usable = Vec::from_iter(copies.nodes.iter().filter(|node| !copies.declining.contains(node)));
+    (!usable.is_empty() && usable.into_iter().all(is_cleared)).then(|| {
+        format!(
+            "This deletes the last copy of {model} that the team can use. It is also on {}, where `node.share` \
+             declines other people's requests.",
+            some_of(&copies.declining)
+        )
+    })
 }
 
 fn last_copy_on(model: &ModelName, copies: &Copies, place: &str) -> String {
@@ -85,6 +99,11 @@ mod tests {
             let loss = loss_on_nodes(&model, &on(holders), cleared.map(names).as_deref());
             assert_eq!(loss.is_some(), is_loss, "{holders} {cleared:?}");
         }
+        let beside_owner = Copies { declining: names("b"), ..on("a b") };
+        assert!(loss_here(&model, Some(&beside_owner), &names("a")).unwrap().contains("the team can use"));
+        assert!(loss_on_nodes(&model, &beside_owner, Some(&names("a"))).is_some());
+        assert_eq!(loss_on_nodes(&model, &beside_owner, Some(&names("b"))), None);
+
         // A stopped node's copy is not among the cluster's.
         for (copies, is_loss) in [(Some("a"), true), (Some(""), true), (Some("a b"), false), (None, true)] {
             assert_eq!(

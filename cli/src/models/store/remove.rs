@@ -227,7 +227,10 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let said = |nodes, disconnected, in_catalogue| {
             let (nodes, disconnected) = (names(nodes), names(disconnected));
-            remaining(&Copies { nodes, disconnected, in_catalogue, is_replicated: false }, true)
+            remaining(
+                &Copies { declining: Vec::new(), nodes, disconnected, in_catalogue, is_replicated: false },
+                true,
+            )
         };
         assert_eq!(said(&["a", "b"], &[], true), "Copies remain on a, b.");
         assert_eq!(said(&["a"], &[], true), "The last copy is on a.");

@@ -76,6 +76,9 @@ struct Held {
     reserved: Option<Reserved>,
     /// Tokens that the meter does not know yet.
     unmetered: u64,
+    /// Tokens of granted prompts that no engine is known to compute yet. They stay reserved meanwhile.
+    granted: u64,
+    is_parked: bool,
 }
 
 /// Tokens between updates of the meter: long answers count at all endpoints while they run.
@@ -232,7 +235,7 @@ impl Access {
             access: self.clone(),
             record: record.clone(),
             line: caller.line.clone(),
-            held: Mutex::new(Held { reserved: Some(reserved), unmetered: 0 }),
+            held: Mutex::new(Held { reserved: Some(reserved), unmetered: 0, granted: 0, is_parked: false }),
         }))
     }
 
@@ -329,6 +332,20 @@ impl KeyReservation {
         }
     }
 
+    /// Notes a prompt that a target has granted. It is charged unless the request never leaves its parking.
+    pub(crate) fn note_prompt(&self, tokens: u64) {
+        self.held().granted += tokens;
+    }
+
+    pub(crate) fn note_parking(&self) {
+        self.held().is_parked = true;
+    }
+
+    pub(crate) fn charge_prompts(&self) {
+        let granted = std::mem::take(&mut self.held().granted);
+        self.took(granted);
+    }
+
     /// Counts tokens that were read or made.
     pub(crate) fn took(&self, tokens: u64) {
         let mut held = self.held();
@@ -350,7 +367,7 @@ impl KeyReservation {
 impl Drop for KeyReservation {
     fn drop(&mut self) {
         let mut held = self.held();
-        let unmetered = held.unmetered;
+        let unmetered = held.unmetered + if held.is_parked { 0 } else { held.granted };
         let Some(mut reserved) = held.reserved.take() else {
             return;
         };

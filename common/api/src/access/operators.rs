@@ -13,14 +13,13 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_s;
-use pomona_common::hex;
+use pomona_common::{StateFolder, hex};
 use sha2::{Digest, Sha256};
 
 use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::{FromThisMachine, OverTls};
 
 const TOKEN_HEADER: &str = "x-pomona-session";
-const INVITATIONS: &str = "invitations";
 const INVITATION_TTL: Duration = Duration::from_secs(120);
 const SESSION_TTL_S: u64 = 12 * 3600;
 /// A further session ends the oldest one.
@@ -52,8 +51,11 @@ pub(crate) enum NotOperator {
 /// # Errors
 /// The state folder cannot be written.
 pub fn invite_operator(state: &Path, name: &str) -> io::Result<String> {
-    fs::create_dir_all(state.join(INVITATIONS))?;
-    for old in fs::read_dir(state.join(INVITATIONS))?.flatten().filter(|old| !is_fresh(&old.path())) {
+    fs::create_dir_all(StateFolder::new(state).sign_in_invitations())?;
+    for old in fs::read_dir(StateFolder::new(state).sign_in_invitations())?
+        .flatten()
+        .filter(|old| !is_fresh(&old.path()))
+    {
         let _ = fs::remove_file(old.path());
     }
     let secret = random_secret()?;
@@ -128,7 +130,7 @@ impl IntoResponse for NotOperator {
 }
 
 fn invitation(state: &Path, secret: &str) -> PathBuf {
-    state.join(INVITATIONS).join(hash(secret.as_bytes()))
+    StateFolder::new(state).sign_in_invitations().join(hash(secret.as_bytes()))
 }
 
 fn is_fresh(invitation: &Path) -> bool {

@@ -1,15 +1,15 @@
 //! The usable context of a model, and the errors that name it.
 
-use pomona_common::{Failure, ModelRecord};
+use pomona_common::{Failure, ModelRecord, NodeId};
 
 use crate::backend::Backend;
 
 /// Smallest KV row of a node before protocol 18. Larger ones are powers of two.
 const MIN_LEGACY_ROW_TOKENS: u64 = 256;
 
-/// Tokens of prompt and answer that some node holds; the trained context until a node reports.
-pub(crate) fn usable_context<B: Backend>(backend: &B, model: &ModelRecord) -> u32 {
-    let reported = backend.usable_context(model);
+/// Tokens of prompt and answer that some node holds for a client at `origin`; the trained context until a node reports.
+pub(crate) fn usable_context<B: Backend>(backend: &B, model: &ModelRecord, origin: Option<NodeId>) -> u32 {
+    let reported = backend.usable_context(model, origin);
     reported.map_or(model.context, |usable| usable.min(model.context))
 }
 

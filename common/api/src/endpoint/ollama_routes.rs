@@ -14,8 +14,8 @@ use pomona_common::{Class, Failure, ModelRecord};
 use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
-use crate::backend::Backend;
 use crate::backend::naming::find_model;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal, json_response};
 use crate::pipeline::posted::{Posted, post_route};
 use crate::protocols::handlers::complete;
@@ -120,7 +120,7 @@ async fn run<B: Backend>(route: Route, posted: Posted<B>, body: RequestBody) -> 
 /// Unloads a model for a client on this machine.
 async fn unload<B: Backend>(backend: &B, record: &ModelRecord) -> Result<(), Refusal> {
     let model = &record.name;
-    let is_loaded = || backend.loaded().contains(model);
+    let is_loaded = || backend.loaded(backend.own_node()).contains(model);
     let outcome = if !record.digests.is_adopted() {
         backend.unload(model).await
     } else if is_loaded() {
@@ -164,7 +164,7 @@ async fn show<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body
         let record = authorize(&*backend, &caller, &name)?;
         // It may wait for a tokenizer.
         let _permit = backend.ingress_stats().permit(Class::Background)?;
-        Ok::<_, Refusal>(models::show(&*backend, &record).await)
+        Ok::<_, Refusal>(models::show(&*backend, &record, origin_of(&*backend, &caller)).await)
     };
     respond(shown.await)
 }

@@ -16,6 +16,7 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodFilter, delete, get, on, post};
+use pomona_common::StateFolder;
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
@@ -29,8 +30,6 @@ pub(crate) use files::index;
 /// Open pages at one endpoint. Operators count apart, so that others cannot keep them out.
 const MAX_VIEWERS: usize = 64;
 const MAX_OPERATORS: usize = 16;
-/// In the state folder of a coordinator's machine.
-const OWN_NODE_FILE: &str = "coordinator/own-node.json";
 
 /// Tells the coordinator's page where this machine's node answers, such as `http://127.0.0.1:7710`. The two may be
 /// separate processes.
@@ -39,7 +38,7 @@ const OWN_NODE_FILE: &str = "coordinator/own-node.json";
 /// The machine has no coordinator, or its state folder cannot be written.
 pub fn publish_own_node(state: &Path, origin: &str, needs_key: bool) -> std::io::Result<()> {
     let node = json!({ "origin": origin, "needs_key": needs_key });
-    std::fs::write(state.join(OWN_NODE_FILE), node.to_string())
+    std::fs::write(StateFolder::new(state).own_node_endpoint(), node.to_string())
 }
 
 struct Page<B> {

@@ -9,15 +9,15 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, head
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
-use pomona_common::{Class, ModelRecord, limits};
+use pomona_common::{Class, ModelRecord, NodeId, limits};
 use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
-use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{find_model, listed};
 use crate::backend::vision_lookup::{each_sees, sees};
+use crate::backend::{Backend, origin_of};
 use crate::batch;
 use crate::batch::routes::base_url;
 use crate::endpoint::{ollama_routes, page};
@@ -239,10 +239,11 @@ async fn models<B: Backend>(
     let mut models = listed(backend.models(), &backend.aliases());
     models.retain(|(_, model)| caller.may_ask(&model.name).is_ok());
     let visions = each_sees(&*backend, &models).await;
+    let origin = origin_of(&*backend, &caller);
     let data: Vec<Value> = models
         .iter()
         .zip(visions)
-        .map(|((id, model), vision)| model_json(&*backend, id, model, vision))
+        .map(|((id, model), vision)| model_json(&*backend, id, model, vision, origin))
         .collect();
     json_response(StatusCode::OK, &json!({ "object": "list", "data": data }))
 }
@@ -256,7 +257,8 @@ async fn model<B: Backend>(
         Ok((record, _)) => match caller.may_ask(&record.name) {
             Ok(()) => {
                 let vision = sees(&*backend, &record).await;
-                json_response(StatusCode::OK, &model_json(&*backend, &id, &record, vision))
+                let origin = origin_of(&*backend, &caller);
+                json_response(StatusCode::OK, &model_json(&*backend, &id, &record, vision, origin))
             }
             Err(denied) => ErrorReply::from(&denied).respond(Dialect::OpenAi),
         },
@@ -264,24 +266,35 @@ async fn model<B: Backend>(
     }
 }
 
-pub(crate) fn model_json<B: Backend>(backend: &B, id: &str, record: &ModelRecord, vision: bool) -> Value {
-    json!({
+pub(crate) fn model_json<B: Backend>(
+    backend: &B,
+    id: &str,
+    record: &ModelRecord,
+    vision: bool,
+    origin: Option<NodeId>,
+) -> Value {
+    let mut listed = json!({
         "id": id,
         "object": "model",
         "created": record.created_s,
         "owned_by": "pomona",
-        "context_window": usable_context(backend, record),
+        "context_window": usable_context(backend, record, origin),
         "trained_context_window": record.context,
         "task": record.known_task(),
         "vision": vision,
-    })
+    });
+    if backend.is_declined(&record.name, origin) {
+        listed["declined"] = true.into();
+    }
+    listed
 }
 
 async fn ready<B: Backend>(
     State(backend): State<Arc<B>>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    let (mut failing, mut loaded) = (backend.not_ready(), backend.loaded());
+    let origin = origin_of(&*backend, &caller);
+    let (mut failing, mut loaded) = (backend.not_ready(origin), backend.loaded(origin));
     loaded.retain(|model| caller.may_ask(model).is_ok());
     // The reason why a model is not loaded may name it.
     let mut hidden = backend.models();

@@ -12,8 +12,8 @@ use tracing::field::display;
 use tracing::{Instrument, Span};
 
 use crate::access::Caller;
-use crate::backend::Backend;
 use crate::backend::naming::find_model;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::fill;
 use crate::pipeline::resolve::{Resolved, resolve};
@@ -71,7 +71,7 @@ pub(crate) async fn begin<B: Backend>(
     tracing::debug!(reason = class_reason.as_str(), "request admitted");
     let lane = (class, body_bytes + request.stored_bytes);
     let (streams, works, asked, unseen_images, resolved) = loop {
-        let resolved = resolve(&**backend, request, &model, lane, caller.cache_salt()).await;
+        let resolved = resolve(&**backend, request, &model, lane, caller).await;
         let (prepared, resolved) = resolved.inspect_err(note_refusal)?;
         request = prepared;
         lease.shrink_to(&request);
@@ -83,7 +83,7 @@ pub(crate) async fn begin<B: Backend>(
             model: &model,
             class: (class, class_reason),
             caller,
-            origin: caller.origin(|| backend.own_node()),
+            origin: origin_of(&**backend, caller),
             pools: pools.clone(),
             is_spilled: headers.contains_key(SPILLED_HEADER),
             longest: u32::MAX,

@@ -145,6 +145,7 @@ impl Answers {
                     Some((index, event)) => {
                         if let Some(event) = &event {
                             self.deadline.observe(index, event);
+                            self.running.tally.observe(event);
                         }
                         self.on_event(index, event);
                     }
@@ -157,8 +158,7 @@ impl Answers {
                     }
                 }
                 () = tokio::time::sleep_until(self.deadline.at()) => {
-                    let limit_s = self.deadline.limit().as_secs();
-                    self.fail(Failure::TimedOut { limit_s });
+                    self.fail(self.deadline.failure(self.running.tally.model()));
                 }
             }
         }
@@ -183,7 +183,10 @@ impl Answers {
             _ if is_cut => {}
             Some(GenerationEvent::Looped { cycle_tokens }) => choice.cycle_tokens = Some(cycle_tokens),
             Some(GenerationEvent::GrantedBy(node)) => self.running.source = AnswerSource::Node(node),
-            Some(GenerationEvent::Granted) if !self.has_slot => {
+            // A wait behind another model may take minutes, for which a stream needs its keep-alives.
+            Some(GenerationEvent::Granted | GenerationEvent::Parked { behind: Some(_) })
+                if !self.has_slot =>
+            {
                 self.has_slot = true;
                 self.emit(Event::KeepAlive);
             }
@@ -191,6 +194,7 @@ impl Answers {
                 GenerationEvent::Granted
                 | GenerationEvent::GrantedByCloud(_)
                 | GenerationEvent::Progress
+                | GenerationEvent::Parked { .. }
                 | GenerationEvent::AwaitsStages,
             ) => {}
             Some(GenerationEvent::Prefill { progress, best_ms }) => self.on_prefill(progress, best_ms),

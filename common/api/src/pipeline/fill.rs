@@ -6,7 +6,7 @@ use pomona_text::{EncodedFill, Fill, ModelText, has_fill_marks};
 use serde_json::{Map, Value};
 
 use crate::access::Caller;
-use crate::backend::Backend;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::prompt_size::PromptSize;
 use crate::request::completion::{CompletionRequest, Prompt};
@@ -136,13 +136,19 @@ async fn default_model<B: Backend>(backend: &B, caller: &Caller) -> Result<Strin
         let name = model.name.as_str().to_lowercase();
         words.iter().any(|word| name.contains(word))
     };
-    let (mut models, loaded) = (backend.models(), backend.loaded());
+    let origin = origin_of(backend, caller);
+    let (mut models, loaded) = (backend.models(), backend.loaded(origin));
     // The task of an adopted model is unknown.
     models.retain(|model| model.task().is_chat() && !is_named(model, &["embed", "rerank"]));
     models.retain(|model| caller.may_ask(&model.name).is_ok());
     models.sort_by_key(|model| {
         let is_for_code = is_named(model, &["code", "mellum"]);
-        (!is_for_code, !loaded.contains(&model.name), model.weight_bytes)
+        (
+            backend.is_declined(&model.name, origin),
+            !is_for_code,
+            !loaded.contains(&model.name),
+            model.weight_bytes,
+        )
     });
     let mut unreadable = None;
     for model in models.into_iter().take(MAX_CANDIDATES) {

@@ -8,8 +8,9 @@ use pomona_common::vision::VisionSpec;
 use pomona_common::{Class, Effort, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
-use crate::backend::Backend;
+use crate::access::Caller;
 use crate::backend::context_limit::usable_context;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::image_files::{self, ImageFiles};
 use crate::pipeline::model_task::{require_task, task_mismatch};
@@ -81,14 +82,15 @@ pub(crate) async fn resolve<B: Backend>(
     request: CompletionRequest,
     model: &ModelRecord,
     lane: (Class, usize),
-    cache_salt: u64,
+    caller: &Caller,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
+    let (origin, cache_salt) = (origin_of(backend, caller), caller.cache_salt());
     if model.digests.is_adopted() {
-        return for_adopted(request, model, usable_context(backend, model));
+        return for_adopted(request, model, usable_context(backend, model, origin));
     }
     require_task(model, ModelTask::Chat)?;
     let text = backend.text(model).await?;
-    let usable_context = usable_context(backend, model);
+    let usable_context = usable_context(backend, model, origin);
     let (spec, is_vision_unknown) = vision_for(backend, model, request.messages()).await?;
     let (mut request, files) = match spec {
         Some(spec) => {

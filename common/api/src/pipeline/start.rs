@@ -94,7 +94,7 @@ impl Start<'_> {
                 // Its answers share the prompt, which is computed once unless it is scored.
                 if let Some(reservation) = reservation.filter(|_| choice == 0 || self.request.scores_prompt())
                 {
-                    reservation.took(prompt.tokens.into());
+                    reservation.note_prompt(prompt.tokens.into());
                 }
             }
         }

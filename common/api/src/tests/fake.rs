@@ -123,7 +123,7 @@ impl<T: Fake> Backend for T {
         })
     }
 
-    fn usable_context(&self, _: &ModelRecord) -> Option<u32> {
+    fn usable_context(&self, _: &ModelRecord, _origin: Option<NodeId>) -> Option<u32> {
         T::USABLE_CONTEXT
     }
 
@@ -180,11 +180,11 @@ impl<T: Fake> Backend for T {
         &self.base().stats
     }
 
-    fn not_ready(&self) -> Vec<String> {
+    fn not_ready(&self, _origin: Option<NodeId>) -> Vec<String> {
         Vec::new()
     }
 
-    fn loaded(&self) -> Vec<ModelName> {
+    fn loaded(&self, _origin: Option<NodeId>) -> Vec<ModelName> {
         Vec::new()
     }
 }

@@ -22,8 +22,8 @@ use super::spread::Spread;
 use super::summary::Summary;
 use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
-use crate::backend::Backend;
 use crate::backend::naming::find_model;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::{self, Dialect, ErrorReply, Refusal};
 use crate::pipeline::admission::{begin, class_of, is_promised};
 use crate::pipeline::answers::Answers;
@@ -355,7 +355,7 @@ fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &
         class_reason: admitted.class.1,
         cache_salt: caller.cache_salt(),
         pools: admitted.pools.clone(),
-        hints: Hints { origin: caller.origin(|| backend.own_node()), ..Hints::default() },
+        hints: Hints { origin: origin_of(backend, caller), ..Hints::default() },
         ..Request::new(admitted.model.name.clone())
     }
 }

@@ -133,9 +133,8 @@ impl<'a, B: Backend> Spread<'a, B> {
         let mut deadline = Deadline::new(std::iter::once(detector), queue_wait);
         let (mut vectors, mut energy): (Option<Vectors>, _) = (None, None);
         loop {
-            let limit_s = deadline.limit().as_secs();
             let event = timeout_at(deadline.at(), stream.events.recv()).await;
-            let event = event.map_err(|_| Failure::TimedOut { limit_s })?;
+            let event = event.map_err(|_| deadline.failure(&self.template.model))?;
             let event = event.ok_or(Failure::NodeLost)?;
             deadline.observe(0, &event);
             match event {

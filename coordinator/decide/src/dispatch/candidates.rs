@@ -112,7 +112,7 @@ impl Cluster<'_> {
 
     /// A node's position in the fallback list; `None` if it must not be asked.
     pub(super) fn rank(&self, request: &Request, list: &Fallback, node: &NodeSnapshot) -> Option<usize> {
-        if node.is_outdated || node.is_blind || request.hints.excluded.contains(&node.id) {
+        if node.is_outdated || node.is_blind || node.is_closed_to(request) {
             return None;
         }
         self.state.rank(list, (&request.model, &request.pools), node.id)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
 use pomona_common::machine::speed::ModelSpeed;
-use pomona_common::{NodeId, Request};
+use pomona_common::{Audience, ModelName, NodeId, Request};
 use pomona_routing::ReportAge;
 
 use crate::state::ClusterState;
@@ -13,7 +13,7 @@ use crate::state::ClusterState;
 #[derive(Debug)]
 pub struct Cluster<'a> {
     pub state: &'a ClusterState,
-    /// Nodes that neither have the request's model loaded nor are planned to have it may be left out.
+    /// Nodes that do not store the request's model, have it loaded or are planned to have it may be left out.
     pub nodes: Vec<NodeSnapshot>,
     /// Seconds since 1970.
     pub now_s: u64,
@@ -23,6 +23,9 @@ pub struct Cluster<'a> {
 #[derive(Debug, Clone)]
 pub struct NodeSnapshot {
     pub id: NodeId,
+    pub audience: Audience,
+    /// Whether it stores any version of the request's model.
+    pub stores_model: bool,
     /// `None` before its first report.
     pub report: Option<Arc<NodeReport>>,
     pub report_age: ReportAge,
@@ -40,6 +43,18 @@ pub struct NodeSnapshot {
     pub is_outdated: bool,
     /// Whether the request has images, and the node or its engine is too old for them.
     pub is_blind: bool,
+}
+
+impl NodeSnapshot {
+    /// Whether the request must not go to this node, for its owner's sake or the request's own.
+    pub(crate) fn is_closed_to(&self, request: &Request) -> bool {
+        !self.audience.includes(request.hints.origin) || request.hints.excluded.contains(&self.id)
+    }
+
+    pub(crate) fn has_loaded(&self, model: &ModelName) -> bool {
+        let engine = self.report.as_ref().and_then(|report| report.engine.as_ref());
+        engine.is_some_and(|engine| engine.models.contains_key(model))
+    }
 }
 
 impl ClusterState {

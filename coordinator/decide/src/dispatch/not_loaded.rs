@@ -35,6 +35,11 @@ impl Cluster<'_> {
         let list = state.fallback(request.class);
         let mut names = Vec::new();
         for node in &self.nodes {
+            let has_model = node.has_loaded(&request.model) || state.is_planned_on(&request.model, node.id);
+            if !has_model || !node.audience.includes(request.hints.origin) {
+                continue;
+            }
+
             match state.rank(&list, (&request.model, &request.pools), node.id) {
                 None => {}
                 Some(_) if node.is_blind => names.push(state.node_name(node.id)),

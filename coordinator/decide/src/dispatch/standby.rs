@@ -64,7 +64,7 @@ impl Cluster<'_> {
         has_room
             && node.protocol >= STAGES_SINCE
             && !node.is_outdated
-            && !turn.hints.excluded.contains(&node.id)
+            && !node.is_closed_to(turn)
             && !is_on_battery(node)
             && !state.availability(node.id, self.now_s).is_draining()
             && state.rank(&list, (&turn.model, &turn.pools), node.id).is_some()

@@ -42,6 +42,6 @@ impl Cluster<'_> {
     fn may_use(&self, request: &Request, node: NodeId) -> bool {
         let list = self.state.fallback(request.class);
         let rank = self.state.rank(&list, (&request.model, &request.pools), node);
-        rank.is_some() && !request.hints.excluded.contains(&node)
+        rank.is_some() && !request.hints.excluded.contains(&node) && !self.declines(node, request)
     }
 }

@@ -1,5 +1,6 @@
 //! Each row of a table changes one cluster of four idle nodes that all have the model.
 
+mod owners;
 mod refusals;
 mod requests;
 mod sources;
@@ -15,8 +16,8 @@ use std::sync::Arc;
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
 use pomona_common::protocol_versions::{KV_TRANSFERS_SINCE, PROTOCOL};
 use pomona_common::{
-    Class, Failure, Fallbacks, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, Pools, Request,
-    Seek, ShedLevel, Task,
+    Audience, Class, Failure, Fallbacks, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, Pools,
+    Request, Seek, ShedLevel, Task,
 };
 use pomona_routing::{PrefixHit, ReportAge};
 
@@ -89,6 +90,8 @@ impl Scene {
             target.models.insert(model(), String::new());
             nodes.push(NodeSnapshot {
                 id,
+                audience: Audience::Team,
+                stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
                 in_flight: 0,

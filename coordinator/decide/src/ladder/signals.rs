@@ -9,7 +9,7 @@ use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::report::{NodeReport, Thermal};
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::unit::Reading;
-use pomona_common::{Bytes, Class, ModelName, Watts};
+use pomona_common::{Audience, Bytes, Class, ModelName, Watts};
 
 use pomona_routing::ReportAge;
 
@@ -62,6 +62,7 @@ pub struct NodeSignals {
     /// The model to unload first when memory is short, if any.
     pub spare: Option<ModelName>,
     pub facts: Arc<NodeFacts>,
+    pub audience: Audience,
     pub report_age: ReportAge,
 }
 

@@ -96,7 +96,7 @@ impl<'a> Planning<'a> {
             Ok(()) => Some(Vec::new()),
             Err(
                 Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoMemoryNow { .. },
-            ) if !site.serves_demand() => {
+            ) if !site.serves_demand() && !site.has_given_up(model) => {
                 let names = self.victims(site, model)?;
                 if !names.iter().all(|name| self.gives_way_to_copy(site, name)) {
                     return None;

@@ -1,6 +1,6 @@
 //! Models that are asked for take the place of ones that are not. A request that waits has its own rules, in `switch`.
 
-use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
+use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId, limits};
 
 use crate::planner::fit::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
@@ -10,7 +10,8 @@ use crate::records::placement::{ModelPolicy, Replicas, USE_STEP_S};
 const DEMAND_S: u64 = 120;
 /// One that was in use so lately, in seconds, is not pushed out: two that do not fit together must
 /// not chase each other. What is written down of use may be a step old.
-const SETTLED_S: u64 = 2 * USE_STEP_S;
+const SETTLED_S: u64 = limits::MODEL_IN_USE.as_secs();
+const _: () = assert!(SETTLED_S >= 2 * USE_STEP_S);
 
 impl<'a> Planning<'a> {
     /// A model that was just asked for and is nowhere takes the place of ones that were not asked
@@ -24,8 +25,9 @@ impl<'a> Planning<'a> {
         // to its own requests.
         let spares_laptops = self.has_several_machines();
         let places = self.sites.values().filter(|site| {
-            site.may_take(model, policy).is_ok()
-                && !(spares_laptops && (site.record.role == MachineRole::Laptop || site.node.declines))
+            let is_personal = site.record.role == MachineRole::Laptop || !site.node.audience.is_team();
+            let is_new_place = !site.holds.contains(&model.name) && !site.has_given_up(model);
+            is_new_place && site.may_take(model, policy).is_ok() && !(spares_laptops && is_personal)
         });
         let best = places
             .filter_map(|site| Some((site.id, self.victims(site, model)?)))

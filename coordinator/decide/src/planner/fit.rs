@@ -197,6 +197,11 @@ impl<'a> Site<'a> {
         self.node.failed.contains(name) || (has_failed_update && self.is_outdated(model))
     }
 
+    /// Whether a model is not worth the memory of others here, because it would probably fail again.
+    pub(crate) fn has_given_up(&self, model: &ModelRecord) -> bool {
+        self.has_failed(model) || self.node.failed_loads.contains(&model.name)
+    }
+
     /// Whether the model is private and the machine is rented.
     pub(crate) fn is_barred_from(&self, model: &ModelRecord) -> bool {
         self.record.role == MachineRole::Rented && self.state.clouds.is_private(&model.name)
@@ -261,7 +266,7 @@ impl<'a> Site<'a> {
     /// Whether models in demand are copied to it.
     pub(crate) fn takes_copies(&self) -> bool {
         self.node.copy_on_demand
-            && !self.node.declines
+            && self.node.audience.is_team()
             && self.record.role != MachineRole::Laptop
             && !self.availability.is_draining()
     }
@@ -288,6 +293,12 @@ impl<'a> Site<'a> {
     /// Whether it is to hold a model whose weights have not arrived.
     pub(crate) fn awaits(&self, model: &ModelRecord) -> bool {
         self.holds.contains(&model.name) && self.stored(model).is_none()
+    }
+
+    /// Whether it holds a model. An unfinished copy on demand does not count: requests must not wait minutes for it.
+    pub(crate) fn is_place_of(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
+        let is_on_demand = !policy.copies_to(self.id);
+        self.holds.contains(&model.name) && !(is_on_demand && self.awaits(model))
     }
 
     /// Whether a planned copy to it is running.
@@ -488,7 +499,7 @@ pub(crate) fn sites<'a>(
     for node in inventory.values().filter(|node| node.serves) {
         // Nodes do not share the weights of other programs' servers.
         for model in node.stored.iter().filter(|model| !model.digests.is_adopted()) {
-            *offered.entry(&model.digests.weights).or_default() |= !node.declines;
+            *offered.entry(&model.digests.weights).or_default() |= node.audience.is_team();
         }
     }
     let offered = Rc::new(offered);

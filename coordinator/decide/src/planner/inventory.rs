@@ -6,7 +6,9 @@ use pomona_common::machine::capacity::{GpuLimit, NodeCapacity, kv_floor};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ADOPTED_BACKEND, NodeReport, Thermal};
 use pomona_common::model_versions::ModelVersions;
-use pomona_common::{ModelName, ModelRecord, NodeId};
+use pomona_common::protocol::model_use::ModelUse;
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::{Audience, ModelName, ModelRecord, NodeId};
 
 use pomona_routing::ReportAge;
 
@@ -46,8 +48,7 @@ pub struct NodeInventory {
     pub lacks_turns: bool,
     /// Whether it gives weights to other nodes.
     pub serves: bool,
-    /// Whether its owner declines other people's requests, and copies of its models.
-    pub declines: bool,
+    pub audience: Audience,
     /// Free bytes of the disk with its store.
     pub disk_free: Option<u64>,
     /// Whether the cluster's settings let models in demand be copied to it.
@@ -60,10 +61,14 @@ pub struct NodeInventory {
     pub loaded: BTreeSet<ModelName>,
     /// Of those, the ones that work on something.
     pub busy: BTreeSet<ModelName>,
+    /// See [`NodeFacts::uses`].
+    pub uses: Option<BTreeMap<ModelName, ModelUse>>,
     /// Whether its engine caches prefixes in memory.
     pub has_cached_kv: bool,
     /// Models that it was to load and could not.
     pub failed: BTreeSet<ModelName>,
+    /// See [`NodeFacts::failed_loads`].
+    pub failed_loads: BTreeSet<ModelName>,
     /// Joules that a token took there lately.
     pub joules_per_token: Option<f32>,
     pub thermal: Option<Thermal>,
@@ -114,7 +119,7 @@ impl NodeInventory {
             stored: store.stored,
             versions: BTreeMap::new(),
             serves: store.serves,
-            declines: false,
+            audience: Audience::Team,
             disk_free: store.disk_free,
             copy_on_demand: false,
             copying: None,
@@ -134,8 +139,10 @@ impl NodeInventory {
             dequantizes: report.dequantizes,
             loaded,
             busy,
+            uses: None,
             has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
+            failed_loads: BTreeSet::new(),
             joules_per_token,
             thermal: machine.thermal.value(),
             supply: conditions.supply.value(),
@@ -148,6 +155,11 @@ impl NodeInventory {
     pub(crate) fn gpu(&self) -> Option<GpuLimit> {
         let bytes = self.gpu_limit?;
         Some(if self.has_dedicated_gpu { GpuLimit::Dedicated(bytes) } else { GpuLimit::Unified(bytes) })
+    }
+
+    pub fn apply_facts(&mut self, facts: &NodeFacts) {
+        self.uses.clone_from(&facts.uses);
+        self.failed_loads.clone_from(&facts.failed_loads);
     }
 
     /// Adds what nodes report since protocol 18. Cached prefixes count as available, because a load evicts them.

@@ -2,7 +2,8 @@
 //!
 //! Such a copy needs only disk, so it is no part of the plan: the planner loads the model there afterwards if it fits.
 //! Every coordinator derives the same destinations from what nodes report, and no state is stored. A node that is not
-//! connected saves no model, and its plan stands in for what would be lost with it.
+//! connected saves no model, and its plan stands in for what would be lost with it. Nor does a node that declines
+//! the team.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ const COPY_BYTES_PER_S: u64 = 10_000_000;
 /// Nodes that try to copy one model at a time: a further one joins when the others have failed.
 const MAX_DESTINATIONS: usize = 3;
 
-/// A model that no remaining node stores.
+/// A model that no remaining node stores for the team.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastCopy {
     pub model: ModelName,
@@ -33,6 +34,8 @@ pub struct LastCopy {
     pub destinations: Vec<NodeId>,
     /// Why no copy is making progress, if so.
     pub blocked: Option<String>,
+    /// Whether it is blocked only because an owner declines: that node stores it, or could.
+    pub awaits_owner: bool,
 }
 
 /// Expected duration of copying so many bytes, in seconds.
@@ -70,7 +73,7 @@ fn planned(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &ModelRec
     names.filter_map(|name| state.catalogue.get(name))
 }
 
-/// The models that are planned for these disconnected nodes, and that no connected node stores.
+/// The models that are planned for these disconnected nodes, and that no connected node stores for the team.
 fn only_planned_on(
     state: &ClusterState,
     inventory: &Inventory,
@@ -79,7 +82,7 @@ fn only_planned_on(
     let mut copies = BTreeMap::new();
     for node in nodes {
         for model in planned(state, node)
-            .filter(|model| !model.digests.is_adopted() && !is_stored_anywhere(inventory, model))
+            .filter(|model| !model.digests.is_adopted() && !is_stored_for_team(inventory, model))
         {
             let copy = copies.entry(&model.name).or_insert_with(|| LastCopy {
                 model: model.name.clone(),
@@ -87,6 +90,7 @@ fn only_planned_on(
                 sources: Vec::new(),
                 destinations: Vec::new(),
                 blocked: Some("its node is not connected".into()),
+                awaits_owner: false,
             });
             copy.sources.push(node);
         }
@@ -94,9 +98,9 @@ fn only_planned_on(
     copies.into_values().collect()
 }
 
-fn is_stored_anywhere(inventory: &Inventory, model: &ModelRecord) -> bool {
-    let mut stored = inventory.values().flat_map(|node| &node.stored);
-    stored.any(|own| own.is_same_version(model))
+fn is_stored_for_team(inventory: &Inventory, model: &ModelRecord) -> bool {
+    let serving = inventory.values().filter(|node| node.audience.is_team());
+    serving.flat_map(|node| &node.stored).any(|own| own.is_same_version(model))
 }
 
 /// Whether a node is drained, or its lease ends so soon that the copies of its models have to start.
@@ -131,16 +135,23 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     for model in state.catalogue.values().filter(|model| !model.digests.is_adopted()) {
         let sources: Vec<NodeId> =
             departing.iter().filter(|site| site.stores_same(model)).map(|site| site.id).collect();
-        let is_safe = remaining.iter().any(|site| site.stores_same(model) && !site.is_barred_from(model));
+        let is_offered = departing.iter().any(|site| site.stores_same(model) && site.node.audience.is_team());
+        let mut keepers =
+            remaining.iter().filter(|site| site.stores_same(model) && !site.is_barred_from(model));
+        // With a copy that it cannot get, the team loses nothing as long as the weights exist.
+        let is_safe = keepers.any(|site| site.node.audience.is_team() || !is_offered);
         if sources.is_empty() || is_safe {
             continue;
         }
-        let is_offered = departing.iter().any(|site| site.stores_same(model) && !site.node.declines);
+
         let (destinations, blocked) = match is_offered {
             true => choose(state, &remaining, model, &mut assigned),
             false => (Vec::new(), Some(Rejected::Withheld.to_string())),
         };
+        let could_keep = |site: &&Site<'_>| site.stores_same(model) || site.could_store(model, 0).is_ok();
+        let mut declining = remaining.iter().filter(|site| !site.node.audience.is_team());
         copies.push(LastCopy {
+            awaits_owner: is_offered && blocked.is_some() && declining.any(could_keep),
             model: model.name.clone(),
             bytes: model.weight_bytes,
             sources,
@@ -165,6 +176,7 @@ fn choose(
     for &site in remaining {
         let queued = assigned.get(&site.id).copied().unwrap_or(0);
         match site.could_store(model, queued) {
+            _ if !site.node.audience.is_team() => rejections.push((site, Rejected::Declines)),
             Ok(()) => candidates.push((Suitability::of(site, model, &policy, queued), site)),
             Err(rejected) => rejections.push((site, rejected)),
         }

@@ -36,6 +36,8 @@ pub enum Rejected {
     NotStored,
     /// The weights are only on machines whose owners decline copies.
     Withheld,
+    /// Its owner declines other people's requests, so a copy there would be of no use to the team.
+    Declines,
     /// `everywhere` copies nothing to this node.
     NotCopied,
     /// It would get a copy of a model in demand.
@@ -121,6 +123,9 @@ impl fmt::Display for Rejected {
             Rejected::Withheld => f.write_str(
                 "the owner of the machine that has it declined copies (`node.share`): pull it from its source",
             ),
+            Rejected::Declines => f.write_str(
+                "its owner declines other people's requests: run `pomona config set node.share always` there, or add a node",
+            ),
             Rejected::NotCopied => {
                 f.write_str("not in its store: set a replica count or a pin to copy it there")
             }
@@ -175,7 +180,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::NotInDemand
         | Rejected::CopyNotDue
         | Rejected::Away => 0,
-        Rejected::Unapproved => 2,
+        Rejected::Unapproved | Rejected::Declines => 2,
         Rejected::OtherPool(_)
         | Rejected::Private
         | Rejected::Lent

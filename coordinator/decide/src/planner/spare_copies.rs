@@ -41,7 +41,7 @@ impl Kept {
             Self::Loaded => "it is loaded",
             Self::Pinned => "it is pinned there",
             Self::Planned => "it is planned there",
-            Self::LastCopy => "no other connected machine is sure to keep it",
+            Self::LastCopy => "no other connected machine is sure to keep it for the team",
             Self::ClaimsLost => "the cluster had too many changes just now; prune again in five minutes",
         }
     }
@@ -102,7 +102,7 @@ pub fn spare_copy(
     Ok(holders)
 }
 
-/// Whether a node has a sound copy of a model, may keep it, and stays in the cluster.
+/// Whether a node has a sound copy of a model, may keep it, serves the team, and stays in the cluster.
 fn is_reliable_holder(
     state: &ClusterState,
     id: NodeId,
@@ -117,6 +117,7 @@ fn is_reliable_holder(
         && !node.failed.contains(&model.name)
         && !node.report_age.is_late()
         && !is_barred
+        && node.audience.is_team()
         && !is_departing(state, id, node.stored.iter(), now_s)
 }
 

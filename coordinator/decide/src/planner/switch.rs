@@ -1,23 +1,28 @@
-//! Gives a request whose model has no place the memory of other models.
+//! Chooses the node on which a request whose model has no place gets the memory of other models.
 //!
-//! The coordinator that has the request commits this step itself. The node decides when the models change places, so
-//! that each has its turn and no answer is cut off.
+//! The coordinator that has the request commits this step itself, and chooses again while the request is parked. The
+//! node decides when the models change places.
 
 use std::collections::BTreeSet;
 
-use pomona_common::machine::capacity::RESERVE_NOW_BYTES;
-use pomona_common::{Class, ClassReason, MachineRole, ModelName, ModelRecord, NodeId, Request};
+use pomona_common::{ModelName, ModelRecord, NodeId, Request};
 
+use crate::planner::Planning;
 use crate::planner::fit::Site;
+use crate::planner::giving_way::MemoryClaim;
 use crate::planner::inventory::Inventory;
-use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::{PlanStep, Replicas};
 use crate::state::ClusterState;
+
+/// Seconds without a request after which a model counts as idle. Shorter pauses are an agent's tool calls.
+const IDLE_S: u64 = 5;
 
 /// The outcome for a request whose model fits only in place of others.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Switch {
     Step(PlanStep),
+    /// A more urgent class uses the others. The request waits on this node, and the plan stays until they are unused.
+    Wait(NodeId),
     /// Why the others stay.
     Refused(String),
 }
@@ -25,10 +30,16 @@ pub enum Switch {
 /// What a switch on a node takes from the users of the models that leave. Compared field by field.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Disruption {
-    is_busy: bool,
+    is_active: bool,
     latest_use_s: Option<u64>,
     models: usize,
     node: NodeId,
+}
+
+/// A possible switch on one node.
+struct Eviction {
+    disruption: Disruption,
+    victims: Vec<ModelName>,
 }
 
 /// Makes room for a request that came to an endpoint of the machine `own`. `None` if its model has a place, gets one
@@ -42,32 +53,49 @@ pub fn switch(
 ) -> Option<Switch> {
     let model = state.catalogue.get(&request.model)?;
     let mut planning = Planning::new(state, inventory, now_s);
-    let mut places = Vec::new();
-    let mut refusal = None;
-    for id in planning.crowded_sites(model, request) {
-        let site = planning.sites.get(&id)?;
-        match planning.giving_way(site, model, request, own) {
-            Ok(victims) => {
-                let victims: Vec<ModelName> = victims.iter().map(|victim| victim.name.clone()).collect();
-                let disruption = Disruption {
-                    is_busy: victims.iter().any(|victim| site.node.busy.contains(victim)),
-                    latest_use_s: planning.latest_use_s(&victims),
-                    models: victims.len(),
-                    node: id,
-                };
-                places.push((disruption, victims));
-            }
-            Err(why) => refusal = refusal.or(why),
-        }
+    let places = planning.places(model, request);
+    if places.iter().any(|site| !is_blocked(site, model)) {
+        return None;
     }
-    let Some((least, victims)) = places.into_iter().min_by_key(|(disruption, _)| *disruption) else {
-        return refusal.map(Switch::Refused);
-    };
-    planning.replace(least.node, victims, model);
-    planning.step().map(Switch::Step)
+
+    // A place behind other models' answers is exchanged only for an idle node.
+    let has_place = !places.is_empty();
+    let crowded = planning.crowded_sites(model, request);
+    let claim = MemoryClaim::of(request, own);
+    match planning.least_disruptive(&crowded, model, claim) {
+        Ok(Eviction { disruption, victims }) if !(has_place && disruption.is_active) => {
+            planning.replace(disruption.node, victims, model);
+            planning.step().map(Switch::Step)
+        }
+        Err(refusal) if !has_place => match planning.least_disruptive(&crowded, model, claim.after_waiting())
+        {
+            Ok(later) => Some(Switch::Wait(later.disruption.node)),
+            Err(lasting) => lasting.or(refusal).map(Switch::Refused),
+        },
+        Ok(_) | Err(_) => None,
+    }
 }
 
-/// Those of `models` that a request loads in place of others, at least one at the node's own endpoint.
+/// Whether a request that is parked on a node would get its model on another one without waiting for answers.
+pub fn has_other_place(
+    state: &ClusterState,
+    inventory: &Inventory,
+    request: &Request,
+    parked_on: NodeId,
+    now_s: u64,
+) -> bool {
+    let Some(model) = state.catalogue.get(&request.model) else {
+        return false;
+    };
+
+    let planning = Planning::new(state, inventory, now_s);
+    planning.places(model, request).into_iter().any(|site| {
+        let can_load = site.stores_same(model) && !site.has_failed(model);
+        site.id != parked_on && can_load && !is_blocked(site, model)
+    })
+}
+
+/// Those of `models` that a request loads in place of others, at least one of a node's owner at its own endpoint.
 pub fn switchable<'m>(
     state: &ClusterState,
     inventory: &Inventory,
@@ -75,133 +103,120 @@ pub fn switchable<'m>(
     now_s: u64,
 ) -> BTreeSet<ModelName> {
     let mut planning = Planning::new(state, inventory, now_s);
+    let declining = inventory.iter().filter(|(_, node)| !node.audience.is_team());
+    let origins = Vec::from_iter([None].into_iter().chain(declining.map(|(id, _)| Some(*id))));
+
     let mut found = BTreeSet::new();
     for model in planning.records(models.into_iter()) {
-        let request = Request::new(model.name.clone());
-        let crowded = planning.crowded_sites(model, &request);
-        let mut sites = crowded.iter().filter_map(|id| planning.sites.get(id));
-        if sites.any(|site| planning.giving_way(site, model, &request, Some(site.id)).is_ok()) {
-            found.insert(request.model);
+        let mut request = Request::new(model.name.clone());
+        for origin in &origins {
+            request.hints.origin = *origin;
+            if planning.switches_at_own_endpoint(model, &request) {
+                found.insert(model.name.clone());
+            }
         }
     }
     found
 }
 
+/// Whether a node that is to hold a model first has to let active ones finish.
+fn is_blocked(site: &Site<'_>, model: &ModelRecord) -> bool {
+    let mut leaving = site.node.loaded.iter().filter(|loaded| !site.holds.contains(loaded));
+    !site.node.loaded.contains(&model.name) && leaving.any(|other| is_active(site, other))
+}
+
+/// Whether a model answers on a node, or did a moment ago.
+fn is_active(site: &Site<'_>, model: &ModelName) -> bool {
+    let reported = site.node.uses.as_ref().and_then(|uses| uses.get(model));
+    site.node.busy.contains(model)
+        || reported.is_some_and(|used| used.class.is_some() && used.idle_s < IDLE_S)
+}
+
 impl<'a> Planning<'a> {
-    /// The nodes that could answer the request once they have unloaded other models; none if any has room.
+    fn switches_at_own_endpoint(&mut self, model: &'a ModelRecord, request: &Request) -> bool {
+        if !self.places(model, request).is_empty() {
+            return false;
+        }
+
+        let crowded = self.crowded_sites(model, request);
+        let mut sites = crowded.iter().filter_map(|id| self.sites.get(id));
+        sites.any(|site| self.giving_way(site, model, MemoryClaim::of(request, Some(site.id))).is_ok())
+    }
+
+    /// The nodes that hold a request's model, and may answer it.
+    fn places(&self, model: &ModelRecord, request: &Request) -> Vec<&Site<'a>> {
+        let policy = self.state.placement.policy(&model.name);
+        let holders = self.sites.values().filter(|site| site.is_place_of(model, &policy));
+        holders.filter(|site| self.may_answer(site, request)).collect()
+    }
+
+    fn may_answer(&self, site: &Site<'a>, request: &Request) -> bool {
+        let list = self.state.fallback(request.class);
+        site.node.audience.includes(request.hints.origin)
+            && !request.hints.excluded.contains(&site.id)
+            && self.state.rank(&list, (&request.model, &request.pools), site.id).is_some()
+    }
+
+    /// The further nodes that could answer the request once they have unloaded other models; none if any has room.
     fn crowded_sites(&mut self, model: &'a ModelRecord, request: &Request) -> Vec<NodeId> {
         let policy = self.state.placement.policy(&model.name);
-        if policy.replicas == Replicas::Count(0) || self.has_place(model, &policy, &request.hints.excluded) {
+        if policy.replicas == Replicas::Count(0) {
             return Vec::new();
         }
-        let list = self.state.fallback(request.class);
+
+        let mut storing = Vec::new();
         let mut usable = Vec::new();
         for site in self.sites.values() {
             if site.stored(model).is_some()
-                && site.may_take(model, &policy).is_ok()
-                && site.could_ever_run(model)
-                && !request.hints.excluded.contains(&site.id)
-                && self.state.rank(&list, (&model.name, &request.pools), site.id).is_some()
+                && !site.holds.contains(&model.name)
+                && self.may_answer(site, request)
             {
-                usable.push(site.id);
+                storing.push(site.id);
+                if site.may_take(model, &policy).is_ok() && site.could_ever_run(model) {
+                    usable.push(site.id);
+                }
             }
         }
+
         // The next plan gives a model without a place any node that has room, even one that it had to leave.
-        for site in self.sites.values_mut().filter(|site| !request.hints.excluded.contains(&site.id)) {
+        for site in self.sites.values_mut().filter(|site| storing.contains(&site.id)) {
             site.homeless.insert(&model.name);
-            if site.stored(model).is_some() && site.could_take(model, &policy).is_ok() {
+            if site.could_take(model, &policy).is_ok() {
                 return Vec::new();
             }
         }
         usable
     }
 
-    /// The models that a node gives up for the request, or why it does not, if other models are the reason.
-    fn giving_way(
+    /// The best switch on any of these nodes, or the first reason for which one keeps its models.
+    fn least_disruptive(
         &self,
-        site: &Site<'a>,
+        nodes: &[NodeId],
         model: &ModelRecord,
-        request: &Request,
-        own: Option<NodeId>,
-    ) -> Result<Vec<&'a ModelRecord>, Option<String>> {
-        let placement = &self.state.placement;
-        let mut held = self.records(site.holds.iter().copied());
-        // Other models are not the reason if it fits beside all of them, or not even without them.
-        if self.fits_instead(site, model, &[]) || !self.fits_instead(site, model, &held) {
-            return Err(None);
-        }
-        let node = &site.record.name;
-        if site.record.role == MachineRole::Laptop && own != Some(site.id) {
-            let why = format!("{node} is a laptop, and unloads models only for requests at its own endpoint");
-            return Err(Some(why));
-        }
-        // Those that are least likely to be missed come last.
-        held.sort_by_key(|other| (site.node.busy.contains(&other.name), placement.used_s(&other.name)));
-        held.reverse();
-        let (staying, victims): (Vec<_>, Vec<_>) =
-            held.into_iter().partition(|other| self.reason_to_stay(site, &other.name, request).is_some());
-        if !self.fits_instead(site, model, &victims) {
-            let largest = staying.into_iter().max_by_key(|other| site.need(other));
-            return Err(largest.and_then(|ModelRecord { name, .. }| {
-                let why = self.reason_to_stay(site, name, request)?;
-                Some(format!("`{name}` {why} on {node}, until `pomona stop {name}` unloads it there"))
-            }));
-        }
-        let victims = self.spare_unneeded(site, model, victims);
-        // The load needs a move too.
-        if victims.len() >= MAX_MOVES_PER_PLAN {
-            return Err(None);
-        }
-        Ok(victims)
-    }
-
-    /// Drops each victim in turn if the model fits without its memory.
-    fn spare_unneeded(
-        &self,
-        site: &Site<'a>,
-        model: &ModelRecord,
-        mut victims: Vec<&'a ModelRecord>,
-    ) -> Vec<&'a ModelRecord> {
-        for spared in victims.clone() {
-            let others = Vec::from_iter(victims.iter().copied().filter(|other| other.name != spared.name));
-            if self.fits_instead(site, model, &others) {
-                victims = others;
+        claim: MemoryClaim,
+    ) -> Result<Eviction, Option<String>> {
+        let mut evictions = Vec::new();
+        let mut refusal = None;
+        for site in nodes.iter().filter_map(|id| self.sites.get(id)) {
+            match self.giving_way(site, model, claim) {
+                Ok(victims) => evictions.push(self.eviction(site, &victims)),
+                Err(why) => refusal = refusal.or(why),
             }
         }
-        victims
+        evictions.into_iter().min_by_key(|eviction| eviction.disruption).ok_or(refusal)
     }
 
-    fn reason_to_stay(&self, site: &Site<'a>, held: &ModelName, request: &Request) -> Option<&'static str> {
-        // A batch job retries its refused lines, so they replace only unused models.
-        let is_line = request.class == Class::Batch && request.class_reason == ClassReason::Endpoint;
-        let is_busy = site.node.busy.contains(held);
-        if self.state.placement.policy(held).keeps_on(site.id) {
-            Some("is pinned or kept")
-        } else if (is_busy && (is_line || site.node.lacks_turns)) || (is_line && !self.is_settled(held)) {
-            Some("is in use")
-        } else {
-            None
-        }
-    }
-
-    /// Whether a model fits once the victims are unloaded, and all others that the plan has taken off the node.
-    fn fits_instead(&self, site: &Site<'a>, model: &ModelRecord, victims: &[&ModelRecord]) -> bool {
-        let need = site.need(model);
-        let freed = site.need_of_all(victims);
-        if site.room().is_none_or(|room| need > room.saturating_add(freed)) {
-            return false;
-        }
-        if site.may_compress_for(model) {
-            return true;
-        }
-        // What is loaded now counts as available, and what stays is taken from that again.
-        let staying = site.need_of_all(&self.records(site.holds.iter().copied())).saturating_sub(freed);
-        let loaded = site.need_of_all(&self.records(site.node.loaded.iter()));
-        let needed = need.saturating_add(staying).saturating_add(RESERVE_NOW_BYTES);
-        site.node.memory_available.is_none_or(|available| needed <= available.saturating_add(loaded))
-    }
-
-    fn records<'n>(&self, names: impl Iterator<Item = &'n ModelName>) -> Vec<&'a ModelRecord> {
-        names.filter_map(|name| self.state.catalogue.get(name)).collect()
+    fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord]) -> Eviction {
+        let victims = Vec::from_iter(victims.iter().map(|victim| victim.name.clone()));
+        let disruption = Disruption {
+            // Models that the plan has taken off the node have to finish as well.
+            is_active: site.node.loaded.iter().any(|loaded| {
+                (victims.contains(loaded) || !site.holds.contains(loaded)) && is_active(site, loaded)
+            }),
+            latest_use_s: self.latest_use_s(&victims),
+            models: victims.len(),
+            node: site.id,
+        };
+        Eviction { disruption, victims }
     }
 }

@@ -123,7 +123,7 @@ impl Cluster<'_> {
         let is_allowed = state.nodes.get(&id)?.role == MachineRole::Rack
             && state.rank(&list, (&request.model, &request.pools), id).is_some()
             && !search.avoid.contains(&id)
-            && !request.hints.excluded.contains(&id);
+            && !node.is_closed_to(request);
         let is_able = node.protocol >= STAGES_SINCE
             && engine.models.contains_key(&request.model)
             && !node.is_outdated

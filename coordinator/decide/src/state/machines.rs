@@ -33,6 +33,15 @@ impl ClusterState {
         best.map(|(id, _)| *id)
     }
 
+    /// The node on the machine that submitted a job. A key says nothing about its machine.
+    pub fn job_origin(&self, owner: BatchOwner) -> Option<NodeId> {
+        match owner {
+            BatchOwner::Keyless(IngressId::Node(node)) => Some(node),
+            BatchOwner::Keyless(IngressId::Coordinator(number)) => self.node_beside(number),
+            BatchOwner::Key(_) => None,
+        }
+    }
+
     /// The owner of what a caller creates now. Both endpoints of one machine give the same one.
     pub fn batch_owner(&self, caller: BatchOwner) -> BatchOwner {
         if let BatchOwner::Keyless(IngressId::Node(node)) = caller

@@ -480,8 +480,8 @@ proptest! {
 #[test]
 fn a_declining_owner_gives_no_copies_and_takes_none_on_demand() {
     let mut world = cluster(&[8], &[(Laptop, 48, 500, &[0]), (Rack, 32, 500, &[]), (Rack, 32, 500, &[])]);
-    world.node(0).declines = true;
-    world.node(2).declines = true;
+    world.node(0).audience = Audience::Owner(node(0));
+    world.node(2).audience = Audience::Owner(node(2));
     world.used(0, 0);
     world.settle_with_copies();
     assert_eq!(world.holders(0), [0]);
@@ -489,7 +489,7 @@ fn a_declining_owner_gives_no_copies_and_takes_none_on_demand() {
     let last = last_copies_on(&world.state, &world.inventory, node(0), world.now_s);
     assert!(last[0].destinations.is_empty() && last[0].blocked.is_some(), "{last:?}");
 
-    world.node(0).declines = false;
+    world.node(0).audience = Audience::Team;
     world.settle_with_copies();
     assert_eq!(world.holders(0), [0, 1]);
 }
@@ -499,14 +499,14 @@ fn a_declining_node_counts_as_no_replica() {
     let mut world = cluster(&[8], &[(Rack, 64, 500, &[0])]);
     let policy = ModelPolicy { replicas: Replicas::Count(1), ..ModelPolicy::default() };
     apply(&mut world.state, &Command::SetPolicy { model: name(0), policy });
-    world.node(0).declines = true;
+    world.node(0).audience = Audience::Owner(node(0));
     world.settle_with_copies();
     assert_eq!(world.holders(0), [0]);
 
     world.join(1, (Rack, 32, 500, &[0]));
     world.settle_with_copies();
     assert_eq!(world.holders(0), [0, 1]);
-    world.node(0).declines = false;
+    world.node(0).audience = Audience::Team;
     world.settle_with_copies();
     assert_eq!(world.holders(0).len(), 1);
 }

@@ -1,7 +1,8 @@
 //! Requests whose model fits only in place of others.
 
+use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{Class, ClassReason, Request};
-use pomona_decide::planner::{Switch, switch};
+use pomona_decide::planner::{Switch, has_other_place, switch};
 
 use super::*;
 
@@ -35,6 +36,13 @@ impl World {
     fn assert_refused(&self, request: &Request, own: Option<usize>, part: &str) {
         let found = self.switch(request, own);
         assert!(matches!(&found, Some(Switch::Refused(why)) if why.contains(part)), "{found:?}");
+    }
+
+    /// Has a node report the use of its one loaded model.
+    fn reports_use(&mut self, i: usize, class: Option<Class>, idle_s: u64) {
+        let inventory = self.inventory.get_mut(&node(i)).unwrap();
+        let uses = inventory.loaded.iter().map(|model| (model.clone(), ModelUse { class, idle_s }));
+        inventory.uses = Some(uses.collect());
     }
 
     fn node_1(&mut self) -> &mut NodeInventory {
@@ -143,4 +151,78 @@ fn a_replica_that_the_request_may_not_use_prevents_no_switch() {
     assert_eq!(world.switch(&request, None), None);
     request.hints.excluded = vec![node(2)];
     assert!(matches!(world.switch(&request, None), Some(Switch::Step(_))));
+}
+
+#[test]
+fn a_request_waits_for_a_model_that_a_more_urgent_class_uses() {
+    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+    for user in Class::ALL.map(Some).into_iter().chain([None]) {
+        world.reports_use(1, user, 10);
+        for class in Class::ALL {
+            let found = world.switch(&Request { class, ..Request::new(name(1)) }, None).unwrap();
+            match user.is_some_and(|user| user < class) {
+                true => assert_eq!(found, Switch::Wait(node(1))),
+                false => assert!(matches!(found, Switch::Step(_)), "{user:?} {class}: {found:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn batch_does_not_take_back_the_memory_of_a_model_that_was_just_planned() {
+    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+    world.reports_use(1, Some(Class::Batch), 0);
+    assert_eq!(world.switch_to(1), [1]);
+
+    let batch = Request { class: Class::Batch, ..Request::new(name(0)) };
+    assert_eq!(world.switch(&batch, None), Some(Switch::Wait(node(1))));
+}
+
+#[test]
+fn a_request_that_waiting_cannot_help_is_refused_at_once() {
+    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+    world.reports_use(1, Some(Class::Interactive), 0);
+    world.policy(0, ModelPolicy { keep: Keep::Always, ..ModelPolicy::default() });
+    world.assert_refused(&Request { class: Class::Batch, ..Request::new(name(1)) }, None, "pinned or kept");
+}
+
+#[test]
+fn a_model_that_has_failed_displaces_no_other() {
+    let fails: [fn(&mut NodeInventory); 2] =
+        [|node| node.failed = [name(1)].into(), |node| node.failed_loads = [name(1)].into()];
+    for fail in fails {
+        let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+        fail(world.node_1());
+        world.assert_refused(&Request::new(name(1)), None, "it has failed on n1");
+
+        world.now_s += 1000;
+        world.used(1, 0);
+        assert_eq!(world.plan().step, None, "nor by its recorded demand");
+    }
+}
+
+#[test]
+fn a_parked_request_gets_another_node_only_once_that_is_idle() {
+    let mut world = World::new(&[8, 8, 8]);
+    world.add(1, MachineRole::Rack, 16, [0, 1]);
+    world.add(2, MachineRole::Rack, 16, [2, 1]);
+    world.used(0, 1);
+    world.used(2, 0);
+    world.settle();
+    world.reports_use(1, Some(Class::Interactive), 0);
+    world.reports_use(2, Some(Class::Interactive), 4);
+    world.used(1, 0);
+    assert_eq!(world.switch_to(1), [1]);
+
+    let parked = Request::new(name(1));
+    let may_move =
+        |world: &World| has_other_place(&world.state, &world.inventory, &parked, node(1), world.now_s);
+    assert_eq!((world.switch(&parked, None), may_move(&world)), (None, false));
+
+    world.reports_use(2, Some(Class::Interactive), 5);
+    let Some(Switch::Step(step)) = world.switch(&parked, None) else {
+        panic!("the idle node is not chosen");
+    };
+    apply(&mut world.state, &Command::Replan { step, now_s: NOW_S });
+    assert_eq!((world.switch(&parked, None), may_move(&world)), (None, true));
 }

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pomona_api::{ErrorReply, LineOptions, LineOutcome, LineResult, PendingCharge, RetryCause};
-use pomona_common::policy::spending::IngressId;
-use pomona_common::{BatchOwner, Failure, NodeId, RequestId};
+use pomona_common::{Failure, RequestId};
 use pomona_decide::JobSpec;
 use tokio::time::sleep;
 
@@ -25,7 +24,7 @@ pub(super) async fn run_line(
     body: Vec<u8>,
     mut options: LineOptions,
 ) -> LineOutcome {
-    options.origin = origin(backend, spec.owner);
+    options.origin = backend.replica.known().job_origin(spec.owner);
     let progress = options.progress.clone();
     let version = || {
         let found = pomona_api::find_model(&**backend, model).ok();
@@ -50,17 +49,6 @@ pub(super) async fn run_line(
             let detail = "this request caused a panic: see the coordinator's log".into();
             LineOutcome::Done(failed(spec, &Failure::Internal { detail }))
         }),
-    }
-}
-
-/// The node on the machine that submitted a job. A key says nothing about its machine.
-fn origin(backend: &CoordinatorBackend, owner: BatchOwner) -> Option<NodeId> {
-    match owner {
-        BatchOwner::Keyless(IngressId::Node(node)) => Some(node),
-        BatchOwner::Keyless(IngressId::Coordinator(number)) if number == backend.replica.number() => {
-            backend.dispatcher.own_node()
-        }
-        BatchOwner::Keyless(IngressId::Coordinator(_)) | BatchOwner::Key(_) => None,
     }
 }
 

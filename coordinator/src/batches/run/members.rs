@@ -42,7 +42,7 @@ struct Holder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HolderState {
     Open,
-    /// It sheds batch work, or drains.
+    /// It sheds batch work, drains, or declines the job.
     Closed,
     NotLoaded,
     Absent,
@@ -104,7 +104,7 @@ impl Members {
                 && policy.is_none_or(|policy| policy.is_in_pool(record.role))
                 && state.rank(&list, (&model.name, &pools), *node).is_some();
             if is_allowed {
-                holders.extend(self.holder(state, *node, model));
+                holders.extend(self.holder(state, *node, model, state.job_origin(owner)));
             }
         }
         let mut room = Room::of(&holders, model.context);
@@ -115,7 +115,13 @@ impl Members {
     }
 
     /// `None` if the member is known not to have the model, and is not planned to get it.
-    fn holder(&self, state: &ClusterState, node: NodeId, model: &ModelRecord) -> Option<Holder> {
+    fn holder(
+        &self,
+        state: &ClusterState,
+        node: NodeId,
+        model: &ModelRecord,
+        origin: Option<NodeId>,
+    ) -> Option<Holder> {
         let mut holder = Holder {
             node,
             name: state.node_name(node),
@@ -141,6 +147,8 @@ impl Members {
         });
         holder.state = if !member.is_present {
             HolderState::Absent
+        } else if !inventory.audience.includes(origin) {
+            HolderState::Closed
         } else if !inventory.loaded.contains(&model.name) {
             HolderState::NotLoaded
         } else if state.sheds(node) || state.availability(node, wall_s()).is_draining() {

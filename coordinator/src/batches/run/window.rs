@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::KeyTerms;
-use pomona_common::{BatchOwner, Class, ModelName};
+use pomona_common::{BatchOwner, Class, ModelName, NodeId};
 use pomona_decide::ClusterState;
 
 use super::shares::{Demand, Destination};
@@ -37,7 +37,12 @@ fn owner_limit(terms: &KeyTerms, model: Option<&ModelName>) -> u32 {
     limit.map_or(u32::MAX, |limit| limit.saturating_sub(1).max(1))
 }
 
-fn capacities(state: &ClusterState, sessions: &Sessions, destination: &Destination) -> Vec<Capacity> {
+fn capacities(
+    state: &ClusterState,
+    sessions: &Sessions,
+    destination: &Destination,
+    origin: Option<NodeId>,
+) -> Vec<Capacity> {
     let (list, now_s) = (state.fallback(Class::Batch), wall_s());
     let nodes = sessions.all().into_iter().filter_map(|(id, connected)| {
         let model = destination.model.as_ref()?;
@@ -47,6 +52,7 @@ fn capacities(state: &ClusterState, sessions: &Sessions, destination: &Destinati
         let engine = engine.filter(|engine| engine.models.contains_key(model))?;
         let is_closed = state.shedding(id).shed_level.sheds(Class::Batch)
             || state.availability(id, now_s).is_draining()
+            || !connected.snapshot().audience.includes(origin)
             || connected.report_age().is_late()
             || engine.knobs.batch.is_paused();
         let batch = engine.classes.get(&Class::Batch);
@@ -71,7 +77,7 @@ pub(super) fn demand(
     let destination = Destination { model, pools: terms.map(KeyTerms::reach).unwrap_or_default() };
     Demand {
         owner,
-        window: window(capacities(state, sessions, &destination).into_iter()),
+        window: window(capacities(state, sessions, &destination, state.job_origin(owner)).into_iter()),
         owner_limit: terms.map_or(u32::MAX, |terms| owner_limit(terms, destination.model.as_ref())),
         destination,
         bytes,

@@ -1,3 +1,5 @@
+mod classes;
+
 use super::*;
 
 const STEP: Duration = Duration::from_millis(100);
@@ -74,7 +76,7 @@ impl Node {
                     if !self.turns.admits(model) {
                         self.turns.follow([model.clone()].into(), now);
                     }
-                    self.turns.on_request(model, now);
+                    self.turns.on_request(model, Class::Interactive, now);
                     client.phase = Phase::WaitsSince(now);
                 }
                 Phase::WaitsSince(since) if is_loaded && self.turns.is_open(model) => {
@@ -101,12 +103,13 @@ impl Node {
         }
         self.turns.advance(now, |model| {
             let own = || self.clients.iter().filter(|client| client.model == *model);
-            Activity {
-                is_loaded: self.held.as_ref().is_some_and(|(held, at)| held == model && *at <= now),
-                has_requests: own().any(|client| !matches!(client.phase, Phase::PausesUntil(_))),
-                is_answering: own().any(|client| matches!(client.phase, Phase::RunsUntil(_))),
-                is_running_batch: false,
-            }
+            let asking = own().filter(|client| !matches!(client.phase, Phase::PausesUntil(_)));
+            let answered = own().filter(|client| matches!(client.phase, Phase::RunsUntil(_)));
+            Activity::of(
+                self.held.as_ref().is_some_and(|(held, at)| held == model && *at <= now),
+                asking.map(|_| Class::Interactive),
+                answered.map(|_| running(Class::Interactive)),
+            )
         });
         let wanted = self.turns.current().first().cloned();
         if let Some(model) = wanted.filter(|model| self.held.as_ref().is_none_or(|(held, _)| held != model)) {
@@ -150,9 +153,20 @@ fn clients_with_long_pauses_cause_at_most_one_load_per_request() {
     }
 }
 
-const IDLE: Activity =
-    Activity { is_loaded: true, has_requests: false, is_answering: false, is_running_batch: false };
-const ANSWERING: Activity = Activity { has_requests: true, is_answering: true, ..IDLE };
+const IDLE: Activity = Activity {
+    is_loaded: true,
+    most_urgent: None,
+    is_answering: false,
+    has_older_answer: false,
+    is_running_batch: false,
+    is_prefilling_batch: false,
+};
+const ANSWERING: Activity =
+    Activity { most_urgent: Some(Class::Interactive), is_answering: true, has_older_answer: true, ..IDLE };
+
+fn running(class: Class) -> RunningRequest {
+    RunningRequest { class, has_answered: true, is_latecomer: false }
+}
 
 /// `a` and `kept`, of which `a` was loaded from 0 to 20 s.
 fn loaded() -> Turns {
@@ -175,7 +189,7 @@ fn advance(turns: &mut Turns, now_s: u64, of_a: Activity) {
 fn an_idle_model_gives_way_at_once_or_after_a_pause_within_its_turn() {
     for (used_s, gone_s) in [(25, 35), (500, 500)] {
         let mut turns = loaded();
-        turns.on_request(&name("a"), secs(used_s));
+        turns.on_request(&name("a"), Class::Interactive, secs(used_s));
         turns.follow(target("b kept"), secs(used_s));
         let mut seconds = used_s..;
         let first = seconds.find(|now_s| {
@@ -201,7 +215,7 @@ fn only_the_leaving_model_closes_and_it_opens_again_when_the_waiting_client_has_
 
 #[test]
 fn batch_answers_delay_a_switch_for_a_bounded_time() {
-    let batch = Activity { has_requests: true, is_running_batch: true, ..IDLE };
+    let batch = Activity::of(true, [Class::Batch], [running(Class::Batch)]);
     for (activity, now_s, stays) in [(batch, 129, true), (batch, 130, false), (ANSWERING, 9000, true)] {
         let mut turns = loaded();
         turns.follow(target("b kept"), secs(100));

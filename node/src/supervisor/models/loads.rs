@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::machine::report::EngineReport;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -15,6 +16,9 @@ use crate::store::Store;
 use crate::supervisor::process::EngineProcess;
 use crate::supervisor::view::EngineView;
 
+/// Time after a failed load for which the model displaces no other. The cause may pass, such as a lack of memory.
+const FAILURE_MEMORY: Duration = Duration::from_secs(300);
+
 pub(super) struct Loads {
     store: Store,
     settings: ModelSettings,
@@ -26,6 +30,8 @@ pub(super) struct Loads {
     loading: BTreeMap<ModelName, (u64, u64)>,
     /// Models that could not be loaded, and why.
     failed: BTreeMap<ModelName, String>,
+    /// When loads failed. It outlasts `failed`, which every new target clears.
+    failed_at: BTreeMap<ModelName, Instant>,
     /// Of models whose weights were spoiled, with times since `started`.
     reloads: BTreeMap<ModelName, Reloads>,
     /// Those of them that are not back yet, or are given up.
@@ -43,6 +49,7 @@ impl Loads {
             loaded: BTreeSet::new(),
             loading: BTreeMap::new(),
             failed: BTreeMap::new(),
+            failed_at: BTreeMap::new(),
             reloads: BTreeMap::new(),
             reloading: BTreeSet::new(),
             started: Instant::now(),
@@ -76,6 +83,12 @@ impl Loads {
 
     pub(super) fn failure(&self, model: &ModelName) -> Option<&str> {
         self.failed.get(model).map(String::as_str)
+    }
+
+    /// The models that would probably fail again.
+    pub(super) fn failed_lately(&self) -> BTreeSet<ModelName> {
+        let recent = self.failed_at.iter().filter(|(_, at)| at.elapsed() < FAILURE_MEMORY);
+        recent.map(|(model, _)| model).chain(self.failed.keys()).cloned().collect()
     }
 
     /// Whether the model's load has ended, well or not.
@@ -218,6 +231,7 @@ impl Loads {
         tracing::info!(%model, "model loaded");
         self.loading.remove(model);
         self.failed.remove(model);
+        self.failed_at.remove(model);
         self.reloading.remove(model);
         self.loaded.insert(model.clone());
         true
@@ -225,6 +239,7 @@ impl Loads {
 
     pub(super) fn on_failed(&mut self, model: ModelName, reason: String) {
         self.loading.remove(&model);
+        self.failed_at.insert(model.clone(), Instant::now());
         self.failed.insert(model, reason);
     }
 
@@ -264,6 +279,7 @@ impl Loads {
             })
         };
         self.failed.retain(|model, _| is_unchanged(model));
+        self.failed_at.retain(|model, _| is_unchanged(model));
         self.reloads.retain(|model, _| is_unchanged(model));
         self.reloading.retain(|model| is_unchanged(model));
     }
@@ -272,5 +288,6 @@ impl Loads {
         view.loaded.clone_from(&self.loaded);
         view.loading.clone_from(&self.loading);
         view.failed.clone_from(&self.failed);
+        view.failed_loads = self.failed_lately();
     }
 }

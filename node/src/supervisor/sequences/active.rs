@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
-use pomona_common::{Accounting, NodeId, Request, Task, limits};
+use pomona_common::{Accounting, ModelName, NodeId, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -30,6 +30,8 @@ pub(super) struct Active {
     pub(super) has_answered: bool,
     /// Whether the pace of agents has slowed it, so that its times say nothing of this node.
     pub(super) was_paced: bool,
+    /// Whether the engine got it although its model was closed for a switch.
+    pub(super) is_latecomer: bool,
     events: mpsc::Sender<GenerationEvent>,
     is_granted: bool,
     /// Only the last event is still needed.
@@ -37,6 +39,8 @@ pub(super) struct Active {
     restarts: u32,
     /// When it was parked, while it is.
     parked: Option<Instant>,
+    /// Whether it waits behind another model, as its client was last told while it is parked.
+    told_behind: Option<bool>,
     /// With the engine, since then.
     submitted: Option<Instant>,
     /// The latest progress of its prefill, and when that came.
@@ -65,11 +69,13 @@ impl Active {
             stage_fetch: None,
             has_answered: false,
             was_paced: false,
+            is_latecomer: false,
             events,
             is_granted: false,
             is_stopped: false,
             restarts: 0,
             parked: Some(Instant::now()),
+            told_behind: None,
             submitted: None,
             prefill: None,
             slot: None,
@@ -93,6 +99,11 @@ impl Active {
 
     pub(super) fn is_parked(&self) -> bool {
         self.parked.is_some()
+    }
+
+    /// Whether the engine computes it. A copy runs no step, and may end with its model.
+    pub(super) fn is_computed(&self) -> bool {
+        !self.is_parked() && !self.is_copy()
     }
 
     pub(super) fn is_parked_longer_than(&self, wait: Duration) -> bool {
@@ -164,7 +175,7 @@ impl Active {
     }
 
     pub(super) fn mark_submitted(&mut self) {
-        self.parked = None;
+        (self.parked, self.told_behind) = (None, None);
         self.submitted = Some(Instant::now());
     }
 
@@ -211,6 +222,13 @@ impl Active {
         if !self.is_granted {
             self.is_granted = true;
             self.notify(GenerationEvent::Granted);
+        }
+    }
+
+    /// Tells the client that it is parked, and again when that wait begins or ceases to be for another model.
+    pub(super) fn announce_parking(&mut self, behind: Option<&ModelName>) {
+        if self.told_behind.replace(behind.is_some()) != Some(behind.is_some()) {
+            self.notify(GenerationEvent::Parked { behind: behind.cloned() });
         }
     }
 
@@ -279,6 +297,7 @@ impl Active {
             // An engine sends none of these.
             GenerationEvent::GrantedBy(_)
             | GenerationEvent::GrantedByCloud(_)
+            | GenerationEvent::Parked { .. }
             | GenerationEvent::Energy(_) => true,
             GenerationEvent::Granted => self.is_granted,
             // Unread events signal progress as well, and the buffer is kept for tokens.

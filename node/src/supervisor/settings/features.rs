@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use pomona_cluster_config::Config;
 use pomona_common::Request;
-use pomona_common::machine::tuning;
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
 use tokio::sync::watch;
 
@@ -30,7 +29,7 @@ impl Features {
             speculation: config.speculation,
             loop_guard: config.loop_guard,
             tune: config.tune,
-            tuning_folder: config.state.join(tuning::FOLDER),
+            tuning_folder: config.state_folder().tuning(),
             may_tune: false,
             disk_cache,
             is_sent: false,

@@ -8,6 +8,7 @@ use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
 use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, Search};
+use pomona_decide::planner::Switch;
 use pomona_decide::stages::stage_request;
 use pomona_routing::{Holders, PrefixHashes, PrefixHit};
 
@@ -48,6 +49,8 @@ impl View<'_> {
         for (id, connected) in &self.coordinator.sessions {
             nodes.push(NodeSnapshot {
                 id: *id,
+                audience: connected.audience,
+                stores_model: connected.stored.iter().any(|record| record.name == request.model),
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
                 in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
@@ -82,6 +85,17 @@ impl View<'_> {
         match by_load {
             Some(by_load) => by_load.order(&candidates, &request.model, avoid, now),
             None => search.tries(candidates).into_iter().map(|route| route.node).collect(),
+        }
+    }
+
+    /// The node on which a request waits for a more urgent class, if it has to.
+    fn parking(&self, request: &Request) -> Option<NodeId> {
+        if !self.coordinator.lacks_place(request) {
+            return None;
+        }
+        match self.coordinator.switch(request, self.now, self.now_s)? {
+            Switch::Wait(node) => Some(node),
+            Switch::Step(_) | Switch::Refused(_) => None,
         }
     }
 
@@ -130,7 +144,7 @@ impl Targets<NodeId> for View<'_> {
             let order = router.order(request, &self.seen(request)).into_iter();
             return order.map(|node| (node, Seek::Any)).collect();
         }
-        let order = self.tries(request, avoid).into_iter();
+        let order = self.tries(request, avoid).into_iter().chain(self.parking(request));
         // The machines are chosen here.
         order.map(|node| (node, Seek::Any)).collect()
     }
@@ -149,6 +163,7 @@ impl Targets<NodeId> for View<'_> {
         let (search, cluster) = (self.search(request, avoid), self.snapshot(request));
         let sources = self.kv_sources(&cluster, request, place);
         let mut sent = search.request_for(cluster.state, place, STAGES_SINCE, sources);
+        sent.hints.awaits_place = self.parking(request) == Some(place);
         if let Ok(plan) = cluster.stage_plan(SharedPrefill::default(), search, place) {
             plan.announce(request, &mut sent);
             let stages = plan.stages.iter();

@@ -16,7 +16,8 @@ use crate::wire::Wire;
 
 impl Node {
     /// Handles a client's request.
-    pub fn ask(&mut self, number: u64, request: Request, now: u64) -> Vec<Effect> {
+    pub fn ask(&mut self, number: u64, mut request: Request, now: u64) -> Vec<Effect> {
+        request.hints.origin = Some(self.id);
         let mut effects = self.catch_up(now);
         let (class, model) = (request.class, request.model.clone());
         let hold = Fallback::of(class).hold().as_millis() as u64;
@@ -74,7 +75,7 @@ impl Node {
         for one in next {
             match one {
                 answers::Effect::Open(IngressTarget::Here, number, request) => {
-                    if let Some(event) = self.start((Requester::Here, number), *request) {
+                    if let Some(event) = self.start((Requester::Here, number), *request, now) {
                         let place = IngressTarget::Here;
                         let next = self.answers.on_event(place, self.id, number, event, now);
                         effects.extend(self.follow(next, now));
@@ -92,7 +93,7 @@ impl Node {
                     effects.push(Effect::Send(to, Wire::Open(number, request)));
                 }
                 answers::Effect::Cancel(IngressTarget::Here, number) => {
-                    self.engine.cancel((Requester::Here, number));
+                    self.cancel((Requester::Here, number));
                 }
                 answers::Effect::Cancel(IngressTarget::Coordinator(to), number) => {
                     effects.push(Effect::Send(to, Wire::Cancel(number)));
@@ -135,7 +136,7 @@ impl Node {
         }
     }
 
-    fn clock(&self, now: u64) -> Duration {
+    pub(super) fn clock(&self, now: u64) -> Duration {
         Duration::from_millis(self.machine.awake(now))
     }
 

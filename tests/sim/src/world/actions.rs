@@ -1,6 +1,7 @@
 //! What happens to the world from outside.
 
 use pomona_common::machine::gate_counters::FirstToken;
+use pomona_common::{ModelName, Share};
 use pomona_decide::{Command, SpillId};
 
 use crate::cluster::model;
@@ -60,6 +61,12 @@ pub enum Action {
     Crash(usize),
     /// The system kills its engine, for want of memory.
     Kills(usize),
+    /// Sets `node.share`.
+    Share(usize, Share),
+    /// `pomona model prune` for one model.
+    Prune(usize, ModelName),
+    /// `pomona leave`.
+    Leave(usize),
     Ask(Id, ClientRequest),
 }
 
@@ -125,6 +132,9 @@ impl World {
             }
             Action::Steps(Id::Coordinator(number), seconds) => self.coordinator(number).clock_off_s = seconds,
             Action::Steps(Id::Node(node), seconds) => self.set_clock_offset(node, seconds),
+            Action::Share(node, share) => self.nodes[node].share = share,
+            Action::Prune(node, model) => self.prune(node, &model),
+            Action::Leave(node) => self.leave(node),
             Action::Commit(command) => self.log.commit(command, &mut self.random),
             Action::Ask(entry, request) => {
                 self.ask(entry, request, None);

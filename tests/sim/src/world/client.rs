@@ -89,7 +89,7 @@ impl World {
             self.broken.push(format!("{now}: answer {number} goes on after its end"));
             return;
         }
-        if event == GenerationEvent::Progress {
+        if matches!(event, GenerationEvent::Progress | GenerationEvent::Parked { .. }) {
             return;
         }
         if client.first.is_some() {

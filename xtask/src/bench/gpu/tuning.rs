@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use pomona_common::machine::tuning::{FOLDER, TuningRecord};
+use pomona_common::StateFolder;
+use pomona_common::machine::tuning::TuningRecord;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -12,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn wait(state: &Path, started: SystemTime, limit: Duration) -> String {
     let deadline = Instant::now() + limit;
     loop {
-        let record = record(&state.join(FOLDER), started);
+        let record = record(&StateFolder::new(state).tuning(), started);
         let is_pending = record.as_ref().is_some_and(|record| !record.pending.is_empty());
         if !is_pending || Instant::now() >= deadline {
             return describe(record.as_ref());
@@ -61,8 +62,8 @@ mod tests {
             "key": { "chip": "H200", "build": "b", "shape": "s" }, "models": ["m"], "in_use": ["delta-kernel"],
             "pending": pending, "verdicts": {}, "running": null, "crashes": {},
         });
-        fs::create_dir_all(state.join(FOLDER)).unwrap();
-        fs::write(state.join(FOLDER).join("s.json"), record.to_string()).unwrap();
+        fs::create_dir_all(StateFolder::new(state).tuning()).unwrap();
+        fs::write(StateFolder::new(state).tuning().join("s.json"), record.to_string()).unwrap();
     }
 
     #[test]

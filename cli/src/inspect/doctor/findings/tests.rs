@@ -324,6 +324,7 @@ fn blocked_last_copy_is_broken_only_on_a_rented_node() {
             model: "coder".parse().unwrap(),
             bytes: 1,
             nodes: vec!["studio".into()],
+            awaits_owner: false,
             copying_to: None,
             blocked: Some("no other node".into()),
         });

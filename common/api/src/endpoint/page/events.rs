@@ -11,15 +11,15 @@ use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use pomona_common::Failure;
+use pomona_common::{Failure, StateFolder};
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{OWN_NODE_FILE, Page, admin};
+use super::{Page, admin};
 use crate::access::Caller;
 use crate::access::operators::Operator;
-use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
+use crate::backend::{Backend, origin_of};
 use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::Stopping;
 use crate::pipeline::respond::event_stream;
@@ -49,7 +49,7 @@ pub(super) async fn events<B: Backend>(
         };
         return ErrorReply::from(&full).respond(Dialect::OpenAi);
     };
-    let own_node = std::fs::read(page.state.join(OWN_NODE_FILE)).unwrap_or_default();
+    let own_node = std::fs::read(StateFolder::new(&page.state).own_node_endpoint()).unwrap_or_default();
     let viewer = Viewer {
         page,
         operator,
@@ -88,12 +88,17 @@ impl<B: Backend> Viewer<B> {
         let backend = &self.page.backend;
         let mut models = backend.models();
         models.retain(|model| caller.may_ask(&model.name).is_ok());
+        let origin = origin_of(&**backend, caller);
+        let mut declined = Vec::from_iter(models.iter().map(|model| &model.name));
+        declined.retain(|model| backend.is_declined(model, origin));
         let model_names = |is_chat: bool| {
             let of_task = models.iter().filter(|model| model.task().is_chat() == is_chat);
             of_task.map(|model| &model.name).collect::<Vec<_>>()
         };
-        let contexts: BTreeMap<_, _> =
-            models.iter().map(|model| (model.name.as_str(), usable_context(&**backend, model))).collect();
+        let contexts: BTreeMap<_, _> = models
+            .iter()
+            .map(|model| (model.name.as_str(), usable_context(&**backend, model, origin)))
+            .collect();
         // Machines' names are as private here as in metrics.
         let reports =
             backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();
@@ -111,9 +116,10 @@ impl<B: Backend> Viewer<B> {
             "is_node": backend.is_node(),
             "own_node": self.own_node,
             "key": key,
-            "not_ready": backend.not_ready(),
+            "not_ready": backend.not_ready(origin),
             "models": model_names(true),
             "encoders": model_names(false),
+            "declined": declined,
             "contexts": contexts,
             "names": names,
             "pull": is_operator.then(|| json!(*self.page.pull.borrow())),

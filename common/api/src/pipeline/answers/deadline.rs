@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stall::StallDetector;
+use pomona_common::{Failure, ModelName};
 use tokio::time::Instant;
 
 #[derive(Debug)]
@@ -13,6 +14,8 @@ pub(crate) struct Deadline {
     /// Least limit while queued, so that the queue's own refusal comes first.
     queue_wait: Duration,
     is_queued: bool,
+    /// The model whose memory the request waits for, while it does.
+    behind: Option<ModelName>,
     last_progress: Instant,
 }
 
@@ -22,6 +25,7 @@ impl Deadline {
             detectors: detectors.map(Some).collect(),
             queue_wait,
             is_queued: true,
+            behind: None,
             last_progress: Instant::now(),
         }
     }
@@ -34,8 +38,24 @@ impl Deadline {
         if matches!(event, GenerationEvent::Finished { .. }) {
             *detector = None;
         }
-        // After a failover, the answer is in the queue of its new target.
-        self.is_queued = matches!(event, GenerationEvent::GrantedBy(_));
+
+        (self.is_queued, self.behind) = match event {
+            // After a failover, the answer is in the queue of its new target.
+            GenerationEvent::GrantedBy(_) | GenerationEvent::Parked { behind: None } => (true, None),
+            GenerationEvent::Parked { behind } => (false, behind.clone()),
+            _ => (false, None),
+        };
+    }
+
+    /// The failure of a request for `model` at the deadline.
+    pub(crate) fn failure(&self, model: &ModelName) -> Failure {
+        let limit_s = self.limit().as_secs();
+        let Some(behind) = &self.behind else {
+            return Failure::TimedOut { limit_s };
+        };
+
+        let cause = format!("it waited {limit_s} s for the memory of `{behind}`, which stayed in use");
+        Failure::not_loaded(model, format!("{cause}; try again later, or pull it on another machine"))
     }
 
     /// Time limit from the last progress. Answers of one request may wait for each other, so the longest one counts.

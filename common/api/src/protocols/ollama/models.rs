@@ -1,6 +1,6 @@
 //! The catalogue as `/api/tags`, `/api/ps` and `/api/show` describe it.
 
-use pomona_common::{Failure, ModelRecord, ModelTask, SamplingDefaults, hex};
+use pomona_common::{Failure, ModelRecord, ModelTask, NodeId, SamplingDefaults, hex};
 use pomona_text::ModelText;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 use super::request::model;
 use super::timestamp;
 use crate::access::Caller;
-use crate::backend::Backend;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{DEFAULT_TAG, listed};
 use crate::backend::vision_lookup::{each_sees, sees};
+use crate::backend::{Backend, origin_of};
 use crate::request::fields::{boolean, object, text};
 
 /// The catalogue has no architectures, but clients need one to find `ARCHITECTURE.context_length`.
@@ -36,13 +36,14 @@ pub(crate) async fn tags<B: Backend>(backend: &B, caller: &Caller) -> Value {
 
 /// Those that some node has loaded.
 pub(crate) fn loaded<B: Backend>(backend: &B, caller: &Caller) -> Value {
-    let (mut models, loaded) = (backend.models(), backend.loaded());
+    let origin = origin_of(backend, caller);
+    let (mut models, loaded) = (backend.models(), backend.loaded(origin));
     models.retain(|record| loaded.contains(&record.name) && caller.may_ask(&record.name).is_ok());
     let describe = |record: &ModelRecord| {
         let mut entry = entry(record.name.as_str(), record);
         entry["expires_at"] = timestamp(pomona_clocks::wall_s() + FOREVER_S).into();
         entry["size_vram"] = record.weight_bytes.into();
-        entry["context_length"] = usable_context(backend, record).into();
+        entry["context_length"] = usable_context(backend, record, origin).into();
         entry
     };
     json!({ "models": models.iter().map(describe).collect::<Value>() })
@@ -65,7 +66,7 @@ fn model_or_name(fields: &Map<String, Value>) -> Result<String, Failure> {
     model(fields).or_else(|missing| name.ok_or(missing))
 }
 
-pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value {
+pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord, origin: Option<NodeId>) -> Value {
     // Editors ask about every model, and give up the whole list if one of them fails.
     let has_files = record.task().is_chat() && !record.digests.is_adopted();
     let text = match has_files {
@@ -80,7 +81,7 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord) -> Value
         false => "{{ .Prompt }}",
     };
     let mut info = json!({ "general.architecture": ARCHITECTURE, "general.basename": record.name });
-    info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record).into();
+    info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record, origin).into();
     let parameters = match text {
         Some(_) => parameters(&backend.sampling_defaults(record).await),
         None => Vec::new(),

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_ms;
 use pomona_common::{
-    Accounting, AnswerSource, Class, ClassReason, Energy, KeyId, ModelName, RequestId, Reuse, Slo,
+    Accounting, AnswerSource, Class, ClassReason, Energy, GenerationEvent, KeyId, ModelName, RequestId,
+    Reuse, Slo,
 };
 
 use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
@@ -68,6 +69,21 @@ impl Tally {
             line.note_progress();
         }
         Self { at_ms: wall_ms(), info, reservation, stats, log, progress: Mutex::default() }
+    }
+
+    pub(crate) fn model(&self) -> &ModelName {
+        &self.info.model
+    }
+
+    /// Charges the prompts at an engine's first sign, and not at all for a request that ends while it is parked.
+    pub(crate) fn observe(&self, event: &GenerationEvent) {
+        match &self.reservation {
+            Some(reservation) if event.is_from_engine() => reservation.charge_prompts(),
+            Some(reservation) if matches!(event, GenerationEvent::Parked { .. }) => {
+                reservation.note_parking()
+            }
+            _ => {}
+        }
     }
 
     /// Notes that a node's usable context ended an answer, at so many tokens of prompt and answer.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
 use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::PromptImage;
-use pomona_common::{Class, Line, MachineRole, ModelDigests, ModelRecord, Pools, Request, ShedLevel, Task};
+use pomona_common::{
+    Audience, Class, Line, MachineRole, ModelDigests, ModelRecord, Pools, Request, ShedLevel, Task,
+};
 use pomona_routing::ReportAge;
 
 use super::*;
@@ -54,6 +56,8 @@ impl Scene {
             state.nodes.insert(id, record);
             nodes.push(NodeSnapshot {
                 id,
+                audience: Audience::Team,
+                stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
                 in_flight: 0,

@@ -1,0 +1,91 @@
+//! The sequences that wait on this node for an engine, a load, or their model's turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{Class, Failure, ModelName, Request, limits};
+
+use super::Sequences;
+use crate::supervisor::models::Models;
+use crate::supervisor::process::EngineProcess;
+
+impl Sequences {
+    /// Why a request of this class cannot wait here, if so. Less urgent classes do not count.
+    pub(in crate::supervisor) fn refusal(&self, class: Class) -> Option<Failure> {
+        let ahead = self.parked(|request| request.class <= class).len();
+        (ahead >= limits::QUEUE.capacity).then(|| Failure::Overloaded {
+            detail: "this node's queue is full of requests that wait for their models".into(),
+            retry_after_s: 5,
+        })
+    }
+
+    /// Submits the sequences that wait for a model.
+    pub(in crate::supervisor) fn resume_parked(
+        &mut self,
+        model: &ModelName,
+        models: &mut Models,
+        engine: &EngineProcess,
+    ) {
+        for sequence in self.parked(|request| request.model == *model) {
+            self.submit(sequence, models, Some(engine));
+        }
+    }
+
+    /// Fails the sequences that wait for a model that could not be loaded: they go elsewhere.
+    pub(in crate::supervisor) fn fail_parked(&mut self, model: &ModelName, reason: &str) {
+        for sequence in self.parked(|request| request.model == *model) {
+            self.fail_without_model(sequence, reason);
+        }
+    }
+
+    /// Fails the sequences that wait for a model outside the target, unless they await its place: they go elsewhere.
+    pub(in crate::supervisor) fn fail_unwanted(&mut self, target: &BTreeSet<ModelName>) {
+        for sequence in self.parked(|request| !target.contains(&request.model) && !request.hints.awaits_place)
+        {
+            self.fail_without_model(sequence, "it is no longer placed on this node");
+        }
+    }
+
+    /// Tells the clients of parked sequences what they wait for, and fails those that wait in vain.
+    pub(in crate::supervisor) fn review_parked(&mut self, models: &Models) {
+        let stored = models.stored_models();
+        let mut failed = Vec::new();
+        for (sequence, active) in self.active.iter_mut().filter(|(_, active)| active.is_parked()) {
+            let model = active.request.model.clone();
+            active.announce_parking(models.turns().in_the_way(&model));
+
+            if active.request.hints.awaits_place && stored.iter().all(|record| record.name != model) {
+                failed.push((*sequence, "it was removed from this node"));
+            } else if active.is_parked_longer_than(limits::QUEUE.wait) {
+                // The watchdog bounds a load, a deadline the drain before it, and the client's timeout a turn's wait.
+                match models.is_changing(&model) {
+                    true => active.park(),
+                    false => failed.push((*sequence, "the engine did not restart in time")),
+                }
+            }
+        }
+
+        for (sequence, detail) in failed {
+            self.fail_without_model(sequence, detail);
+        }
+    }
+
+    pub(super) fn parked_counts(&self) -> BTreeMap<(ModelName, Class), u32> {
+        let mut counts = BTreeMap::new();
+        for active in self.active.values().filter(|active| active.is_parked()) {
+            *counts.entry((active.request.model.clone(), active.request.class)).or_default() += 1;
+        }
+        counts
+    }
+
+    pub(super) fn fail_without_model(&mut self, sequence: u64, detail: &str) {
+        if let Some(active) = self.active.remove(&sequence) {
+            active.notify(GenerationEvent::Failed(Failure::not_loaded(&active.request.model, detail)));
+        }
+    }
+
+    fn parked(&self, accepts: impl Fn(&Request) -> bool) -> Vec<u64> {
+        let parked = self.active.iter().filter(|(_, active)| active.is_parked() && accepts(&active.request));
+        parked.map(|(sequence, _)| *sequence).collect()
+    }
+}
