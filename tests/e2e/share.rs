@@ -139,6 +139,7 @@ fn declining_laptop(office: &Machine) -> Machine {
     laptop.join(office, &["token", "create", "--role", "laptop", "--name", "ada"]);
     laptop.json(&["config", "set", "node.share", "never"]);
     laptop.start_node(ECHO);
+    eventually("it listens", SOON, || get_from(laptop.node, "/v1/ready").0 == 200);
     eventually("its owner is answered", SOON, || answers(laptop.node, CHAT));
     laptop
 }
@@ -194,7 +195,7 @@ fn an_owners_job_runs_while_another_coordinator_leads() {
     studio.join(&leader, &["coordinator", "add"]);
     studio.set("POMONA_SHARE", "never");
     studio.start_up(ECHO);
-    eventually("its owner is answered", SOON, || answers(studio.node, CHAT));
+    eventually("it is ready for its owner", SOON, || get_from(studio.node, "/v1/ready").0 == 200);
 
     let client = Client { port: studio.node, key: "none" };
     client.wait_ready();

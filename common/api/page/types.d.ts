@@ -18,6 +18,7 @@ interface Endpoint {
   models: string[];
   encoders: string[];
   /** Usable context of each model, in tokens. */
+  declined: string[];
   contexts: Record<string, number>;
   names: Record<string, string>;
   pull: Pull | null;

@@ -92,7 +92,7 @@ impl<T: Targets> Forwarder<T> {
         let mut is_stopped = false;
         loop {
             let held_until = search.as_ref().and_then(|search| search.held_until);
-            let may_leave_parking = self.failover.may_leave_parking() && !is_stopped;
+            let may_leave_parking = self.failover.is_behind_model() && !is_stopped;
             let next = tokio::select! {
                 // Events come before a search's result.
                 biased;

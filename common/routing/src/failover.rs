@@ -51,7 +51,6 @@ pub struct FailoverStream<P> {
     step_failure: Option<Failure>,
     /// Whether the current target has sent a token, known before or not.
     has_begun: bool,
-    /// Whether it waits at the current target for the memory of another model.
     is_behind_model: bool,
     /// Whether the current target has generated it from its first token on.
     is_whole: bool,
@@ -149,13 +148,18 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.migrations += 1;
     }
 
-    /// Whether it waits for the memory of another model, and may look for a node where it need not.
-    pub fn may_leave_parking(&self) -> bool {
-        self.is_behind_model && self.may_migrate()
+    /// Whether it waits at the current target for the memory of another model.
+    pub fn is_behind_model(&self) -> bool {
+        self.is_behind_model
     }
 
-    /// Gives up such a wait. Nothing runs there, so it moves as after a loss, but uses up no failover.
+    /// Gives up such a wait. Nothing runs there, so it moves as after a loss, but uses up its migrations first.
     pub fn leave_parking(&mut self) -> Next {
+        if !self.may_migrate() {
+            let why = "other models were in use on every node that was to load it; send the request again";
+            return self.leave(Failure::not_loaded(&self.request.model, why));
+        }
+
         self.migrate();
         self.avoid_target()
     }

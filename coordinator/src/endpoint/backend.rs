@@ -370,8 +370,8 @@ impl Backend for CoordinatorBackend {
             Readiness::Loaded => None,
             Readiness::LoadsOnRequest => blocked(),
             Readiness::Declined(node) => Some(format!(
-                "no model is loaded but on {}, whose owner declined other people's requests (`node.share`); pull one \
-                 on another machine",
+                "only {} has a model loaded, and its owner declined other people's requests (`node.share`); pull \
+                 one on another machine",
                 state.node_name(node)
             )),
             Readiness::NothingLoaded => blocked().or_else(|| Some("no model is loaded yet".to_owned())),

@@ -82,7 +82,7 @@ fn a_parked_request_moves_to_the_node_that_becomes_idle() {
     for mini in &mut minis {
         mini.join(&office, &["token", "create", "--role", "rack"]);
         mini.start_node(ECHO);
-        eventually("it has loaded one", SOON, || loaded(mini.node) == ["a"]);
+        eventually("it has loaded one", SOON, || get_from(mini.node, "/api/ps").1.contains("a:latest"));
         answers.push(hold_request(mini.node, chat("a", 8000)));
     }
 

@@ -54,9 +54,9 @@ export function connect(endpoint) {
 }
 
 /** @param {Endpoint} endpoint @param {string} origin @param {boolean} needsKey */
-function settings({ models, contexts }, origin, needsKey) {
+function settings({ models, declined, contexts }, origin, needsKey) {
   // Agents' first prompts alone overflow a small context.
-  const [longest] = [...models].sort((a, b) => contexts[b] - contexts[a]);
+  const [longest] = models.filter((name) => !declined.includes(name)).sort((a, b) => contexts[b] - contexts[a]);
   const model = models.includes(chosen.model) ? chosen.model : longest ?? "my-model";
   const { name, note, file, code, agent } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
   const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");

@@ -253,3 +253,22 @@ fn a_reported_loop_does_not_outlast_its_target() -> Result<(), pomona_common::id
     assert_eq!(stream.cycle_tokens(), None);
     Ok(())
 }
+
+#[test]
+fn a_parked_request_moves_a_bounded_number_of_times() -> Result<(), pomona_common::id::IdError> {
+    let parked = GenerationEvent::Parked { behind: Some("other".parse()?) };
+    let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
+    for target in 1..=2 * MAX_FAILOVERS {
+        relay.note_parking(&parked);
+        assert!(relay.is_behind_model());
+        assert_eq!(relay.leave_parking(), Next::Move);
+        relay.failed_over(target, NodeId::from_bits(target.into()));
+        assert!(!relay.is_behind_model());
+    }
+
+    relay.note_parking(&parked);
+    relay.note_parking(&GenerationEvent::Granted);
+    assert!(!relay.is_behind_model(), "it has a slot");
+    assert!(matches!(relay.leave_parking(), Next::Last(GenerationEvent::Failed(_))));
+    Ok(())
+}

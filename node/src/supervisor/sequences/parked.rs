@@ -52,10 +52,13 @@ impl Sequences {
         let mut failed = Vec::new();
         for (sequence, active) in self.active.iter_mut().filter(|(_, active)| active.is_parked()) {
             let model = active.request.model.clone();
-            active.announce_parking(models.turns().in_the_way(&model));
+            let behind = models.turns().in_the_way(&model);
+            active.announce_parking(behind);
 
-            if active.request.hints.awaits_place && stored.iter().all(|record| record.name != model) {
-                failed.push((*sequence, "it was removed from this node"));
+            // A coordinator looks for a place only while another model is in the way, which a drain may have unloaded.
+            let may_get_place = behind.is_some() && stored.iter().any(|record| record.name == model);
+            if !models.turns().admits(&model) && !may_get_place {
+                failed.push((*sequence, "it is not placed on this node"));
             } else if active.is_parked_longer_than(limits::QUEUE.wait) {
                 // The watchdog bounds a load, a deadline the drain before it, and the client's timeout a turn's wait.
                 match models.is_changing(&model) {

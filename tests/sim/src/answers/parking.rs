@@ -16,10 +16,10 @@ impl<P: Copy + Eq> Answers<P> {
         due.map(|(number, answer)| (*number, answer.rest()))
     }
 
-    /// The answers that wait behind another model and may still move, with their targets.
+    /// The answers that wait behind another model, with their targets.
     pub fn parked(&self) -> impl Iterator<Item = (u64, &Request, P)> {
         self.answers.iter().filter_map(|(number, answer)| {
-            let relay = answer.relay.as_ref().filter(|relay| relay.may_leave_parking())?;
+            let relay = answer.relay.as_ref().filter(|relay| relay.is_behind_model())?;
             matches!(answer.stage, Stage::Revision(_)).then(|| (*number, relay.rest(), relay.target()))
         })
     }

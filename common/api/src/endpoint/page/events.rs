@@ -89,6 +89,8 @@ impl<B: Backend> Viewer<B> {
         let mut models = backend.models();
         models.retain(|model| caller.may_ask(&model.name).is_ok());
         let origin = origin_of(&**backend, caller);
+        // The chat begins with the first model.
+        models.sort_by_key(|model| backend.is_declined(&model.name, origin));
         let mut declined = Vec::from_iter(models.iter().map(|model| &model.name));
         declined.retain(|model| backend.is_declined(model, origin));
         let model_names = |is_chat: bool| {
