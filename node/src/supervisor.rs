@@ -45,7 +45,9 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::protocol_versions::PROTOCOL;
-use pomona_common::{Accounting, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits};
+use pomona_common::{
+    Accounting, Class, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits,
+};
 use pomona_node_decide::Strain;
 use pomona_probe::KillCause;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -102,6 +104,7 @@ enum Message {
     /// A request needs a stored model, and no plan can be made.
     LoadAlone {
         model: ModelName,
+        class: Class,
         verdict: oneshot::Sender<Result<(), &'static str>>,
     },
     /// A client asks for an unload.
@@ -200,10 +203,11 @@ impl Supervisor {
         let _ = self.messages.send(Message::Target { generation, models }).await;
     }
 
-    /// Adds a stored model to the target until a coordinator sends one, in place of others if need be, or says why not.
-    pub(crate) async fn load_alone(&self, model: ModelName) -> Result<(), &'static str> {
+    /// Adds a request's model to the target until a coordinator sends one, in place of others if need be, or says why not.
+    pub(crate) async fn load_alone(&self, request: &Request) -> Result<(), &'static str> {
         let (verdict, received) = oneshot::channel();
-        let _ = self.messages.send(Message::LoadAlone { model, verdict }).await;
+        let (model, class) = (request.model.clone(), request.class);
+        let _ = self.messages.send(Message::LoadAlone { model, class, verdict }).await;
         received.await.unwrap_or(Err("this node is stopping"))
     }
 

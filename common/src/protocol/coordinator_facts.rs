@@ -12,4 +12,6 @@ use crate::id::ModelName;
 pub struct CoordinatorFacts {
     /// Models of the catalogue that only nodes store whose owners decline other people's requests.
     pub withheld: BTreeSet<ModelName>,
+    /// Whether no connected node that serves the team stores any model.
+    pub lacks_models: bool,
 }

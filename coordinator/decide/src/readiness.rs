@@ -52,6 +52,11 @@ pub struct TeamOffer {
 }
 
 impl TeamOffer {
+    /// Whether no node that serves the team stores any model.
+    pub fn is_empty(&self) -> bool {
+        self.stored.is_empty()
+    }
+
     /// Adds a node, with its stored models and the usable contexts of its loaded ones.
     pub fn add<'a>(
         &mut self,

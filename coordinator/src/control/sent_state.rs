@@ -233,10 +233,11 @@ impl SentState {
         node: NodeId,
         sessions: &Sessions,
     ) -> Option<CoordinatorMessage> {
-        let mut withheld = sessions.offer().withheld.clone();
+        let offer = sessions.offer();
+        let mut withheld = offer.withheld.clone();
         withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
 
-        let facts = CoordinatorFacts { withheld };
+        let facts = CoordinatorFacts { withheld, lacks_models: offer.is_empty() };
         if facts == self.facts {
             return None;
         }

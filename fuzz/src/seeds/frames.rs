@@ -370,7 +370,7 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
         parked: [(model().name, 2)].into(),
         failed_loads: [model().name].into(),
     };
-    let withheld = CoordinatorFacts { withheld: [model().name].into() };
+    let withheld = CoordinatorFacts { withheld: [model().name].into(), lacks_models: true };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Facts(Box::new(facts))),

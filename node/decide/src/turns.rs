@@ -93,6 +93,8 @@ struct Closure {
 struct Waiting {
     target: Target,
     since: Duration,
+    /// The class that last asked for it. Its urgency holds before the request has arrived, and after it has left.
+    class: Option<Class>,
 }
 
 /// The target that the engine follows, and those that wait for its memory.
@@ -197,7 +199,15 @@ impl Turns {
             self.waiting.pop_back();
         }
         if target != *self.latest() {
-            self.waiting.push_back(Waiting { target, since: now });
+            self.waiting.push_back(Waiting { target, since: now, class: None });
+        }
+    }
+
+    /// Like [`Self::queue`], for a request of this class that is about to arrive.
+    pub fn queue_for(&mut self, target: Target, class: Class, now: Duration) {
+        self.queue(target, now);
+        if let Some(last) = self.waiting.back_mut() {
+            last.class = Some(class);
         }
     }
 
@@ -225,6 +235,12 @@ impl Turns {
             if let Some(class) = activity(model).most_urgent {
                 times.used[class] = Some(now);
             }
+        }
+
+        let classes =
+            Vec::from_iter(self.waiting.iter().map(|next| self.waiting_class(&next.target, &activity)));
+        for (waiting, class) in self.waiting.iter_mut().zip(classes) {
+            waiting.class = class.or(waiting.class);
         }
 
         let before = (self.waiting.len(), self.closure.is_some());
@@ -265,7 +281,7 @@ impl Turns {
         let Some(next) = self.waiting.front() else {
             return false;
         };
-        let Some(class) = self.waiting_class(&next.target, &activity) else {
+        let Some(class) = next.class else {
             return false;
         };
 

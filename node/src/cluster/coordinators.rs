@@ -210,6 +210,13 @@ impl Coordinators {
         self.0.facts.lock().values().any(|facts| facts.withheld.contains(model))
     }
 
+    /// Whether a coordinator in reach may have a model for any client.
+    pub(crate) fn offer_models(&self) -> bool {
+        let reachable = self.reachable();
+        let facts = self.0.facts.lock();
+        reachable.iter().any(|one| facts.get(&one.number).is_none_or(|facts| !facts.lacks_models))
+    }
+
     /// Coordinators that can be asked now.
     pub(crate) fn reachable(&self) -> Vec<Reachable> {
         let sessions = self.0.sessions.lock();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use pomona_api::StopSignal;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
-use pomona_common::{Failure, ModelName, Request};
+use pomona_common::{Class, Failure, ModelName, Request};
 use pomona_node_decide::turns::Target;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -163,13 +163,13 @@ impl Actor {
                     self.publish();
                 }
             }
-            Message::LoadAlone { model, verdict } => {
-                let _ = verdict.send(self.load_alone(&model));
+            Message::LoadAlone { model, class, verdict } => {
+                let _ = verdict.send(self.load_alone(&model, class));
             }
             Message::UnloadAlone(model) => {
                 let mut models = self.models.turns().latest().clone();
                 models.remove(&model);
-                self.set_own_target(models, &model);
+                self.set_own_target(models, &model, Class::Interactive);
             }
             Message::KillExplained { model, nth, cause } => {
                 let is_latest = self.kills.explain(model, nth, &cause);
@@ -184,7 +184,7 @@ impl Actor {
         }
     }
 
-    fn load_alone(&mut self, model: &ModelName) -> Result<(), &'static str> {
+    fn load_alone(&mut self, model: &ModelName, class: Class) -> Result<(), &'static str> {
         let turns = self.models.turns();
         if turns.admits(model) {
             return Ok(());
@@ -196,17 +196,17 @@ impl Actor {
         if self.models.has_failed_lately(model) && !self.models.turns().latest().is_subset(&target) {
             return Err("it has failed to load here, and `pomona logs` says why");
         }
-        if !self.set_own_target(target, model) {
+        if !self.set_own_target(target, model, class) {
             return Err("it is not placed on this node");
         }
         tracing::info!(%model, "loading a requested model without a plan");
         Ok(())
     }
 
-    fn set_own_target(&mut self, models: Target, changed: &ModelName) -> bool {
+    fn set_own_target(&mut self, models: Target, changed: &ModelName, class: Class) -> bool {
         // No plan will ever decide on a model outside the catalogue.
         let awaits_plan = self.settings.catalogue().iter().any(|listed| listed.name == *changed);
-        let is_set = self.models.set_own_target(models, awaits_plan);
+        let is_set = self.models.set_own_target(models, class, awaits_plan);
         self.reconcile();
         self.publish();
         is_set

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{Failure, ModelName, ModelRecord, Request};
+use pomona_common::{Class, Failure, ModelName, ModelRecord, Request, Task};
 use pomona_node_decide::reload::Remedy;
 use pomona_node_decide::turns::{Activity, Target, Turns};
 use tokio::sync::watch;
@@ -97,25 +97,30 @@ impl Models {
     }
 
     /// Follows this node's own target until a coordinator's, which may have the same generation. False before the first
-    /// target, and after the end of a lease.
-    pub(super) fn set_own_target(&mut self, models: Target, awaits_plan: bool) -> bool {
+    /// target, and after the end of a lease. `class` is the urgency of the change.
+    pub(super) fn set_own_target(&mut self, models: Target, class: Class, awaits_plan: bool) -> bool {
         if self.target_generation.is_none_or(|generation| generation == u64::MAX) {
             return false;
         }
         self.has_left_plan = true;
         self.awaits_plan |= awaits_plan;
-        self.turns.queue(models, self.started.elapsed());
+        self.turns.queue_for(models, class, self.started.elapsed());
         true
     }
 
     /// Notes a request. Returns whether it brings back a planned model that this node had given up by itself.
     pub(super) fn on_request(&mut self, request: &Request) -> bool {
         let (model, now) = (&request.model, self.started.elapsed());
+        // A standby copy runs no step, and so does not use its model.
+        if matches!(request.task, Task::Copy { .. }) {
+            return false;
+        }
+
         self.turns.on_request(model, request.class, now);
         let returns = self.planned.contains(model) && !self.turns.admits(model);
         if returns {
             (self.has_left_plan, self.awaits_plan) = (false, false);
-            self.turns.queue(self.planned.clone(), now);
+            self.turns.queue_for(self.planned.clone(), request.class, now);
         }
         returns
     }

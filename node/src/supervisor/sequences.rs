@@ -74,7 +74,8 @@ impl Sequences {
     }
 
     pub(super) fn activity(&self, model: &ModelName, is_loaded: bool) -> Activity {
-        let own = || self.active.values().filter(|active| active.request.model == *model);
+        let own =
+            || self.active.values().filter(|active| active.request.model == *model && !active.is_copy());
         let running = own().filter(|active| active.is_computed()).map(|active| RunningRequest {
             class: active.request.class,
             has_answered: active.has_answered,

@@ -57,6 +57,29 @@ fn a_batch_request_waits_behind_an_editors_model_and_is_refused_unbilled_with_th
 }
 
 #[test]
+fn a_batch_request_waits_behind_an_editors_model_without_a_coordinator_too() {
+    let office = founder();
+    let mut laptop = with_room_for_one();
+    laptop.set("POMONA_BATCH_PROGRESS_TIMEOUT_S", "3");
+    laptop.join(&office, &["token", "create", "--role", "laptop"]);
+    laptop.start_node(ECHO);
+    eventually("one is loaded", SOON, || is_ready(&office));
+    drop(office);
+    assert_eq!(complete(laptop.node, "a"), 200);
+
+    let mut body = chat("b", 2);
+    body["stream"] = false.into();
+    eventually("the node names the cause", SOON, || {
+        let request = agent().post(format!("http://127.0.0.1:{}/batch{CHAT}", laptop.node));
+        let mut response = request.send_json(&body).unwrap();
+        let refusal = response.body_mut().read_to_string().unwrap();
+        assert_eq!(response.status(), 503, "{refusal}");
+        refusal.contains("the memory of `a`")
+    });
+    assert_eq!((loads(&laptop), loaded(laptop.node)), (1, vec!["a".into()]));
+}
+
+#[test]
 fn a_model_that_is_closed_for_an_agent_answers_editors_while_its_older_answer_runs() {
     let desk = desk();
     let older = hold_request(desk.node, chat("a", 8000));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Path, Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
@@ -23,7 +23,7 @@ use crate::batch::routes::base_url;
 use crate::endpoint::{ollama_routes, page};
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::http::routes::{METRICS, is_open};
-use crate::http::server::OverTls;
+use crate::http::server::{FromThisMachine, OverTls};
 use crate::pipeline::posted::{Posted, post_route};
 use crate::protocols::handlers::{complete, count_tokens};
 use crate::request::body::RequestBody;
@@ -151,13 +151,24 @@ async fn identify<B: Backend>(
         Ok(caller)
     });
     match caller {
-        Ok(caller) => {
+        Ok(mut caller) => {
+            caller.is_direct = is_direct(&request);
             request.extensions_mut().insert(caller);
             request.extensions_mut().insert(operator);
             next.run(request).await
         }
         Err(denied) => ErrorReply::from(&denied).respond(Dialect::of_path(request.uri().path())),
     }
+}
+
+/// Headers that proxies add, beside `X-Forwarded-*`.
+const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-real-ip", "cf-connecting-ip", "true-client-ip"];
+
+/// Whether a request began on this machine, and has passed no proxy.
+fn is_direct(request: &Request) -> bool {
+    let mut names = request.headers().keys().map(HeaderName::as_str);
+    let is_proxied = names.any(|name| PROXY_HEADERS.contains(&name) || name.starts_with("x-forwarded-"));
+    request.extensions().get::<FromThisMachine>().is_some() && !is_proxied
 }
 
 /// Names of this machine, also as containers on it know it. No page can be served under them from elsewhere.

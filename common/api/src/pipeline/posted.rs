@@ -4,18 +4,14 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, HeaderName, Response};
+use axum::http::{HeaderMap, Response};
 use axum::routing::{MethodRouter, post};
 use pomona_common::Class;
 
 use crate::access::Caller;
 use crate::backend::Backend;
 use crate::http::error::{Dialect, ErrorReply};
-use crate::http::server::FromThisMachine;
 use crate::request::body::RequestBody;
-
-/// Headers that proxies add, beside `X-Forwarded-*`.
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-real-ip", "cf-connecting-ip", "true-client-ip"];
 
 /// A POST request, apart from its body.
 pub(crate) struct Posted<B> {
@@ -26,10 +22,6 @@ pub(crate) struct Posted<B> {
     pub(crate) headers: HeaderMap,
 }
 
-fn is_of_proxy(name: &HeaderName) -> bool {
-    PROXY_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-")
-}
-
 /// A route whose handler gets the whole body. A body that cannot be read is refused in `dialect`.
 pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send + 'static>(
     dialect: Dialect,
@@ -37,9 +29,8 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
 ) -> MethodRouter<Arc<B>> {
     post(
         move |State(backend): State<Arc<B>>,
-              Extension(mut caller): Extension<Caller>,
+              Extension(caller): Extension<Caller>,
               class: Option<Extension<Class>>,
-              local: Option<Extension<FromThisMachine>>,
               headers: HeaderMap,
               body: Body| async move {
             let body = match RequestBody::read(&headers, body).await {
@@ -47,7 +38,6 @@ pub(crate) fn post_route<B: Backend, R: Future<Output = Response<Body>> + Send +
                 Err(failure) => return ErrorReply::of_body(&failure).respond(dialect),
             };
             let class = class.map(|Extension(class)| class);
-            caller.is_direct = local.is_some() && !headers.keys().any(is_of_proxy);
             handler(Posted { backend, caller, class, headers }, body).await
         },
     )

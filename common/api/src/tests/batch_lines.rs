@@ -1,6 +1,7 @@
 //! Lines of batch jobs: their class, their deferred usage, and which failures are retried.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord, KeyTerms};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Script, Scripted, body, finished, scripted};
 use crate::request::completion::Protocol;
-use crate::{Backend, LineOutcome, LineResult, RetryCause, check_line, run_line};
+use crate::{Backend, LineOptions, LineOutcome, LineResult, RetryCause, check_line, run_line, run_line_with};
 
 const KEY: KeyId = KeyId::from_bits(5);
 const PROMPT_TOKENS: u64 = 300;
@@ -205,5 +206,20 @@ async fn only_a_fault_of_its_own_fails_a_line() {
             None => Ok(done(outcome).status),
         };
         assert_eq!(seen, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_line_that_was_only_parked_has_not_started() {
+    let parked = GenerationEvent::Parked { behind: None };
+    for (first, has_started) in [(parked, false), (GenerationEvent::Granted, true)] {
+        let failed = GenerationEvent::Failed(Failure::unknown_model("m"));
+        let backend =
+            with_key(Ok([first, failed].into_iter().map(|event| (0, event)).collect()), KeyTerms::default());
+        let options = LineOptions::default();
+
+        let outcome = run_line_with(&backend, Some(KEY), BatchEndpoint::Chat, chat(), options.clone()).await;
+        assert_eq!(retry_cause(&outcome), Some(RetryCause::ModelNotLoaded));
+        assert_eq!(options.has_started.load(Ordering::Relaxed), has_started);
     }
 }

@@ -78,7 +78,7 @@ impl Observation<'_> {
 
     fn is_elsewhere(&self, model: &ModelName) -> bool {
         let mut others = self.signals.iter().filter(|(id, _)| **id != self.id);
-        others.any(|(_, other)| other.loaded.contains(model))
+        others.any(|(_, other)| other.loaded.contains(model) && other.audience.is_team())
     }
 
     /// Whether another healthy node has it and is to keep it.
@@ -86,6 +86,7 @@ impl Observation<'_> {
         let mut others = self.signals.iter().filter(|(id, _)| **id != self.id);
         others.any(|(id, other)| {
             other.loaded.contains(model)
+                && other.audience.is_team()
                 && !other.report_age.is_late()
                 && self.state.shedding(*id).shed_level < ShedLevel::Unload
                 && !self.state.gates.relocates(*id, model, self.now_s)

@@ -74,6 +74,7 @@ impl<'a> Planning<'a> {
                 self.is_settled(name)
                     && !placement.policy(name).keeps_on(site.id)
                     && !site.node.busy.contains(**name)
+                    && site.reported_use(name).is_none_or(|used| used.class.is_none())
             })
             .map(|name| (placement.used_s(name), *name))
             .collect();

@@ -7,6 +7,7 @@ use pomona_common::machine::capacity::{GpuLimit, MemoryBudget, ModelMemory, RESE
 use pomona_common::machine::conditions::PRESSURE_MAX;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::inventory::NodeInventory;
@@ -299,6 +300,10 @@ impl<'a> Site<'a> {
     pub(crate) fn is_place_of(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let is_on_demand = !policy.copies_to(self.id);
         self.holds.contains(&model.name) && !(is_on_demand && self.awaits(model))
+    }
+
+    pub(crate) fn reported_use(&self, model: &ModelName) -> Option<ModelUse> {
+        self.node.uses.as_ref()?.get(model).copied()
     }
 
     /// Whether a planned copy to it is running.

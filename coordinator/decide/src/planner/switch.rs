@@ -59,12 +59,16 @@ pub fn switch(
     }
 
     // A place behind other models' answers is exchanged only for an idle node.
-    let has_place = !places.is_empty();
+    let blocked = Vec::from_iter(places.iter().map(|site| site.id));
+    let has_place = !blocked.is_empty();
     let crowded = planning.crowded_sites(model, request);
     let claim = MemoryClaim::of(request, own);
     match planning.least_disruptive(&crowded, model, claim) {
         Ok(Eviction { disruption, victims }) if !(has_place && disruption.is_active) => {
             planning.replace(disruption.node, victims, model);
+            for node in blocked {
+                planning.undo_switch(node, model);
+            }
             planning.step().map(Switch::Step)
         }
         Err(refusal) if !has_place => match planning.least_disruptive(&crowded, model, claim.after_waiting())
@@ -127,7 +131,7 @@ fn is_blocked(site: &Site<'_>, model: &ModelRecord) -> bool {
 
 /// Whether a model answers on a node, or did a moment ago.
 fn is_active(site: &Site<'_>, model: &ModelName) -> bool {
-    let reported = site.node.uses.as_ref().and_then(|uses| uses.get(model));
+    let reported = site.reported_use(model);
     site.node.busy.contains(model)
         || reported.is_some_and(|used| used.class.is_some() && used.idle_s < IDLE_S)
 }
@@ -141,6 +145,25 @@ impl<'a> Planning<'a> {
         let crowded = self.crowded_sites(model, request);
         let mut sites = crowded.iter().filter_map(|id| self.sites.get(id));
         sites.any(|site| self.giving_way(site, model, MemoryClaim::of(request, Some(site.id))).is_ok())
+    }
+
+    /// Gives a node's memory back to the models that it still has loaded, since `model` has a better place.
+    fn undo_switch(&mut self, node: NodeId, model: &'a ModelRecord) {
+        let Some(site) = self.sites.get(&node) else {
+            return;
+        };
+        let leaving = self.records(site.node.loaded.iter().filter(|loaded| !site.holds.contains(loaded)));
+        if self.state.placement.policy(&model.name).keeps_on(node)
+            || !self.unload(node, &model.name, "an idle node takes it instead".into())
+        {
+            return;
+        }
+
+        for other in leaving {
+            if self.can_load(node, other, &self.state.placement.policy(&other.name)) {
+                self.load(node, other, "it is in use, and need not give way any more".into());
+            }
+        }
     }
 
     /// The nodes that hold a request's model, and may answer it.

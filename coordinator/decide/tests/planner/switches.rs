@@ -225,4 +225,5 @@ fn a_parked_request_gets_another_node_only_once_that_is_idle() {
     };
     apply(&mut world.state, &Command::Replan { step, now_s: NOW_S });
     assert_eq!((world.switch(&parked, None), may_move(&world)), (None, true));
+    assert_eq!((world.holders(0), world.holders(1)), (vec![1], vec![2]), "the first switch is undone");
 }

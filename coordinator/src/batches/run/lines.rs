@@ -44,6 +44,8 @@ struct Attempt {
     bytes: u64,
     /// Whether smaller nodes were excluded.
     is_steered: bool,
+    /// Whether an engine had it.
+    has_started: bool,
     outcome: LineOutcome,
 }
 
@@ -177,12 +179,13 @@ impl Lines {
         let options = self.options(line);
         let is_steered = !options.excluded.is_empty();
         self.progress.insert(line.index, options.progress.clone());
+        let has_started = options.has_started.clone();
         let model_name = self.models[line.model].clone();
         let (context, spec, input) = (self.context.clone(), self.spec.clone(), self.input.clone());
         self.running.spawn(async move {
             let body = spawn_blocking(move || entry.read_body(&mut *input.lock())).await??;
             let outcome = run_line(&context.backend, &spec, &model_name, body, options).await;
-            Ok(Attempt { line, bytes, is_steered, outcome })
+            Ok(Attempt { line, bytes, is_steered, has_started: has_started.load(Ordering::Relaxed), outcome })
         });
         true
     }
@@ -199,7 +202,7 @@ impl Lines {
     }
 
     async fn on_attempt(&mut self, attempt: Attempt, recorder: &mut Recorder) -> Result<(), RunError> {
-        let (line, now) = (attempt.line, self.began.elapsed());
+        let (mut line, now) = (attempt.line, self.began.elapsed());
         self.context.with_shares(|shares| shares.release(self.id, attempt.bytes));
         self.progress.remove(&line.index);
         let result = match attempt.outcome {
@@ -210,6 +213,10 @@ impl Lines {
             LineOutcome::Retry { cause, after, result } => match cause {
                 RetryCause::TooSmall(tokens) => self.on_too_small(line, (tokens, attempt.is_steered), result),
                 RetryCause::Interrupted => (!self.queue.on_interrupted(line, now)).then_some(result),
+                RetryCause::ModelNotLoaded if attempt.has_started && !line.on_unloaded() => {
+                    self.queue.on_done(line);
+                    Some(result)
+                }
                 RetryCause::Quota
                 | RetryCause::Forbidden
                 | RetryCause::Overloaded

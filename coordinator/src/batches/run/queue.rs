@@ -12,6 +12,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const INTERRUPTED_DELAY: Duration = Duration::from_secs(1);
 /// Lines that are passed over in a row before the job backs off.
 const MAX_PASSED_OVER: usize = 64;
+/// An unload loses a line's prefill. The line starts first in the next pause, so only one that outlasts every pause
+/// comes near this bound.
+const MAX_UNLOADS: u32 = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
@@ -21,6 +24,15 @@ pub(super) struct Line {
     /// Usable context that it is known to need, in tokens; 0 if no node was too small for it.
     pub(super) min_context: u32,
     interruptions: u32,
+    unloads: u32,
+}
+
+impl Line {
+    /// Counts an unload of its model while it ran. `false` if it has had all its attempts.
+    pub(super) fn on_unloaded(&mut self) -> bool {
+        self.unloads += 1;
+        self.unloads < MAX_UNLOADS
+    }
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +56,7 @@ impl Queue {
     pub(super) fn new(lines: impl Iterator<Item = (u32, usize)>) -> Self {
         let mut queue = Self::default();
         for (index, model) in lines {
-            let line = Line { index, model, min_context: 0, interruptions: 0 };
+            let line = Line { index, model, min_context: 0, interruptions: 0, unloads: 0 };
             match queue.models.back_mut() {
                 Some(lines) if lines[0].model == model => lines.push_back(line),
                 _ => queue.models.push_back([line].into()),
@@ -276,6 +288,21 @@ mod tests {
         }
         assert!(queue.is_empty());
         assert_eq!((failed, crashes), (vec![4], limits::JOB_LINE_ATTEMPTS));
+    }
+
+    #[test]
+    fn a_line_whose_model_is_unloaded_again_and_again_runs_out_of_attempts() {
+        let mut queue = Queue::new([(0, 0)].into_iter());
+        let mut attempts = 0;
+        while attempts < 100
+            && let Some(mut line) = queue.pop(START)
+        {
+            attempts += 1;
+            if line.on_unloaded() {
+                queue.on_refused(line, Duration::ZERO, START);
+            }
+        }
+        assert_eq!(attempts, MAX_UNLOADS);
     }
 
     proptest! {

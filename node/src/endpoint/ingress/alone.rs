@@ -12,7 +12,7 @@ impl Ingress {
         if !is_unplanned || !self.may_load_for(request) {
             return Ok(());
         }
-        match self.supervisor.load_alone(model.clone()).await {
+        match self.supervisor.load_alone(request).await {
             Ok(()) => Ok(()),
             Err(why) if self.coordinators.any() => Err(not_loaded(model, why)),
             Err(why) => Err(not_loaded(model, &format!("{why}, and no coordinator is reachable"))),
@@ -25,7 +25,7 @@ impl Ingress {
             return Ok(false);
         }
         let model = &request.model;
-        match self.supervisor.load_alone(model.clone()).await {
+        match self.supervisor.load_alone(request).await {
             Ok(()) => Ok(true),
             Err(why) => {
                 Err(not_loaded(model, &format!("{why}, and no majority of the coordinators is reachable")))

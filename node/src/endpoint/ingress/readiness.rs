@@ -32,13 +32,12 @@ impl Ingress {
     }
 
     pub(crate) fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
-        let catalogue = self.coordinators.catalogue();
-        if self.has_elsewhere() && catalogue.iter().any(|model| !self.coordinators.is_withheld(&model.name)) {
+        if self.has_elsewhere() && self.coordinators.offer_models() {
             return Vec::new();
         }
 
-        let offered = self.models();
-        if !offered.is_empty() && offered.iter().all(|model| self.is_declined(&model.name, origin)) {
+        let has_own = self.serves(origin) && !self.store.models().borrow().is_empty();
+        if !has_own && self.models().iter().any(|model| self.is_declined(&model.name, origin)) {
             return vec![DECLINED.to_owned()];
         }
 

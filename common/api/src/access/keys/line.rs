@@ -1,7 +1,7 @@
 //! Collects the usage of a batch line, which is charged and logged only once its result is durable.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use pomona_clocks::wall_s;
@@ -50,6 +50,8 @@ pub struct LineOptions {
     pub origin: Option<NodeId>,
     /// Rises when a node has accepted it, and with each token.
     pub progress: Arc<AtomicU64>,
+    /// Set once an engine has it, unlike a line that is only parked.
+    pub has_started: Arc<AtomicBool>,
 }
 
 /// Takes the place of the usage log and of the meter's reports for one line. Clones share it.
@@ -75,6 +77,10 @@ impl LineSink {
 
     pub(crate) fn origin(&self) -> Option<NodeId> {
         self.0.lock().options.origin
+    }
+
+    pub(crate) fn note_start(&self) {
+        self.0.lock().options.has_started.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn note_progress(&self) {

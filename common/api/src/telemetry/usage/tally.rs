@@ -77,6 +77,10 @@ impl Tally {
 
     /// Charges the prompts at an engine's first sign, and not at all for a request that ends while it is parked.
     pub(crate) fn observe(&self, event: &GenerationEvent) {
+        if let Some(line) = self.info.line.as_ref().filter(|_| event.is_from_engine()) {
+            line.note_start();
+        }
+
         match &self.reservation {
             Some(reservation) if event.is_from_engine() => reservation.charge_prompts(),
             Some(reservation) if matches!(event, GenerationEvent::Parked { .. }) => {

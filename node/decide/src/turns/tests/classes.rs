@@ -118,3 +118,16 @@ fn uses_name_the_most_urgent_recent_class_and_omit_a_load_without_requests() {
         assert_eq!(turns.uses(secs(now_s)), [(name("a"), expected)].into());
     }
 }
+
+#[test]
+fn a_batch_requests_target_displaces_no_used_model_before_it_arrives_or_after_it_has_left() {
+    let mut turns = loaded();
+    turns.on_request(&name("a"), Interactive, secs(1000));
+    turns.queue_for(target("b kept"), Batch, secs(1060));
+    assert!(keeps_a(&mut turns, 1060, &[("a", IDLE)]));
+
+    let mut turns = loaded();
+    turns.follow(target("b kept"), secs(1000));
+    assert!(keeps_a(&mut turns, 1000, &[("a", ANSWERING), ("b", parked(Batch))]));
+    assert!(keeps_a(&mut turns, 1060, &[("a", IDLE)]) && turns.is_open(&name("a")));
+}
