@@ -176,6 +176,7 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
         longest
     });
 
+    eventually("the rack reports its room", SOON, || seen(&coordinator, "mini-7")["state"] == "idle");
     let mut completion = greedy("Complete this", 2);
     assert_eq!(answered_by(&laptop, &completion), rack_id);
     let url = format!("http://127.0.0.1:{laptop_port}/v1/chat/completions");

@@ -171,6 +171,20 @@ fn a_declined_model_is_offered_only_to_its_owner() {
 }
 
 #[test]
+fn a_declined_alias_answers_once_another_machine_pulls_its_model() {
+    let mut office = Machine::empty();
+    office.start_up(ECHO);
+    eventually("it leads", SOON, || office.pomona(&["status"]).0);
+    let _laptop = declining_laptop(&office);
+    office.json(&["model", "alias", "default", MODEL]);
+    let is_warned = |office: &Machine| office.pomona(&["status"]).1.contains("pull it on another machine");
+    eventually("the remedy is shown", SOON, || is_warned(&office));
+
+    let office = with_tiny_model(office);
+    eventually("the team is answered", SOON, || !is_warned(&office) && answers(office.coordinator, CHAT));
+}
+
+#[test]
 fn a_rented_mac_leaves_only_once_the_team_has_a_usable_copy() {
     let (office, mut rented, mut mini) = (office(), with_tiny_model(Machine::empty()), Machine::empty());
     rented.join(&office, &["token", "create", "--role", "rented", "--lease-hours", "720"]);

@@ -253,7 +253,8 @@ impl Turns {
 
         if self.is_next_outranked(now, &activity) {
             self.closure = None;
-        } else if self.may_switch(now, &activity)
+        } else if !self.awaits_request(now)
+            && self.may_switch(now, &activity)
             && let Some(next) = self.waiting.pop_front()
         {
             (self.current, self.current_since) = (next.target, now);
@@ -292,6 +293,19 @@ impl Turns {
         });
         let later = self.waiting.iter().filter_map(|later| self.waiting_class(&later.target, &activity));
         users.chain(later).any(|other| other < class)
+    }
+
+    /// Whether the next target's request may still arrive, and turn out to be outranked by a model that would leave.
+    fn awaits_request(&self, now: Duration) -> bool {
+        let Some(next) = self.waiting.front() else {
+            return false;
+        };
+        if next.class.is_some() || next.target.is_subset(&self.current) || now >= next.since + ARRIVAL_GRACE {
+            return false;
+        }
+
+        let leaving = self.current.difference(&next.target).filter_map(|model| self.times.get(model));
+        leaving.filter_map(|times| times.recent_use(now).class).any(|class| class < Class::Batch)
     }
 
     /// Closes the models that the next target lacks once all have had their turn. Returns whether they are idle too.

@@ -186,8 +186,8 @@ fn advance(turns: &mut Turns, now_s: u64, of_a: Activity) {
 }
 
 #[test]
-fn an_idle_model_gives_way_at_once_or_after_a_pause_within_its_turn() {
-    for (used_s, gone_s) in [(25, 35), (500, 500)] {
+fn an_idle_model_gives_way_after_the_arrival_grace_or_after_a_pause_within_its_turn() {
+    for (used_s, gone_s) in [(25, 35), (500, 502)] {
         let mut turns = loaded();
         turns.on_request(&name("a"), Class::Interactive, secs(used_s));
         turns.follow(target("b kept"), secs(used_s));
@@ -203,7 +203,7 @@ fn an_idle_model_gives_way_at_once_or_after_a_pause_within_its_turn() {
 #[test]
 fn only_the_leaving_model_closes_and_it_opens_again_when_the_waiting_client_has_left() {
     let mut turns = loaded();
-    turns.follow(target("b kept"), secs(100));
+    turns.queue_for(target("b kept"), Class::Interactive, secs(100));
     advance(&mut turns, 100, ANSWERING);
     assert!(!turns.admits(&name("a")) && turns.admits(&name("b")) && turns.is_open(&name("kept")));
     turns.follow(target("a kept"), secs(101));

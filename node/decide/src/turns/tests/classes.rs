@@ -131,3 +131,19 @@ fn a_batch_requests_target_displaces_no_used_model_before_it_arrives_or_after_it
     assert!(keeps_a(&mut turns, 1000, &[("a", ANSWERING), ("b", parked(Batch))]));
     assert!(keeps_a(&mut turns, 1060, &[("a", IDLE)]) && turns.is_open(&name("a")));
 }
+
+#[test]
+fn a_coordinators_target_waits_for_its_request_before_it_displaces_a_used_model() {
+    for (arrived, is_kept) in [(parked(Batch), true), (parked(Interactive), false)] {
+        let mut turns = loaded();
+        turns.on_request(&name("a"), Interactive, secs(1000));
+        turns.follow(target("b kept"), secs(1060));
+        assert!(keeps_a(&mut turns, 1060, &[("a", IDLE)]));
+        assert_eq!(keeps_a(&mut turns, 1061, &[("a", IDLE), ("b", arrived)]), is_kept);
+    }
+
+    let mut turns = loaded();
+    turns.on_request(&name("a"), Interactive, secs(1000));
+    turns.follow(target("b kept"), secs(1060));
+    assert!(!keeps_a(&mut turns, 1062, &[("a", IDLE)]), "a plan has no request");
+}
