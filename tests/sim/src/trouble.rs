@@ -1,5 +1,6 @@
 //! Clusters under random faults, and what must hold nevertheless.
 
+use pomona_common::limits::MODEL_IN_USE;
 use pomona_common::{Class, EngineKnobs, MachineRole, ModelDigests, ModelName, ModelRecord};
 use pomona_decide::offload::usual_comfort;
 use pomona_decide::{Availability, Command, Keep, ModelPolicy, Presence, Replicas, plan};
@@ -374,6 +375,10 @@ pub fn run(seed: u64) -> World {
     trouble(&mut world);
     heal(&mut world, HEAL_AT_MS);
     world.run_until(RUN_END_MS);
+    // A target for a less urgent request waits until the model in its place is unused.
+    if world.nodes.iter().any(Node::is_switching) {
+        world.run_until(RUN_END_MS + MODEL_IN_USE.as_millis() as u64);
+    }
     // The last commits are still on their way.
     (1..=COORDINATORS).for_each(|number| world.apply(number));
     world

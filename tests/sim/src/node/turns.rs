@@ -43,6 +43,10 @@ impl Node {
         self.advance_turns(now)
     }
 
+    pub(crate) fn is_switching(&self) -> bool {
+        self.turns.turns.is_switching()
+    }
+
     pub(super) fn cancel(&mut self, asker: Asker) {
         self.turns.parked.remove(&asker);
         self.engine.cancel(asker);
