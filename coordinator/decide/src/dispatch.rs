@@ -2,7 +2,7 @@
 //!
 //! | step | function |
 //! |---|---|
-//! | refuse it if only owners who decline it have the model | [`Cluster::is_withheld`] |
+//! | refuse it if every node with the model is set to refuse its sender (`node.share`) | [`Cluster::is_withheld`] |
 //! | describe the nodes that have the model loaded | [`Cluster::candidates`] |
 //! | if none can take the request, end the stops that are in its way | [`Cluster::stops_in_the_way`] |
 //! | if there are none, wait for one | [`waits_for_replica`] |

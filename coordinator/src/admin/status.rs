@@ -37,7 +37,7 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
 /// The status with all nodes, which a rented one must not get.
 pub(super) async fn whole(admin: &AdminCaller) -> Status {
     let backend = &admin.backend;
-    // What is ready and loaded depends on who asks: a node that declines the team still serves its owner.
+    // Readiness and loaded models depend on the caller: a node that refuses other people still answers its owner.
     let origin = admin.origin.node().or_else(|| backend.own_node());
     let (replica, sessions) = (&backend.replica, &backend.sessions);
     let summary = replica.summary();

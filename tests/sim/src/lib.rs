@@ -11,7 +11,7 @@
 //! | `day/`, `policy.rs` | a working day of a team, and the routers that Pomona is compared with |
 //! | `day/mixed.rs`, `day/conversation.rs`, `policy/by_load.rs` | that day with coding agents on mixed chips, and the earlier routing |
 //! | `trouble.rs`, `world/invariants.rs` | what happens to a cluster, and what every command of a leader must keep |
-//! | `small_team.rs`, `world/owners.rs` | owners who decline, and Macs with memory for one of two models |
+//! | `small_team.rs`, `world/owners.rs` | Macs that refuse other people's requests, or have memory for one of two models |
 //! | `gates/reference.rs` | when gates must act, by the table of `docs/reference/thresholds.md` alone |
 //! | `quotas.rs`, `world/spills.rs` | what keys and clouds took, compared with what is counted |
 //! | `planted/` | bugs as patches, each with the test that has to notice it |

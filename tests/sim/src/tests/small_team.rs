@@ -1,4 +1,4 @@
-//! Owners who decline, and models that take turns.
+//! Tests of Macs that refuse other people's requests, and of Macs that load two models alternately.
 
 use pomona_common::{Class, MachineRole, ModelRecord};
 

@@ -1,4 +1,4 @@
-//! The commands that delete copies of models, and the invariants about owners who decline other people.
+//! The commands that delete copies of models, and the invariants for Macs that refuse other people's requests.
 
 use std::collections::BTreeSet;
 
