@@ -68,6 +68,17 @@ impl Tail {
         self.anew_since = now;
     }
 
+    /// Drops the answers that began before `since`.
+    pub(super) fn count_from(&mut self, since: Duration) {
+        self.answers.retain(|(_, began)| *began >= since);
+        self.anew_since = self.anew_since.max(since);
+    }
+
+    /// Whether an answer that began after `since` was over its budget.
+    pub(super) fn has_late_answer(&self, since: Duration, slo: &Slo) -> bool {
+        self.answers.iter().any(|(one, began)| *began > since && of_budget(one, slo) > 1.0)
+    }
+
     /// The largest p95 over p50 among answers of one model to prompts of similar length, if that p95 is over budget; 0
     /// when there is none. `None` while too few answers are known since the last remedy.
     pub(super) fn measure(&self, slo: &Slo, now: Duration) -> Option<f32> {

@@ -1,3 +1,5 @@
+mod short_batch;
+
 use std::sync::Arc;
 
 use pomona_common::machine::gate_counters::{FirstToken, GateCounters, Speeds};

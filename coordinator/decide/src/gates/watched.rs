@@ -46,6 +46,10 @@ pub(super) struct GateTracker {
     batch_at: Option<Duration>,
     /// The level at the last look: when batch is tightened, tails are measured anew.
     shed_level: ShedLevel,
+    /// Since when the node sheds batch work and has none left.
+    emptied_at: Option<Duration>,
+    /// Whether the tail that batch was blamed for has gone on since then.
+    stays_late: bool,
     times: BTreeMap<Gate, Times>,
     /// Until then, late answers have a known cause other than batch.
     excused_until: Duration,
@@ -136,7 +140,29 @@ impl GateTracker {
             self.tail.begin_anew(now);
         }
         self.shed_level = shed_level;
+        self.watch_emptied(observation);
         self.excuse_slowness(now);
+    }
+
+    /// Notices a tail that outlasts the last batch request. Short requests end soon after a hold, which leaves the ladder
+    /// nothing to tighten. Without a verdict of the gate, it would hold and release batch for as long as the tail lasts.
+    fn watch_emptied(&mut self, observation: Observation<'_>) {
+        if self.shed_level < ShedLevel::Hold || observation.node.batch() > 0 {
+            (self.emptied_at, self.stays_late) = (None, false);
+            return;
+        }
+
+        let since = *self.emptied_at.get_or_insert(observation.now);
+        let is_blamed = self.may_blame_batch() && self.latest_tail() > rule(Gate::Tail).limit;
+        if self.stays_late || !is_blamed || !self.tail.has_late_answer(since, &observation.slo()) {
+            return;
+        }
+
+        self.stays_late = true;
+        // From `Tighten` on, the answers beside unrestricted batch work are dropped already.
+        if self.shed_level < ShedLevel::Tighten {
+            self.tail.count_from(since);
+        }
     }
 
     /// Slow answers that stay so while batch is small have another reason: a model that is too large, most likely.
@@ -162,9 +188,9 @@ impl GateTracker {
         let value = self.measure(rule.gate, observation);
         let subject = (rule.gate, None);
         let stage = observation.state.gates.stage_since(observation.id, &subject);
-        // A tail counts only if batch may be the cause and is throttled already.
-        let counts =
-            rule.gate != Gate::Tail || (self.shed_level >= ShedLevel::Tighten && self.may_blame_batch());
+        // A tail counts only if batch may be the cause and is restricted already.
+        let is_restricted = self.shed_level >= ShedLevel::Tighten || self.stays_late;
+        let counts = rule.gate != Gate::Tail || (is_restricted && self.may_blame_batch());
         let times = self.times.entry(rule.gate).or_default();
         times.note(rule, stage, value, counts, now);
         if value.is_none() {
@@ -234,8 +260,7 @@ impl GateTracker {
         if !self.may_blame_batch() {
             return None;
         }
-        // Until enough answers are known since batch was throttled, the previous value stands.
-        let latest = self.times.get(&Gate::Tail).and_then(Times::latest).unwrap_or_default();
+        let latest = self.latest_tail();
         if latest > rule(Gate::Tail).limit {
             return Some(format!("p95 TTFT of interactive requests is {latest:.1} times the median"));
         }
@@ -243,9 +268,16 @@ impl GateTracker {
             .then(|| "more than 5 % of interactive requests miss their tok/s budget".into())
     }
 
+    /// The tail gate's measure. Until enough answers are known since batch was restricted, the previous value stands.
+    fn latest_tail(&self) -> f32 {
+        self.times.get(&Gate::Tail).and_then(Times::latest).unwrap_or_default()
+    }
+
     /// Whether batch work may be why answers are late.
     fn may_blame_batch(&self) -> bool {
-        let is_lately = |at| self.looked.saturating_sub(at) < RECENT_BATCH_WINDOW;
+        // Batch stays held until the gate has had time to collect its answers.
+        let window = if self.stays_late { BATCH_BLAME_TIMEOUT } else { RECENT_BATCH_WINDOW };
+        let is_lately = |at| self.looked.saturating_sub(at) < window;
         self.batch_at.is_some_and(is_lately) && self.looked >= self.excused_until
     }
 

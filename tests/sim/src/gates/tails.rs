@@ -290,7 +290,7 @@ impl History {
         &seconds[at.saturating_sub(window).min(seconds.len())..at.min(seconds.len())]
     }
 
-    /// Whether more than one in twenty answers were late, beside tightened batch work.
+    /// Whether more than one in twenty answers were late, beside tightened batch work, or held work that has ended.
     fn may_trip(&self, node: usize, at: usize) -> bool {
         let has_tail = |at: usize| {
             let seconds = self.before(node, at, WINDOW_S + TRANSITION_MARGIN_S);
@@ -303,13 +303,13 @@ impl History {
             })
         };
         let lasted = (at.saturating_sub(TRIP_AFTER_S - TRANSITION_MARGIN_S)..=at).all(has_tail);
-        let had_batch =
-            self.before(node, at, BLAME_WINDOW_S + TRANSITION_MARGIN_S).iter().any(|one| one.batch > 0);
-        let is_small = self
-            .before(node, at, 1 + TRANSITION_MARGIN_S)
-            .iter()
-            .any(|one| one.shed_level >= ShedLevel::Tighten);
-        lasted && had_batch && is_small
+        let had_batch = |window: usize| {
+            self.before(node, at, window + TRANSITION_MARGIN_S).iter().any(|one| one.batch > 0)
+        };
+        let lately = self.before(node, at, 1 + TRANSITION_MARGIN_S);
+        let is_small = lately.iter().any(|one| one.shed_level >= ShedLevel::Tighten);
+        let is_emptied = lately.iter().any(|one| one.shed_level >= ShedLevel::Hold && one.batch == 0);
+        lasted && (is_small && had_batch(BLAME_WINDOW_S) || is_emptied && had_batch(EXCUSE_AFTER_S))
     }
 
     /// Whether at most one in twenty answers were late for two minutes, batch work was long gone, or the node was
