@@ -5,6 +5,7 @@
 mod adapter;
 mod agent;
 mod checksum;
+mod crawl;
 mod download;
 mod gguf_choice;
 mod hub;

@@ -1,7 +1,7 @@
 //! Downloads over HTTP that outlast outages. Only a file with a digest is resumed, since only a digest shows that its
 //! pieces belong together.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
@@ -15,6 +15,7 @@ use ureq::http::Response;
 
 use super::agent::{Agent, CHECK_NETWORK, FailureKind};
 use super::checksum::Checksum;
+use super::crawl::CrawlDetector;
 use super::retry::{Backoff, Retries, requested_delay};
 use super::{Progress, PullError, io_error, without_secrets};
 
@@ -45,6 +46,8 @@ pub(super) struct Downloads {
     retries: Retries,
     /// A server that never answered gets few attempts: the machine is probably offline.
     has_answered: Cell<bool>,
+    /// Shared by all files, since a file's connection may crawl from its first byte.
+    crawl: RefCell<CrawlDetector>,
     pub(super) cancel: CancellationToken,
     pub(super) range_bytes: u64,
 }
@@ -85,6 +88,7 @@ impl Downloads {
             refused,
             retries,
             has_answered: Cell::new(false),
+            crawl: RefCell::default(),
             cancel: CancellationToken::new(),
             range_bytes: RANGE_BYTES,
         }
@@ -251,8 +255,7 @@ impl Downloads {
             return Ok(());
         }
         loop {
-            let large_size = file.size.filter(|size| *size > self.range_bytes);
-            let end = large_size.map(|size| size.min(have.saturating_add(self.range_bytes)));
+            let end = self.range_end(file, have);
             let response = self.request_range(file, path, have, end)?;
             let start = if response.status() == 206 { have } else { 0 };
             have = self.receive(file, path, response, start..bytes, progress)?;
@@ -263,6 +266,12 @@ impl Downloads {
                 return Err(transient(format!("the body ended at {have} of {size} bytes")));
             }
         }
+    }
+
+    /// End of the range that begins at `from`; `None` for a file that fits one response.
+    fn range_end(&self, file: &RemoteFile, from: u64) -> Option<u64> {
+        let large_size = file.size.filter(|size| *size > self.range_bytes);
+        large_size.map(|size| size.min(from.saturating_add(self.range_bytes)))
     }
 
     /// Writes a body from the start of `wanted`, until that or the body ends. Returns the file's length.
@@ -290,7 +299,9 @@ impl Downloads {
         let mut buffer = vec![0; 1 << 18];
         while done < wanted.end {
             self.check_cancelled().map_err(AttemptError::Permanent)?;
+            let began = Instant::now();
             let n = body.read(&mut buffer).map_err(transient)?;
+            let waited = began.elapsed();
             if n == 0 {
                 break;
             }
@@ -302,8 +313,25 @@ impl Downloads {
             }
             out.write_all(&buffer[..n]).map_err(disk_error)?;
             progress(Progress { file: file.name.clone(), done, total: total.unwrap_or(0) });
+
+            let crawls = self.crawl.borrow_mut().note_read(n as u64, waited);
+            if crawls && let Some(rest) = self.reconnect(file, done, self.range_end(file, wanted.start)) {
+                body = rest.into_body().into_reader();
+            }
         }
         Ok(done)
+    }
+
+    /// Requests the rest of a response on a new connection. `None` if the file cannot be resumed or the server does not
+    /// send that range: the old connection then goes on, which loses nothing and counts as no failed attempt.
+    fn reconnect(&self, file: &RemoteFile, from: u64, end: Option<u64>) -> Option<Response<Body>> {
+        if file.checksum.is_none() || end.or(file.size).is_some_and(|end| from >= end) {
+            return None;
+        }
+
+        tracing::warn!(file = file.name, "the download has become very slow, trying a new connection");
+        let response = self.request(&file.url, &[("range", &range_header(from, end))]).ok()?;
+        (response.status() == 206 && !is_misplaced(&response, from)).then_some(response)
     }
 
     /// Returns a response with the whole file, or with its bytes from `from` to `end`, or else to its own end.
@@ -314,19 +342,16 @@ impl Downloads {
         from: u64,
         end: Option<u64>,
     ) -> Result<Response<Body>, AttemptError> {
-        let range = match end {
-            Some(end) => Some(format!("bytes={from}-{}", end.saturating_sub(1))),
-            None => (from > 0).then(|| format!("bytes={from}-")),
-        };
+        let range = (from > 0 || end.is_some()).then(|| range_header(from, end));
         let response = match &range {
             Some(range) => self.request(&file.url, &[("range", range.as_str())])?,
             None => self.request(&file.url, &[])?,
         };
-        let sent = header(&response, "content-range");
-        let is_misplaced = sent.is_some_and(|sent| !sent.starts_with(&format!("bytes {from}-")));
         let problem = match response.status().as_u16() {
             200 => return Ok(response),
-            206 if is_misplaced => "the server sent another range than the requested one".to_owned(),
+            206 if is_misplaced(&response, from) => {
+                "the server sent another range than the requested one".to_owned()
+            }
             206 if range.is_some() => return Ok(response),
             416 => {
                 let _ = fs::remove_file(path);
@@ -362,7 +387,21 @@ impl Downloads {
     }
 }
 
+fn range_header(from: u64, end: Option<u64>) -> String {
+    match end {
+        Some(end) => format!("bytes={from}-{}", end.saturating_sub(1)),
+        None => format!("bytes={from}-"),
+    }
+}
+
+fn is_misplaced(response: &Response<Body>, from: u64) -> bool {
+    header(response, "content-range").is_some_and(|sent| !sent.starts_with(&format!("bytes {from}-")))
+}
+
 fn unreachable(url: &str, problem: String, advice: &'static str) -> PullError {
     let origin = url::Url::parse(url).map(|url| url.origin().ascii_serialization());
     PullError::Unreachable { server: origin.unwrap_or_else(|_| without_secrets(url)), problem, advice }
 }
+
+#[cfg(test)]
+mod tests;
