@@ -31,6 +31,7 @@ pub(crate) fn default() -> Config {
         mdns: true,
         approve_manually: false,
         require_keys: false,
+        proxies_need_keys: true,
         metrics_keys: None,
         origins: Vec::new(),
         tls: TlsConfig::default(),

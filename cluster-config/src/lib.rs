@@ -58,8 +58,10 @@ pub struct Config {
     pub mdns: bool,
     /// Whether an operator approves every node that joins, besides its token.
     pub approve_manually: bool,
-    /// Whether endpoints require API keys on loopback as well, for use behind a proxy.
+    /// Whether endpoints require API keys on loopback as well, for use behind a proxy that leaves no mark.
     pub require_keys: bool,
+    /// Whether a request with a proxy's mark needs an API key, once the cluster has one.
+    pub proxies_need_keys: bool,
     /// Names of the API keys that open `/metrics`; without a list, keys without any limit or scope do.
     pub metrics_keys: Option<Vec<String>>,
     /// Web pages and browser extensions that may use the endpoints, by their origins.

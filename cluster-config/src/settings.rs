@@ -34,6 +34,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("discovery.mdns", &["POMONA_MDNS"], |c| Field::Bool(&mut c.mdns)),
     row("security.approve", &[], |c| Field::Approval(&mut c.approve_manually)),
     row("security.require_keys", &["POMONA_REQUIRE_KEYS"], |c| Field::Bool(&mut c.require_keys)),
+    row("security.proxies_need_keys", &["POMONA_PROXIES_NEED_KEYS"], |c| Field::Bool(&mut c.proxies_need_keys)),
     row("security.metrics_keys", &[], |c| Field::KeyNames(&mut c.metrics_keys)),
     row("placement.copy_on_demand", &[], |c| Field::Bool(&mut c.copy_on_demand)),
     row("gates.swap.literal", &[], |c| Field::Bool(&mut c.literal_swap)),

@@ -188,6 +188,11 @@ impl StateFolder {
         self.coordinator().join("usage")
     }
 
+    /// Shows that the cluster has or had an API key, so that proxies' requests need one after the last is revoked.
+    pub fn had_key_marker(&self) -> PathBuf {
+        self.coordinator().join("had-key")
+    }
+
     /// Tells the dashboard where the node beside the coordinator serves HTTP.
     pub fn own_node_endpoint(&self) -> PathBuf {
         self.coordinator().join("own-node.json")

@@ -52,6 +52,7 @@ fn the_layout_is_the_released_one() {
         (state.database_copies(), "coordinator/copy"),
         (state.ledger(), "coordinator/ledger"),
         (state.coordinator_usage(), "coordinator/usage"),
+        (state.had_key_marker(), "coordinator/had-key"),
         (state.own_node_endpoint(), "coordinator/own-node.json"),
         (state.node(), "node"),
         (state.own_id(), "node/id"),

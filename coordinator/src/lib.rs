@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use pomona_api::{Access, UsageLog};
+use pomona_api::UsageLog;
 use pomona_cluster_config::Config;
 use pomona_common::NodeId;
 use pomona_decide::Command;
@@ -222,10 +222,10 @@ impl Coordinator {
     ) -> Result<Arc<CoordinatorBackend>, CoordinatorError> {
         let (replica, stop) = (&self.replica, &self.stop);
         let tasks = &mut self.tasks;
-        let access = Access::new(config.needs_keys(config.coordinator_http), random()? as u64);
-        let access = access.with_origins(&config.origins).with_metrics_keys(config.metrics_keys.as_deref());
+        let access = keys::access(config, random()? as u64);
         keys::learn(&access, replica);
-        tasks.spawn(until_stop(stop, keys::follow(replica.clone(), access.clone())));
+        let had_key_marker = config.state_folder().had_key_marker();
+        tasks.spawn(until_stop(stop, keys::follow(replica.clone(), access.clone(), had_key_marker)));
         tasks.spawn(keys::report_usage(replica.clone(), access.clone(), stop.clone()));
         let usage = config.state_folder().coordinator_usage();
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;

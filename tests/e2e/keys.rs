@@ -105,6 +105,39 @@ fn keys_enforce_class_scope_limits_and_revocation() {
     assert!(!ok && errors.contains("pomona key list"), "{errors}");
 }
 
+#[test]
+fn a_proxys_requests_need_a_key_also_after_the_last_is_revoked() {
+    let mut desk = Machine::empty();
+    desk.pull_model();
+    desk.start_up("echo");
+    let ports = [desk.node, desk.coordinator];
+    let statuses = |key: &str| {
+        ports.map(|port| {
+            let request = agent().get(format!("http://127.0.0.1:{port}/v1/models"));
+            let request = request.header("x-forwarded-for", "192.0.2.7").header("x-api-key", key);
+            request.call().map_or(0, |response| response.status().as_u16())
+        })
+    };
+    eventually("a cluster without keys asks for none", SOON, || statuses("none") == [200; 2]);
+
+    let created = desk.json(&["key", "create", "cursor"]);
+    eventually("the key opens both ports", SOON, || statuses(created["key"].as_str().unwrap()) == [200; 2]);
+    assert_eq!(statuses("none"), [401; 2]);
+    eventually("the owner needs no key", SOON, || ask(desk.node, "none", &say(2)).status == 200);
+
+    assert!(desk.pomona(&["key", "revoke", "cursor"]).0);
+    eventually("the key is gone", SOON, || statuses(created["key"].as_str().unwrap()) == [401; 2]);
+    desk.stop();
+    desk.start_up("echo");
+    eventually("both ports answer", SOON, || !statuses("none").contains(&0));
+    assert_eq!(statuses("none"), [401; 2]);
+
+    desk.stop();
+    desk.set("POMONA_PROXIES_NEED_KEYS", "false");
+    desk.start_up("echo");
+    eventually("the setting admits them", SOON, || statuses("none") == [200; 2]);
+}
+
 /// No file of the cluster has the secret, whole or without its prefix, and other users cannot use the admin socket.
 fn is_nowhere_at_rest(cluster: &Cluster, key: &str) {
     use std::os::unix::fs::PermissionsExt;

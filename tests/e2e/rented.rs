@@ -41,6 +41,10 @@ fn a_rented_machine_loses_a_private_model_and_serves_nothing_where_keys_are_requ
     eventually("it is served again", SOON, || chat(rented.node, "house-model") == 200);
 
     run(&team, &["key", "create", "team"]);
+    eventually("a proxy's request needs a key", SOON, || {
+        let request = pomona_tests::agent().get(format!("http://127.0.0.1:{}/metrics", rented.node));
+        request.header("x-forwarded-for", "192.0.2.7").call().unwrap().status() == 401
+    });
     team.stop();
     team.set("POMONA_REQUIRE_KEYS", "true");
     team.start_up("echo");

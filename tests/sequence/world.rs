@@ -128,6 +128,8 @@ impl World {
         let number = self.machines.len();
         let mut machine = Machine::with_clocks();
         machine.set("POMONA_NODE_NAME", machine_name(number));
+        // Requests stand for other people's by a proxy's mark, and must not count against a key.
+        machine.set("POMONA_PROXIES_NEED_KEYS", "false");
         self.engine.configure(&mut machine);
         if self.filled_machine == Some(number) {
             self.mounted = Some(Mounted::at(machine.state.path(), DISK_BYTES));

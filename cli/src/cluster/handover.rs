@@ -54,6 +54,7 @@ fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
         ("http.origins", config.origins != default.origins),
         ("security.approve", config.approve_manually != default.approve_manually),
         ("security.require_keys", config.require_keys != default.require_keys),
+        ("security.proxies_need_keys", config.proxies_need_keys != default.proxies_need_keys),
         ("security.metrics_keys", config.metrics_keys != default.metrics_keys),
         ("placement.copy_on_demand", config.copy_on_demand != default.copy_on_demand),
         ("gates.swap.literal", config.literal_swap != default.literal_swap),

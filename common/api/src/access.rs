@@ -1,9 +1,10 @@
-//! Callers and what they may do: API `keys` with their limits, the sessions of `operators`, the `pools` of machines
-//! that a request keeps to, and the responses that are stored for each key.
+//! Callers and what they may do: API `keys` with their limits, the sessions of `operators`, the `proxy_marks` of
+//! other people's requests, the `pools` of machines that a request keeps to, and the responses that are stored for each key.
 
 mod keys;
 pub(crate) mod operators;
 pub(crate) mod pools;
+pub(crate) mod proxy_marks;
 pub(crate) mod response_store;
 
 pub use keys::{Access, LineOptions, PendingCharge, Tenancy};

@@ -15,6 +15,14 @@ pub enum Denied {
     /// Unknown, revoked, rotated away, or past its end; strangers do not learn which.
     #[error("invalid API key: it is unknown, expired, revoked or rotated")]
     Invalid,
+    /// None of the cluster's keys came, and only a proxy's mark makes the request need one.
+    #[error(
+        "a request through a proxy or tunnel needs one of this cluster's API keys: send it as `Authorization: Bearer sk-pomona-…` or `x-api-key`; an operator makes one with `pomona key create NAME`"
+    )]
+    Proxied {
+        /// Whether another service's key came, or a placeholder.
+        has_key: bool,
+    },
     /// The endpoint is a rented machine's, which cannot check a key.
     #[error(
         "a rented machine's endpoint holds no API keys, and serves no request that has or needs one: send it to a coordinator or one of the team's own machines"

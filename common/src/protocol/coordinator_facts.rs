@@ -14,4 +14,7 @@ pub struct CoordinatorFacts {
     pub withheld: BTreeSet<ModelName>,
     /// Whether no connected node that serves the team stores any model.
     pub lacks_models: bool,
+    /// Whether the cluster has an API key. Rented nodes, which get no keys, learn it only here.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_keys: bool,
 }

@@ -237,7 +237,8 @@ impl SentState {
         let mut withheld = offer.withheld.clone();
         withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
 
-        let facts = CoordinatorFacts { withheld, lacks_models: offer.is_empty() };
+        let has_keys = !state.keys.keys.is_empty();
+        let facts = CoordinatorFacts { withheld, lacks_models: offer.is_empty(), has_keys };
         if facts == self.facts {
             return None;
         }

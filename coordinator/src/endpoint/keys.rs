@@ -1,9 +1,12 @@
 //! API keys at this coordinator's endpoint: learns them from the cluster, and reports their usage.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_api::Access;
 use pomona_clocks::wall_s;
+use pomona_cluster_config::Config;
+use pomona_common::durable;
 use pomona_common::policy::spending::IngressId;
 use pomona_decide::Command;
 use pomona_raft::Replica;
@@ -17,12 +20,32 @@ const USAGE_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the last report of a coordinator that stops: a write through a far leader takes five round trips.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Updates the endpoint's keys whenever the replicated state changes.
-pub(crate) async fn follow(replica: Replica, access: Access) {
+/// The endpoint's rules of access, still without keys. `instance` is the random id of the process.
+pub(crate) fn access(config: &Config, instance: u64) -> Access {
+    let access = Access::new(config.needs_keys(config.coordinator_http), instance)
+        .with_origins(&config.origins)
+        .with_proxies_need_keys(config.proxies_need_keys)
+        .with_metrics_keys(config.metrics_keys.as_deref());
+    if config.state_folder().had_key_marker().exists() {
+        access.note_key();
+    }
+    access
+}
+
+/// Updates the endpoint's keys whenever the replicated state changes, and writes the marker with the first key.
+pub(crate) async fn follow(replica: Replica, access: Access, had_key_marker: PathBuf) {
     let mut state = replica.state();
+    let mut unwritten = Some(had_key_marker).filter(|marker| !marker.exists());
     loop {
         state.mark_unchanged();
         learn(&access, &replica);
+        if let Some(marker) = unwritten.take_if(|_| access.has_known_key()) {
+            let written = tokio::task::spawn_blocking(move || durable::write(&marker, "")).await;
+            if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+                tracing::error!(%error, "failed to record that the cluster has an API key: check the disk");
+            }
+        }
+
         if state.changed().await.is_err() {
             return;
         }

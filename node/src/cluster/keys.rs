@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_api::{Access, Tenancy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::control::CoordinatorMessage;
+use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::{ClusterId, MachineRole, Pools};
 use pomona_keys::KeyCache;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ struct OnDisk {
     learned: KeyCache,
     #[serde(default)]
     required_by: BTreeSet<u64>,
+    #[serde(default)]
+    has_known_key: bool,
 }
 
 #[derive(Debug)]
@@ -79,6 +82,10 @@ impl Keys {
         // Another cluster's keys open nothing here.
         let on_disk = if on_disk.cluster == cluster { on_disk } else { OnDisk::default() };
         access.learn(|ring| on_disk.learned.fill(ring));
+        if on_disk.has_known_key {
+            access.note_key();
+        }
+
         let kept = KeyState {
             cluster,
             learned: on_disk.learned,
@@ -148,6 +155,14 @@ impl Keys {
         }
     }
 
+    /// Records that the cluster has a key, if a coordinator says so.
+    pub(crate) fn learn_facts(&self, facts: &CoordinatorFacts) {
+        if facts.has_keys && !self.access.has_known_key() {
+            self.access.note_key();
+            self.kept().is_written = false;
+        }
+    }
+
     /// Records whether a coordinator requires keys.
     pub(crate) fn learn_requirement(&self, coordinator: u64, is_required: bool) {
         self.change_requirements(|required_by| {
@@ -208,6 +223,7 @@ impl Keys {
             cluster: kept.cluster,
             learned: kept.learned.clone(),
             required_by: kept.required_by.clone(),
+            has_known_key: self.access.has_known_key(),
         };
         (!is_written).then(|| (kept.path.clone(), on_disk()))
     }
@@ -243,6 +259,23 @@ mod tests {
         assert!(!again.is_empty() && again.role() == Some(role));
         let other = open(cluster(2))?;
         assert!(other.is_empty() && other.role().is_none());
+        Ok(())
+    }
+
+    #[test]
+    fn a_node_without_keys_remembers_that_its_cluster_had_one() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let open = |bits| Keys::open(folder.path(), Access::new(false, 1), Some(ClusterId::from_bits(bits)));
+        let keys = open(1)?;
+        for (has_keys, expected) in [(false, false), (true, true), (false, true)] {
+            keys.learn_facts(&CoordinatorFacts { has_keys, ..CoordinatorFacts::default() });
+            assert_eq!(keys.access().has_known_key(), expected);
+        }
+
+        let (path, on_disk) = keys.unwritten().unwrap();
+        write_json(&path, &on_disk)?;
+        assert!(open(1)?.access().has_known_key());
+        assert!(!open(2)?.access().has_known_key(), "another cluster");
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Authentication and usage limits at this endpoint: the shell around `pomona_keys`.
 
 mod line;
+mod reservation;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,11 +12,13 @@ use pomona_clocks::wall_s;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Amount, Batch};
 use pomona_common::{Class, KeyId, ModelName, NodeId, Pools};
-use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX, Reserved};
+use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX};
 
 pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
+pub(crate) use self::reservation::KeyReservation;
 use crate::access::operators::Operators;
+use crate::access::proxy_marks::is_proxied;
 use crate::access::response_store::{CallerStore, ResponseStore};
 use crate::http::routes::is_about_machine;
 
@@ -24,6 +27,9 @@ use crate::http::routes::is_about_machine;
 pub struct Access {
     /// Whether a key is required, as on endpoints that other machines can reach.
     required: Arc<AtomicBool>,
+    /// Whether the cluster has or had a key. It is never cleared: revoking the last key must not open a tunnel to all.
+    has_known_key: Arc<AtomicBool>,
+    proxies_need_keys: bool,
     tenancy: Arc<Mutex<Tenancy>>,
     /// Web pages that may ask.
     origins: Arc<[String]>,
@@ -61,35 +67,14 @@ pub(crate) struct Caller {
     pub(crate) is_direct: bool,
 }
 
-/// An admitted request; dropping it releases its reservation and counts its usage.
-#[derive(Debug)]
-pub(crate) struct KeyReservation {
-    access: Access,
-    record: Arc<KeyRecord>,
-    line: Option<LineSink>,
-    held: Mutex<Held>,
-}
-
-#[derive(Debug)]
-struct Held {
-    /// `None` only while the reservation is dropped.
-    reserved: Option<Reserved>,
-    /// Tokens that the meter does not know yet.
-    unmetered: u64,
-    /// Tokens of granted prompts that no engine is known to compute yet. They stay reserved meanwhile.
-    granted: u64,
-    is_parked: bool,
-}
-
-/// Tokens between updates of the meter: long answers count at all endpoints while they run.
-const METER_BATCH_TOKENS: u64 = 64;
-
 impl Access {
     /// `instance` is the random id of the process.
     pub fn new(required: bool, instance: u64) -> Self {
         let inner = Inner { ring: KeyRing::default(), meter: Meter::new(instance) };
         Self {
             required: Arc::new(required.into()),
+            has_known_key: Arc::default(),
+            proxies_need_keys: true,
             tenancy: Arc::default(),
             origins: Arc::new([]),
             metrics_keys: None,
@@ -110,6 +95,13 @@ impl Access {
     #[must_use]
     pub fn with_metrics_keys(mut self, names: Option<&[String]>) -> Self {
         self.metrics_keys = names.map(Into::into);
+        self
+    }
+
+    /// With `false`, a proxy's mark does not make a request need a key.
+    #[must_use]
+    pub fn with_proxies_need_keys(mut self, need_keys: bool) -> Self {
+        self.proxies_need_keys = need_keys;
         self
     }
 
@@ -141,7 +133,7 @@ impl Access {
         &self.origins
     }
 
-    /// Whether a key is required.
+    /// Whether every request needs a key.
     pub fn is_required(&self) -> bool {
         self.required.load(Ordering::SeqCst)
     }
@@ -149,6 +141,21 @@ impl Access {
     /// Call it before the endpoint begins to listen on another address.
     pub fn set_required(&self, required: bool) {
         self.required.store(required, Ordering::SeqCst);
+    }
+
+    /// Whether a request with these headers needs a key.
+    pub(crate) fn needs_key(&self, headers: &HeaderMap) -> bool {
+        self.is_required() || (self.proxies_need_keys && self.has_known_key() && is_proxied(headers))
+    }
+
+    /// Whether the cluster has or had a key. The endpoint's owner keeps this across restarts.
+    pub fn has_known_key(&self) -> bool {
+        self.has_known_key.load(Ordering::SeqCst)
+    }
+
+    /// Records that the cluster has or had a key, which this endpoint need not hold.
+    pub fn note_key(&self) {
+        self.has_known_key.store(true, Ordering::SeqCst);
     }
 
     pub fn set_tenancy(&self, tenancy: Tenancy) {
@@ -163,7 +170,9 @@ impl Access {
         };
         match caller {
             Ok(caller) if !needs_keys || is_about_machine(path) => Ok(caller),
-            Ok(_) | Err(Denied::Missing) => Err(Denied::Rented { has_key: false }),
+            Ok(_) | Err(Denied::Missing | Denied::Proxied { has_key: false }) => {
+                Err(Denied::Rented { has_key: false })
+            }
             Err(_) => Err(Denied::Rented { has_key: true }),
         }
     }
@@ -174,6 +183,10 @@ impl Access {
         let Inner { ring, meter } = &mut *inner;
         change(ring);
         meter.counted(ring.charged, wall_s());
+
+        if !ring.keys.is_empty() {
+            self.note_key();
+        }
     }
 
     /// Usage to report to the cluster: the same batch until [`Access::learn`] confirms it.
@@ -194,7 +207,8 @@ impl Access {
         let ours = shown.clone().find(|shown| shown.starts_with(PREFIX));
         let Some(ours) = ours else {
             return match shown.next() {
-                _ if !self.is_required() => Ok(Caller::default()),
+                _ if !self.needs_key(headers) => Ok(Caller::default()),
+                other if !self.is_required() => Err(Denied::Proxied { has_key: other.is_some() }),
                 Some(_) => Err(Denied::Invalid),
                 None => Err(Denied::Missing),
             };
@@ -217,26 +231,6 @@ impl Access {
     pub(crate) fn spent(&self, key: KeyId) -> [Amount; 2] {
         let inner = self.inner();
         inner.meter.spent(&inner.ring, key, wall_s())
-    }
-
-    /// Admits a request for a model.
-    pub(crate) fn begin(&self, caller: &Caller, model: &ModelName) -> Result<Option<KeyReservation>, Denied> {
-        let Some((id, record)) = &caller.key else {
-            return Ok(None);
-        };
-        let mut inner = self.inner();
-        let Inner { ring, meter } = &mut *inner;
-        let reserved = match caller.is_line() {
-            true => meter.begin_deferred(ring, (*id, record), model, wall_s())?,
-            false => meter.begin(ring, (*id, record), model, wall_s())?,
-        };
-        drop(inner);
-        Ok(Some(KeyReservation {
-            access: self.clone(),
-            record: record.clone(),
-            line: caller.line.clone(),
-            held: Mutex::new(Held { reserved: Some(reserved), unmetered: 0, granted: 0, is_parked: false }),
-        }))
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -310,82 +304,10 @@ impl Caller {
     }
 }
 
-impl KeyReservation {
-    /// Reserves tokens for prompt and answers together.
-    pub(crate) fn reserve(&self, tokens: u64) -> Result<(), Denied> {
-        let mut held = self.held();
-        let mut inner = self.access.inner();
-        let Inner { ring, meter } = &mut *inner;
-        match &mut held.reserved {
-            Some(reserved) => meter.reserve(ring, &self.record, reserved, tokens, wall_s()),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that the key's day has room for one more line of open length.
-    pub(crate) fn check_open_line(&self) -> Result<(), Denied> {
-        let held = self.held();
-        let inner = self.access.inner();
-        match &held.reserved {
-            Some(reserved) => inner.meter.check_open_line(&inner.ring, &self.record, reserved, wall_s()),
-            None => Ok(()),
-        }
-    }
-
-    /// Notes a prompt that a target has granted. It is charged unless the request never leaves its parking.
-    pub(crate) fn note_prompt(&self, tokens: u64) {
-        self.held().granted += tokens;
-    }
-
-    pub(crate) fn note_parking(&self) {
-        self.held().is_parked = true;
-    }
-
-    pub(crate) fn charge_prompts(&self) {
-        let granted = std::mem::take(&mut self.held().granted);
-        self.took(granted);
-    }
-
-    /// Counts tokens that were read or made.
-    pub(crate) fn took(&self, tokens: u64) {
-        let mut held = self.held();
-        held.unmetered += tokens;
-        if held.unmetered < METER_BATCH_TOKENS {
-            return;
-        }
-        let unmetered = std::mem::take(&mut held.unmetered);
-        if let Some(reserved) = &mut held.reserved {
-            self.access.inner().meter.take(reserved, unmetered, wall_s());
-        }
-    }
-
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
-    }
-}
-
-impl Drop for KeyReservation {
-    fn drop(&mut self) {
-        let mut held = self.held();
-        let unmetered = held.unmetered + if held.is_parked { 0 } else { held.granted };
-        let Some(mut reserved) = held.reserved.take() else {
-            return;
-        };
-        let mut inner = self.access.inner();
-        inner.meter.take(&mut reserved, unmetered, wall_s());
-        let deferred = reserved.take_deferred();
-        inner.meter.end(reserved, 0, wall_s());
-        drop(inner);
-        if let Some((line, usage)) = self.line.as_ref().zip(deferred) {
-            line.add_charge(&self.access, usage);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
-    use pomona_common::policy::key::{KeyHash, KeyLimits};
+    use pomona_common::policy::key::KeyHash;
 
     use super::*;
 
@@ -447,49 +369,6 @@ mod tests {
             assert_eq!(of(&lan), Err(denied.clone()), "{all:?}");
             assert_eq!(of(&loopback), if is_open { Ok(false) } else { Err(denied) }, "{all:?}");
         }
-    }
-
-    #[test]
-    fn finished_request_charges_usage_and_releases_its_reservation() -> Result<(), Denied> {
-        let limits = KeyLimits { concurrency: Some(1), tokens_per_day: Some(100), ..KeyLimits::default() };
-        let terms = KeyTerms { limits, ..KeyTerms::default() };
-        let access = entry(true, terms);
-        let bearer = format!("Bearer {}", key());
-        let caller = access.caller(&headers(&[("authorization", &bearer)]))?;
-        let Ok(model) = "org/a".parse() else {
-            return Err(Denied::Invalid);
-        };
-        let first = access.begin(&caller, &model)?;
-        if let Some(reservation) = &first {
-            reservation.reserve(100)?;
-            (0..59).for_each(|_| reservation.took(1));
-            reservation.took(1);
-        }
-        assert!(matches!(access.begin(&caller, &model), Err(Denied::Limited { .. })));
-        drop(first);
-        let second = access.begin(&caller, &model)?;
-        let reservation = second.as_ref().ok_or(Denied::Missing)?;
-        assert!(matches!(reservation.reserve(41), Err(Denied::Limited { .. })));
-        reservation.reserve(40)?;
-        let spent = access.batch().map(|batch| batch.spent[0].amount.tokens);
-        assert_eq!(spent, Some(60));
-        Ok(())
-    }
-
-    #[test]
-    fn long_response_is_metered_while_streaming() -> Result<(), Denied> {
-        let access = entry(true, KeyTerms::default());
-        let bearer = format!("Bearer {}", key());
-        let caller = access.caller(&headers(&[("authorization", &bearer)]))?;
-        let Ok(model) = "org/a".parse() else {
-            return Err(Denied::Invalid);
-        };
-        let reservation = access.begin(&caller, &model)?.ok_or(Denied::Missing)?;
-        reservation.reserve(1000)?;
-        (0..100).for_each(|_| reservation.took(1));
-        let spent = access.batch().map(|batch| batch.spent[0].amount.tokens);
-        assert_eq!(spent, Some(METER_BATCH_TOKENS));
-        Ok(())
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Path, Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
+use crate::access::proxy_marks::is_direct;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{find_model, listed};
 use crate::backend::vision_lookup::{each_sees, sees};
@@ -23,7 +24,7 @@ use crate::batch::routes::base_url;
 use crate::endpoint::{ollama_routes, page};
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::http::routes::{METRICS, is_open};
-use crate::http::server::{FromThisMachine, OverTls};
+use crate::http::server::OverTls;
 use crate::pipeline::posted::{Posted, post_route};
 use crate::protocols::handlers::{complete, count_tokens};
 use crate::request::body::RequestBody;
@@ -161,16 +162,6 @@ async fn identify<B: Backend>(
     }
 }
 
-/// Headers that proxies add, beside `X-Forwarded-*`.
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-real-ip", "cf-connecting-ip", "true-client-ip"];
-
-/// Whether a request began on this machine, and has passed no proxy.
-fn is_direct(request: &Request) -> bool {
-    let mut names = request.headers().keys().map(HeaderName::as_str);
-    let is_proxied = names.any(|name| PROXY_HEADERS.contains(&name) || name.starts_with("x-forwarded-"));
-    request.extensions().get::<FromThisMachine>().is_some() && !is_proxied
-}
-
 /// Names of this machine, also as containers on it know it. No page can be served under them from elsewhere.
 const OWN_HOSTS: [&str; 7] = [
     "localhost",
@@ -202,18 +193,22 @@ fn is_foreign_page(origin: &str) -> bool {
 }
 
 /// Keeps browsers' pages of other sites away: a cross-site request is refused, and the `Host` must be this
-/// machine where no key is needed (DNS rebinding, CVE-2024-28224).
+/// machine where no key is needed (DNS rebinding, CVE-2024-28224). A page that forges a proxy's mark passes
+/// that check only by needing a key.
 async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next: Next) -> Response<Body> {
     let headers = request.headers();
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let name = host_name(text("host").unwrap_or_default());
     let is_here = name.is_empty() || OWN_HOSTS.contains(&name);
-    if !is_here && !backend.access().is_required() {
+    let needs_key = backend.access().needs_key(headers);
+    if !is_here && !needs_key {
         return plain(
             request.uri(),
             StatusCode::FORBIDDEN,
             "host_not_allowed",
-            "this endpoint accepts only localhost: bind it to another address to serve other hosts with API keys",
+            "this endpoint accepts only localhost unless it asks for API keys: create one with `pomona key create NAME`; \
+             then have a proxy or tunnel send `X-Forwarded-For`, or run `pomona config set security.require_keys true` \
+             and restart; without a proxy, run `pomona listen --http --tls`",
         );
     }
     let is_allowed = |origin: &str| backend.access().origins().iter().any(|allowed| allowed == origin);
@@ -221,7 +216,7 @@ async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next
     let is_cross_site = match text("sec-fetch-site") {
         Some(site) => site == "cross-site",
         // Browsers omit it over plain HTTP to hosts such as 0.0.0.0. A required key already keeps pages out.
-        None => !backend.access().is_required() && text("origin").is_some_and(is_foreign_page),
+        None => !needs_key && text("origin").is_some_and(is_foreign_page),
     };
     if !is_link_to_page && is_cross_site && !text("origin").is_some_and(is_allowed) {
         return plain(

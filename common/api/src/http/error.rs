@@ -136,7 +136,11 @@ impl RetryCause {
         match denied {
             Denied::Limited { .. } => Some(Self::Quota),
             Denied::Model(_) | Denied::Class(_) | Denied::TooMuch { .. } => Some(Self::Forbidden),
-            Denied::Missing | Denied::Invalid | Denied::Metrics | Denied::Rented { .. } => None,
+            Denied::Missing
+            | Denied::Invalid
+            | Denied::Proxied { .. }
+            | Denied::Metrics
+            | Denied::Rented { .. } => None,
         }
     }
 }
@@ -292,10 +296,10 @@ impl From<&Failure> for ErrorReply {
 impl From<&Denied> for ErrorReply {
     fn from(denied: &Denied) -> Self {
         let (status, kind, code) = match denied {
-            Denied::Missing | Denied::Rented { has_key: false } => {
+            Denied::Missing | Denied::Proxied { has_key: false } | Denied::Rented { has_key: false } => {
                 (StatusCode::UNAUTHORIZED, "authentication_error", "missing_api_key")
             }
-            Denied::Invalid | Denied::Rented { has_key: true } => {
+            Denied::Invalid | Denied::Proxied { has_key: true } | Denied::Rented { has_key: true } => {
                 (StatusCode::UNAUTHORIZED, "authentication_error", "invalid_api_key")
             }
             Denied::Model(_) => (StatusCode::FORBIDDEN, "permission_error", "model_not_allowed"),

@@ -11,7 +11,7 @@ pub struct RouteRow {
 }
 
 pub(crate) const EVERYBODY: &str = "everybody";
-/// Needs an API key, unless the endpoint listens on loopback.
+/// Needs an API key, unless the endpoint listens on loopback and no proxy has marked the request.
 const LOOPBACK: &str = "loopback";
 /// Needs a session that `pomona page` has opened.
 const OPERATOR: &str = "operator";

@@ -1,5 +1,7 @@
 //! Every kind of caller against every route of the table, on every kind of endpoint.
 
+mod proxies;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -61,10 +63,22 @@ fn body(path: &str) -> String {
     body.to_string()
 }
 
-/// The status, and the text of a refusal.
 async fn call(backend: &Arc<Reciter>, row: &RouteRow, shown: Option<&str>) -> (u16, String) {
+    call_with(backend, row, shown, &[]).await
+}
+
+/// The status, and the text of a refusal.
+async fn call_with<B: Backend>(
+    backend: &Arc<B>,
+    row: &RouteRow,
+    shown: Option<&str>,
+    headers: &[(&str, &[u8])],
+) -> (u16, String) {
     let path = row.path.replace("{class}", "batch").replace("{*id}", "m").replace("{id}", "a");
     let mut request = Request::builder().method(row.method).uri(&path);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
     if let Some(shown) = shown {
         request = request.header("authorization", format!("Bearer {shown}"));
     }

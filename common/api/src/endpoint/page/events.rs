@@ -114,7 +114,7 @@ impl<B: Backend> Viewer<B> {
         json!({
             "now_s": pomona_clocks::wall_s(),
             "is_operator": is_operator,
-            "needs_key": backend.access().is_required(),
+            "needs_key": backend.access().needs_key(&self.headers),
             "is_node": backend.is_node(),
             "own_node": self.own_node,
             "key": key,
