@@ -5,6 +5,7 @@
 //! the environment, the one with the `MLX_BATCH_` or `POMONA_` prefix wins.
 #![forbid(unsafe_code)]
 
+mod agreed;
 mod cloud;
 mod disk_cache;
 pub mod edit;
@@ -29,6 +30,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, Share, SloSet, StateFolder};
 
+pub use agreed::agreed_values;
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
 pub use disk_cache::DiskCacheConfig;
 pub use environment::Environment;

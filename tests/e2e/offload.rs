@@ -317,6 +317,14 @@ fn valid_knobs_reach_every_node_and_invalid_ones_none() {
     eventually("the node has those of before", SOON, || has(3, 200));
     let (ok, out, _) = coordinator.pomona(&["knobs", "show"]);
     assert!(ok && out.contains("Version 3, slice_ms 20"), "{out}");
+
+    // A variable that loses says so.
+    assert!(coordinator.pomona(&["knobs", "set", "batch.max_slots=5"]).0);
+    eventually("the node warns", SOON, || {
+        rack.log().contains("setting=engine.batch.max_slots configured=3 agreed=5")
+    });
+    let note = "MLX_BATCH_MAX_BATCH_SIZE=3 does not take effect: the cluster's value of 5";
+    eventually("`config` has the note", SOON, || rack.pomona(&["config"]).1.contains(note));
 }
 
 pub(crate) fn is_loaded(at: &Machine, name: &str) -> bool {

@@ -2,6 +2,7 @@
 //! decides which work is shed.
 
 mod features;
+mod overrides;
 
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use super::view::EngineView;
 use crate::cluster::instructions::Instructions;
 
 pub(crate) use features::Features;
+use overrides::Overrides;
 
 /// Seconds after which refused batch work may be retried: no shed level ends sooner.
 const SHEDDING_RETRY_S: u32 = 30;
@@ -33,6 +35,7 @@ pub(super) struct Settings {
     /// The configuration's knobs and service levels, which the cluster's replace.
     knobs: EngineKnobs,
     slos: SloSet,
+    overrides: Overrides,
     automatic_kv_budget: bool,
     instructions: watch::Receiver<Instructions>,
     features: Features,
@@ -64,6 +67,7 @@ impl Settings {
         instructions: watch::Receiver<Instructions>,
     ) -> Self {
         Self {
+            overrides: Overrides::new(&knobs, &slos),
             knobs,
             slos,
             automatic_kv_budget,
@@ -104,6 +108,7 @@ impl Settings {
         let Some(engine) = engine else {
             return;
         };
+        self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
         let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);

@@ -1,10 +1,11 @@
 //! Says why a saved setting does not act on this machine, and what does.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_admin::status::{STATUS, Status};
 use pomona_admin::{knobs, shell_quoted, slo};
-use pomona_cluster_config::{Config, EngineKind};
+use pomona_cluster_config::{Config, EngineKind, agreed_values};
 use pomona_common::{MachineRole, ModelName};
 
 use crate::client::admin;
@@ -34,8 +35,8 @@ pub(super) struct MachineFacts {
     catalogue: Option<Vec<ModelName>>,
     is_plain_node: bool,
     is_plain_coordinator: bool,
-    has_agreed_knobs: bool,
-    has_agreed_slos: bool,
+    /// The cluster's knobs and service levels, by the keys that they replace.
+    pub(super) agreed: BTreeMap<String, u32>,
     /// Whether `pomona listen` has opened `/v1`, and QUIC.
     is_opened: (bool, bool),
 }
@@ -63,8 +64,10 @@ impl MachineFacts {
             node: node.map(|node| node.to_string()),
             is_plain_node,
             is_plain_coordinator: parts == [Part::Coordinator],
-            has_agreed_knobs: knobs.is_some_and(|knobs| knobs.agreed),
-            has_agreed_slos: slos.is_some_and(|slos| !slos.history.is_empty()),
+            agreed: agreed_values(
+                knobs.as_ref().filter(|shown| shown.agreed).map(|shown| &shown.knobs),
+                slos.as_ref().filter(|shown| !shown.history.is_empty()).map(|shown| &shown.slos),
+            ),
             is_opened: (stored.coordinator_http != config.coordinator_http, stored.quic != config.quic),
         }
     }
@@ -100,15 +103,14 @@ fn of_cluster(key: &str, config: &Config, machine: &MachineFacts) -> Option<Stri
             format!("the cluster keeps this machine's name until an operator runs `pomona node rename {node} {quoted}`")
         });
     }
-    let name = key.strip_prefix("engine.")?;
-    let is_slo = name.ends_with(".queue") || name.ends_with(".wait_s");
-    let (is_agreed, command) = match is_slo {
-        true => (machine.has_agreed_slos, "slo"),
-        false => (machine.has_agreed_knobs && (name == "slice_ms" || name.contains('.')), "knobs"),
-    };
-    is_agreed.then(|| {
-        format!("the cluster's value replaces it, which `pomona {command} set {name}=VALUE` changes")
-    })
+    machine.agreed.get(key).map(|agreed| replaced_by(key, *agreed))
+}
+
+/// Why a setting with an agreed value does not act.
+pub(super) fn replaced_by(key: &str, agreed: u32) -> String {
+    let name = key.trim_start_matches("engine.");
+    let command = if name.ends_with(".queue") || name.ends_with(".wait_s") { "slo" } else { "knobs" };
+    format!("the cluster's value of {agreed} replaces it, which `pomona {command} set {name}=VALUE` changes")
 }
 
 fn of_other_setting(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
@@ -142,7 +144,7 @@ fn of_missing_model(key: &str, config: &Config, catalogue: &[ModelName]) -> Opti
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use pomona_common::{KnobSet, SloSet};
 
     use super::*;
 
@@ -158,8 +160,7 @@ mod tests {
             role: Some(MachineRole::Rack),
             catalogue: Some(vec!["a".parse().unwrap()]),
             is_plain_node: true,
-            has_agreed_knobs: true,
-            has_agreed_slos: true,
+            agreed: agreed_values(Some(&KnobSet::default()), Some(&SloSet::default())),
             ..MachineFacts::default()
         };
         let coordinator =

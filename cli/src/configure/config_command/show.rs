@@ -1,6 +1,6 @@
-//! `pomona config show`: each setting with its source, and what the running processes have instead.
+//! `pomona config show`: each setting with its source, and what the running processes or the cluster have instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use pomona_cluster_config::{
@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Shell;
+use super::no_effect::{self, MachineFacts};
 use crate::host::part::Part;
 use crate::host::settings::Settings;
 use crate::terminal::tables;
@@ -23,6 +24,9 @@ struct Row {
     variable: Option<&'static str>,
     /// Values of the running parts that differ.
     running: BTreeMap<Part, Value>,
+    /// The cluster's knob or service level, which is in force instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    agreed: Option<u32>,
 }
 
 pub(super) fn run(shell: &Shell<'_>, json: bool) -> anyhow::Result<()> {
@@ -32,12 +36,19 @@ pub(super) fn run(shell: &Shell<'_>, json: bool) -> anyhow::Result<()> {
         Some((part, of_process(state, &settings)?))
     });
     let own = in_effect(&shell.config, shell.text(), shell.environment);
-    let rows = rows(own, &Vec::from_iter(running));
+    let running = Vec::from_iter(running);
+    let agreed = MachineFacts::read(&shell.config, &[]).agreed;
+
+    let all = own.iter().chain(running.iter().flat_map(|(_, settings)| settings));
+    let notes = override_notes(all, &agreed);
+    let rows = rows(own, &running, &agreed);
     if json {
         let file = shell.path.to_string_lossy();
-        tables::print_json(&json!({ "file": file, "settings": rows, "problems": shell.problems }));
+        tables::print_json(
+            &json!({ "file": file, "settings": rows, "notes": notes, "problems": shell.problems }),
+        );
     } else {
-        print(shell, &rows);
+        print(shell, &rows, &notes);
     }
     if shell.problems.is_empty() {
         return Ok(());
@@ -98,7 +109,24 @@ pub(super) fn value_of(settings: &[Setting], key: &str) -> Value {
     found.map_or(Value::Null, |setting| setting.value.clone())
 }
 
-fn rows(mut own: Vec<Setting>, running: &[(Part, Vec<Setting>)]) -> Vec<Row> {
+/// Names each variable, and each setting of the file, that loses to another value of the cluster.
+fn override_notes<'a>(
+    settings: impl Iterator<Item = &'a Setting>,
+    agreed: &BTreeMap<String, u32>,
+) -> BTreeSet<String> {
+    let note = |Setting { key, value, source }: &Setting| {
+        let agreed = agreed.get(key).filter(|agreed| *value != **agreed)?;
+        let subject = match source {
+            Source::Variable(name) => format!("{name}={value}"),
+            Source::File => format!("{key} = {value}"),
+            Source::Default | Source::Listen | Source::Remembered => return None,
+        };
+        Some(format!("{subject} does not take effect: {}.", no_effect::replaced_by(key, *agreed)))
+    };
+    settings.filter_map(note).collect()
+}
+
+fn rows(mut own: Vec<Setting>, running: &[(Part, Vec<Setting>)], agreed: &BTreeMap<String, u32>) -> Vec<Row> {
     for setting in running.iter().flat_map(|(_, settings)| settings) {
         if own.iter().all(|known| known.key != setting.key) {
             own.push(Setting { key: setting.key.clone(), value: Value::Null, source: Source::Default });
@@ -114,7 +142,7 @@ fn rows(mut own: Vec<Setting>, running: &[(Part, Vec<Setting>)]) -> Vec<Row> {
         };
         let theirs = running.iter().map(|(part, settings)| (*part, value_of(settings, &key)));
         let running = theirs.filter(|(_, theirs)| *theirs != value).collect();
-        Row { key, value, source, variable, running }
+        Row { agreed: agreed.get(&key).copied(), key, value, source, variable, running }
     };
     own.into_iter().map(row).collect()
 }
@@ -127,19 +155,23 @@ pub(super) fn shown(value: &Value) -> String {
     }
 }
 
-fn print(shell: &Shell<'_>, rows: &[Row]) {
+fn cells(row: &Row) -> Vec<String> {
+    let source = match row.variable {
+        Some(name) => format!("variable {name}"),
+        None => row.source.to_owned(),
+    };
+    match row.agreed.filter(|agreed| row.value != *agreed) {
+        Some(agreed) => vec![row.key.clone(), agreed.to_string(), format!("cluster, instead of {source}")],
+        None => vec![row.key.clone(), shown(&row.value), source],
+    }
+}
+
+fn print(shell: &Shell<'_>, rows: &[Row], notes: &BTreeSet<String>) {
     let missing = match shell.text {
         Some(_) => "",
         None => " (does not exist yet)",
     };
     tables::say(&format!("File: {}{missing}\n", shell.path.display()));
-    let cells = |row: &Row| {
-        let source = match row.variable {
-            Some(name) => format!("variable {name}"),
-            None => row.source.to_owned(),
-        };
-        vec![row.key.clone(), shown(&row.value), source]
-    };
     tables::table(&["SETTING", "VALUE", "SOURCE"], rows.iter().map(cells).collect());
     let mut differing = Vec::new();
     for row in rows {
@@ -150,6 +182,10 @@ fn print(shell: &Shell<'_>, rows: &[Row]) {
     if !differing.is_empty() {
         tables::say("\nPomona was started with other values:\n");
         tables::table(&["SETTING", "RUNNING", "IN THE"], differing);
+    }
+
+    for note in notes {
+        tables::say(&format!("\n{note}"));
     }
 }
 
@@ -166,11 +202,38 @@ mod tests {
         let file = "[node]\nname = 'new'";
         let running =
             [(Part::Coordinator, settings(file)), (Part::Node, settings("[models.m]\nkv_bits = 8"))];
-        let rows = rows(settings(file), &running);
+        let rows = rows(settings(file), &running, &BTreeMap::new());
         let differing = rows.iter().filter(|row| !row.running.is_empty());
         assert_eq!(
             Vec::from_iter(differing.map(|row| json!([row.key, row.running]))),
             [json!(["node.name", { "node": null }]), json!(["models.m.kv_bits", { "node": 8 }])]
         );
+    }
+
+    #[test]
+    fn an_agreed_value_is_shown_in_place_of_a_variable_or_the_file() {
+        let file = "[engine.batch]\nqueue = 7\nprefill_chunk = 64";
+        let environment = BTreeMap::from([("MLX_BATCH_BATCH_WINDOW_MS".to_owned(), "80".to_owned())]);
+        let own = Config::inspect(file, &environment).0.settings(file, &environment);
+        let agreed = [("window_ms", 200), ("queue", 9), ("prefill_chunk", 64), ("step_share", 50)];
+        let agreed = BTreeMap::from(agreed.map(|(name, value)| (format!("engine.batch.{name}"), value)));
+
+        assert_eq!(
+            Vec::from_iter(override_notes(own.iter().chain(&own), &agreed)),
+            [
+                "MLX_BATCH_BATCH_WINDOW_MS=80 does not take effect: the cluster's value of 200 replaces it, \
+                 which `pomona knobs set batch.window_ms=VALUE` changes.",
+                "engine.batch.queue = 7 does not take effect: the cluster's value of 9 replaces it, \
+                 which `pomona slo set batch.queue=VALUE` changes.",
+            ]
+        );
+        let lines = Vec::from_iter(rows(own, &[], &agreed).iter().map(|row| cells(row).join(" ")));
+        for line in [
+            "engine.batch.window_ms 200 cluster, instead of variable MLX_BATCH_BATCH_WINDOW_MS",
+            "engine.batch.prefill_chunk 64 file",
+            "engine.batch.step_share 50 cluster, instead of default",
+        ] {
+            assert!(lines.contains(&line.to_owned()), "{lines:#?}");
+        }
     }
 }
