@@ -69,11 +69,24 @@ impl Screen {
     }
 
     /// A table with one line a row. The first column has names, which are shortened as needed.
-    pub(crate) fn table(self, mut columns: Vec<Column>, mut rows: Vec<Vec<String>>) -> Vec<String> {
+    pub(crate) fn table(self, columns: Vec<Column>, rows: Vec<Vec<String>>) -> Vec<String> {
+        self.table_keeping(&[], columns, rows)
+    }
+
+    /// As [`Self::table`], but it loses all columns except the most important one before it shortens a name of `whole`.
+    pub(crate) fn table_keeping(
+        self,
+        whole: &[String],
+        mut columns: Vec<Column>,
+        mut rows: Vec<Vec<String>>,
+    ) -> Vec<String> {
+        let kept = rows.iter().map(|row| &row[0]).filter(|name| whole.contains(name));
+        let min_name_width = kept.map(|name| width(name)).fold(MIN_NAME_WIDTH, usize::max);
+
         let name_width = loop {
             let widths = column_widths(&columns, &rows);
             let left = self.width.saturating_sub(widths[1..].iter().sum::<usize>() + PADDING);
-            if columns.len() <= 2 || left >= MIN_NAME_WIDTH.min(widths[0] - PADDING) {
+            if columns.len() <= 2 || left >= min_name_width.min(widths[0] - PADDING) {
                 break left;
             }
             let least = (1..columns.len()).rev().min_by_key(|nth| columns[*nth].1).unwrap_or(1);

@@ -3,8 +3,10 @@
 use std::io::{ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{Table, presets};
 use serde::Serialize;
+
+use super::narrow_table;
 
 /// Prints an error with its causes.
 pub(crate) fn complain(error: &anyhow::Error) {
@@ -73,15 +75,16 @@ pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) {
 }
 
 /// A table in the house style.
-pub(crate) fn laid_out(header: &[&str], rows: Vec<Vec<String>>) -> String {
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Dynamic)
-        .set_header(header.to_vec());
-    for row in rows {
-        table.add_row(row);
+pub(crate) fn laid_out(header: &[&str], mut rows: Vec<Vec<String>>) -> String {
+    rows.insert(0, header.iter().map(|heading| (*heading).to_owned()).collect());
+    // A terminal without a size reports a width of 0.
+    let width = terminal_width().filter(|width| *width > 0);
+    if let Some(text) = width.and_then(|width| narrow_table::wrapped(&rows, width.into())) {
+        return text;
     }
+
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(rows.remove(0)).add_rows(rows);
     table.trim_fmt()
 }
 

@@ -7,7 +7,8 @@ use pomona_report::document::{Cell, Document, Row, count, printable};
 use crate::terminal::screen::{Column, ROWS, Screen, more_line, most_that_fit};
 
 /// The tables by name, each with the heading of its first column.
-const TABLES: [(&str, &str); 3] = [("keys", "KEY"), ("senders", "SENDER (NO KEY)"), ("models", "MODEL")];
+const TABLES: [(&str, &str); 3] = [("keys", "KEY"), ("senders", "SENDER (NO KEY)"), ("models", MODEL)];
+const MODEL: &str = "MODEL";
 const TOKENS: &str = "tokens";
 const COLUMNS: [(&str, Column); 7] = [
     ("requests", ("REQUESTS", 4)),
@@ -65,7 +66,9 @@ fn stacked(screen: Screen, tables: &[(&'static str, Vec<&Row>)], shown: usize) -
         }
     }
     let header = [(tables[0].0, u8::MAX)].into_iter().chain(columns.iter().map(|(_, column)| *column));
-    screen.table(header.collect(), lines)
+    let models = tables.iter().filter(|(heading, _)| *heading == MODEL).flat_map(|(_, rows)| rows);
+    let names = Vec::from_iter(models.map(|row| cell(row, "name").readable()));
+    screen.table_keeping(&names, header.collect(), lines)
 }
 
 fn cell(row: &Row, name: &str) -> Cell {
@@ -122,6 +125,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn columns_give_way_to_the_name_of_a_model() {
+        let lines = lines(Screen { width: 80 }, &document(2, 50), &[]);
+        assert_fits(Screen { width: 80 }, &lines);
+        let text = lines.join("\n");
+        assert!(!text.contains('…') && text.contains("TOKENS"), "{text}");
     }
 
     #[test]
