@@ -85,9 +85,13 @@ fn join_command_starts_the_service_and_can_be_retried() {
 
     stand_in(folder, "install", "");
     let (ok, errors) = join();
+    let mut up = machine.command(&["up", "--service"]);
+    let restarted =
+        up.env("PATH", &path).env("POMONA_ENGINE", "echo").env_remove("SUDO_USER").output().unwrap();
     // Stopped before any assertion: the test does not own that process.
     let (_, stopped, _) = machine.pomona(&["down"]);
     assert!(ok && errors.contains("runs as a service"), "{errors}");
+    assert!(String::from_utf8_lossy(&restarted.stdout).contains("The team: closed"), "{restarted:?}");
     assert!(stopped.contains("has stopped"), "{stopped}");
     assert_eq!(machine.node_id(), id);
 }

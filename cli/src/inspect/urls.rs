@@ -1,5 +1,7 @@
 //! The two endpoints that `up` and `status` print: this Mac's node, and the team's coordinator.
 
+use std::time::Duration;
+
 use pomona_admin::status::Status;
 use pomona_cluster_config::Config;
 
@@ -8,10 +10,19 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::host::start::start_command;
+use crate::host::wait::wait_for;
+
+/// Longest wait of a node that has just started for a coordinator, which knows the team's URL.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lines `This Mac: …` and `The team: …`. Works in any process on this state folder.
 pub(crate) fn endpoints(config: &Config) -> String {
     endpoint_lines(config, admin::status(config).ok().as_ref())
+}
+
+/// As [`endpoints`], right after the start of a joined node, which serves before it has connected.
+pub(crate) fn endpoints_once_connected(config: &Config) -> String {
+    endpoint_lines(config, wait_for(CONNECT_TIMEOUT, || admin::status(config).ok()).as_ref())
 }
 
 /// As [`endpoints`], with a status that is at hand; `None` if no coordinator responds.
@@ -48,7 +59,9 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
     match status.team.as_ref().map(|team| &team.url) {
         Some(Some(url)) => format!("The team: {url} (needs an API key)"),
         Some(None) => {
-            format!("The team: closed; `pomona key create NAME`, then `pomona listen --http`{place} opens it")
+            format!(
+                "The team: closed; `pomona key create NAME`, then `pomona listen --http --tls`{place} opens it"
+            )
         }
         None if status.restricted => "The team: not shown on a rented machine".to_owned(),
         None => "The team: unknown; the coordinator runs an older version".to_owned(),
@@ -73,7 +86,7 @@ mod tests {
         );
         for has_coordinator in [true, false] {
             let closed = team_line(Some(&with(None)), has_coordinator);
-            assert!(closed.contains("listen --http") && !closed.contains("://"), "{closed}");
+            assert!(closed.contains("listen --http --tls`") && !closed.contains("://"), "{closed}");
             assert_eq!(closed.contains("coordinator's machine"), !has_coordinator);
         }
         assert!(team_line(None, false).contains("unreachable"));

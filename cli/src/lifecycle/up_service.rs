@@ -71,7 +71,8 @@ pub(crate) fn run(
     for notice in HttpEndpoint::ALL.into_iter().filter_map(|one| running.tls_notice(one)) {
         tables::inform(&format!("{notice}."));
     }
-    let endpoints = urls::endpoints(&running);
+    let endpoints =
+        if is_member { urls::endpoints_once_connected(&running) } else { urls::endpoints(&running) };
     if json {
         let endpoints = Vec::from_iter(endpoints.lines());
         tables::print_json(&serde_json::json!({ "services": parts, "endpoints": endpoints }));

@@ -10,8 +10,8 @@ use pomona_common::machine::capacity::{GpuLimit, NodeCapacity};
 
 use crate::client::admin;
 use crate::host::store_node;
-use crate::host::wait::{wait_for, wait_until};
-use crate::inspect::urls::{endpoint_lines, endpoints, node_origin};
+use crate::host::wait::wait_until;
+use crate::inspect::urls::{endpoints, endpoints_once_connected, node_origin};
 use crate::models::advice::{self, MAX_FIRST_WAIT, Recommendation};
 use crate::models::first_model;
 use crate::models::fit::{FIRST_PROMPT_TOKENS, Hardware, MacSpeed};
@@ -22,8 +22,6 @@ use crate::terminal::tables;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for the node's capacity when no model loads; it only refines the advice.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest wait of a joined node for a coordinator, which knows the team's URL.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn has_loaded(node: &NodeStatus) -> bool {
     // Adopted servers and older nodes have no capacity.
@@ -70,10 +68,7 @@ pub(crate) fn start(config: &Config, node: NodeId, progress: &Progress) {
 /// As [`start`], on a machine that has joined a cluster as a node.
 pub(crate) fn start_joined(config: &Config) {
     let config = config.clone();
-    std::thread::spawn(move || {
-        let status = wait_for(CONNECT_TIMEOUT, || admin::status(&config).ok());
-        tables::say(&endpoint_lines(&config, status.as_ref()));
-    });
+    std::thread::spawn(move || tables::say(&endpoints_once_connected(&config)));
 }
 
 /// The status once this node has reported its capacity, and a loaded model if one is expected; else the latest.
