@@ -5,6 +5,7 @@ use std::time::Duration;
 use pomona_admin::attention::{Item, clocks, cluster as rules};
 use pomona_admin::coordinators::CoordinatorStatus;
 use pomona_admin::status::Status;
+use pomona_common::MachineRole;
 
 use super::{CLUSTER, COORDINATOR_HERE, Finding, Level, finding, good};
 use crate::inspect::doctor::facts::{Facts, Unreached};
@@ -39,8 +40,8 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
                 good(what, format!("{address} does not answer, but other addresses reach every coordinator"))
             }
             Err(Unreached { why, .. }) => {
-                // The node works as long as another one is reachable.
-                let level = if reachable > 0 { Level::Warning } else { Level::Bad };
+                // The node works as long as another one is reachable, and a laptop works alone too.
+                let level = if reachable > 0 || is_laptop_away(facts) { Level::Warning } else { Level::Bad };
                 let advice = if facts.macos {
                     "check that it runs and listens on the network (`pomona listen` there), that no firewall drops UDP, and that System Settings > Privacy & Security > Local Network allows this program"
                 } else {
@@ -151,18 +152,31 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             all.push(finding(Level::Bad, what, why.clone(), advice));
         }
         Some(Err(why)) => {
-            let is_away = facts.is_plain_node() && facts.coordinators.iter().all(|(_, trip)| trip.is_err());
-            let advice = match is_away {
+            let advice = match reaches_none(facts) {
                 true => {
-                    "away from the cluster this is expected: this machine's own models answer, and it reconnects by itself. If the coordinator's address has changed, run `pomona node connect HOST:PORT`"
+                    "this machine's own models answer, and it reconnects by itself. If the coordinator's address has changed, run `pomona node connect HOST:PORT`"
                 }
                 false => "check the coordinator's process with `pomona logs` on its machine, and restart it",
             };
-            all.push(finding(Level::Bad, what, why.clone(), advice));
+            let (level, advice) = match is_laptop_away(facts) {
+                true => (Level::Warning, format!("away from the cluster this is expected: {advice}")),
+                false => (Level::Bad, advice.to_owned()),
+            };
+            all.push(finding(level, what, why.clone(), advice));
         }
         None => {}
     }
     all
+}
+
+fn reaches_none(facts: &Facts) -> bool {
+    facts.is_plain_node() && facts.coordinators.iter().all(|(_, trip)| trip.is_err())
+}
+
+/// Whether this is a person's laptop whose node runs without its cluster. Other Macs are meant to stay connected.
+fn is_laptop_away(facts: &Facts) -> bool {
+    let is_laptop = facts.is_laptop && facts.own.as_ref().is_some_and(|own| own.role == MachineRole::Laptop);
+    is_laptop && reaches_none(facts) && matches!(facts.status, Some(Err(_))) && !facts.is_unresponsive
 }
 
 fn of_item(what: &'static str, item: Item) -> Finding {
@@ -210,4 +224,36 @@ pub(super) fn models(status: &Status) -> Vec<Finding> {
     let not_ready = not_ready.map(|item| finding(Level::Warning, what, item.problem, item.remedy));
     let last_copies = rules::last_copies(status).into_iter();
     not_ready.chain(last_copies.map(|item| of_item(what, item))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_admin::status::NodeStatus;
+    use pomona_common::NodeId;
+
+    use super::*;
+    use crate::inspect::status::fixtures::node;
+
+    #[test]
+    fn only_a_laptop_is_expected_to_be_away_and_what_is_expected_is_not_broken() {
+        let unreached = Unreached { why: "no answer".into(), clocks_differ: false };
+        for (role, has_battery, level) in [
+            (MachineRole::Laptop, true, Level::Warning),
+            (MachineRole::Laptop, false, Level::Bad),
+            (MachineRole::Rack, true, Level::Bad),
+        ] {
+            let facts = Facts {
+                node: Some(NodeId::from_bits(1)),
+                own: Some(NodeStatus { role, ..node("mine", &[]) }),
+                is_laptop: has_battery,
+                coordinators: vec![(([10, 0, 0, 1], 7712).into(), Err(unreached.clone()))],
+                status: Some(Err("no coordinator responds".into())),
+                ..Facts::default()
+            };
+            let found = [coordinators(&facts), cluster(&facts)].concat();
+            assert_eq!(Vec::from_iter(found.iter().map(|one| one.level)), [level; 2], "{found:?}");
+            let advice = found[1].advice.as_deref().unwrap();
+            assert_eq!(advice.contains("expected"), level == Level::Warning, "{advice}");
+        }
+    }
 }
