@@ -7,10 +7,11 @@ use pomona_admin::membership as api;
 use pomona_admin::placement::{AvailabilityChange, NodeHoldings, SET_AVAILABILITY};
 use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
+use pomona_common::NodeRefusal;
 use pomona_node::reach::{ClusterMembership, belonging};
 
 use crate::arguments::Leave;
-use crate::client::admin::call;
+use crate::client::admin::{call, own_status};
 use crate::cluster::job_losses;
 use crate::cluster::last_copies::{IfBlocked, holdings, wait_until_empty};
 use crate::cluster::node_commands::drain;
@@ -45,6 +46,7 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
         empty(config, &node, options)?;
         revoke(config, &own)?;
     }
+    let is_duplicate = options.force && is_duplicate(config);
     process::stop(config, Part::Node)?;
     // First, so that a failure here leaves a command that can be repeated.
     if service::is_installed(config, Part::Node) {
@@ -52,10 +54,25 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     }
     pomona_node::leave_cluster(config)?;
     tables::say("This machine has left the cluster.");
-    if options.force {
-        tables::say(&format!("The cluster still lists it: an operator runs `pomona node remove {node}`."));
+    if is_duplicate {
+        tables::say("The other machine with its identity stays in the cluster.");
+    } else if options.force {
+        tables::say(&format!("The cluster still lists it: {}.", removal_advice(&node)));
     }
     Ok(())
+}
+
+/// Whether the coordinators refuse the running node because another process has its identity.
+fn is_duplicate(config: &Config) -> bool {
+    let causes = own_status(config).map(|own| own.value.not_ready).unwrap_or_default();
+    causes.iter().any(|cause| NodeRefusal::in_message(cause) == Some(NodeRefusal::Duplicate))
+}
+
+/// A copy that is stopped, or has connected first, cannot know of its original, which a removal would revoke.
+pub(crate) fn removal_advice(node: &str) -> String {
+    format!(
+        "an operator runs `pomona node remove {node}`, unless this state folder is a copy of a machine's that stays"
+    )
 }
 
 /// Drains and revokes the node. False if the cluster cannot be told, so that it still lists the node.

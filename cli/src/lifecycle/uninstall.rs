@@ -111,9 +111,7 @@ fn report(
     if has_left {
         tables::say("This machine has left the cluster.");
     } else if let Some(node) = still_listed {
-        tables::say(&format!(
-            "The cluster still lists this machine: an operator runs `pomona node remove {node}`."
-        ));
+        tables::say(&format!("The cluster still lists this machine: {}.", leave::removal_advice(node)));
     } else if machine.has_coordinator() {
         tables::say(
             "This machine has a coordinator, so it has not left its cluster. If there are other coordinators, \

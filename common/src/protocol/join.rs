@@ -14,6 +14,12 @@ pub const UNAPPROVED: &str = "this node awaits approval by an operator: `pomona 
 /// Refusal for a node that lost its approval by renewing an expired certificate.
 pub const EXPIRED: &str =
     "its certificate had expired, so an operator must approve it again: `pomona node approve`";
+/// Begins the refusal of a node whose identity a running process has, in every version.
+pub const DUPLICATE: &str = "another process uses this node's identity";
+/// The usual cause of [`DUPLICATE`].
+pub const DUPLICATE_CAUSE: &str = "most likely a state folder was copied, as Migration Assistant does";
+/// The remedy for [`DUPLICATE`]. It says "the copy", not "here": whichever machine connects second is refused.
+pub const DUPLICATE_REMEDY: &str = "run `pomona leave --force` on the copy, and then the line that `pomona token create` prints on an operator's machine";
 /// Ends the refusals of a node without approval, in every version.
 const APPROVE_COMMAND: &str = "`pomona node approve`";
 
@@ -22,6 +28,7 @@ const APPROVE_COMMAND: &str = "`pomona node approve`";
 pub enum NodeRefusal {
     Revoked,
     Unapproved,
+    Duplicate,
 }
 
 impl NodeRefusal {
@@ -31,10 +38,17 @@ impl NodeRefusal {
             Some(Self::Revoked)
         } else if message.contains(APPROVE_COMMAND) {
             Some(Self::Unapproved)
+        } else if message.contains(DUPLICATE) {
+            Some(Self::Duplicate)
         } else {
             None
         }
     }
+}
+
+/// [`DUPLICATE`] with its cause and remedy.
+pub fn duplicate_message() -> String {
+    format!("{DUPLICATE} ({DUPLICATE_CAUSE}): {DUPLICATE_REMEDY}")
 }
 
 /// SHA-256 of a public key as X.509 encodes it (SubjectPublicKeyInfo): the name of a key.
@@ -137,6 +151,10 @@ mod tests {
         assert_eq!(NodeRefusal::in_message(REVOKED), Some(NodeRefusal::Revoked));
         assert_eq!(NodeRefusal::in_message(UNAPPROVED), Some(NodeRefusal::Unapproved));
         assert_eq!(NodeRefusal::in_message(EXPIRED), Some(NodeRefusal::Unapproved));
+        let released = "session ended: another process uses this node's identity; if its disk was copied";
+        for message in [released, &duplicate_message()] {
+            assert_eq!(NodeRefusal::in_message(message), Some(NodeRefusal::Duplicate));
+        }
         assert_eq!(NodeRefusal::in_message("no answer"), None);
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
+use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{KeyPrint, NodeId, limits};
 use pomona_decide::TeamOffer;
 use pomona_link::{CloseCode, LinkError};
@@ -117,9 +118,7 @@ impl Sessions {
             && older.is_alive()
         {
             tracing::warn!(node = %id, name = older.name, "a second process uses this node's identity");
-            return Err(LinkError::Refused(
-                "another process uses this node's identity; if its disk was copied, remove `node` from the state folder here and join anew".into(),
-            ));
+            return Err(LinkError::Refused(duplicate_message()));
         }
         self.stopped.lock().remove(&id);
         if let Some(older) = nodes.insert(id, connected.clone()) {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
-use pomona_common::{HostPort, ModelName, ModelRecord};
+use pomona_common::protocol::join::duplicate_message;
+use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal};
 use pomona_link::dial_back::Caller;
 use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source};
 use pomona_node_decide::Reachable;
@@ -40,6 +41,8 @@ struct Inner {
     is_revoked: AtomicBool,
     /// Addresses whose last dial failed because of a clock.
     wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
+    /// Addresses whose last dial was refused because another process has this node's identity.
+    duplicate_refusals: Mutex<BTreeSet<SocketAddr>>,
 }
 
 /// Index of a coordinator's log, and the models that it knew of then.
@@ -72,6 +75,7 @@ impl Coordinators {
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
             wrong_clocks: Mutex::default(),
+            duplicate_refusals: Mutex::default(),
         }))
     }
 
@@ -152,10 +156,29 @@ impl Coordinators {
     /// Records how a dial or its session ended.
     pub(crate) fn note_end(&self, address: SocketAddr, error: Option<&LinkError>) {
         let known = self.known_addresses();
-        let mut addresses = self.0.wrong_clocks.lock();
-        addresses.retain(|other| *other != address && known.contains(other));
-        if matches!(error, Some(LinkError::ClocksDiffer(_))) {
-            addresses.insert(address);
+        let note = |addresses: &Mutex<BTreeSet<SocketAddr>>, applies: bool| {
+            let mut addresses = addresses.lock();
+            addresses.retain(|other| *other != address && known.contains(other));
+            if applies {
+                addresses.insert(address);
+            }
+        };
+
+        let refusal = error.and_then(|error| NodeRefusal::in_message(&error.to_string()));
+        note(&self.0.wrong_clocks, matches!(error, Some(LinkError::ClocksDiffer(_))));
+        note(&self.0.duplicate_refusals, refusal == Some(NodeRefusal::Duplicate));
+    }
+
+    /// Whether this node has no session because another process has its identity.
+    pub(crate) fn is_duplicate(&self) -> bool {
+        !self.any() && !self.0.duplicate_refusals.lock().is_empty()
+    }
+
+    /// Says in a client's error why no coordinator was asked.
+    pub(crate) fn why_none(&self) -> String {
+        match self.is_duplicate() {
+            true => format!("the coordinators refuse this machine, as {}", duplicate_message()),
+            false => "no coordinator is reachable".to_owned(),
         }
     }
 
@@ -325,6 +348,7 @@ impl SessionGuard {
             tracing::warn!(coordinator = self.peer, %address, ?faster, "connected over a slower network path than before");
         }
         self.coordinators.0.sessions.lock().insert(self.peer, session.clone());
+        self.coordinators.0.duplicate_refusals.lock().clear();
         self.accepted = Some(session.clone());
     }
 }

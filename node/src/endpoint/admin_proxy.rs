@@ -16,7 +16,7 @@ use pomona_admin::status::OWN_STATUS;
 use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
 use pomona_common::limits;
 use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
-use pomona_common::protocol::join::REVOKED;
+use pomona_common::protocol::join::{REVOKED, duplicate_message};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_dispatch::AcceptedCall;
 use pomona_link::{CLOCKS_DIFFER, Session};
@@ -64,7 +64,7 @@ async fn answer(
     if !is_own || coordinators.is_revoked() {
         return forward(coordinators, &own, request).await;
     }
-    let status = serde_json::json!(own.read());
+    let status = serde_json::json!(own.read(coordinators.is_duplicate()));
     Ok(pomona_api::json_response(StatusCode::OK, &status))
 }
 
@@ -128,6 +128,9 @@ async fn forward(
             "{REVOKED}, so this machine is no longer in the cluster: run `pomona token create` on an operator's machine, and the line that it prints here"
         );
         return Err(AdminError::new(ErrorCode::Unreachable, why));
+    }
+    if coordinators.is_duplicate() && misses.is_empty() {
+        return Err(AdminError::new(ErrorCode::Unreachable, duplicate_message()));
     }
     if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {
         let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");

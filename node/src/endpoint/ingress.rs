@@ -133,7 +133,7 @@ impl Ingress {
             first_reason.get_or_insert(why);
         }
         Err(full.unwrap_or_else(|| Failure::NoCloud {
-            detail: first_reason.unwrap_or_else(|| "no coordinator is reachable".to_owned()),
+            detail: first_reason.unwrap_or_else(|| self.coordinators.why_none()),
             asked: false,
         }))
     }
@@ -265,14 +265,14 @@ impl Ingress {
         } else {
             return self.not_in_reach(model);
         };
-        not_loaded(model, &format!("{why}, and no coordinator is reachable"))
+        not_loaded(model, &format!("{why}, and {}", self.coordinators.why_none()))
     }
 
     fn not_in_reach(&self, model: &ModelName) -> Failure {
         if self.coordinators.any() {
             not_loaded(model, "the request could not be sent to any node")
         } else {
-            not_loaded(model, "it is not on this node, and no coordinator is reachable")
+            not_loaded(model, &format!("it is not on this node, and {}", self.coordinators.why_none()))
         }
     }
 }

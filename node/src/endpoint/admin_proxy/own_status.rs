@@ -6,6 +6,7 @@ use std::sync::Arc;
 use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::readiness::UnavailableModel;
 use pomona_admin::status::{ModelStatus, NodeStatus, Status, WrongClock};
+use pomona_common::protocol::join::{DUPLICATE, DUPLICATE_REMEDY};
 use pomona_common::{ClusterId, ModelRecord, NodeId};
 use tokio::sync::watch;
 
@@ -31,7 +32,14 @@ pub(crate) struct OwnStatus {
 
 impl OwnStatus {
     /// This node with its models. The cluster's other models are listed as unavailable.
-    pub(super) fn read(&self) -> Status {
+    pub(super) fn read(&self, is_duplicate: bool) -> Status {
+        let (cause, advice) = match is_duplicate {
+            true => (DUPLICATE, DUPLICATE_REMEDY),
+            false => {
+                ("the cluster is unreachable", "it answers again when this machine reaches a coordinator")
+            }
+        };
+
         let stored = self.store.models().borrow().clone();
         let elsewhere = self.instructions.borrow().models_elsewhere(&stored);
         let loaded = Vec::from_iter(self.supervisor.view().borrow().loaded.iter().cloned());
@@ -46,8 +54,8 @@ impl OwnStatus {
         let unavailable = elsewhere.into_iter().map(|record| UnavailableModel {
             model: record.name,
             expected: "on the cluster".to_owned(),
-            cause: "the cluster is unreachable".to_owned(),
-            advice: "it answers again when this machine reaches a coordinator".to_owned(),
+            cause: cause.to_owned(),
+            advice: advice.to_owned(),
         });
         let jumped = pomona_clocks::jump().map(|jump| WrongClock::Jumped {
             name: self.name.clone(),
@@ -61,7 +69,7 @@ impl OwnStatus {
             nodes: vec![node],
             models,
             loaded,
-            not_ready: vec!["the cluster is unreachable".to_owned()],
+            not_ready: vec![cause.to_owned()],
             unavailable: unavailable.collect(),
             restricted: true,
             ..Status::default()

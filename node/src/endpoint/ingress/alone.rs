@@ -15,7 +15,7 @@ impl Ingress {
         match self.supervisor.load_alone(request).await {
             Ok(()) => Ok(()),
             Err(why) if self.coordinators.any() => Err(not_loaded(model, why)),
-            Err(why) => Err(not_loaded(model, &format!("{why}, and no coordinator is reachable"))),
+            Err(why) => Err(not_loaded(model, &format!("{why}, and {}", self.coordinators.why_none()))),
         }
     }
 
