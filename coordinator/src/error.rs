@@ -8,6 +8,9 @@ use pomona_link::LinkError;
 use pomona_link::https::TlsError;
 use pomona_raft::RaftError;
 
+/// The remedy for [`CoordinatorError::Duplicate`].
+pub const COPY_REMEDY: &str = "to keep both machines, run `pomona token create` on that one, and here the line that it prints, with --replace; to move the coordinator here, run `pomona down` there, and start this one again";
+
 /// Why a coordinator does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {
@@ -25,9 +28,7 @@ pub enum CoordinatorError {
         #[source]
         source: io::Error,
     },
-    #[error(
-        "this folder is a copy of coordinator {number}, which runs at {address} already: stop that one first, or add this machine with `pomona coordinator add`"
-    )]
+    #[error("this folder is a copy of coordinator {number}, which runs at {address} already: {COPY_REMEDY}")]
     Duplicate { number: u64, address: SocketAddr },
     /// Keys or sockets of the cluster.
     #[error(transparent)]

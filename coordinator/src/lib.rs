@@ -68,7 +68,7 @@ const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after the disk has refused the end of a catch-up.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub use error::CoordinatorError;
+pub use error::{COPY_REMEDY, CoordinatorError};
 pub use membership::authority::{authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
@@ -177,9 +177,10 @@ impl Coordinator {
         let admin = pomona_admin::Client::new(state.admin_socket(), "handover");
         let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
-        if replica.is_restored()
-            && let Some(address) = duplicate::find_original(&endpoint, &replica).await
-        {
+        let original = duplicate::find_original(&endpoint, &replica).await;
+        // A service's error reaches only its log, so commands read the cause from the folder.
+        coordinator_credentials::write_original(&cluster_folder, original)?;
+        if let Some(address) = original {
             replica.stop().await;
             return Err(CoordinatorError::Duplicate { number: id, address });
         }

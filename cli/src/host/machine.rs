@@ -47,6 +47,11 @@ impl<'a> Machine<'a> {
         coordinator_credentials::is_marked_removed(&self.config.state_folder().authority())
     }
 
+    /// Where its coordinator's last start found the one that its state folder is a copy of.
+    pub(crate) fn original_coordinator(self) -> Option<SocketAddr> {
+        coordinator_credentials::read_original(&self.config.state_folder().authority())
+    }
+
     /// Whether its node has a membership, with or without a coordinator beside it.
     pub(crate) fn has_joined(self) -> bool {
         self.config.state_folder().has_joined()

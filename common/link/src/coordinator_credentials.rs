@@ -11,6 +11,7 @@ use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, write_addresses, write_private};
 
 const REMOVED_MARKER: &str = "removed";
+const ORIGINAL_ADDRESS: &str = "original";
 
 /// Credentials that a coordinator receives when it joins.
 pub struct CoordinatorCredentials {
@@ -90,4 +91,22 @@ pub fn mark_removed(folder: &Path) -> Result<(), LinkError> {
 /// Whether that was recorded.
 pub fn is_marked_removed(folder: &Path) -> bool {
     folder.join(REMOVED_MARKER).exists()
+}
+
+/// Records where a start found the coordinator that `folder` is a copy of, or that it found none.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn write_original(folder: &Path, address: Option<SocketAddr>) -> Result<(), LinkError> {
+    let path = folder.join(ORIGINAL_ADDRESS);
+    match address {
+        Some(address) => write_addresses(&path, &[address]),
+        None if path.exists() => fs::remove_file(&path).map_err(file_error(&path)),
+        None => Ok(()),
+    }
+}
+
+/// The address that [`write_original`] recorded last.
+pub fn read_original(folder: &Path) -> Option<SocketAddr> {
+    read_addresses(&folder.join(ORIGINAL_ADDRESS)).ok()?.pop()
 }

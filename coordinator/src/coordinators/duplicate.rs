@@ -12,9 +12,13 @@ use crate::coordinators::raft_link;
 /// A process that does not answer within this time counts as gone.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The recorded address of this coordinator, if another process answers there under its number. Call it before this
-/// one accepts sessions.
+/// The recorded address of a restored coordinator, if another process answers there under its number. Call it before
+/// this one accepts sessions.
 pub(crate) async fn find_original(endpoint: &Endpoint, replica: &Replica) -> Option<SocketAddr> {
+    if !replica.is_restored() {
+        return None;
+    }
+
     let address = replica.known().coordinators.get(&replica.number())?.address?;
     let session = timeout(PROBE_TIMEOUT, endpoint.dial(address, Purpose::Raft)).await.ok()?.ok()?;
     session.close("it was only a probe");

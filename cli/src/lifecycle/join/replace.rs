@@ -1,4 +1,4 @@
-//! `join --replace`: a machine that ran alone gives up its own cluster, and keeps its models.
+//! `join --replace`: a machine gives up the cluster that it ran alone, or its copy of a coordinator, and keeps its models.
 //!
 //! It joins in a separate state folder while its own cluster still runs, so a failed join changes nothing.
 
@@ -34,21 +34,39 @@ const MACHINE_ENTRIES: [&str; 7] = [
     node_entry::KV_CACHE,
 ];
 
-/// Whether this machine has a coordinator of another cluster than the token's.
+/// Whether this machine has a coordinator of another cluster than the token's, or a copy of a coordinator.
 pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
     Machine::of(config).has_coordinator()
         && Authority::open(&pomona_coordinator::authority_folder(config))
-            .is_ok_and(|authority| authority.cluster() != token.cluster())
+            .is_ok_and(|authority| authority.cluster() != token.cluster() || is_copy(config))
+}
+
+/// The members and jobs in a copy's state are served by its original, so giving the copy up harms none of them.
+fn is_copy(config: &Config) -> bool {
+    Machine::of(config).original_coordinator().is_some()
 }
 
 /// Checks that the cluster may be given up, and returns the configuration to join with.
 pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> anyhow::Result<Config> {
     refuse_other_members(config)?;
-    job_losses::announce_of_own_cluster(config, "These jobs and their results will no longer be reachable");
-    let question = "This machine has a cluster of its own. Replace it? Its models stay; its keys, aliases and batch jobs no longer apply. [y/N] ";
+    let (owned, question) = if is_copy(config) {
+        (
+            "a copy of a coordinator",
+            "This machine has a copy of a coordinator. Give it up? Its models stay. [y/N] ",
+        )
+    } else {
+        job_losses::announce_of_own_cluster(
+            config,
+            "These jobs and their results will no longer be reachable",
+        );
+        (
+            "a cluster of its own",
+            "This machine has a cluster of its own. Replace it? Its models stay; its keys, aliases and batch jobs no longer apply. [y/N] ",
+        )
+    };
     if !(is_agreed || io::stdin().is_terminal() && confirmed(question)?) {
         bail!(
-            "this machine has a cluster of its own, so nothing was changed: add --replace to give that up and keep its models"
+            "this machine has {owned}, so nothing was changed: add --replace to give that up and keep its models"
         );
     }
     if service::is_installed(config, Part::Coordinator) {
@@ -63,11 +81,27 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
 /// Stops the old cluster, moves it aside, and puts the new membership from `staged` in its place.
 pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
     let aside = config.state_folder().former_cluster(pomona_clocks::wall_s());
+    let was_copy = is_copy(config);
     let swapped = stop(config).and_then(|()| Ok(swap(&config.state, staged, &aside)?));
     swapped.context("joined, but this machine still has its own cluster: run this line again")?;
     let _ = fs::remove_dir_all(staged);
     if let Err(error) = pomona_node::disk_cache::clear(config) {
         tables::inform(&format!("The disk cache was not emptied ({error}): run `pomona cache clear`."));
+    }
+    if was_copy {
+        // That key still admits machines to the original's cluster.
+        let key = StateFolder::new(&aside).authority_key();
+        if let Err(error) = fs::remove_file(&key) {
+            tables::inform(&format!(
+                "warning: delete the cluster's private key in {} ({error}).",
+                key.display()
+            ));
+        }
+        tables::inform(&format!(
+            "This machine keeps its models. The copied coordinator's data is in {}.",
+            aside.display()
+        ));
+        return Ok(());
     }
     tables::inform(&format!(
         "This machine keeps its models. Its former cluster is in {}: its API keys, aliases, placement, batch jobs and \
@@ -93,6 +127,10 @@ fn stop(config: &Config) -> anyhow::Result<()> {
 }
 
 fn refuse_other_members(config: &Config) -> anyhow::Result<()> {
+    if is_copy(config) {
+        return Ok(());
+    }
+
     let others =
         other_members(config).context("cannot tell whether other machines use this one's cluster")?;
     ensure!(
