@@ -194,9 +194,11 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
     let refusal = format!("coordinator 3, which runs at {} already", third.quic());
     eventually("it does not start beside the original", SOON, || successor.log().contains(&refusal));
     successor.stop();
+    a_copy_is_named_and_joins_as_a_node(file, &first, &third);
     third.stop();
     successor.start_coordinator();
     eventually("it takes part", SOON, || successor.log().contains("takes part again"));
+    assert!(!successor.pomona(&["doctor"]).1.contains("did not start"));
     duplicate.start_coordinator();
     let refusal = format!("coordinator 3 runs at {} already", successor.quic());
     eventually("the others refuse a second one", SOON, || duplicate.log().contains(&refusal));
@@ -205,6 +207,28 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
         [&second, &successor].iter().all(|machine| machine.keys() == ["later"])
     });
     assert!(!duplicate.log().contains("takes part again"));
+}
+
+fn a_copy_is_named_and_joins_as_a_node(backup: &str, operator: &Machine, original: &Machine) {
+    let mut copy = Machine::empty();
+    copy.json(&["restore", backup]);
+    copy.start_coordinator();
+    eventually("it does not start", SOON, || copy.log().contains("is a copy of coordinator"));
+    copy.stop();
+    for command in ["status", "doctor"] {
+        let (ok, out, errors) = copy.pomona(&["--json", command]);
+        let said = out + &errors;
+        let cause = format!("is a copy of the one at {}", original.quic());
+        assert!(!ok && said.contains(&cause) && said.contains("--replace"), "{command}: {said}");
+    }
+
+    let token = operator.json(&["token", "create"])["token"].as_str().unwrap().to_owned();
+    let join = ["join", &token, "--coordinator", &operator.quic()];
+    let (ok, _, errors) = copy.pomona(&join);
+    assert!(!ok && errors.contains("a copy of a coordinator"), "{errors}");
+    assert!(copy.json(&[&join[..], &["--replace"]].concat())["node"].is_string());
+    assert!(!copy.path("cluster").exists());
+    assert!(original.pomona(&["status"]).0);
 }
 
 #[test]

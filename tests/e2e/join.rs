@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pomona_tests::{Cluster, Machine, SOON, agent, eventually};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, greedy, post_to};
 use serde_json::{Value, json};
 
 /// A model that only the second machine has.
@@ -168,6 +168,30 @@ fn operator_approves_by_fingerprint_words_and_cloned_identity_is_refused() {
     eventually("the copy is refused", SOON, || copy.log().contains("another process"));
     assert_eq!(ask(&cluster).0, 200, "the first one stays");
     assert!(cluster.log().contains("second process"));
+    assert_copy_is_named(&copy);
+
+    // The printed remedy makes a node of its own of the copy.
+    let (ok, out, errors) = copy.pomona(&["leave", "--force"]);
+    assert!(ok && !out.contains("node remove"), "that would revoke the original: {out}{errors}");
+    let text = token(&cluster, &["--name", "new-mini"]);
+    let rejoined = copy.json(&["join", &text, "--coordinator", &cluster.quic()]);
+    assert_ne!(rejoined["node"], joined["node"]);
+    assert_eq!(ask(&cluster).0, 200, "the first one stays");
+}
+
+fn assert_copy_is_named(copy: &Machine) {
+    for command in ["status", "doctor", "nodes"] {
+        let (_, out, errors) = copy.pomona(&["--json", command]);
+        let said = out + &errors;
+        let is_named = said.contains("state folder was copied") && said.contains("`pomona leave --force`");
+        assert!(is_named && !said.contains("check the network"), "{command}: {said}");
+    }
+
+    let mut body = greedy("Hi", 1);
+    body["model"] = MODEL.into();
+    let (status, answer) = post_to(copy.node, "/v1/chat/completions", &body);
+    assert_eq!((status, &answer["error"]["code"]), (503, &json!("cluster_unreachable")), "{answer}");
+    assert!(answer.to_string().contains("state folder was copied"), "{answer}");
 }
 
 #[test]
