@@ -57,7 +57,7 @@ pub(crate) fn run(
     let earlier = may_repeat.then(|| joined_earlier(joining, &token, was_dialled)).flatten();
     let mut config = config.clone();
     if let Some(staged) = staged.filter(|_| joined.is_ok() || earlier.is_some()) {
-        replace::finish(&config, &staged.state)?;
+        replace::finish(&config, &token, &staged.state)?;
         // The former cluster's listen choices are part of the loaded configuration.
         config = settings::load(file, &Process)?;
     }

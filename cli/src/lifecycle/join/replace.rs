@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_common::state_folder::node_entry;
-use pomona_common::{StateFolder, durable};
+use pomona_common::{ClusterId, StateFolder, durable};
 use pomona_link::{Authority, JoinToken};
 
 use crate::client::admin;
@@ -36,20 +36,25 @@ const MACHINE_ENTRIES: [&str; 7] = [
 
 /// Whether this machine has a coordinator of another cluster than the token's, or a copy of a coordinator.
 pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
-    Machine::of(config).has_coordinator()
-        && Authority::open(&pomona_coordinator::authority_folder(config))
-            .is_ok_and(|authority| authority.cluster() != token.cluster() || is_copy(config))
+    own_cluster(config).is_some_and(|own| own != token.cluster()) || is_copy(config, token)
 }
 
-/// The members and jobs in a copy's state are served by its original, so giving the copy up harms none of them.
-fn is_copy(config: &Config) -> bool {
-    Machine::of(config).original_coordinator().is_some()
+/// Whether the coordinator is a copy of one in the token's cluster, which then goes on serving its members and jobs.
+fn is_copy(config: &Config, token: &JoinToken) -> bool {
+    Machine::of(config).original_coordinator().is_some() && own_cluster(config) == Some(token.cluster())
+}
+
+fn own_cluster(config: &Config) -> Option<ClusterId> {
+    if !Machine::of(config).has_coordinator() {
+        return None;
+    }
+    Some(Authority::open(&pomona_coordinator::authority_folder(config)).ok()?.cluster())
 }
 
 /// Checks that the cluster may be given up, and returns the configuration to join with.
 pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> anyhow::Result<Config> {
-    refuse_other_members(config)?;
-    let (owned, question) = if is_copy(config) {
+    refuse_other_members(config, token)?;
+    let (owned, question) = if is_copy(config, token) {
         (
             "a copy of a coordinator",
             "This machine has a copy of a coordinator. Give it up? Its models stay. [y/N] ",
@@ -79,10 +84,10 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
 }
 
 /// Stops the old cluster, moves it aside, and puts the new membership from `staged` in its place.
-pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
+pub(super) fn finish(config: &Config, token: &JoinToken, staged: &Path) -> anyhow::Result<()> {
     let aside = config.state_folder().former_cluster(pomona_clocks::wall_s());
-    let was_copy = is_copy(config);
-    let swapped = stop(config).and_then(|()| Ok(swap(&config.state, staged, &aside)?));
+    let was_copy = is_copy(config, token);
+    let swapped = stop(config, token).and_then(|()| Ok(swap(&config.state, staged, &aside)?));
     swapped.context("joined, but this machine still has its own cluster: run this line again")?;
     let _ = fs::remove_dir_all(staged);
     if let Err(error) = pomona_node::disk_cache::clear(config) {
@@ -111,9 +116,9 @@ pub(super) fn finish(config: &Config, staged: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn stop(config: &Config) -> anyhow::Result<()> {
+fn stop(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
     // A machine may have joined since the first check.
-    refuse_other_members(config)?;
+    refuse_other_members(config, token)?;
     if service::is_installed(config, Part::Coordinator) {
         service::uninstall(config, Part::Coordinator)?;
     }
@@ -126,8 +131,8 @@ fn stop(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn refuse_other_members(config: &Config) -> anyhow::Result<()> {
-    if is_copy(config) {
+fn refuse_other_members(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
+    if is_copy(config, token) {
         return Ok(());
     }
 
