@@ -14,6 +14,7 @@ pub mod model_use;
 pub mod node_facts;
 pub mod prefill;
 pub mod renew;
+pub mod request_outcome;
 pub mod stall;
 pub mod stall_cause;
 pub mod store;

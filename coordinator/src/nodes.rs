@@ -3,8 +3,10 @@
 
 pub(crate) mod connected;
 pub(crate) mod copy_orders;
+pub(crate) mod health;
 pub(crate) mod inventory;
 pub(crate) mod model_updates;
 pub(crate) mod rented;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;
+pub(crate) mod status;

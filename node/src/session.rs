@@ -429,7 +429,8 @@ async fn send_report(
     share: &ShareGate,
 ) -> Result<(), LinkError> {
     let declines = *share.declines().borrow();
-    let facts = supervisor.view().borrow().facts();
+    let mut facts = supervisor.view().borrow().facts();
+    facts.request_outcomes.clone_from(&reported.request_outcomes);
 
     // First, because the planner acts on a session's first report.
     send.send(&NodeMessage::Declines(declines)).await?;

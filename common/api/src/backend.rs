@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use crate::access::{Access, Caller};
 use crate::backend::stop_handle::StopHandle;
 use crate::http::error::ErrorReply;
+use crate::telemetry::health::ClusterHealth;
 use crate::telemetry::ingress_stats::IngressStats;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::UsageLog;
@@ -131,6 +132,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Last reports of the nodes behind this endpoint.
     fn reports(&self) -> Vec<Reported>;
+
+    /// Health of the cluster for a client on the machine of the node `origin`. Only coordinators know it.
+    fn health(&self, _origin: Option<NodeId>) -> Option<ClusterHealth> {
+        None
+    }
 
     /// Service level of a class.
     fn slo(&self, class: Class) -> Slo;

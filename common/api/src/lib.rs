@@ -87,6 +87,7 @@ pub use pipeline::fill::fill_body;
 pub use protocols::ollama::timestamp;
 pub use request::fields;
 pub use request::lanes::TOKENIZER_THREADS;
+pub use telemetry::health::{ClusterHealth, Member};
 pub use telemetry::ingress_stats::{Budget, IngressStats};
 pub use telemetry::reported::Reported;
 pub use telemetry::usage::UsageLog;

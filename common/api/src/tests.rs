@@ -11,6 +11,7 @@ mod images;
 mod limits;
 mod ollama;
 mod origins;
+mod outcomes;
 mod protocols;
 mod reasoning;
 mod reciter;

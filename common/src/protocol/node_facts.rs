@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ModelName;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
+use crate::protocol::request_outcome::RequestOutcomes;
 use crate::protocol::stall_cause::StallCause;
 
 /// Never rename a field or a variant in it: the names are on the wire.
@@ -28,4 +29,7 @@ pub struct NodeFacts {
     pub parked: BTreeMap<ModelName, u32>,
     /// Models whose load has failed lately, also if its target no longer has them.
     pub failed_loads: BTreeSet<ModelName>,
+    /// Requests at the node's own endpoint.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub request_outcomes: RequestOutcomes,
 }

@@ -6,6 +6,7 @@ use pomona_common::protocol::control::NodeMessage;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
+use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Request, Task, TextPrompt, TextRequest, Watts, limits};
@@ -149,6 +150,15 @@ fn facts_that_are_cut_deep_or_followed_by_bytes_are_refused() -> Outcome {
     let deep = [vec![ARRAY_OF_ONE; 100_000], vec![NIL]].concat();
     assert!(facts_of(&with_field(&body, "", "new", &deep)?).is_err());
     assert!(facts_of(&[&body[..], &[NIL]].concat()).is_err());
+    Ok(())
+}
+
+#[test]
+fn outcomes_of_requests_travel_with_and_without_a_class() -> Outcome {
+    let batch = Some(pomona_common::Class::Batch);
+    let counts = [((None, RequestOutcome::Rejected), 1), ((batch, RequestOutcome::Failed), u64::MAX)];
+    let sent = NodeFacts { request_outcomes: counts.into(), ..facts()? };
+    assert_eq!(facts_of(&body_of(sent.clone())?)?, sent);
     Ok(())
 }
 

@@ -9,9 +9,10 @@ use pomona_admin::overview::{self as api, Flow, NodeOverview, Overview, ShedStep
 use pomona_clocks::wall_s;
 use pomona_link::Session;
 
-use super::{Admin, AdminCaller, AdminError, Routes, status};
+use super::{Admin, AdminCaller, AdminError, Routes};
 use crate::activity::flows::{Dispatched, merge};
 use crate::coordinators::raft_link;
+use crate::nodes::status;
 
 /// How long the latest requests may name a machine that was removed.
 const FORMER_NAME_S: u64 = 7 * 86_400;

@@ -6,21 +6,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use pomona_admin::node_state::NodeState;
-use pomona_admin::readiness::{UnavailableModel, declined_models, unavailable_models};
 use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Status, TeamEndpoint};
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
-use pomona_common::{ModelName, NodeId};
-use pomona_decide::planner::{Rejected, switchable};
-use pomona_decide::{
-    ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, Verdict, explain, plan, presence, standing,
-};
+use pomona_decide::planner::Rejected;
+use pomona_decide::{ClusterState, Verdict, explain};
 
 use super::{AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::coordinators::address::reachable;
-use crate::nodes::connected::Connected;
-use crate::nodes::inventory::{inventory, signals};
+use crate::nodes::inventory::inventory;
 use crate::nodes::sessions::Sessions;
+use crate::nodes::status::{nodes, unavailable};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::STATUS, status)
@@ -53,10 +49,8 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
     let (state, now_s) = (replica.known(), wall_s());
     let mut nodes = nodes(&state, sessions, now_s);
     explain_empty_nodes(&mut nodes, &state, sessions, now_s);
-    let mut unavailable = unavailable(&nodes, &state, sessions, now_s);
-    let declined = declined_models(&state, |model| backend.is_declined(model, origin));
-    unavailable.retain(|other| declined.iter().all(|model| model.model != other.model));
-    unavailable.extend(declined);
+    let unavailable =
+        unavailable(&nodes, &state, sessions, now_s, |model| backend.is_declined(model, origin));
     let mut not_ready = backend.not_ready(origin);
     not_ready.extend(unavailable.iter().map(ToString::to_string));
     let models = state.catalogue.values().map(|model| ModelStatus {
@@ -91,69 +85,6 @@ fn team_endpoint((listens, has_tls): (SocketAddr, bool)) -> TeamEndpoint {
     TeamEndpoint { url: is_open.then(|| format!("{scheme}://{}/v1", reachable(listens, None))) }
 }
 
-/// Every node of the cluster, with its state.
-pub(super) fn nodes(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<NodeStatus> {
-    let signals = signals(sessions);
-    let records = state.nodes.iter();
-    records.map(|(id, record)| node(*id, record, state, sessions, &signals, now_s)).collect()
-}
-
-fn node(
-    id: NodeId,
-    record: &NodeRecord,
-    state: &ClusterState,
-    sessions: &Sessions,
-    signals: &BTreeMap<NodeId, NodeSignals>,
-    now_s: u64,
-) -> NodeStatus {
-    let connected = sessions.get(id);
-    let connected = connected.as_deref();
-    let snapshot = connected.map(Connected::snapshot).unwrap_or_default();
-    let chip = snapshot.report.as_ref().map(|report| &report.machine.chip);
-    let comfort_watts = chip.and_then(|chip| state.comfort(id, chip));
-    let speed = |model: &ModelName| Some((model.clone(), *snapshot.model_speeds.get(model)?));
-    let mut node = NodeStatus {
-        id,
-        name: record.name.clone(),
-        role: record.role,
-        joined_s: record.joined_s,
-        approved: record.approved,
-        key: record.key.map(|key| key.to_string()),
-        words: record.key.map(|key| key.words()),
-        connected: connected.is_some(),
-        stopped: connected.is_none() && sessions.was_stopped(id),
-        declines: !snapshot.audience.is_team(),
-        connected_s: connected.map(|connected| connected.since.elapsed().as_secs()),
-        version: connected.map(|connected| connected.version.clone()),
-        report_age_ms: snapshot.age().map(|age| age.as_millis() as u64),
-        report: snapshot.report.clone(),
-        capacity: snapshot.capacity.clone(),
-        target: state.plan.nodes.get(&id).cloned(),
-        kills_s: record.kills_s.clone(),
-        availability: state.availability(id, now_s),
-        presence: connected.map_or(presence(record.role, None), |connected| connected.presence(record.role)),
-        line: connected.map(|connected| connected.session.line()),
-        round_trip_ms: connected.map(|connected| connected.session.round_trip().as_secs_f64() * 1e3),
-        address: connected.map(|connected| connected.session.remote_address()),
-        dial_address: state.dials.get(&DialTarget::Node(id)).cloned(),
-        disk_free_bytes: snapshot.disk_free,
-        slept_ms: snapshot.slept_ms,
-        lease: state.leases.of_nodes.get(&id).copied(),
-        shed: Ladder::present_record(id, signals, state, now_s),
-        stalled: standing(id, signals, state, now_s).map(Into::into),
-        stalled_s: snapshot.stands_for().map(|time| time.as_secs()),
-        speeds: snapshot.speeds,
-        model_speeds: state.catalogue.keys().filter_map(speed).collect(),
-        prefills: snapshot.facts.prefills.clone(),
-        parked: snapshot.facts.parked.clone(),
-        comfort_watts,
-        state: None,
-        state_reason: None,
-    };
-    node.derive_state();
-    node
-}
-
 /// Gives each empty node the planner's reason for not placing the most recently used model there.
 fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions: &Sessions, now_s: u64) {
     let is_empty = |node: &NodeStatus| node.state == Some(NodeState::Empty);
@@ -182,24 +113,4 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
             ),
         });
     }
-}
-
-fn unavailable(
-    nodes: &[NodeStatus],
-    state: &ClusterState,
-    sessions: &Sessions,
-    now_s: u64,
-) -> Vec<UnavailableModel> {
-    let connected = Vec::from_iter(nodes.iter().filter_map(|node| Some((node.id, node.report.as_deref()?))));
-    // Made at the first use: usually every expected model is loaded.
-    let mut trial = None;
-    unavailable_models(state, &connected, now_s, |model| {
-        let (requested, inventory) = trial.get_or_insert_with(|| (state.clone(), inventory(sessions)));
-        requested.placement.used_s.clone_from(&state.placement.used_s);
-        requested.placement.used_s.insert(model.clone(), now_s);
-        requested.stops.clone_from(&state.stops);
-        requested.stops.remove(model);
-        let why = plan(requested, inventory, now_s).unplaced.remove(model)?;
-        switchable(requested, inventory, [model], now_s).is_empty().then_some(why)
-    })
 }

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_api::{
-    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
-    UsageLog, VisionCache,
+    Access, Backend, ClusterHealth, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache,
+    TextCache, UsageLog, VisionCache,
 };
+use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
 use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
@@ -33,8 +34,8 @@ use crate::dispatch::clouds::Clouds;
 use crate::endpoint::router_slot::{AdminService, RouterSlot};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
-use crate::nodes::rented;
 use crate::nodes::sessions::Sessions;
+use crate::nodes::{health, rented, status};
 
 /// Longest wait for a node's report that it has promoted a model's next version.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -349,10 +350,24 @@ impl Backend for CoordinatorBackend {
                     stalled_for: snapshot.stands_for(),
                     stall_cause: snapshot.facts.stall_cause,
                     gates: Some(state.gates.stages(node)),
+                    request_outcomes: Some(snapshot.facts.request_outcomes.clone()),
                     capacity: snapshot.capacity.as_ref().and_then(|capacity| capacity.engine.clone()),
                 })
             })
             .collect()
+    }
+
+    fn health(&self, origin: Option<NodeId>) -> Option<ClusterHealth> {
+        let (state, now_s) = (self.replica.known(), wall_s());
+        let nodes = status::nodes(&state, &self.sessions, now_s);
+        let is_declined = |model: &ModelName| self.is_declined(model, origin);
+        let unavailable = status::unavailable(&nodes, &state, &self.sessions, now_s, is_declined);
+
+        Some(ClusterHealth {
+            members: nodes.iter().map(health::member).collect(),
+            unavailable: unavailable.into_iter().map(|one| one.model).collect(),
+            has_leader: self.replica.summary().leader.is_some(),
+        })
     }
 
     fn ingress_stats(&self) -> &Arc<IngressStats> {

@@ -369,6 +369,7 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
         uses: Some([(model().name, ModelUse { class: Some(Class::Batch), idle_s: 3 })].into()),
         parked: [(model().name, 2)].into(),
         failed_loads: [model().name].into(),
+        ..NodeFacts::default()
     };
     let withheld = CoordinatorFacts { withheld: [model().name].into(), lacks_models: true };
     vec![

@@ -193,6 +193,7 @@ impl Backend for NodeBackend {
             stalled_for: stalled_since.map(|since| since.elapsed()),
             stall_cause,
             gates: None,
+            request_outcomes: None,
             capacity: self.supervisor.capacity().engine,
         }]
     }

@@ -8,6 +8,7 @@ use pomona_cluster_config::Config;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::plausible::keep_plausible_readings;
 use pomona_common::machine::report::{MachineReport, ModelProgress, NodeReport, REPORT_VERSION};
+use pomona_common::protocol::request_outcome::RequestOutcomes;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_common::{LengthRefusals, ModelName};
 use pomona_probe::{Probe, ProcessScope};
@@ -34,6 +35,7 @@ pub(crate) struct Reported {
     pub(crate) kill_causes: BTreeMap<ModelName, String>,
     pub(crate) progress: Vec<ModelProgress>,
     pub(crate) length_refusals: LengthRefusals,
+    pub(crate) request_outcomes: RequestOutcomes,
     /// See [`EngineView::agent_pace`]; for this node only.
     pub(crate) agent_pace: Option<u32>,
 }
@@ -91,6 +93,7 @@ impl Reporter {
                     kill_causes,
                     progress,
                     length_refusals: ingress_stats.length_refusals(),
+                    request_outcomes: ingress_stats.outcomes(),
                     agent_pace,
                 }));
                 if stopped.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {

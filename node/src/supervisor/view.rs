@@ -89,6 +89,7 @@ impl EngineView {
             uses: Some(self.uses.clone()),
             parked,
             failed_loads: self.failed_loads.clone(),
+            ..NodeFacts::default()
         }
     }
 

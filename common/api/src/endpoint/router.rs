@@ -322,12 +322,20 @@ async fn batch_stats<B: Backend>(
     json_response(StatusCode::OK, &engine_stats::batch_stats(&backend.reports(), &caller))
 }
 
-async fn metrics_text<B: Backend>(State(backend): State<Arc<B>>) -> Response<Body> {
-    let mut response = Response::new(Body::from(metrics::render(
-        &backend.reports(),
-        backend.ingress_stats(),
-        backend.usage().lost(),
-    )));
+async fn metrics_text<B: Backend>(
+    State(backend): State<Arc<B>>,
+    Extension(caller): Extension<Caller>,
+) -> Response<Body> {
+    let origin = origin_of(&*backend, &caller);
+    let text = metrics::render(metrics::Scrape {
+        reports: &backend.reports(),
+        ingress: backend.ingress_stats(),
+        usage_lost: backend.usage().lost(),
+        is_ready: backend.not_ready(origin).is_empty(),
+        health: backend.health(origin),
+    });
+
+    let mut response = Response::new(Body::from(text));
     let kind = HeaderValue::from_static("text/plain; version=0.0.4");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response

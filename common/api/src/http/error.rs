@@ -30,17 +30,18 @@ pub(crate) enum Refusal {
 impl Refusal {
     /// Whether the cluster is at fault, and not the request or its key.
     pub(crate) fn is_outage(&self) -> bool {
-        let is_invalid = |failure: &Failure| {
-            matches!(
-                failure,
-                Failure::Invalid { .. }
-                    | Failure::UnknownModel { .. }
-                    | Failure::TooLarge { .. }
-                    | Failure::ContextExceeded { .. }
-            )
-        };
-        matches!(self, Refusal::Failed(failure) if !is_invalid(failure))
+        matches!(self, Refusal::Failed(failure) if !is_clients_fault(failure))
     }
+}
+
+pub(crate) fn is_clients_fault(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::Invalid { .. }
+            | Failure::UnknownModel { .. }
+            | Failure::TooLarge { .. }
+            | Failure::ContextExceeded { .. }
+    )
 }
 
 impl From<Failure> for Refusal {

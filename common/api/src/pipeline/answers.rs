@@ -345,7 +345,7 @@ impl Answers {
         self.is_done = true;
         self.events.clear();
         self.resuming = None;
-        self.running.tally.failed(error::code(&failure));
+        self.running.tally.failed(&failure);
         self.emit(Event::Failed(failure));
     }
 }

@@ -1,4 +1,4 @@
-//! What identifies a request in the log and in the headers of its response.
+//! What identifies a request in the log, in the metrics and in the headers of its response.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response};
@@ -7,6 +7,7 @@ use tracing::Span;
 use tracing::field::{Empty, display};
 
 use crate::access::Caller;
+use crate::telemetry::outcome::PendingOutcome;
 
 /// Filled in as a request advances, so that a refusal has what was known by then.
 #[derive(Debug)]
@@ -14,12 +15,13 @@ pub(crate) struct Labels {
     pub(crate) id: RequestId,
     /// Refused clients need the class too: batch has less room.
     pub(crate) class: Option<(Class, ClassReason)>,
+    pub(crate) outcome: PendingOutcome,
     target: Option<(&'static str, String)>,
 }
 
 impl Labels {
-    pub(crate) const fn new(id: RequestId) -> Self {
-        Self { id, class: None, target: None }
+    pub(crate) const fn new(id: RequestId, outcome: PendingOutcome) -> Self {
+        Self { id, class: None, outcome, target: None }
     }
 
     /// At the level of errors, so that a filter keeps it for every line that it lets through.
@@ -45,19 +47,28 @@ impl Labels {
         self.target = Some((header, target));
     }
 
-    pub(crate) fn attach(self, mut response: Response<Body>) -> Response<Body> {
+    pub(crate) fn attach(mut self, mut response: Response<Body>) -> Response<Body> {
         response.extensions_mut().insert(self.id);
         let mut headers = vec![("x-pomona-request-id", self.id.to_string())];
         if let Some((class, reason)) = self.class {
             headers.push(("x-pomona-class", class.to_string()));
             headers.push(("x-pomona-class-reason", reason.as_str().to_owned()));
         }
-        headers.extend(self.target);
+        headers.extend(self.target.take());
         for (name, value) in headers {
             if let Ok(value) = HeaderValue::from_str(&value) {
                 response.headers_mut().insert(name, value);
             }
         }
         response
+    }
+}
+
+/// Also runs when the client leaves before there is a response.
+impl Drop for Labels {
+    fn drop(&mut self) {
+        if let Some((class, _)) = self.class {
+            self.outcome.set_class(class);
+        }
     }
 }

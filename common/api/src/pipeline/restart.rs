@@ -2,7 +2,6 @@
 
 use pomona_common::{Class, ClassReason, Failure, Request, limits};
 
-use crate::http::error;
 use crate::pipeline::answers::Answers;
 use crate::pipeline::running::Running;
 
@@ -23,7 +22,7 @@ impl Restarts {
         running.tally.start_again();
         for work in running.works.clone() {
             let started = (running.resume)(work);
-            let stream = started.await.inspect_err(|failure| running.tally.failed(error::code(failure)))?;
+            let stream = started.await.inspect_err(|failure| running.tally.failed(failure))?;
             running.source = stream.source.clone();
             running.streams.push(stream);
         }

@@ -25,6 +25,7 @@ use crate::protocols::messages::{self, MessagesFormat};
 use crate::protocols::{infill, ollama, responses};
 use crate::request::body::RequestBody;
 use crate::request::completion::{CompletionRequest, Endpoint, Protocol};
+use crate::telemetry::outcome::PendingOutcome;
 
 /// Answers a request for completions.
 pub(crate) async fn complete<B: Backend>(
@@ -34,7 +35,8 @@ pub(crate) async fn complete<B: Backend>(
     headers: &HeaderMap,
     body: RequestBody,
 ) -> Response<Body> {
-    let labels = Labels::new(RequestId::from_bits(random()));
+    let outcome = PendingOutcome::new(backend.ingress_stats(), caller);
+    let labels = Labels::new(RequestId::from_bits(random()), outcome);
     let span = labels.span(endpoint.protocol.path(), caller);
     let response = complete_request(backend, (labels, endpoint), caller, headers, body);
     response.instrument(span).await
@@ -66,6 +68,7 @@ async fn complete_request<B: Backend>(
         Ok((mut running, mut format)) => {
             running.request.format_size = format.accept();
             running.lease.shrink_to(&running.request);
+            running.tally.report_to(&labels.outcome);
             labels.set_source(&running.source);
             respond(running, format, dialect).await
         }
@@ -73,6 +76,7 @@ async fn complete_request<B: Backend>(
             if let Refusal::Failed(failure @ Failure::Internal { .. }) = &refusal {
                 tracing::error!(%failure, "request failed");
             }
+            labels.outcome.set_refused(&refusal);
             ErrorReply::from(&refusal).respond(dialect)
         }
     };

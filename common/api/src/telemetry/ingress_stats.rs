@@ -1,4 +1,4 @@
-//! Statistics of this endpoint: requests by class, time to the first byte of streamed answers, and sources of tokens.
+//! Statistics of this endpoint: requests by class and outcome, time to the first byte of streamed answers, and sources of tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_s;
+use pomona_common::protocol::request_outcome::{RequestOutcome, RequestOutcomes};
 use pomona_common::{
     Accounting, Class, ClassReason, Failure, Histogram, LengthRefusal, LengthRefusals, ModelName, PerClass,
     Reuse, limits,
@@ -39,6 +40,7 @@ impl Drop for RequestPermit {
 struct Counted {
     /// By class, and where that came from.
     requests: BTreeMap<(Class, ClassReason), u64>,
+    outcomes: RequestOutcomes,
     /// Times to the first byte, in milliseconds.
     first_bytes: BTreeMap<Class, Histogram>,
     /// By class and budget: requests with that budget, and those that missed it.
@@ -105,6 +107,10 @@ impl IngressStats {
 
     pub(crate) fn count(&self, class: Class, reason: ClassReason) {
         *self.counted().requests.entry((class, reason)).or_default() += 1;
+    }
+
+    pub(crate) fn count_outcome(&self, class: Option<Class>, outcome: RequestOutcome) {
+        *self.counted().outcomes.entry((class, outcome)).or_default() += 1;
     }
 
     /// Adds one wait, from the request's arrival to its first event with content.
@@ -182,6 +188,10 @@ impl IngressStats {
 
     pub fn requests(&self) -> BTreeMap<(Class, ClassReason), u64> {
         self.counted().requests.clone()
+    }
+
+    pub fn outcomes(&self) -> RequestOutcomes {
+        self.counted().outcomes.clone()
     }
 
     /// The waits so far, one histogram of milliseconds a class.

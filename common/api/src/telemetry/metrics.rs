@@ -4,25 +4,47 @@
 mod families;
 mod samples;
 
+use pomona_common::Class;
 use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::gate::Gate;
+use pomona_common::protocol::request_outcome::{RequestOutcome, RequestOutcomes};
 
+use crate::telemetry::health::ClusterHealth;
 use crate::telemetry::ingress_stats::{IngressStats, TokenCounts};
 use crate::telemetry::reported::Reported;
 use crate::telemetry::stall::Stall;
 use samples::Samples;
 
-pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u64) -> String {
+/// The state of an endpoint at one scrape.
+pub(crate) struct Scrape<'a> {
+    pub(crate) reports: &'a [Reported],
+    pub(crate) ingress: &'a IngressStats,
+    pub(crate) usage_lost: u64,
+    /// As `GET /v1/ready` answers.
+    pub(crate) is_ready: bool,
+    pub(crate) health: Option<ClusterHealth>,
+}
+
+pub(crate) fn render(scrape: Scrape<'_>) -> String {
+    let Scrape { reports, ingress, usage_lost, is_ready, health } = scrape;
     let mut out = Samples::default();
+
+    let lacks_model = health.as_ref().is_some_and(|health| !health.unavailable.is_empty());
+    out.value(&families::READY, &[], f64::from(is_ready && !lacks_model));
+    if let Some(health) = &health {
+        cluster(&mut out, health);
+    }
+
+    outcomes(&mut out, &ingress.outcomes());
     out.value(&families::USAGE_RECORDS_LOST_TOTAL, &[], usage_lost as f64);
     for ((class, reason), count) in ingress.requests() {
         let labels = [class.to_string(), reason.as_str().to_owned()];
         out.value(&families::REQUESTS_TOTAL, &labels, count as f64);
     }
     for (class, waits) in &ingress.first_bytes() {
-        out.histogram(&families::FIRST_BYTE_SECONDS, &[class.to_string()], waits, 1e-3);
+        out.latencies(&families::FIRST_BYTE_SECONDS, &[class.to_string()], waits);
     }
     for ((class, budget), (promised, missed)) in ingress.missed() {
         let labels = [class.to_string(), budget.as_str().to_owned()];
@@ -33,6 +55,7 @@ pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u
     let shared = ingress.shared_prefills();
     out.value(&families::SHARED_PREFILLS_TOTAL, &[], shared.started as f64);
     out.value(&families::SHARED_PREFILLS_FAILED_TOTAL, &[], shared.failed as f64);
+
     for reported in reports {
         let (id, report) = (reported.node, &reported.report);
         let node = [id.to_string(), reported.name.clone()];
@@ -51,6 +74,10 @@ pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u
                 out.value(&families::NODE_GATE_STAGE, &labels, f64::from(stage));
             }
         }
+        for (&(class, outcome), count) in reported.request_outcomes.iter().flatten() {
+            let labels = [node.clone(), outcome_labels(class, outcome)].concat();
+            out.value(&families::NODE_REQUEST_OUTCOMES_TOTAL, &labels, *count as f64);
+        }
         machine(&mut out, &node, &report.machine);
         conditions(&mut out, &node, &report.machine.conditions);
         out.value(&families::ENGINE_KILLS_TOTAL, &node, report.engine_kills as f64);
@@ -62,6 +89,34 @@ pub(crate) fn render(reports: &[Reported], ingress: &IngressStats, usage_lost: u
         }
     }
     out.finish()
+}
+
+fn cluster(out: &mut Samples, health: &ClusterHealth) {
+    out.value(&families::HAS_LEADER, &[], f64::from(health.has_leader));
+    for model in &health.unavailable {
+        out.value(&families::MODEL_UNAVAILABLE, &[model.to_string()], 1.0);
+    }
+
+    for member in &health.members {
+        let labels = [member.node.to_string(), member.name.clone(), member.role.to_string()];
+        out.value(&families::NODE_STATE, &with(&labels, &member.state), 1.0);
+        out.value(&families::NODE_UP, &labels, f64::from(member.is_up));
+        out.value(&families::NODE_EXPECTED, &labels, f64::from(member.is_expected));
+    }
+}
+
+/// Includes the zeros, since `rate` misses what a series has counted before its first sample.
+fn outcomes(out: &mut Samples, counts: &RequestOutcomes) {
+    for class in Class::ALL.map(Some).into_iter().chain([None]) {
+        for outcome in RequestOutcome::ALL {
+            let count = counts.get(&(class, outcome)).copied().unwrap_or(0);
+            out.value(&families::REQUEST_OUTCOMES_TOTAL, &outcome_labels(class, outcome), count as f64);
+        }
+    }
+}
+
+fn outcome_labels(class: Option<Class>, outcome: RequestOutcome) -> [String; 2] {
+    [class.map_or("unknown", Class::as_str), outcome.as_str()].map(str::to_owned)
 }
 
 fn token_counts(out: &mut Samples, tokens: TokenCounts) {
@@ -149,7 +204,7 @@ fn engine(out: &mut Samples, node: &[String], engine: &EngineReport) {
     out.value(&families::ENGINE_KV_BYTES, node, engine.kv_used as f64);
     out.value(&families::ENGINE_STEPS_TOTAL, node, engine.steps as f64);
     if let Some(steps) = &engine.step_ms {
-        out.histogram(&families::ENGINE_STEP_SECONDS, node, steps, 1e-3);
+        out.latencies(&families::ENGINE_STEP_SECONDS, node, steps);
     }
     out.value(&families::SEQUENCES_STANDING, &with(node, "batch"), f64::from(engine.standing()));
     for (class, report) in &engine.classes {
@@ -165,8 +220,8 @@ fn engine(out: &mut Samples, node: &[String], engine: &EngineReport) {
         out.value(&families::SEQUENCES_FINISHED_TOTAL, &labels, report.finished as f64);
         out.value(&families::SEQUENCES_CANCELLED_TOTAL, &labels, report.cancelled as f64);
         out.value(&families::TOKENS_TOTAL, &labels, report.tokens as f64);
-        out.histogram(&families::TTFT_SECONDS, &labels, &report.ttft_ms, 1e-3);
-        out.histogram(&families::BATCH_WINDOW_SECONDS, &labels, &report.window_ms, 1e-3);
+        out.latencies(&families::TTFT_SECONDS, &labels, &report.ttft_ms);
+        out.latencies(&families::BATCH_WINDOW_SECONDS, &labels, &report.window_ms);
         out.histogram(&families::BATCH_SIZE, &labels, &report.batch_size, 1.0);
         out.histogram(&families::SLOT_TOKENS_PER_SECOND, &labels, &report.slot_tok_s, 1.0);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::protocol::request_outcome::RequestOutcomes;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{NodeId, ShedLevel};
 
@@ -26,4 +27,6 @@ pub struct Reported {
     pub stall_cause: Option<StallCause>,
     /// Stages of its gates that are not clear, where known.
     pub gates: Option<BTreeMap<Gate, Stage>>,
+    /// Requests at its own endpoint; `None` at that endpoint, which exports them as its own.
+    pub request_outcomes: Option<RequestOutcomes>,
 }

@@ -13,6 +13,7 @@ use axum::http::HeaderMap;
 use base64::Engine;
 use pomona_common::policy::key::KeyRecord;
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::{
     Accounting, EncoderSpec, Failure, FinishReason, GenerationEvent, KeyId, ModelDigests, ModelRecord,
     ModelTask, NodeId, Request, Vectors, limits,
@@ -165,6 +166,27 @@ fn lengths(answer: &Value) -> Vec<usize> {
         item["embedding"][2].as_f64().unwrap() as usize
     };
     data.map(length).collect()
+}
+
+#[tokio::test]
+async fn embeddings_are_counted_once_by_outcome() {
+    let broken = Failure::internal("a broken step");
+    for (model, input, fault, expected) in [
+        ("embedding", json!(texts(40, 300)), None, RequestOutcome::Finished),
+        ("adopted", json!("aaa"), None, RequestOutcome::Finished),
+        ("chat", json!("aaa"), None, RequestOutcome::Rejected),
+        ("embedding", json!("aaa"), Some(Err(broken.clone())), RequestOutcome::Failed),
+        ("embedding", json!("aaa"), Some(Ok(broken)), RequestOutcome::Failed),
+    ] {
+        let backend = Encoders::new();
+        backend.faults.lock().unwrap().extend(fault.iter().cycle().take(50).cloned());
+
+        backend.post("/v1/embeddings", &json!({ "model": model, "input": input })).await;
+
+        let counts = backend.ingress_stats().outcomes().into_iter();
+        let counts = Vec::from_iter(counts.map(|((_, outcome), count)| (outcome, count)));
+        assert_eq!(counts, [(expected, 1)], "{model}");
+    }
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
 use crate::backend::naming::find_model;
 use crate::backend::{Backend, origin_of};
-use crate::http::error::{self, Dialect, ErrorReply, Refusal};
+use crate::http::error::{Dialect, ErrorReply, Refusal};
 use crate::pipeline::admission::{begin, class_of, is_promised};
 use crate::pipeline::answers::Answers;
 use crate::pipeline::labels::Labels;
@@ -36,6 +36,7 @@ use crate::protocols::adopted_embeddings::EmbeddingsFormat;
 use crate::request::body::{Lease, RequestBody};
 use crate::request::completion::{Endpoint, Protocol};
 use crate::request::lanes::LANES;
+use crate::telemetry::outcome::PendingOutcome;
 use crate::telemetry::usage::{RequestInfo, Tally};
 
 /// Results up to this size, such as the vector of a query, are formatted without a change of thread.
@@ -114,7 +115,8 @@ async fn serve<B: Backend>(
     body: RequestBody,
     parse: impl FnOnce(&[u8]) -> Parsed + Send + 'static,
 ) -> Response<Body> {
-    let mut labels = Labels::new(RequestId::from_bits(random()));
+    let outcome = PendingOutcome::new(backend.ingress_stats(), call.caller);
+    let mut labels = Labels::new(RequestId::from_bits(random()), outcome);
     let span = labels.span(call.route, call.caller);
     let answered = Box::pin(answer(backend, call, body, parse, &mut labels));
     let response = match answered.instrument(span.clone()).await {
@@ -131,6 +133,7 @@ async fn serve<B: Backend>(
             if let Refusal::Failed(failure @ Failure::Internal { .. }) = &refusal {
                 span.in_scope(|| tracing::error!(%failure, "request failed"));
             }
+            labels.outcome.set_refused(&refusal);
             ErrorReply::from(&refusal).respond(call.dialect)
         }
     };
@@ -192,7 +195,8 @@ async fn forward<B: Backend>(
     instruction::checked(&request.completion, None)?;
     let endpoint = Endpoint { protocol: Protocol::Embeddings, class: call.class };
     let asked = (labels.id, endpoint, request.completion, body_bytes, lease);
-    let running = begin(backend, asked, call.caller, call.headers, &mut labels.class).await?;
+    let mut running = begin(backend, asked, call.caller, call.headers, &mut labels.class).await?;
+    running.tally.report_to(&labels.outcome);
     labels.set_source(&running.source);
     let body = collect(Answers::new(running), &EmbeddingsFormat).await?;
     Ok(Outcome::Forwarded { body, body_bytes })
@@ -292,10 +296,11 @@ async fn encode<B: Backend>(
         slo: backend.slo(class),
         line: call.caller.line(),
     };
-    let tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
+    let mut tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
+    tally.report_to(&labels.outcome);
     tally.expect_parts(all_parts);
     let rows = spread.run(first, &tally).await;
-    let mut rows = rows.inspect_err(|failure| tally.failed(error::code(failure)))?;
+    let mut rows = rows.inspect_err(|failure| tally.failed(failure))?;
     answer::finish(&mut rows, &spec, options);
     let summary = Summary {
         request: id,

@@ -17,7 +17,6 @@ use super::parts::Part;
 use super::spread::Spread;
 use super::summary::Summary;
 use crate::backend::Backend;
-use crate::http::error;
 use crate::request::body::Lease;
 use crate::request::fields::out_of_range;
 use crate::request::lanes::LANES;
@@ -98,7 +97,7 @@ impl<B: Backend> StreamedResponse<B> {
         match written {
             Ok(piece) => Ok(piece.map(|piece| (piece, self))),
             Err(failure) => {
-                self.remainder.tally.failed(error::code(&failure));
+                self.remainder.tally.failed(&failure);
                 span.in_scope(|| tracing::warn!(%failure, "a long list failed after its response began"));
                 Err(failure)
             }

@@ -26,6 +26,14 @@ macro_rules! families {
 families! {
     REQUESTS_TOTAL = COUNTER "pomona_requests_total" [class reason]
         "Requests admitted at this endpoint, by class and by what chose the class.";
+    REQUEST_OUTCOMES_TOTAL = COUNTER "pomona_request_outcomes_total" [class outcome]
+        "Requests that have ended at this endpoint: finished, left, rejected, overloaded or failed.";
+    READY = GAUGE "pomona_ready" []
+        "1 while this endpoint is ready and no model is unavailable.";
+    HAS_LEADER = GAUGE "pomona_has_leader" []
+        "1 while this coordinator knows a leader.";
+    MODEL_UNAVAILABLE = GAUGE "pomona_model_unavailable" [model]
+        "Always 1. Lists the models that are expected to answer, but cannot.";
     FIRST_BYTE_SECONDS = HISTOGRAM "pomona_first_byte_seconds" [class]
         "Time from a request's arrival to its first content.";
     SLO_JUDGED_TOTAL = COUNTER "pomona_slo_judged_total" [class budget]
@@ -44,6 +52,14 @@ families! {
         "Shared prefills in which a stage was refused or lost.";
     USAGE_RECORDS_LOST_TOTAL = COUNTER "pomona_usage_records_lost_total" []
         "Usage records that could not be written.";
+    NODE_STATE = GAUGE "pomona_node_state" [node name role state]
+        "Always 1. Lists every member, connected or not, with its state.";
+    NODE_UP = GAUGE "pomona_node_up" [node name role]
+        "1 while the member's reports reach this coordinator on time.";
+    NODE_EXPECTED = GAUGE "pomona_node_expected" [node name role]
+        "1 if the member's absence is an outage.";
+    NODE_REQUEST_OUTCOMES_TOTAL = COUNTER "pomona_node_request_outcomes_total" [node name class outcome]
+        "Requests that have ended at the node's own endpoint, as it reports them to coordinators.";
     NODE_REPORT_AGE_SECONDS = GAUGE "pomona_node_report_age_seconds" [node name]
         "Age of the node's last report.";
     NODE_RELIEF_RUNG = GAUGE "pomona_node_relief_rung" [node name]

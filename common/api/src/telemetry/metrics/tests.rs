@@ -3,9 +3,16 @@ use std::time::Duration;
 
 use pomona_common::machine::report::{ClassReport, EngineReport, NodeReport};
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{Class, EngineKnobs, Histogram, NodeId, ShedLevel};
+use pomona_common::{Class, EngineKnobs, Histogram, MachineRole, NodeId, ShedLevel};
 
 use super::*;
+use crate::telemetry::health::Member;
+
+/// A ready node's endpoint with one report.
+fn rendered(reported: Reported, usage_lost: u64) -> String {
+    let ingress = IngressStats::default();
+    render(Scrape { reports: &[reported], ingress: &ingress, usage_lost, is_ready: true, health: None })
+}
 
 #[test]
 fn the_manual_lists_exactly_the_metrics() {
@@ -32,8 +39,9 @@ fn samples_have_help_and_escaped_labels() {
         stalled_for: None,
         stall_cause: None,
         gates: None,
+        request_outcomes: Some([((Some(Class::Batch), RequestOutcome::Failed), 5)].into()),
     };
-    let text = render(&[reported], &IngressStats::default(), 4);
+    let text = rendered(reported, 4);
     let labels = format!(r#"{{node="{node}",name="Zoë's \"Mac\"\\\n"}}"#);
     for line in [
         "# HELP pomona_node_report_age_seconds Age of the node's last report.".to_owned(),
@@ -42,10 +50,57 @@ fn samples_have_help_and_escaped_labels() {
         format!("pomona_node_relief_rung{labels} 3"),
         format!("pomona_node_report_age_seconds{labels} 1.5"),
         "pomona_usage_records_lost_total 4".to_owned(),
+        "pomona_ready 1".to_owned(),
+        r#"pomona_request_outcomes_total{class="batch",outcome="failed"} 0"#.to_owned(),
+        format!(
+            "pomona_node_request_outcomes_total{} 5",
+            labels.replace('}', r#",class="batch",outcome="failed"}"#)
+        ),
     ] {
         assert!(text.lines().any(|other| other == line), "{line} in\n{text}");
     }
-    assert!(!text.contains("pomona_node_power_watts"), "{text}");
+    assert!(!text.contains("pomona_node_power_watts") && !text.contains("pomona_has_leader"), "{text}");
+}
+
+#[test]
+fn a_lost_member_is_listed_without_a_report() {
+    let node = NodeId::from_bits(7);
+    let (name, state) = ("mini".to_owned(), "lost".to_owned());
+    let member = Member { node, name, role: MachineRole::Rack, state, is_up: false, is_expected: true };
+    let unavailable = vec!["large".parse().unwrap()];
+    let health = Some(ClusterHealth { members: vec![member], unavailable, has_leader: true });
+
+    let ingress = IngressStats::default();
+    let text = render(Scrape { reports: &[], ingress: &ingress, usage_lost: 0, is_ready: true, health });
+
+    let labels = format!(r#"node="{node}",name="mini",role="rack""#);
+    for line in [
+        format!(r#"pomona_node_state{{{labels},state="lost"}} 1"#),
+        format!("pomona_node_up{{{labels}}} 0"),
+        format!("pomona_node_expected{{{labels}}} 1"),
+        r#"pomona_model_unavailable{model="large"} 1"#.to_owned(),
+        "pomona_has_leader 1".to_owned(),
+        "pomona_ready 0".to_owned(),
+    ] {
+        assert!(text.lines().any(|other| other == line), "{line} in\n{text}");
+    }
+}
+
+#[test]
+fn an_older_nodes_latencies_have_todays_buckets() {
+    for (mut millis, within_131_s) in [(Histogram::new(1.0, 18), 1), (Histogram::for_millis(), 2)] {
+        millis.record(5.0);
+        millis.record(100_000.0);
+
+        let mut samples = Samples::default();
+        samples.latencies(&families::FIRST_BYTE_SECONDS, &["batch".to_owned()], &millis);
+        let text = samples.finish();
+
+        let counts = [("65.536", 1), ("131.072", within_131_s), ("4194.304", within_131_s), ("+Inf", 2)];
+        for (bound, count) in counts {
+            assert!(text.contains(&format!("le=\"{bound}\"}} {count}\n")), "{bound} in\n{text}");
+        }
+    }
 }
 
 #[test]
@@ -72,8 +127,9 @@ fn a_stall_is_labelled_with_the_cause_that_its_node_names() {
             stalled_for: Some(Duration::from_secs(4)),
             stall_cause,
             gates: None,
+            request_outcomes: None,
         };
-        let text = render(&[reported], &IngressStats::default(), 0);
+        let text = rendered(reported, 0);
         assert!(text.contains(&format!(r#"reason="{label}"}} 4"#)), "{text}");
     }
 }

@@ -5,14 +5,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_ms;
+use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::{
-    Accounting, AnswerSource, Class, ClassReason, Energy, GenerationEvent, KeyId, ModelName, RequestId,
-    Reuse, Slo,
+    Accounting, AnswerSource, Class, ClassReason, Energy, Failure, GenerationEvent, KeyId, ModelName,
+    RequestId, Reuse, Slo,
 };
 
 use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
 use crate::access::{KeyReservation, LineSink};
+use crate::http::error;
 use crate::telemetry::ingress_stats::{Budget, IngressStats};
+use crate::telemetry::outcome::{PendingOutcome, outcome_of};
 
 /// Data of the request.
 #[derive(Debug, Clone)]
@@ -39,6 +42,7 @@ pub(crate) struct Tally {
     stats: Arc<IngressStats>,
     log: UsageLog,
     progress: Mutex<Progress>,
+    outcome: Option<PendingOutcome>,
 }
 
 #[derive(Debug, Default)]
@@ -53,7 +57,7 @@ struct Progress {
     best_prefill_ms: Option<u32>,
     /// Of all answers, as they came.
     tokens: u64,
-    failed: Option<&'static str>,
+    failed: Option<Failure>,
     /// Unfinished parts of a list for an encoder.
     parts_left: usize,
 }
@@ -68,7 +72,12 @@ impl Tally {
         if let Some(line) = &info.line {
             line.note_progress();
         }
-        Self { at_ms: wall_ms(), info, reservation, stats, log, progress: Mutex::default() }
+        Self { at_ms: wall_ms(), info, reservation, stats, log, progress: Mutex::default(), outcome: None }
+    }
+
+    /// Has the end of the answers decide the request's outcome, since a stream outlives its handler.
+    pub(crate) fn report_to(&mut self, outcome: &PendingOutcome) {
+        self.outcome = Some(outcome.clone());
     }
 
     pub(crate) fn model(&self) -> &ModelName {
@@ -151,8 +160,8 @@ impl Tally {
         *self.progress() = Progress::default();
     }
 
-    pub(crate) fn failed(&self, code: &'static str) {
-        self.progress().failed = Some(code);
+    pub(crate) fn failed(&self, failure: &Failure) {
+        self.progress().failed = Some(failure.clone());
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -191,7 +200,15 @@ impl Tally {
             self.stats.judge(self.info.class, budget, is_missed);
             missed.extend(is_missed.then_some(budget));
         }
-        let outcome = progress.failed.unwrap_or(if is_whole { "finished" } else { "left" });
+        let (outcome, code) = match &progress.failed {
+            Some(failure) => (outcome_of(failure), error::code(failure)),
+            None if is_whole => (RequestOutcome::Finished, "finished"),
+            None => (RequestOutcome::Left, "left"),
+        };
+        if let Some(pending) = &self.outcome {
+            pending.set(outcome);
+        }
+
         let known: u64 = progress.finished.iter().map(|(one, _)| u64::from(one.completion_tokens)).sum();
         let rest = progress.tokens.saturating_sub(known);
         let cut_off = (rest > 0 && !is_whole).then_some(AnswerRecord::CutOff {
@@ -214,7 +231,7 @@ impl Tally {
             cloud: info.source.cloud().cloned(),
             first_node: info.source.node(),
             first_token_ms: progress.first.map(|first| first.as_secs_f64() * 1e3),
-            outcome,
+            outcome: code,
             took_ms: info.began.elapsed().as_secs_f64() * 1e3,
             missed,
             answers: progress.finished.iter().map(answer).chain(cut_off).collect(),
@@ -297,12 +314,12 @@ mod tests {
         let node = Some(NodeId::from_bits(9));
         let stats = Arc::new(IngressStats::default());
         let reuse = Reuse { drafted_tokens: 7, ..Reuse::default() };
-        for (finished, failed) in [(2, None), (1, None), (0, Some("node_lost"))] {
+        for (finished, failed) in [(2, None), (1, None), (0, Some(Failure::NodeLost))] {
             let tally = tally(&log, &stats, 2).ok_or(io::ErrorKind::Other)?;
             tally.took(27);
             let energy = || Some(Energy { joules: 10.0, source: "scripted".into() });
             (0..finished).for_each(|_| tally.finished(Cost::new(accounting(node), energy(), reuse)));
-            failed.into_iter().for_each(|code| tally.failed(code));
+            failed.iter().for_each(|failure| tally.failed(failure));
         }
         let deadline = Instant::now() + Duration::from_secs(5);
         while pomona_journal::lines(folder.path())?.len() < 3 && Instant::now() < deadline {
