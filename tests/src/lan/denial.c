@@ -1,8 +1,9 @@
 // Local Network privacy for the process that preloads this: sends to an attached subnet, and multicast, fail with
-// EHOSTUNREACH. Loopback, its own addresses and hosts beyond a router pass.
+// EHOSTUNREACH. Loopback, its own addresses and hosts beyond a router pass. So does each subnet's first host: the router
+// usually is the name server, which Apple's TN3179 exempts. Broadcasts fail even in an exempt subnet.
 //
 // LAN_EXEMPTIONS names a file of exempt IPv4 subnets, one a line. It is read at the start, like the interfaces.
-// LAN_DENIES_OWN denies its own addresses too, as a filter by address does on Linux.
+// LAN_DENIES_OWN denies its own addresses and the router too, as a filter by address does on Linux.
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <dlfcn.h>
@@ -43,7 +44,9 @@ __attribute__((constructor)) static void load(void) {
     for (struct ifaddrs *one = all; one; one = one->ifa_next) {
         if (!one->ifa_addr || one->ifa_addr->sa_family != AF_INET || ipv4(one->ifa_addr) >> 24 == 127) continue;
         add(&attached, ipv4(one->ifa_addr), ipv4(one->ifa_netmask));
-        if (!getenv("LAN_DENIES_OWN")) add(&allowed, ipv4(one->ifa_addr), ~0u);
+        if (getenv("LAN_DENIES_OWN")) continue;
+        add(&allowed, ipv4(one->ifa_addr), ~0u);
+        add(&allowed, (ipv4(one->ifa_addr) & ipv4(one->ifa_netmask)) + 1, ~0u);
     }
     freeifaddrs(all);
 
@@ -57,8 +60,15 @@ __attribute__((constructor)) static void load(void) {
     fclose(file);
 }
 
+static int is_broadcast(uint32_t address) {
+    for (int i = 0; i < attached.count; i++)
+        if (~attached.mask[i] > 1 && (attached.address[i] | ~attached.mask[i]) == address) return 1;
+    return address == INADDR_BROADCAST;
+}
+
 static int is_local_ipv4(uint32_t address) {
-    int is_local = IN_MULTICAST(address) || address == INADDR_BROADCAST || contains(&attached, address);
+    if (is_broadcast(address)) return 1;
+    int is_local = IN_MULTICAST(address) || contains(&attached, address);
     return is_local && !contains(&allowed, address);
 }
 

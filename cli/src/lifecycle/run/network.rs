@@ -1,11 +1,13 @@
 //! Checks whether this process may send to the local network, and publishes the result.
 
-use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+mod probe;
+
+use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use pomona_admin::network_check::{NetworkCheck, Refusal, Subnet, SubnetCheck};
+use pomona_admin::network_check::{NetworkCheck, Subnet};
 use pomona_cluster_config::Config;
 use pomona_common::durable;
 use pomona_common::platform::is_macos;
@@ -14,14 +16,13 @@ use pomona_node::Node;
 
 use crate::host::machine::Machine;
 use crate::host::network_check::THIS_MACHINE;
+use probe::{probe, send};
 
 /// Interval of looking for new subnets, which are probed at once.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DENIED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer, because these datagrams leave the machine.
 const ALLOWED_PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// No receiver answers there (RFC 863).
-const DISCARD_PORT: u16 = 9;
 /// Smaller subnets have no broadcast address, and belong to tunnels.
 const MAX_PREFIX_BITS: u8 = 30;
 
@@ -47,6 +48,13 @@ impl Need {
         let coordinators = node?.coordinator_addresses();
         let is_needed = coordinators.iter().any(is_remote) && Machine::of(config).is_member();
         is_needed.then_some(Self::Dials(coordinators))
+    }
+
+    fn coordinators(&self) -> &[SocketAddr] {
+        match self {
+            Self::Listens(_) => &[],
+            Self::Dials(coordinators) => coordinators,
+        }
     }
 
     /// Hosts beyond a router or a VPN need no permission.
@@ -94,7 +102,8 @@ impl Checker {
             return;
         }
         let is_macos = is_macos();
-        let subnets = subnets.into_iter().map(|subnet| probe(subnet, is_macos, send)).collect();
+        let subnets =
+            subnets.into_iter().map(|subnet| probe(subnet, need.coordinators(), is_macos, send)).collect();
         let check = NetworkCheck { pid: std::process::id(), is_macos, subnets };
         let last = self.published.take().map(|(last, _)| last);
         if let Some(denial) = check.denial().filter(|_| last.as_ref() != Some(&check)) {
@@ -129,39 +138,6 @@ fn is_current(last: &NetworkCheck, age: Duration, subnets: &[Subnet]) -> bool {
     age < interval && last.subnets.iter().map(|one| &one.subnet).eq(subnets)
 }
 
-/// A subnet is denied if every target is refused: macOS gives the same error for a single neighbour that is off.
-fn probe(subnet: Subnet, is_macos: bool, send: impl Fn(Ipv4Addr) -> io::Result<()>) -> SubnetCheck {
-    let is_denial = |error: &io::Error| match error.kind() {
-        ErrorKind::HostUnreachable => true,
-        ErrorKind::PermissionDenied => !is_macos,
-        _ => false,
-    };
-    let results = Vec::from_iter(targets(subnet, is_macos).into_iter().map(send));
-    let has_sent = results.iter().any(Result::is_ok);
-    let refusals = results.into_iter().map(|result| result.err().filter(is_denial));
-    let refusal = refusals.collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
-    let refusal = refusal.map(|error| Refusal { errno: error.raw_os_error(), error: error.to_string() });
-    SubnetCheck { subnet, refusal, has_sent }
-}
-
-/// macOS lets every process reach the machine's own address, and its exemption of a subnet does not cover multicast.
-/// Linux filters a service by address, so there nothing has to leave the machine.
-fn targets(subnet: Subnet, is_macos: bool) -> Vec<Ipv4Addr> {
-    if !is_macos {
-        return vec![subnet.address];
-    }
-    let host = |number: u32| Ipv4Addr::from_bits(subnet.network().to_bits() + number);
-    let neighbour = if host(1) == subnet.address { host(2) } else { host(1) };
-    vec![neighbour, subnet.broadcast()]
-}
-
-fn send(target: Ipv4Addr) -> io::Result<()> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_nonblocking(true)?;
-    socket.set_broadcast(true)?;
-    socket.send_to(&[0], (target, DISCARD_PORT)).map(drop)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,45 +164,11 @@ mod tests {
     }
 
     #[test]
-    fn a_mac_probes_other_hosts_and_linux_only_itself() {
-        let shown = |subnet, is_macos| format!("{:?}", targets(subnet, is_macos));
-        assert_eq!(shown(subnet([10, 0, 5, 20], 22), true), "[10.0.4.1, 10.0.7.255]");
-        assert_eq!(shown(subnet([10, 0, 0, 1], 30), true), "[10.0.0.2, 10.0.0.3]");
-        assert_eq!(shown(subnet([10, 0, 5, 20], 22), false), "[10.0.5.20]");
-    }
-
-    #[test]
-    fn an_absent_neighbour_or_a_lost_network_is_no_denial() {
-        use ErrorKind::{HostUnreachable, NetworkUnreachable, PermissionDenied};
-        let office = subnet([192, 168, 1, 20], 24);
-        for (is_macos, unicast, broadcast, is_denied, has_sent) in [
-            (true, Some(HostUnreachable), Some(HostUnreachable), true, false),
-            (true, Some(HostUnreachable), None, false, true),
-            (true, None, Some(HostUnreachable), false, true),
-            (true, Some(NetworkUnreachable), Some(NetworkUnreachable), false, false),
-            (true, Some(PermissionDenied), Some(PermissionDenied), false, false),
-            (false, Some(PermissionDenied), None, true, false),
-            (false, None, None, false, true),
-        ] {
-            let send = |target: Ipv4Addr| -> io::Result<()> {
-                let error = if target == office.broadcast() { broadcast } else { unicast };
-                error.map_or(Ok(()), |kind| Err(kind.into()))
-            };
-            let check = probe(office, is_macos, send);
-            assert_eq!(
-                (check.refusal.is_some(), check.has_sent),
-                (is_denied, has_sent),
-                "{unicast:?} {broadcast:?}"
-            );
-        }
-    }
-
-    #[test]
     fn a_new_subnet_is_probed_at_once_and_a_denied_one_soon() {
         let (office, home) = (subnet([192, 168, 1, 20], 24), subnet([10, 0, 0, 4], 24));
         let check = |one| NetworkCheck { pid: 1, is_macos: true, subnets: vec![one] };
-        let allowed = check(probe(office, true, |_| Ok(())));
-        let denied = check(probe(office, true, |_| Err(ErrorKind::HostUnreachable.into())));
+        let allowed = check(probe(office, &[], true, |_| Ok(())));
+        let denied = check(probe(office, &[], true, |_| Err(io::ErrorKind::HostUnreachable.into())));
         assert!(is_current(&allowed, DENIED_PROBE_INTERVAL, &[office]));
         assert!(!is_current(&denied, DENIED_PROBE_INTERVAL, &[office]));
         assert!(!is_current(&allowed, ALLOWED_PROBE_INTERVAL, &[office]));
