@@ -1,6 +1,7 @@
 //! `pomona why`: where this machine's work runs, why, and what would change that.
 
 mod brief;
+mod power;
 mod share;
 mod times;
 
@@ -11,7 +12,7 @@ use anyhow::Context;
 use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
-use pomona_common::{Class, MachineRole, NodeId, ShedLevel, Watts};
+use pomona_common::{Class, MachineRole, NodeId, ShedLevel};
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use pomona_node::share::ShareState;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,7 @@ use crate::inspect::status::View;
 use crate::terminal::format::counted;
 use crate::terminal::screen::Screen;
 use crate::terminal::tables;
+use power::is_over_budget;
 use times::TurnTimes;
 
 /// Age of the oldest finished requests to include.
@@ -120,13 +122,12 @@ impl<'a> Explanation<'a> {
         let node = self.node;
         let mut lines = vec![work_line(node, node.connected || self.unreachable.is_some())];
         lines.extend(self.share.and_then(|state| share::line(state, node.role)));
+        let agent_pace = self.unmarked.and_then(|unmarked| unmarked.pace_percent);
         if let Some(why) = &self.unreachable {
-            lines.extend(power_line(node));
-            lines.extend(self.unmarked.and_then(pace_line));
+            lines.extend(power::lines(node, agent_pace));
             lines.push(format!("The cluster is unreachable, so all work stays here: {why}."));
         } else if node.connected {
-            lines.extend(power_line(node));
-            lines.extend(self.unmarked.and_then(pace_line));
+            lines.extend(power::lines(node, agent_pace));
             lines.extend(node.stalled_line());
             let declines = self.share.is_some_and(|share| share.declines);
             lines.extend((is_stressed(node) || !(is_brief || declines)).then(|| batch_line(node, now_s)));
@@ -173,19 +174,6 @@ fn running(node: &NodeStatus, class: Class) -> usize {
     report.map_or(0, |report| report.running as usize)
 }
 
-fn watts(node: &NodeStatus) -> Option<f32> {
-    Some(node.report.as_ref()?.machine.power.value()?.get())
-}
-
-fn is_over_budget(node: &NodeStatus) -> bool {
-    watts(node).zip(node.comfort_watts).is_some_and(|(watts, budget)| watts > budget.get())
-}
-
-/// An unattended machine does not pause for its power budget.
-fn is_unattended(node: &NodeStatus) -> bool {
-    node.report.as_ref().is_some_and(|report| report.machine.conditions.activity.is_unattended())
-}
-
 fn shed_level(node: &NodeStatus) -> ShedLevel {
     node.shed.as_ref().map_or(ShedLevel::Normal, |shed| shed.shedding.shed_level)
 }
@@ -209,24 +197,6 @@ fn work_line(node: &NodeStatus, is_running: bool) -> String {
     }
 }
 
-fn power_line(node: &NodeStatus) -> Option<String> {
-    let watts = watts(node)?;
-    Some(match node.comfort_watts.map(Watts::get) {
-        // A node that started away from its cluster has not been told its budget.
-        None if !node.connected => format!("It draws {watts:.0} W."),
-        None => format!("It draws {watts:.0} W, and has no power budget."),
-        Some(budget) if watts > budget => {
-            format!("It draws {watts:.0} W, over its power budget of {budget:.0} W.")
-        }
-        Some(budget) => format!("It draws {watts:.0} W, within its power budget of {budget:.0} W."),
-    })
-}
-
-fn pace_line(unmarked: Unmarked) -> Option<String> {
-    let percent = unmarked.pace_percent?;
-    Some(format!("Agents are paced for that budget: they get {percent} % of the time (`node.pace_agents`)."))
-}
-
 fn batch_line(node: &NodeStatus, now_s: u64) -> String {
     match node.shed.as_ref().filter(|_| shed_level(node) > ShedLevel::Normal) {
         Some(shed) => format!(
@@ -235,7 +205,7 @@ fn batch_line(node: &NodeStatus, now_s: u64) -> String {
             now_s.saturating_sub(shed.since_s),
             shed.reason
         ),
-        None if node.stalled.is_some() || (is_over_budget(node) && !is_unattended(node)) => {
+        None if node.stalled.is_some() || is_over_budget(node) => {
             "Batch work is paused here, and moves to machines with room.".to_owned()
         }
         None => "It accepts batch work.".to_owned(),
@@ -338,9 +308,9 @@ mod tests {
     use std::sync::Arc;
 
     use pomona_admin::node_state::Stalled;
-    use pomona_common::EngineKnobs;
     use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel, NodeReport};
     use pomona_common::unit::Reading;
+    use pomona_common::{EngineKnobs, Watts};
     use serde_json::json;
 
     use super::*;
@@ -438,6 +408,29 @@ mod tests {
         let reason = "it is low on memory".to_owned();
         short.stalled = Some(Stalled { requests: 1, reason, next: String::new() });
         assert!(batch_line(&short, 0).contains("paused"));
+    }
+
+    #[test]
+    fn an_unattended_laptop_has_no_limit_and_gets_no_advice() {
+        let mut laptop = node(1, ("laptop-3", "laptop"), "coder", 0);
+        let report = Arc::make_mut(laptop.report.as_mut().unwrap());
+        report.machine.conditions.activity.idle_s = Reading::Measured(3600);
+        let status = Status { nodes: vec![laptop], ..Status::default() };
+        let laptop = &status.nodes[0];
+
+        assert_eq!(
+            Explanation::new(&status, laptop, None, BTreeMap::new()).lines(0, false),
+            [
+                "laptop-3 is idle.",
+                "It draws 60 W. It is unattended, so it has no limit; in use, its power budget is 45 W.",
+                "It accepts batch work.",
+            ]
+        );
+        let paced = power::lines(laptop, Some(40)).join("\n");
+        assert!(
+            paced.contains("no limit except for agents") && paced.contains("40 % of the time"),
+            "{paced}"
+        );
     }
 
     #[test]
