@@ -1,5 +1,6 @@
 //! This machine as a host of Pomona: its identity, settings, processes, services and log files.
 
+pub(crate) mod awake;
 pub(crate) mod log_rotation;
 pub(crate) mod machine;
 pub(crate) mod network_check;

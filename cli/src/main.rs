@@ -93,7 +93,7 @@ fn main() -> ExitCode {
         pomona_clocks::follow_script(script.clone());
     }
     if config.keep_awake && pomona_common::platform::is_macos() {
-        pomona_clocks::enable_sleep_prevention();
+        pomona_clocks::enable_sleep_prevention(host::awake::power_source);
     }
     let _awake = copies_an_archive(&arguments.command).then(pomona_clocks::stay_awake);
     if let Command::Batch { command } = &arguments.command {

@@ -3,7 +3,8 @@
 use std::process::Command;
 
 use pomona_link::https::local_name;
-use pomona_tests::macos::Mac;
+use pomona_tests::macos::Wakefulness::{Awake, AwakeWhileOpen, Sleeps};
+use pomona_tests::macos::{Mac, Wakefulness};
 use pomona_tests::{Machine, SOON, eventually, root};
 use serde_json::Value;
 
@@ -43,9 +44,8 @@ impl Host {
         errors
     }
 
-    fn becomes_awake(&self, is_awake: bool) {
-        let what = format!("{} is held awake: {is_awake}", self.name);
-        eventually(&what, SOON, || self.mac.is_held_awake() == is_awake);
+    fn becomes(&self, state: Wakefulness) {
+        eventually(&format!("{} is {state:?}", self.name), SOON, || self.mac.wakefulness() == state);
     }
 
     /// Its third report comes after it has decided several times.
@@ -53,7 +53,7 @@ impl Host {
         eventually("it reports", SOON, || {
             seen(&desk.machine, self.name)["report"]["sequence"].as_u64() >= Some(3)
         });
-        assert!(!self.mac.is_held_awake(), "{}", self.name);
+        assert_eq!(self.mac.wakefulness(), Sleeps, "{}", self.name);
     }
 
     fn finding(&self, what: &str) -> Value {
@@ -85,10 +85,11 @@ fn servers_stay_awake_once_they_are_shared_and_after_a_restart() {
     assert_eq!(desk.finding("sleep")["level"], "ok");
 
     desk.machine.json(&["token", "create"]);
-    desk.becomes_awake(true);
+    desk.becomes(Awake);
     mini.join(&desk, "rack", "echo");
+    laptop.mac.set("battery", "80");
     laptop.join(&desk, "laptop", "none");
-    mini.becomes_awake(true);
+    mini.becomes(Awake);
     assert_eq!(mini.finding("sleep")["level"], "ok");
     laptop.may_sleep(&desk);
 
@@ -99,18 +100,43 @@ fn servers_stay_awake_once_they_are_shared_and_after_a_restart() {
     eventually("the mini has a copy", SOON, || {
         mini.machine.json(&["model", "list"]).as_array().is_some_and(|models| !models.is_empty())
     });
-    laptop.becomes_awake(true);
+    laptop.becomes(AwakeWhileOpen);
 
     for host in [&mut mini, &mut desk] {
         host.machine.kill();
-        host.becomes_awake(false);
+        host.becomes(Sleeps);
         let finding = host.finding("sleep");
         assert!(!finding.to_string().contains("Pomona keeps"), "{finding}");
     }
     mini.machine.start_node("none");
-    mini.becomes_awake(true);
+    mini.becomes(Awake);
     desk.machine.start_coordinator();
-    desk.becomes_awake(true);
+    desk.becomes(Awake);
+}
+
+#[test]
+fn a_laptop_that_coordinates_stays_awake_only_on_mains_and_open() {
+    let mut laptop = Host::new("laptop");
+    laptop.mac.set("battery", "80");
+    // On a real Mac the rig's calm readings would replace pmset's.
+    laptop.machine.set("POMONA_PROBE_SCRIPT", laptop.machine.path("no readings").to_str().unwrap());
+    laptop.found();
+    let mut mini = Host::new("mini");
+    mini.join(&laptop, "rack", "none");
+    laptop.becomes(AwakeWhileOpen);
+    assert_eq!(
+        laptop.finding("sleep")["found"],
+        "Pomona keeps this machine awake on mains, while its lid is open"
+    );
+
+    laptop.mac.set("supply", "Battery Power");
+    laptop.becomes(Sleeps);
+    let finding = laptop.finding("sleep");
+    assert!(finding["level"] == "warning" && finding.to_string().contains("plug it in"), "{finding}");
+
+    laptop.mac.set("supply", "AC Power");
+    laptop.becomes(AwakeWhileOpen);
+    assert_eq!(laptop.finding("sleep")["level"], "ok");
 }
 
 #[test]
@@ -129,7 +155,7 @@ fn a_desktop_that_sleeps_gets_its_role_and_its_setting() {
     mini.follow_advice(&mini);
     mini.machine.stop();
     mini.machine.start_node("none");
-    mini.becomes_awake(true);
+    mini.becomes(Awake);
 }
 
 #[test]

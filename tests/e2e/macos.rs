@@ -114,8 +114,9 @@ fn the_advice_for_a_stopped_coordinator_starts_its_daemon() {
 }
 
 #[test]
-fn pmset_tells_a_laptop_and_its_supply() {
+fn pmset_and_ioreg_tell_a_laptop_its_supply_and_its_lock() {
     let mac = Mac::new();
+    mac.set("logins", "unlocked locked");
     mac.set("battery", "64");
     mac.set("supply", "Battery Power");
     let mut machine = on(&mac);
@@ -127,7 +128,10 @@ fn pmset_tells_a_laptop_and_its_supply() {
         let has = |name: &str, value: &str| conditions[name].to_string().to_lowercase().contains(value);
         has("battery", "64") && has("supply", "battery") && has("activity", "3600")
     });
-    assert_eq!(own_node(&machine)["role"], "laptop");
+    let node = own_node(&machine);
+    assert_eq!(node["role"], "laptop");
+    let locked = node["report"]["machine"]["conditions"]["activity"]["locked"].to_string();
+    assert!(locked.contains("false"), "a login behind the console locks nothing: {locked}");
 }
 
 #[test]

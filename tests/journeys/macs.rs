@@ -95,7 +95,7 @@ fn apply_remedy(world: &mut World, name: &str, printed: &str) {
 
 fn assert_stays_awake(world: &World, name: &str) {
     eventually(&format!("{name} stays awake"), SOON, || {
-        world.at(name).run("pmset -g assertions").1.contains("(caffeinate): PreventSystemSleep")
+        world.at(name).run("pmset -g assertions").1.contains("(caffeinate): PreventUserIdleSystemSleep")
     });
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::Machine;
 
 const FACTS: &str = "Library/StandIns";
-/// A new mini. A laptop also has `battery`, in percent.
+/// A new mini without `logins`. A laptop also has `battery`, in percent.
 const DEFAULTS: [(&str, &str); 5] = [
     ("version", "15.5"),
     ("local_host_name", "mac"),
@@ -15,6 +15,18 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("sleep", "1"),
     ("interface", "Ethernet"),
 ];
+
+/// What the assertions of `caffeinate` make of a Mac that gets no input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wakefulness {
+    Sleeps,
+    /// It runs without its graphics, also with a closed lid.
+    DarkWake,
+    /// Closing its lid sends it to sleep.
+    AwakeWhileOpen,
+    /// With a closed lid it goes on in dark wake.
+    Awake,
+}
 
 /// The files of a Mac below a folder that stands for `/`.
 pub struct Files(PathBuf);
@@ -95,8 +107,15 @@ impl Mac {
         (has_succeeded, output + &errors)
     }
 
-    pub fn is_held_awake(&self) -> bool {
-        self.run("pmset -g assertions").1.contains("(caffeinate)")
+    pub fn wakefulness(&self) -> Wakefulness {
+        let (_, assertions) = self.run("pmset -g assertions");
+        let holds = |kind: &str| assertions.contains(&format!("(caffeinate): {kind} "));
+        match (holds("PreventUserIdleSystemSleep"), holds("PreventSystemSleep")) {
+            (false, false) => Wakefulness::Sleeps,
+            (false, true) => Wakefulness::DarkWake,
+            (true, false) => Wakefulness::AwakeWhileOpen,
+            (true, true) => Wakefulness::Awake,
+        }
     }
 
     pub fn break_tool(&self, name: &str) {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::bail;
 use pomona_admin::ErrorCode;
 use pomona_admin::status::{NodeStatus, Status};
+use pomona_clocks::PowerSource;
 use pomona_cluster_config::{Config, EngineKind, TlsSource};
 use pomona_common::{ClusterId, limits};
 use pomona_discovery::{Discovery, MDNS_GROUP};
@@ -27,6 +28,7 @@ use pomona_node::reach::ClusterMembership;
 use pomona_store::links::DanglingLink;
 
 use crate::client::admin;
+use crate::host::awake;
 use crate::host::machine::Machine;
 use crate::host::network_check;
 use crate::host::part::Part;
@@ -88,6 +90,11 @@ fn running(config: &Config) -> Config {
 }
 
 fn facts(config: &Config) -> Facts {
+    let facts = independent_facts(config);
+    Facts { sleep_prevention: sleep_prevention(config, &facts), ..facts }
+}
+
+fn independent_facts(config: &Config) -> Facts {
     let machine = Machine::of(config);
     let metadata = std::fs::metadata(&config.state).ok();
     let is_coordinator = machine.has_coordinator();
@@ -131,7 +138,7 @@ fn facts(config: &Config) -> Facts {
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),
-        sleep_prevention: sleep_prevention(config),
+        sleep_prevention: SleepPrevention::default(),
         listens_on_loopback: config.quic.ip().is_loopback(),
         node: joined.map(|joined| joined.node),
         expired: joined.is_some_and(ClusterMembership::has_expired)
@@ -153,13 +160,17 @@ fn facts(config: &Config) -> Facts {
     }
 }
 
-fn sleep_prevention(config: &Config) -> SleepPrevention {
+fn sleep_prevention(config: &Config, facts: &Facts) -> SleepPrevention {
     if !config.keep_awake {
         SleepPrevention::Off
-    } else if pomona_common::platform::is_macos() && !pomona_probe::can_prevent_sleep() {
-        SleepPrevention::Fails
-    } else {
+    } else if !findings::should_be_held_awake(facts) {
         SleepPrevention::Works
+    } else if awake::power_source() == Some(PowerSource::Battery) {
+        SleepPrevention::OnBattery
+    } else if awake::is_held_awake(config) {
+        SleepPrevention::Works
+    } else {
+        SleepPrevention::Fails
     }
 }
 

@@ -1,9 +1,13 @@
 //! Keeps a Mac on mains awake, with one `caffeinate` for the whole process. With default settings even a mini sleeps
 //! when it gets no input (omlx#1081).
+//!
+//! Only `-i` stops the idle timer, and macOS heeds it on battery too. `-s` acts on mains only, but alone it leaves a Mac
+//! in dark wake, without its graphics, and it keeps a closed laptop running (powerd's `PMAssertions.c`). So the options
+//! follow the power source.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -11,12 +15,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(60);
 /// Shortest time between a start of `caffeinate` and the one that replaces it after a failure.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of reading the power source, while the machine is to stay awake.
+const SOURCE_INTERVAL: Duration = Duration::from_secs(5);
 
 static ASSERTION: OnceLock<Mutex<Assertion>> = OnceLock::new();
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PowerSource {
+    DesktopOnMains,
+    LaptopOnMains,
+    /// A laptop's own, or a UPS.
+    Battery,
+}
+
 /// Lets this process prevent sleep. Without this call, [`keep_awake`] and [`stay_awake`] do nothing.
-pub fn enable_sleep_prevention() {
-    ASSERTION.get_or_init(|| Mutex::new(Assertion::new(caffeinate)));
+/// `read_source` may block: a thread of its own calls it.
+pub fn enable_sleep_prevention(read_source: fn() -> Option<PowerSource>) {
+    ASSERTION.get_or_init(|| Mutex::new(Assertion::new(caffeinate, read_source)));
 }
 
 /// Prevents sleep while `is_needed` holds and for a minute more, and never returns.
@@ -45,22 +60,77 @@ impl Drop for AwakeGuard {
 }
 
 fn update(change: impl FnOnce(&mut Assertion, Instant)) {
-    if let Some(assertion) = ASSERTION.get() {
-        change(&mut assertion.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    let Some(shared) = ASSERTION.get() else {
+        return;
+    };
+    let (mut assertion, now) = (lock(shared), Instant::now());
+    change(&mut assertion, now);
+
+    if assertion.is_wanted(now) && !assertion.is_watched {
+        let watcher = std::thread::Builder::new().name("power-source".into());
+        assertion.is_watched = watcher.spawn(move || watch_source(shared)).is_ok();
     }
 }
 
-/// macOS heeds `-s` on mains only; `-w` ends it with this process, however that ends.
-fn caffeinate() -> Command {
+/// Follows the power source until the machine may sleep again. Commands need this too, and have no runtime.
+fn watch_source(shared: &Mutex<Assertion>) {
+    let read_source = lock(shared).read_source;
+    loop {
+        let source = read_source();
+        let (mut assertion, now) = (lock(shared), Instant::now());
+        assertion.set_source(source, now);
+        if !assertion.is_wanted(now) {
+            // The reading would be stale at the next need.
+            (assertion.is_watched, assertion.source) = (false, None);
+            return;
+        }
+
+        drop(assertion);
+        std::thread::sleep(SOURCE_INTERVAL);
+    }
+}
+
+fn lock(shared: &Mutex<Assertion>) -> MutexGuard<'_, Assertion> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The option of `caffeinate` for a power source; `None` lets the Mac sleep.
+fn option_for(source: Option<PowerSource>) -> Option<&'static str> {
+    match source {
+        Some(PowerSource::DesktopOnMains) => Some("-is"),
+        Some(PowerSource::LaptopOnMains) => Some("-i"),
+        Some(PowerSource::Battery) => None,
+        // This one cannot drain a battery.
+        None => Some("-s"),
+    }
+}
+
+/// `-w` ends it with this process, however that ends.
+fn caffeinate(option: &str) -> Command {
     let mut command = Command::new("caffeinate");
-    command.args(["-s", "-w", &std::process::id().to_string()]);
+    command.args([option, "-w", &std::process::id().to_string()]);
     command
+}
+
+struct Holder {
+    process: Child,
+    option: &'static str,
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
 }
 
 /// The process that holds the machine awake, and the reasons for it.
 struct Assertion {
-    command: fn() -> Command,
-    holder: Option<Child>,
+    command: fn(&str) -> Command,
+    read_source: fn() -> Option<PowerSource>,
+    source: Option<PowerSource>,
+    /// Whether a thread keeps `source` current.
+    is_watched: bool,
+    holder: Option<Holder>,
     guards: usize,
     /// Without polls, nothing would end a lingering holder.
     is_polled: bool,
@@ -70,9 +140,12 @@ struct Assertion {
 }
 
 impl Assertion {
-    fn new(command: fn() -> Command) -> Self {
+    fn new(command: fn(&str) -> Command, read_source: fn() -> Option<PowerSource>) -> Self {
         Self {
             command,
+            read_source,
+            source: None,
+            is_watched: false,
             holder: None,
             guards: 0,
             is_polled: false,
@@ -101,34 +174,55 @@ impl Assertion {
         self.reconcile(now);
     }
 
+    fn set_source(&mut self, source: Option<PowerSource>, now: Instant) {
+        // One failed reading must not send a busy desktop into dark wake, which only input ends.
+        if source.is_some() || self.source != Some(PowerSource::DesktopOnMains) {
+            self.source = source;
+        }
+        self.reconcile(now);
+    }
+
+    fn is_wanted(&self, now: Instant) -> bool {
+        self.guards > 0 || self.last_needed.is_some_and(|at| now - at < LINGER)
+    }
+
     fn reconcile(&mut self, now: Instant) {
-        if let Some(Ok(Some(status))) = self.holder.as_mut().map(Child::try_wait) {
+        if let Some(Ok(Some(status))) = self.holder.as_mut().map(|holder| holder.process.try_wait()) {
             self.holder = None;
             self.warn_once(&status);
         }
-        let is_wanted = self.guards > 0 || self.last_needed.is_some_and(|at| now - at < LINGER);
-        if !is_wanted {
-            self.stop();
-        } else if self.holder.is_none() && self.last_start.is_none_or(|at| now - at >= RESTART_INTERVAL) {
-            self.start(now);
+
+        let Some(option) = option_for(self.source).filter(|_| self.is_wanted(now)) else {
+            return self.stop();
+        };
+        let is_due = match &self.holder {
+            Some(holder) => holder.option != option,
+            None => self.last_start.is_none_or(|at| now - at >= RESTART_INTERVAL),
+        };
+        if is_due {
+            self.start(option, now);
         }
     }
 
-    fn start(&mut self, now: Instant) {
+    /// Ends an earlier holder afterwards.
+    fn start(&mut self, option: &'static str, now: Instant) {
         self.last_start = Some(now);
-        let mut command = (self.command)();
+        let mut command = (self.command)(option);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+
         // In a group of its own it misses Ctrl-C, which would look like its failure.
         match command.process_group(0).spawn() {
-            Ok(holder) => self.holder = Some(holder),
-            Err(error) => self.warn_once(&error),
+            Ok(process) => self.holder = Some(Holder { process, option }),
+            Err(error) => {
+                self.holder = None;
+                self.warn_once(&error);
+            }
         }
     }
 
     fn stop(&mut self) {
-        if let Some(mut holder) = self.holder.take() {
+        if self.holder.take().is_some() {
             self.last_start = None;
-            let _ = holder.kill().and_then(|()| holder.wait());
         }
     }
 
@@ -144,11 +238,12 @@ mod tests {
     use super::*;
 
     fn assertion() -> Assertion {
-        Assertion::new(|| {
+        let holder = |_: &str| {
             let mut command = Command::new("sleep");
             command.arg("600");
             command
-        })
+        };
+        Assertion::new(holder, || None)
     }
 
     fn clock() -> impl Fn(u64) -> Instant {
@@ -189,17 +284,41 @@ mod tests {
     }
 
     #[test]
+    fn the_holder_follows_the_power_source() {
+        use PowerSource::{Battery, DesktopOnMains, LaptopOnMains};
+        let (mut assertion, at) = (assertion(), clock());
+        assertion.acquire(at(0));
+
+        for (source, expected) in [
+            (None, Some("-s")),
+            (Some(LaptopOnMains), Some("-i")),
+            (Some(Battery), None),
+            (Some(LaptopOnMains), Some("-i")),
+            (None, Some("-s")),
+            (Some(DesktopOnMains), Some("-is")),
+            (None, Some("-is")),
+            (Some(Battery), None),
+        ] {
+            assertion.set_source(source, at(1));
+            assert_eq!(assertion.holder.as_ref().map(|holder| holder.option), expected, "{source:?}");
+        }
+
+        assertion.release(at(2));
+        assertion.set_source(Some(DesktopOnMains), at(3));
+        assert!(assertion.holder.is_none() && !assertion.has_warned);
+    }
+
+    #[test]
     fn a_holder_that_ends_is_replaced_after_a_pause() -> std::io::Result<()> {
         let (mut assertion, at) = (assertion(), clock());
         assertion.poll(true, at(0));
-        let holder = assertion.holder.as_mut().unwrap();
+        let holder = &mut assertion.holder.as_mut().unwrap().process;
         holder.kill()?;
         holder.wait()?;
         assertion.poll(true, at(4));
         assert!(assertion.holder.is_none() && assertion.has_warned);
         assertion.poll(true, at(5));
         assert!(assertion.holder.is_some());
-        assertion.stop();
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-pub use awake::{AwakeGuard, enable_sleep_prevention, keep_awake, stay_awake};
+pub use awake::{AwakeGuard, PowerSource, enable_sleep_prevention, keep_awake, stay_awake};
 use jumps::JumpWatch;
 pub use jumps::{JUMP_HOLD, Jump};
 pub use sleep::{SleepWatch, next_wake};

@@ -14,6 +14,8 @@ mod macos;
 use macos as system;
 mod open_files;
 mod pmset;
+#[cfg(any(test, target_os = "macos"))]
+mod power_channels;
 mod processes;
 mod ps;
 mod script;
@@ -29,6 +31,7 @@ use std::path::{Path, PathBuf};
 pub use host_name::{bonjour_name, certified_names, host_name};
 pub use kills::{KillCause, KillTally};
 pub use open_files::allow_open_files;
+pub use pmset::PowerSupply;
 pub use processes::ProcessScope;
 pub use sensor::Sensor;
 
@@ -74,7 +77,9 @@ impl Probe {
         let mut report =
             MachineReport { chip: self.chip.clone(), os: self.os.clone(), ..MachineReport::default() };
         if let Some(system) = &mut self.system {
-            system.refresh_memory();
+            // On macOS the total is known from the start, and `sensors` counts the pages.
+            let swap = MemoryRefreshKind::nothing().with_swap();
+            system.refresh_memory_specifics(if cfg!(target_os = "macos") { swap } else { swap.with_ram() });
             let bytes = |n: u64| Reading::Measured(Bytes(n));
             report.memory_total = bytes(system.total_memory());
             report.memory_available = self.sensors.available_memory(system);
@@ -182,9 +187,14 @@ pub fn sleep_minutes() -> Option<u32> {
     is_macos().then(tools::sleep_minutes).flatten()
 }
 
-/// Whether a Mac's `caffeinate` works.
-pub fn can_prevent_sleep() -> bool {
-    tools::output("caffeinate", &["-s", "true"]).is_some()
+/// A Mac's supply; `None` if `pmset` fails, and elsewhere.
+pub fn power_supply() -> Option<PowerSupply> {
+    is_macos().then(tools::power_supply).flatten()
+}
+
+/// The processes on whose behalf a Mac's `caffeinate` stops idle sleep now.
+pub fn idle_sleep_preventers() -> Vec<u32> {
+    pmset::idle_sleep_preventers(&tools::output("pmset", &["-g", "assertions"]).unwrap_or_default())
 }
 
 /// The process that listens on a TCP port of loopback or of all addresses, if the system tells, as it does for this

@@ -4,6 +4,7 @@
 #![expect(unsafe_code, reason = "calls into libSystem; each block states its contract")]
 
 use std::ffi::{CStr, CString};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use pomona_common::machine::report::Thermal;
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use sysinfo::System;
 
+use crate::power_channels::{Channels, Power, Sample};
 use crate::sensor::RawValues;
 use crate::tools::output;
 pub(crate) use crate::tools::{has_battery, listener};
@@ -28,17 +30,15 @@ const PRESSURE_LEVEL: &CStr = c"kern.memorystatus_vm_pressure_level";
 /// The latest readings, taken by a thread of their own: macmon's sampler blocks for the sampling
 /// period and may not move between threads.
 pub(crate) struct Sensors {
-    power: Arc<Mutex<Option<Power>>>,
+    power: Arc<LatestPower>,
     host: libc::mach_port_t,
+    /// Length of the kernel's `vm_statistics64`, once it has answered. libc's is longer than that of macOS 26, which
+    /// logs an error for each such call (omlx#2983). A fixed shorter one fails on macOS 27 (omlx#1749).
+    statistics_words: AtomicU32,
 }
 
-#[derive(Clone)]
-struct Power {
-    read: Instant,
-    watts: f32,
-    rails: Vec<Rail>,
-    gpu: f32,
-}
+/// With the time of its sample.
+type LatestPower = Mutex<Option<(Power, Instant)>>;
 
 impl Sensors {
     pub(crate) fn new(power: bool) -> Self {
@@ -52,27 +52,29 @@ impl Sensors {
             // SAFETY: no arguments; the port is kept for the life of the process.
             #[expect(deprecated, reason = "libc points to a crate of its own for this one call")]
             host: unsafe { libc::mach_host_self() },
+            statistics_words: AtomicU32::new(libc::HOST_VM_INFO64_COUNT),
         }
     }
 
     /// Watts of the whole system with the source, and by rail.
     pub(crate) fn power(&mut self) -> (Reading<Watts>, String, Vec<Rail>) {
-        match self.latest_power() {
-            Some(power) => (Reading::Measured(Watts(power.watts)), POWER_SOURCE.to_owned(), power.rails),
+        let power = self.latest_power();
+        match power.total {
+            Some(watts) => (Reading::Measured(watts), POWER_SOURCE.to_owned(), power.rails),
             None => (Reading::Unavailable, String::new(), Vec::new()),
         }
     }
 
     /// macmon's thread ends on chips that it does not know.
-    fn latest_power(&self) -> Option<Power> {
-        let power = self.power.lock().clone();
-        power.filter(|power| power.read.elapsed() < MAX_READING_AGE)
+    fn latest_power(&self) -> Power {
+        let latest = self.power.lock().clone();
+        latest.filter(|(_, at)| at.elapsed() < MAX_READING_AGE).map(|(power, _)| power).unwrap_or_default()
     }
 
     /// The load of the GPU and the compressor.
     pub(crate) fn conditions(&mut self) -> Conditions {
         Conditions {
-            gpu: Reading::measured(self.latest_power().map(|power| Percent(power.gpu))),
+            gpu: Reading::measured(self.latest_power().gpu_load),
             compressed: Reading::measured(self.pages().map(|pages| pages.compressed())),
             ..Conditions::default()
         }
@@ -114,9 +116,9 @@ impl Sensors {
 
     fn pages(&self) -> Option<Pages> {
         let mut statistics = std::mem::MaybeUninit::<libc::vm_statistics64>::zeroed();
-        let mut count = libc::HOST_VM_INFO64_COUNT;
-        // SAFETY: the buffer is a vm_statistics64, and the count says how long it is; the call
-        // fills it or fails. `sysconf` has no preconditions.
+        let mut count = self.statistics_words.swap(libc::HOST_VM_INFO64_COUNT, Ordering::Relaxed);
+        // SAFETY: the buffer is a vm_statistics64, and the count is at most its length; the call
+        // fills that much or fails. `sysconf` has no preconditions.
         let (status, page) = unsafe {
             let status = libc::host_statistics64(
                 self.host,
@@ -129,6 +131,8 @@ impl Sensors {
         if status != libc::KERN_SUCCESS {
             return None;
         }
+        self.statistics_words.store(count.min(libc::HOST_VM_INFO64_COUNT), Ordering::Relaxed);
+
         // SAFETY: zeroed before and filled by a successful call; every bit pattern is valid.
         let statistics = unsafe { statistics.assume_init() };
         Some(Pages {
@@ -147,30 +151,23 @@ impl Sensors {
 
 /// Ends when the probe is dropped, or at once on a machine without sensors. A panic leaves the process running, with
 /// its power unavailable: one on an unknown chip would recur at every start.
-fn sample_power(latest: &Weak<Mutex<Option<Power>>>) {
+fn sample_power(latest: &Weak<LatestPower>) {
     let Ok(mut sampler) = macmon::Sampler::new() else {
         return;
     };
+    let mut channels = Channels::default();
     while let Some(latest) = latest.upgrade() {
         let metrics = sampler.get_metrics(SAMPLE_MS).ok();
         let failed = metrics.is_none();
-        *latest.lock() = metrics.and_then(|metrics| {
-            // The whole system where the machine has that sensor, else the chip.
-            let watts = if metrics.sys_power > 0.0 { metrics.sys_power } else { metrics.all_power };
-            let rail = |name: &str, power| Rail { name: name.to_owned(), power: Watts(power) };
-            let power = Power {
-                read: Instant::now(),
-                watts,
-                rails: vec![
-                    rail("cpu", metrics.cpu_power),
-                    rail("gpu", metrics.gpu_power),
-                    rail("ane", metrics.ane_power),
-                    rail("dram", metrics.ram_power),
-                ],
-                gpu: (metrics.gpu_active_ratio * 100.0).clamp(0.0, 100.0),
-            };
-            (watts > 0.0).then_some(power)
+        let sample = metrics.map(|metrics| Sample {
+            system_watts: metrics.sys_power,
+            cpu_watts: metrics.cpu_power,
+            gpu_watts: metrics.gpu_power,
+            ane_watts: metrics.ane_power,
+            dram_watts: metrics.ram_power,
+            gpu_load: metrics.gpu_active_ratio,
         });
+        *latest.lock() = sample.map(|sample| (channels.read(sample), Instant::now()));
         if failed {
             std::thread::sleep(Duration::from_millis(u64::from(SAMPLE_MS)));
         }

@@ -3,6 +3,24 @@
 
 use pomona_common::machine::conditions::Supply;
 
+/// What feeds a Mac.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PowerSupply {
+    /// False on a battery and on a UPS.
+    pub is_mains: bool,
+    /// Whether it has a battery of its own.
+    pub has_battery: bool,
+}
+
+/// `pmset -g batt`. Model names of newer Macs do not tell a laptop, but its battery does.
+pub(crate) fn power_supply(text: &str) -> Option<PowerSupply> {
+    let (_, source) = text.lines().next()?.split_once("drawing from ")?;
+    Some(PowerSupply {
+        is_mains: source.starts_with("'AC Power'"),
+        has_battery: text.contains("InternalBattery"),
+    })
+}
+
 /// `pmset -g batt`: what feeds the machine, and the charge of its battery in percent.
 pub(crate) fn battery(text: &str) -> (Option<Supply>, Option<f32>) {
     let supply = match text.lines().next().unwrap_or_default() {
@@ -37,6 +55,16 @@ pub(crate) fn sleep_minutes(text: &str) -> Option<u32> {
     })
 }
 
+/// `pmset -g assertions`: the processes for which a `caffeinate -w` stops idle sleep. Each assertion's line is followed
+/// by its details.
+pub(crate) fn idle_sleep_preventers(text: &str) -> Vec<u32> {
+    let pairs = text.lines().zip(text.lines().skip(1));
+    let idle = pairs
+        .filter(|(line, _)| line.contains("(caffeinate):") && line.contains(" PreventUserIdleSystemSleep "));
+    idle.filter_map(|(_, details)| details.split_once("on behalf of Process ID ")?.1.trim().parse().ok())
+        .collect()
+}
+
 /// `pmset -g assertions`: whether something holds an audio input.
 pub(crate) fn microphone(text: &str) -> Option<bool> {
     (!text.is_empty()).then(|| text.contains("audio-in"))
@@ -69,10 +97,15 @@ pub(crate) fn idle_s(text: &str) -> Option<u64> {
     Some(nanoseconds / 1_000_000_000)
 }
 
-/// `ioreg -n Root -d 1`: whether the screen of the person at the console is locked.
+/// `ioreg -n Root -d 1`: whether the screen of the person at the console is locked. Each login has an entry with a lock
+/// of its own, and those behind the console usually are locked. With none at the console, all must be.
 pub(crate) fn locked(text: &str) -> Option<bool> {
     let users = text.lines().find(|line| line.contains("\"IOConsoleUsers\""))?;
-    Some(users.contains("\"CGSSessionScreenIsLocked\"=Yes"))
+    let is_locked = |login: &str| login.contains("\"CGSSessionScreenIsLocked\"=Yes");
+
+    let mut logins = users.split("},{");
+    let at_console = logins.clone().find(|login| login.contains("\"kCGSSessionOnConsoleKey\"=Yes"));
+    Some(at_console.map_or_else(|| logins.all(is_locked), is_locked))
 }
 
 #[cfg(test)]
@@ -95,11 +128,64 @@ mod tests {
             Some(1)
         );
         assert_eq!(idle_s("    | |   \"HIDIdleTime\" = 12345678901\n"), Some(12));
-        let root =
-            |more: &str| format!("  \"IOConsoleUsers\" = ({{\"kCGSSessionOnConsoleKey\"=Yes{more}}})\n");
-        assert_eq!(locked(&root(",\"CGSSessionScreenIsLocked\"=Yes")), Some(true));
-        assert_eq!(locked(&root("")), Some(false));
+    }
+
+    #[test]
+    fn only_the_lock_of_the_login_at_the_console_counts() {
+        let front = r#"{"kCGSSessionOnConsoleKey"=Yes,"kCGSSessionUserIDKey"=501}"#;
+        let front_locked = r#"{"CGSSessionScreenIsLocked"=Yes,"kCGSSessionOnConsoleKey"=Yes}"#;
+        let behind = r#"{"kCGSSessionOnConsoleKey"=No,"kCGSSessionUserIDKey"=502}"#;
+        let behind_locked = r#"{"kCGSSessionOnConsoleKey"=No,"CGSSessionScreenIsLocked"=Yes}"#;
+
+        for (logins, expected) in [
+            (&[front][..], false),
+            (&[front_locked], true),
+            (&[front, behind_locked], false),
+            (&[behind_locked, front, behind_locked], false),
+            (&[behind, front_locked], true),
+            (&[behind_locked, behind_locked], true),
+            (&[behind_locked, behind], false),
+            (&[], false),
+        ] {
+            let text = format!("  \"IOConsoleUsers\" = ({})\n", logins.join(","));
+            assert_eq!(locked(&text), Some(expected), "{text}");
+        }
         assert_eq!(locked(""), None);
+    }
+
+    #[test]
+    fn a_ups_is_neither_mains_nor_a_laptops_battery() {
+        for (text, expected) in [
+            ("Now drawing from 'AC Power'\n", Some((true, false))),
+            (
+                "Now drawing from 'AC Power'\n -InternalBattery-0 (id=1)\t80%; AC attached\n",
+                Some((true, true)),
+            ),
+            ("Now drawing from 'Battery Power'\n -InternalBattery-0 (id=1)\t80%;\n", Some((false, true))),
+            ("Now drawing from 'AC Power'\n -Back-UPS (id=1)\t100%; charged\n", Some((true, false))),
+            ("Now drawing from 'UPS Power'\n -Back-UPS (id=1)\t90%; discharging\n", Some((false, false))),
+            ("", None),
+        ] {
+            assert_eq!(power_supply(text).map(|one| (one.is_mains, one.has_battery)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_an_idle_assertion_on_behalf_of_a_process_counts() {
+        let assertion = |kind: &str, details: &str| {
+            format!(
+                "   pid 900(caffeinate): [0x000012a400018f01] 00:03:20 {kind} named: \"caffeinate command-line tool\"\n\
+                 \tDetails: caffeinate asserting {details}\n\tLocalized=THE CAFFEINATE TOOL IS PREVENTING SLEEP.\n"
+            )
+        };
+        let text = [
+            "   PreventUserIdleSystemSleep     1\nListed by owning process:\n".to_owned(),
+            assertion("PreventUserIdleSystemSleep", "forever"),
+            assertion("PreventSystemSleep", "on behalf of Process ID 41"),
+            assertion("PreventUserIdleSystemSleep", "on behalf of Process ID 42"),
+            assertion("PreventUserIdleDisplaySleep", "on behalf of Process ID 43"),
+        ];
+        assert_eq!(idle_sleep_preventers(&text.concat()), [42]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::conditions::Conditions;
 
-use crate::pmset;
+use crate::pmset::{self, PowerSupply};
 use crate::sensor::RawValues;
 use crate::tool_output::ToolOutput;
 
@@ -52,9 +52,12 @@ pub(crate) fn sleep_minutes() -> Option<u32> {
     pmset::sleep_minutes(&output("pmset", &["-g"])?)
 }
 
-/// Model names of newer Macs do not tell; `pmset` names the battery of those that have one.
+pub(crate) fn power_supply() -> Option<PowerSupply> {
+    pmset::power_supply(&output("pmset", &["-g", "batt"])?)
+}
+
 pub(crate) fn has_battery() -> bool {
-    output("pmset", &["-g", "batt"]).is_some_and(|text| text.contains("InternalBattery"))
+    power_supply().is_some_and(|supply| supply.has_battery)
 }
 
 /// By `lsof`, which comes with the system: there is no other public way.

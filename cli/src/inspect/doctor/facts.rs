@@ -130,6 +130,8 @@ pub(super) enum SleepPrevention {
     Works,
     /// By `node.keep_awake`.
     Off,
+    OnBattery,
+    /// macOS lists no assertion for the running Pomona.
     Fails,
 }
 

@@ -21,6 +21,7 @@ use pomona_store::links::DanglingLink;
 use serde::{Serialize, Serializer};
 
 use self::cluster::{cluster, coordinators, discovery};
+pub(super) use self::sleep::should_be_held_awake;
 use super::facts::{COORDINATOR_PORT, Facts, ModelProblem, Port, VersionProblem};
 use crate::terminal::format::counted;
 

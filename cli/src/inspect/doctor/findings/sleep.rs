@@ -15,11 +15,15 @@ pub(super) fn sleep(facts: &Facts) -> Option<Finding> {
     let set_power = "`sudo pmset -c sleep 0` keeps it awake on mains".to_owned();
     let (reason, advice) = match (duties.keep_awake(), facts.sleep_prevention) {
         (true, SleepPrevention::Works) => {
+            let lid = if facts.is_laptop { ", while its lid is open" } else { "" };
+            let found = format!("Pomona keeps this machine awake on mains{lid}");
             // Another finding reports a part that is stopped.
-            let keeper = if duties.is_coordinator { facts.setup.coordinator } else { facts.setup.node };
-            return keeper.is_running.then(|| good(what, "Pomona keeps this machine awake on mains"));
+            return should_be_held_awake(facts).then(|| good(what, found));
         }
-        (true, SleepPrevention::Fails) => ("caffeinate fails", set_power),
+        (true, SleepPrevention::OnBattery) => {
+            ("it runs on a battery", "plug it in: Pomona keeps it awake on mains only".to_owned())
+        }
+        (true, SleepPrevention::Fails) => ("caffeinate does not hold it awake for Pomona", set_power),
         (true, SleepPrevention::Off) => (
             "node.keep_awake is false",
             "`pomona config set node.keep_awake true`, and restart Pomona".to_owned(),
@@ -37,6 +41,13 @@ pub(super) fn sleep(facts: &Facts) -> Option<Finding> {
         },
     };
     Some(finding(Level::Warning, what, format!("{sleeps}, because {reason}"), advice))
+}
+
+/// Whether the machine would sleep, and a running part has a reason to prevent that.
+pub(in crate::inspect::doctor) fn should_be_held_awake(facts: &Facts) -> bool {
+    let duties = duties(facts);
+    let keeper = if duties.is_coordinator { facts.setup.coordinator } else { facts.setup.node };
+    facts.sleep_minutes.is_some_and(|minutes| minutes > 0) && duties.keep_awake() && keeper.is_running
 }
 
 fn duties(facts: &Facts) -> Duties {
@@ -81,12 +92,13 @@ mod tests {
 
     #[test]
     fn sleep_is_a_warning_only_where_others_lose_the_machine() {
-        use SleepPrevention::{Fails, Off};
+        use SleepPrevention::{Fails, Off, OnBattery};
         let rack = member(MachineRole::Rack);
         for (facts, expected) in [
             (rack.clone(), Some((Level::Good, "keeps this machine awake"))),
             (member(MachineRole::Rented), Some((Level::Good, "keeps this machine awake"))),
-            (Facts { is_laptop: true, ..founder(2) }, Some((Level::Good, "keeps this machine awake"))),
+            (Facts { is_laptop: true, ..founder(2) }, Some((Level::Good, "while its lid is open"))),
+            (Facts { sleep_prevention: OnBattery, ..founder(2) }, Some((Level::Warning, "on a battery"))),
             (Facts { setup: Setup::default(), ..rack.clone() }, None),
             (Facts { setup: Setup { coordinator: PartState::default(), ..rack.setup }, ..founder(2) }, None),
             (founder(1), Some((Level::Good, "no other machine"))),
