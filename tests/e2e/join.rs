@@ -163,6 +163,8 @@ fn operator_approves_by_fingerprint_words_and_cloned_identity_is_refused() {
     eventually("the approved node answers", SOON, || ask(&cluster).0 == 200);
 
     // A copy of its disk, started elsewhere while it lives.
+    let saved = || std::fs::read_to_string(machine.path("node/told.json")).unwrap_or_default();
+    eventually("it has saved the cluster's models", SOON, || saved().contains(&format!("\"{MODEL}\"")));
     let mut copy = machine.copy();
     copy.start_node("echo");
     eventually("the copy is refused", SOON, || copy.log().contains("another process"));
@@ -171,7 +173,7 @@ fn operator_approves_by_fingerprint_words_and_cloned_identity_is_refused() {
     assert_copy_is_named(&copy);
 
     // The printed remedy makes a node of its own of the copy.
-    let (ok, out, errors) = copy.pomona(&["leave", "--force"]);
+    let (ok, out, errors) = copy.pomona(&["leave", "--force", "--yes"]);
     assert!(ok && !out.contains("node remove"), "that would revoke the original: {out}{errors}");
     let text = token(&cluster, &["--name", "new-mini"]);
     let rejoined = copy.json(&["join", &text, "--coordinator", &cluster.quic()]);
