@@ -355,7 +355,10 @@ impl SessionContext {
             CoordinatorMessage::Contexts(contexts) => {
                 coordinators.learn_contexts(session.peer().role, contexts)
             }
-            CoordinatorMessage::Facts(facts) => coordinators.learn_facts(session.peer().role, *facts),
+            CoordinatorMessage::Facts(facts) => {
+                self.keys.learn_facts(&facts);
+                coordinators.learn_facts(session.peer().role, *facts);
+            }
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }

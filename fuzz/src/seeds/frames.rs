@@ -371,7 +371,7 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
         failed_loads: [model().name].into(),
         ..NodeFacts::default()
     };
-    let withheld = CoordinatorFacts { withheld: [model().name].into(), lacks_models: true };
+    let withheld = CoordinatorFacts { withheld: [model().name].into(), lacks_models: true, has_keys: false };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Facts(Box::new(facts))),
