@@ -8,6 +8,42 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer. Run `pomona doctor` there."
 
+      - alert: PomonaNoLeader
+        expr: pomona_has_leader == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader, so nothing can be changed there. See `pomona coordinator list`."
+
+      # A node is lost when no coordinator has it.
+      - alert: PomonaNodeLost
+        expr: max by (node, name, role) (pomona_node_up) == 0 and on (node) pomona_node_expected == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The {{ $labels.role }} Mac {{ $labels.name }} is lost. See `pomona nodes`, and run `pomona doctor` there."
+
+      # Requests at the coordinators' endpoints and at the nodes' own. Every coordinator reports all nodes.
+      - record: pomona:request_outcomes:rate3m
+        expr: >-
+          sum by (class, outcome) (
+            rate(pomona_request_outcomes_total[3m])
+            or max without (instance) (rate(pomona_node_request_outcomes_total[3m]))
+          )
+
+      # Bulk clients are slowed with 429 on purpose. `for` outlasts the rate's window, so one burst raises nothing.
+      - alert: PomonaRequestsFailing
+        expr: >-
+          sum by (class) (
+            pomona:request_outcomes:rate3m{outcome="failed"}
+            or pomona:request_outcomes:rate3m{outcome="overloaded", class="interactive"}
+          )
+          / sum by (class) (pomona:request_outcomes:rate3m{outcome=~"finished|overloaded|failed"}) > 0.05
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.class }} requests fail. See `pomona status`."
+
       - alert: PomonaNoModelLoaded
         expr: absent(pomona_model_weight_bytes) and on () max(up{job="pomona"}) == 1
         for: 10m

@@ -6,7 +6,10 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: pomona
-    # Where the endpoint asks for keys:
+    # Where the endpoint asks for keys, save one as pomona.key beside this file:
     # authorization: { credentials_file: pomona.key }
+    # Where it serves TLS, run `pomona tls root > pomona.crt` beside this file:
+    # scheme: https
+    # tls_config: { ca_file: pomona.crt }
     static_configs:
       - targets: ["127.0.0.1:7711"]

@@ -1,56 +1,67 @@
 //! The manual's scrape configuration, dashboard and alert rules in a running Prometheus.
 
-use std::fs;
-use std::process::{Command, Stdio};
+mod outage;
+mod prometheus;
 
-use pomona_rig::Process;
-use pomona_tests::{Cluster, SOON, agent, eventually, free_port, get_from, greedy, installed, root, send};
+use std::fs;
+use std::process::Command;
+
+use pomona_tests::{Cluster, Machine, SOON, eventually, get_from, greedy, post_to, root, send};
 use serde_json::Value;
 
-struct Prometheus {
-    _process: Process,
-    port: u16,
+use self::prometheus::{Prometheus, manual, program};
+
+#[test]
+#[ignore = "needs Prometheus"]
+fn rules_fire_for_outages_and_stay_quiet_otherwise() {
+    let cases = root().join("tests/e2e/monitoring/alerts_test.yml");
+    let mut promtool = Command::new(program().with_file_name("promtool"));
+    let output = promtool.args(["test", "rules"]).arg(cases).output().unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&said));
 }
 
-impl Prometheus {
-    fn start(program: &str, cluster: &Cluster) -> Self {
-        let folder = cluster.state.path();
-        let config = manual("prometheus.yml").replace("7711", &cluster.coordinator.to_string());
-        fs::write(folder.join("prometheus.yml"), config.replace("15s", "1s")).unwrap();
-        fs::write(folder.join("alerts.yml"), manual("alerts.yml")).unwrap();
-        let port = free_port();
-        let mut command = Command::new(program);
-        command.current_dir(folder).stderr(Stdio::null());
-        command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
-        let prometheus = Self { _process: Process::spawn(&mut command).unwrap().without_grace(), port };
-        eventually("Prometheus accepts the files", SOON, || get_from(port, "/-/ready").0 == 200);
-        prometheus
+#[test]
+#[ignore = "needs Prometheus"]
+fn the_sample_configuration_scrapes_over_tls_with_a_key() {
+    let mut machine = Machine::empty();
+    machine.set("POMONA_TLS_ISSUER", "cluster");
+    machine.set("POMONA_REQUIRE_KEYS", "true");
+    machine.start_coordinator();
+    eventually("it leads", SOON, || machine.pomona(&["status"]).0);
+
+    let folder = tempfile::tempdir().unwrap();
+    for (file, command) in
+        [("pomona.key", &["key", "create", "prometheus"][..]), ("pomona.crt", &["tls", "root"][..])]
+    {
+        let (ok, printed, errors) = machine.pomona(command);
+        assert!(ok, "{errors}");
+        fs::write(folder.path().join(file), printed).unwrap();
+    }
+    let mut config = manual("prometheus.yml").replace("15s", "1s");
+    for setting in ["authorization:", "scheme: https", "tls_config:"] {
+        let commented = format!("# {setting}");
+        assert!(config.contains(&commented), "{setting}");
+        config = config.replace(&commented, setting);
     }
 
-    fn has_data(&self, query: &str) -> bool {
-        let request = agent().get(format!("http://127.0.0.1:{}/api/v1/query", self.port));
-        let answer: Value = request.query("query", query).call().unwrap().body_mut().read_json().unwrap();
-        assert_eq!(answer["status"], "success", "{query}: {answer}");
-        answer["data"]["result"].as_array().unwrap().iter().any(|series| series["value"][1] != "NaN")
-    }
-}
-
-fn manual(file: &str) -> String {
-    fs::read_to_string(root().join("docs/monitoring").join(file)).unwrap()
+    let prometheus = Prometheus::start(folder.path(), &config, machine.coordinator);
+    eventually("a scrape succeeds", SOON, || prometheus.has_data("pomona_has_leader == 1"));
 }
 
 #[test]
 #[ignore = "needs Prometheus"]
 fn every_panel_has_data_and_alerts_fire() {
-    let program = installed("POMONA_TEST_PROMETHEUS").display().to_string();
     let script = tempfile::NamedTempFile::new().unwrap();
     fs::write(&script, r#"{"power_watts": 20, "pressure_percent": 5, "swap_used_bytes": 1}"#).unwrap();
     let cluster = Cluster::configured("mlx", &format!("[probe]\nscript = {:?}\n", script.path()));
-    let prometheus = Prometheus::start(&program, &cluster);
+    let config = manual("prometheus.yml").replace("15s", "1s");
+    let prometheus = Prometheus::start(cluster.state.path(), &config, cluster.coordinator);
     // Only batch misses its budget: late interactive answers would trip the tail gate on a slow machine.
     let budgets = ["slo", "set", "batch.ttft_ms=1", "interactive.ttft_ms=60000"];
     assert!(cluster.pomona(&budgets).0);
+    // An outcome at the node's own endpoint, for the coordinator to pass on.
+    assert_eq!(post_to(cluster.node, "/v1/chat/completions", &Value::Null).0, 400);
     let mut body = greedy("Count to ten", 3);
     body["stream"] = true.into();
     let mut expect_data = |query: &str| {

@@ -39,6 +39,8 @@ pub(crate) enum Kind {
     Journeys,
     /// Many seeded sequences of operators' commands, with jobs and streams in flight.
     Sequence,
+    /// The manual's alerts in a real Prometheus, while a rack node dies and returns and laptops are away.
+    Alerts,
     /// A hot laptop sheds batch work.
     Offload,
     /// A long conversation leaves a laptop with its KV, over a link of 1 Gbit/s. Needs root.
@@ -72,10 +74,11 @@ pub(crate) enum Kind {
 }
 
 /// Tests that only their own kind runs.
-const LONG_TESTS: [(Group, &str); 10] = [
+const LONG_TESTS: [(Group, &str); 11] = [
     (selection::INSTALL, "install"),
     (selection::AGENT, "agent"),
     (selection::ACCEPT, "accept"),
+    (selection::ALERTS, "alerts"),
     (selection::BATCHES, "batches"),
     (selection::UPDATE, "update"),
     (selection::LONG_SCENARIOS, "cluster"),
@@ -124,6 +127,7 @@ pub(crate) fn test(kind: Option<Kind>, seeds: &SequenceOptions, report: &mut Rep
         Some(Kind::Servers) => other_servers(&built)?,
         Some(Kind::Page) => page_with_pictures(&built)?,
         Some(Kind::Accept) => alone(&built, selection::ACCEPT.filterset)?,
+        Some(Kind::Alerts) => alerts(&built)?,
         Some(Kind::Rack) => built.tests(selection::RACK.filterset),
         Some(Kind::Models) => models(&built)?,
         Some(Kind::Agent) => agent(&built, report)?,
@@ -277,6 +281,12 @@ fn long_journeys(built: &Built, report: &mut Report) -> anyhow::Result<Command> 
     report.step("packages", || dist::pack(&built.programs, &packages, None))?;
     let mut command = alone(built, selection::JOURNEYS.filterset)?;
     command.env("POMONA_TEST_CLUSTER", "full").env("POMONA_TEST_CLIENTS", python::install("clients")?);
+    Ok(command)
+}
+
+fn alerts(built: &Built) -> anyhow::Result<Command> {
+    let mut command = built.tests(selection::ALERTS.filterset);
+    command.arg("--no-capture").env("POMONA_TEST_PROMETHEUS", prometheus::program()?);
     Ok(command)
 }
 

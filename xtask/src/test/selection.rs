@@ -67,7 +67,9 @@ pub(super) const ADDRESS_SPACES: Group = Group {
 pub(super) const PAGE: Group =
     Group { name: "the page in a browser", filterset: "binary(=e2e) and test(/^page::/)" };
 pub(super) const MONITORING: Group =
-    Group { name: "dashboard and alerts", filterset: "binary(=e2e) and test(every_panel_has_data)" };
+    Group { name: "dashboard and alerts", filterset: "binary(=e2e) and test(/^monitoring::/)" };
+pub(super) const ALERTS: Group =
+    Group { name: "alerts of an outage", filterset: "binary(=e2e) and test(/^monitoring::outage::/)" };
 pub(super) const JOURNEYS: Group = Group { name: "the guide's commands", filterset: "binary(=journeys)" };
 pub(super) const ZSH: Group = Group { name: "commands pasted into zsh", filterset: "test(/zsh/)" };
 pub(super) const MAC_DISK: Group = Group {
