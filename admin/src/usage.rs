@@ -29,6 +29,7 @@ pub struct CurrentUsage {
     /// The month's requests without a key, by the machine that sent them. Coordinators before 0.5.0 send none.
     #[serde(default)]
     pub senders: Vec<Totals>,
-    /// The newest usage records of each class, as their endpoints wrote them.
+    /// The newest usage records of each class, as their endpoints wrote them. One without a key also has the name of
+    /// its `sender`, if that is known.
     pub latest: Vec<Value>,
 }

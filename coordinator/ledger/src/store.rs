@@ -147,7 +147,7 @@ impl Ledger {
         }
         books.insert(0, open);
         books.truncate(MAX_OPEN_BOOKS);
-        self.note_latest(&new);
+        self.note_latest(&new, None);
         Ok(new.len())
     }
 
@@ -196,7 +196,13 @@ impl Ledger {
         for record in records.iter().filter(|record| !record.has_key) {
             lines.push((record.at_s, Attribution::line(&record.text, sender)?));
         }
-        self.add_by_month(Book::Senders, lines)
+        self.add_by_month(Book::Senders, lines)?;
+
+        // Otherwise only the next summary would name the sender of the latest records.
+        let keyless =
+            Vec::from_iter(records.iter().filter(|record| !record.has_key).map(|record| &record.text));
+        self.note_latest(&keyless, Some(sender));
+        Ok(())
     }
 
     fn add_by_month(
@@ -320,15 +326,16 @@ impl Ledger {
         self.parsed(Book::Steps)
     }
 
-    /// The newest usage records of each class, among those added or summed up since the start.
-    pub fn latest(&self) -> Vec<Value> {
-        self.latest.lock().records()
+    /// The newest usage records of each class, among those added or summed up since the start. One without a
+    /// key has the name of its `sender`, if that is known.
+    pub fn latest(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {
+        self.latest.lock().records(name_of)
     }
 
-    fn note_latest(&self, lines: &[&String]) {
+    fn note_latest(&self, lines: &[&String], sender: Option<IngressId>) {
         for &line in lines {
             if let Ok(record) = serde_json::from_str::<Record>(line) {
-                self.latest.lock().add(&record, line.clone());
+                self.latest.lock().add(&Record { sender, ..record }, line.clone());
             }
         }
     }

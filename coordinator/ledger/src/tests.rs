@@ -229,7 +229,7 @@ fn the_latest_records_outlast_a_batch_job_and_a_restart() {
     before.add_records(lines.collect(), None).unwrap();
     let after = open(root.path().join("ledger"));
     december(&after);
-    for latest in [before.latest(), after.latest()] {
+    for latest in [before.latest(|_| None), after.latest(|_| None)] {
         assert_eq!(latest.len(), 1 + crate::latest::RECORDS_OF_CLASS);
         assert_eq!(latest[0], chat);
         assert_eq!(latest.last(), Some(&record(DECEMBER_S + 200, 1)));

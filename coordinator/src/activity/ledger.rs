@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use pomona_common::policy::spending::IngressId;
 use pomona_ledger::Ledger;
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -37,8 +38,8 @@ impl AsyncLedger {
         })
     }
 
-    pub(crate) fn latest(&self) -> Vec<Value> {
-        self.ledger.latest()
+    pub(crate) fn latest(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {
+        self.ledger.latest(name_of)
     }
 }
 

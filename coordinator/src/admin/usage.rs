@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
+use pomona_common::policy::spending::IngressId;
+use pomona_decide::ClusterState;
 use pomona_ledger::{Month, SeriesIndex, Steps, Summary, Totals, UsageSeries};
 use tokio::sync::Mutex;
 
@@ -60,11 +62,27 @@ async fn present(admin: AdminCaller, cache: Arc<Mutex<Cache>>) -> Result<Current
         (cache.keys, cache.senders) = (summary.keys, summary.senders);
         cache.renew(began, began.elapsed());
     }
+
+    let state = admin.backend.replica.known();
     Ok(CurrentUsage {
         month: cache.keys.clone(),
         senders: cache.senders.clone(),
-        latest: admin.peers.ledger().latest(),
+        latest: admin.peers.ledger().latest(|sender| sender_name(&state, sender)),
     })
+}
+
+/// Both endpoints of one machine go by the name of its node.
+fn sender_name(state: &ClusterState, sender: IngressId) -> Option<String> {
+    match sender {
+        IngressId::Node(id) => {
+            let member = state.nodes.get(&id).map(|node| &node.name);
+            member.or_else(|| state.revoked.get(&id).map(|node| &node.name)).cloned()
+        }
+        IngressId::Coordinator(number) => match state.node_beside(number) {
+            Some(node) => Some(state.node_name(node)),
+            None => state.coordinators.get(&number).map(|coordinator| coordinator.name.clone()),
+        },
+    }
 }
 
 async fn series(

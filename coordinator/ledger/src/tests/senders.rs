@@ -57,6 +57,26 @@ fn every_record_without_a_key_has_one_sender() {
 }
 
 #[test]
+fn the_latest_records_name_their_senders() {
+    let root = tempfile::tempdir().unwrap();
+    let (ledger, peer) = (with_laptops(root.path().join("a")), open(root.path().join("b")));
+    let [plain, mut forged, mut keyed] = [1, 2, 3].map(|nth| record(DECEMBER_S + nth, 1));
+    forged["sender"] = "ada".into();
+    keyed["sender"] = "ada".into();
+    keyed["key"] = json!(KeyId::from_bits(1));
+    deliver(&ledger, Origin::Node(ADA), &[plain.to_string()]);
+    deliver(&ledger, Origin::Node(BOB), &[forged.to_string(), keyed.to_string()]);
+    copy(&ledger, &peer);
+    december(&peer);
+
+    let name_of = |sender| Some(String::from(if sender == IngressId::Node(ADA) { "ada" } else { "bob" }));
+    for ledger in [ledger, peer] {
+        let names = Vec::from_iter(ledger.latest(name_of).iter().map(|record| record["sender"].clone()));
+        assert_eq!(names, [json!("ada"), json!("bob"), json!(null)]);
+    }
+}
+
+#[test]
 fn a_node_cannot_book_its_requests_to_another_machine() {
     let root = tempfile::tempdir().unwrap();
     let ledger = with_laptops(root.path().join("ledger"));
