@@ -97,6 +97,9 @@ pub struct NodeIdentity {
     pub approved: bool,
     /// Fingerprint of its key; `None` for a node that runs beside a coordinator and never joined.
     pub words: Option<String>,
+    /// The number of the coordinator on its machine. Coordinators up to 0.5.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coordinator: Option<u64>,
 }
 
 /// Exactly one of the fields is set.

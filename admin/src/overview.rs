@@ -79,6 +79,9 @@ pub struct NodeOverview {
     /// As [`NodeStatus::declines`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
+    /// The number of the coordinator on its machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coordinator: Option<u64>,
     pub availability: Availability,
     pub lease: Option<Lease>,
     pub shed: Option<ShedSummary>,
@@ -137,7 +140,7 @@ pub struct ClassLoad {
 }
 
 impl NodeOverview {
-    pub fn new(node: NodeStatus, progress: Option<Vec<ModelProgress>>) -> Self {
+    pub fn new(node: NodeStatus, progress: Option<Vec<ModelProgress>>, coordinator: Option<u64>) -> Self {
         let shed = node.shed.map(|shed| ShedSummary {
             level: shed.shedding.shed_level,
             since_s: shed.since_s,
@@ -153,6 +156,7 @@ impl NodeOverview {
             presence: node.presence,
             stopped: node.stopped,
             declines: node.declines,
+            coordinator,
             availability: node.availability,
             lease: node.lease,
             shed,

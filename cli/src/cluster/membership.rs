@@ -191,10 +191,19 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
         job_losses::announce_of_node(config, node);
     }
     last_copies::confirm_loss(config, node, &question, asks)?;
+
+    let has_coordinator =
+        call(config, &api::SHOW_NODE, [&node], &()).is_ok_and(|shown| shown.coordinator.is_some());
     job_losses::report(&call(config, &api::REVOKE_NODE, [&node], &())?);
-    tables::say(&format!(
-        "{node} is revoked. With a new token (`pomona token create`) the machine joins as a new node."
-    ));
+
+    let way_back = match has_coordinator {
+        true => {
+            "Its coordinator stays in the cluster. To add the node again, run `pomona doctor` on that machine and \
+             follow the advice."
+        }
+        false => "With a new token (`pomona token create`) the machine joins as a new node.",
+    };
+    tables::say(&format!("{node} is revoked. {way_back}"));
     Ok(())
 }
 

@@ -156,6 +156,7 @@ async fn show_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<No
         name: record.name,
         role: record.role,
         approved: record.approved,
+        coordinator: state.coordinator_beside(id),
     })
 }
 

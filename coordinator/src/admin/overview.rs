@@ -34,7 +34,8 @@ async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overvie
     let state = backend.replica.known();
     let nodes = status::nodes(&state, &backend.sessions, now_s).into_iter().map(|node| {
         let progress = backend.sessions.get(node.id).map(|connected| connected.snapshot().progress.clone());
-        NodeOverview::new(node, progress)
+        let coordinator = state.coordinator_beside(node.id);
+        NodeOverview::new(node, progress, coordinator)
     });
     let former = state.revoked.iter().filter(|(_, node)| node.revoked_s + FORMER_NAME_S > now_s);
     Ok(Overview {

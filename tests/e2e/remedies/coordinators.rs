@@ -56,6 +56,23 @@ fn stopped_coordinators_start_again_and_one_leaves_a_laptop() {
 }
 
 #[test]
+fn a_removed_node_whose_machine_became_a_coordinator_returns() {
+    let mut desk = machine();
+    desk.start_coordinator();
+    STATUS.shows(&desk, "coordinator 1 leads");
+    let mut mini = machine();
+    mini.join(&desk, &["token", "create"]);
+    mini.join(&desk, &["coordinator", "add"]);
+    mini.start_up("echo");
+    STATUS.shows(&desk, "1 of 1 connected");
+
+    let (_, advice, errors) = desk.pomona(&["node", "remove", mini.node_id().trim(), "--yes"]);
+    assert!(advice.contains("`pomona doctor`"), "{advice}{errors}");
+    Doctor.shows(&mini, "is revoked for good").follow_all(&mut mini);
+    STATUS.shows(&desk, "1 of 1 connected");
+}
+
+#[test]
 fn a_node_follows_its_coordinator_to_another_address() {
     let mut desk = machine();
     desk.start_coordinator();

@@ -1,6 +1,7 @@
 //! Findings about a node that the coordinators refuse. They replace all findings about the network.
 
-use pomona_common::NodeRefusal;
+use pomona_admin::shell_word;
+use pomona_common::{NodeRefusal, StateFolder};
 
 use super::{Finding, Level, PLACE, finding};
 use crate::inspect::doctor::facts::Facts;
@@ -11,11 +12,20 @@ pub(super) fn refusal(facts: &Facts) -> Option<Finding> {
     let of_status = facts.status.iter().filter_map(|status| status.as_ref().err());
     let refusals = Vec::from_iter(of_probes.chain(of_status).filter_map(|why| NodeRefusal::in_message(why)));
     if refusals.contains(&NodeRefusal::Revoked) {
+        // `join` refuses a coordinator's machine. Without a membership its node uses the cluster's authority.
+        let remedy = if facts.is_coordinator {
+            let state = StateFolder::new(&facts.state);
+            let [membership, id] =
+                [state.membership(), state.own_id()].map(|path| shell_word(&path.to_string_lossy()));
+            format!("to add it as a new node: `rm -r {membership} {id}`, {}", facts.setup.restart_commands())
+        } else {
+            "to return, run `pomona token create` on an operator's machine, and the line that it prints here; `pomona leave` forgets the cluster".to_owned()
+        };
         return Some(finding(
             Level::Bad,
             PLACE,
             format!("this machine was removed from the cluster: node {node} is revoked for good"),
-            "to return, run `pomona token create` on an operator's machine, and the line that it prints here; `pomona leave` forgets the cluster",
+            remedy,
         ));
     }
     refusals.contains(&NodeRefusal::Unapproved).then(|| {
