@@ -113,8 +113,22 @@ fn manual_of(program: &Path) -> Option<PathBuf> {
 
 pub(crate) fn completions(shell: clap_complete::Shell) -> String {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut without_hidden(), "pomona", &mut script);
+    clap_complete::generate(shell, &mut with_choices(without_hidden()), "pomona", &mut script);
     String::from_utf8_lossy(&script).into_owned()
+}
+
+/// Lists the values of roles and classes, for which shells would offer file names. Commands parse them with errors of
+/// their own, so only completions get these lists.
+fn with_choices(command: Command) -> Command {
+    let listed = command.mut_args(|argument| match argument.get_id().as_str() {
+        // `node role` cannot make a machine a rented one.
+        "role" if argument.is_positional() => argument.value_parser(["laptop", "rack"]),
+        "role" => argument.value_parser(["laptop", "rack", "rented"]),
+        "class" | "classes" => argument.value_parser(["interactive", "background", "batch", "any"]),
+        "pools" => argument.value_parser(["laptop", "rack", "rented", "any"]),
+        _ => argument,
+    });
+    listed.mut_subcommands(with_choices)
 }
 
 /// The commands that people type.

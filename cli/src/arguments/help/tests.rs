@@ -1,3 +1,5 @@
+use pomona_common::{Class, MachineRole};
+
 use super::*;
 
 #[path = "../../../../tests/src/manual.rs"]
@@ -64,6 +66,22 @@ fn commands_outside_the_short_help_have_help_suggestions_and_completions() {
     for name in GROUPS.iter().flat_map(|(_, names)| names.iter()) {
         assert!(script.contains(&format!("-a \"{name}\"")), "{name}");
     }
+}
+
+#[test]
+fn roles_and_classes_complete_to_their_values() {
+    let script = completions(clap_complete::Shell::Zsh);
+    let roles = MachineRole::ALL.map(|role| role.to_string()).join(" ");
+    let classes = Class::ALL.map(Class::as_str).join(" ") + " any";
+    let pools = format!("{roles} any");
+    for (flag, values) in
+        [("--role=", &roles), ("--class=", &classes), ("--allow-class=", &classes), ("--pool=", &pools)]
+    {
+        let lines = Vec::from_iter(script.lines().filter(|line| line.contains(flag)));
+        let has_values = |line: &&str| line.contains(&format!(":({values})"));
+        assert!(!lines.is_empty() && lines.iter().all(has_values), "{flag} {lines:#?}");
+    }
+    assert!(script.contains(":(laptop rack)"));
 }
 
 /// Each line of the file is a command with its flags. Lines and flags may be added, and never removed.
