@@ -244,6 +244,12 @@ install_tree() {
     if [ -n "$before" ]; then
         echo "It replaces $before. Restart Pomona where it runs."
     else
+        case "${SHELL:-}" in
+            */zsh)
+                echo "For completions in zsh, add this to ~/.zshrc:"
+                echo "  fpath=(\"$prefix/share/zsh/site-functions\" \$fpath); autoload -Uz compinit; compinit"
+                ;;
+        esac
         echo "Next: 'pomona up' starts a cluster, the line from 'pomona token create' joins one."
     fi
 }

@@ -25,6 +25,7 @@ fn install(home: &Path, arguments: &[&str]) -> Result<String, String> {
         // `--uninstall` clears the disk cache, which must not be the developer's.
         .env("POMONA_STATE", home.join(".pomona"))
         .env("POMONA_TEST_ROOT", home)
+        .env("SHELL", "/bin/zsh")
         .env("no_proxy", "127.0.0.1")
         .output()
         .unwrap();
@@ -80,7 +81,10 @@ fn the_archive_is_installed_updated_and_removed() {
     let home = tempfile::Builder::new().prefix("a home ").tempdir().unwrap();
     let (home, prefix) = (home.path(), home.path().join(".local"));
     let url = serve(&programs().join("dist"));
-    assert!(install(home, &["--from", &url]).unwrap().contains("pomona up"));
+    let advice = install(home, &["--from", &url]).unwrap();
+    assert!(advice.contains("pomona up"), "{advice}");
+    let searched = advice.split_once("fpath=(\"").and_then(|(_, rest)| rest.split_once('"')).unwrap().0;
+    assert!(searched.starts_with('/') && Path::new(searched).join("_pomona").is_file(), "{advice}");
     for (file, text) in [
         ("man/man1/pomona-model-pull.1", "GGUF"),
         ("zsh/site-functions/_pomona", "uncordon"),

@@ -43,9 +43,12 @@ Description: {SUMMARY}
 
 /// A Homebrew formula for the archive at `url`. It picks the build of MLX as `install.sh` does.
 pub(super) fn formula(url: &str, sha256: &str) -> String {
+    // Only the address of a release names the project's page.
+    let repository = url.split_once("/releases/download/");
+    let homepage = repository.map(|(page, _)| format!("\n  homepage \"{page}\"")).unwrap_or_default();
     format!(
         r##"class Pomona < Formula
-  desc "{SUMMARY}"
+  desc "{SUMMARY}"{homepage}
   url "{url}"
   version "{VERSION}"
   sha256 "{sha256}"
@@ -70,6 +73,15 @@ pub(super) fn formula(url: &str, sha256: &str) -> String {
     prefix.install "bin", "libexec", "share"
   end
 
+  def caveats
+    <<~EOS
+      Restart Pomona after `brew upgrade`, which deletes the folder from which a running node starts its engine.
+      For a service:
+        sudo launchctl kickstart -k system/dev.pomona.node
+      On a coordinator's machine, do the same for dev.pomona.coordinator.
+    EOS
+  end
+
   test do
     assert_match version.to_s, shell_output("#{{bin}}/pomona --version")
     assert_match "mlx_version", shell_output("#{{libexec}}/pomona/pomona-engine info")
@@ -77,4 +89,16 @@ pub(super) fn formula(url: &str, sha256: &str) -> String {
 end
 "##
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_formulas_homepage_is_the_repository_of_its_release() {
+        let released = formula("https://example.com/team/pomona/releases/download/v1/pomona.tar.gz", "0");
+        assert!(released.contains("\n  homepage \"https://example.com/team/pomona\"\n  url "), "{released}");
+        assert!(!formula("file:///dist/pomona.tar.gz", "0").contains("homepage"));
+    }
 }
