@@ -1,10 +1,10 @@
-//! Stand-ins for servers that do not run here, adopted: mlx-batch-server and macMLX, as far as what they speak is
-//! documented. docs/reference/platforms.md says that neither was the real one. The stand-in for Ollama follows 0.24.0's answers.
+//! Stand-ins for servers that do not run here, adopted: mlx-batch-server by its documentation, and macMLX 0.8 by its
+//! source. docs/reference/platforms.md says that neither was the real one. The stand-in for Ollama follows 0.24.0's answers.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy, post_to};
@@ -21,8 +21,10 @@ struct StandIn {
     port: u16,
     /// Whether it reports its load, as mlx-batch-server does.
     tells: bool,
-    /// Whether its model is in memory; macMLX does not answer before it is loaded.
-    is_loaded: AtomicBool,
+    /// macMLX lists only the model in its memory, loads the one that a chat names, and streams no usage.
+    is_macmlx: bool,
+    /// The model in macMLX's memory.
+    loaded: Mutex<Option<&'static str>>,
     /// Requests that it works on.
     active: AtomicU64,
     /// Requests of other clients that wait.
@@ -36,10 +38,6 @@ struct StandIn {
 
 impl StandIn {
     /// It listens until the test's process ends.
-    fn start(tells: bool, is_loaded: bool) -> Arc<Self> {
-        Self::listen(Self { tells, is_loaded: is_loaded.into(), ..Self::default() })
-    }
-
     fn listen(server: Self) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Arc::new(Self { port: listener.local_addr().unwrap().port(), ..server });
@@ -56,6 +54,10 @@ impl StandIn {
 
     fn url(&self) -> String {
         format!("http://127.0.0.1:{}/v1", self.port)
+    }
+
+    fn load(&self, model: &'static str) {
+        *self.loaded.lock().unwrap() = Some(model);
     }
 
     fn answer(&self, socket: TcpStream) -> std::io::Result<()> {
@@ -88,7 +90,9 @@ impl StandIn {
                 document(&socket, status, &answer)
             }
             Some("/v1/models") => {
-                document(&socket, 200, &json!({"object": "list", "data": [{"id": UPSTREAM_MODEL}]}))
+                let listed = if self.is_macmlx { *self.loaded.lock().unwrap() } else { Some(UPSTREAM_MODEL) };
+                let data = Vec::from_iter(listed.map(|id| json!({ "id": id })));
+                document(&socket, 200, &json!({"object": "list", "data": data}))
             }
             Some("/v1/batch/stats") if self.tells => document(&socket, 200, &self.stats()),
             Some("/v1/chat/completions") if self.is_encoder => {
@@ -99,13 +103,11 @@ impl StandIn {
                     json!([{"index": 0, "relevance_score": 0.25}, {"index": 1, "relevance_score": 0.5}]);
                 document(&socket, 200, &json!({ "results": results }))
             }
-            Some("/v1/chat/completions") if !self.is_loaded.load(Ordering::SeqCst) => {
-                let error = json!({"message": "load a model first", "type": "invalid_request_error", "code": "model_not_loaded"});
-                document(&socket, 503, &json!({ "error": error }))
-            }
             Some("/v1/chat/completions" | "/v1/completions") => {
+                self.load(UPSTREAM_MODEL);
                 self.active.fetch_add(1, Ordering::SeqCst);
-                let done = stream(&socket, &serde_json::from_slice(&body).unwrap_or_default());
+                let done =
+                    stream(&socket, &serde_json::from_slice(&body).unwrap_or_default(), !self.is_macmlx);
                 self.active.fetch_sub(1, Ordering::SeqCst);
                 done
             }
@@ -177,7 +179,7 @@ fn embeddings(asked: &Value) -> Value {
 }
 
 /// An answer of as many words as are asked for, streamed.
-fn stream(mut socket: &TcpStream, asked: &Value) -> std::io::Result<()> {
+fn stream(mut socket: &TcpStream, asked: &Value, has_usage: bool) -> std::io::Result<()> {
     let tokens = asked["max_tokens"].as_u64().unwrap_or(1);
     write!(socket, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n")?;
     let mut send = |event: Value| write!(socket, "data: {event}\n\n");
@@ -186,7 +188,9 @@ fn stream(mut socket: &TcpStream, asked: &Value) -> std::io::Result<()> {
         std::thread::sleep(Duration::from_millis(10));
     }
     send(json!({"choices": [{"index": 0, "delta": {}, "finish_reason": "length"}]}))?;
-    send(json!({"choices": [], "usage": {"prompt_tokens": 3, "completion_tokens": tokens}}))?;
+    if has_usage {
+        send(json!({"choices": [], "usage": {"prompt_tokens": 3, "completion_tokens": tokens}}))?;
+    }
     write!(socket, "data: [DONE]\n\n")
 }
 
@@ -205,7 +209,7 @@ fn interactive(home: &Cluster) -> u64 {
 
 #[test]
 fn directly_used_batch_server_sheds_batch_work() {
-    let server = StandIn::start(true, true);
+    let server = StandIn::listen(StandIn { tells: true, ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let adopt = ["engine", "adopt", &server.url(), "--name", SERVED, "--slots", "2"];
     let (ok, _, errors) = home.pomona(&adopt);
@@ -241,16 +245,18 @@ fn directly_used_batch_server_sheds_batch_work() {
 
 #[test]
 fn server_is_adopted_once_its_model_loads() {
-    let server = StandIn::start(false, false);
+    let server = StandIn::listen(StandIn { is_macmlx: true, ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let url = server.url();
     let adopt = ["engine", "adopt", &url, "--name", SERVED];
     let (ok, _, errors) = home.pomona(&adopt);
-    assert!(!ok && errors.contains("model_not_loaded"), "{errors}");
-    server.is_loaded.store(true, Ordering::SeqCst);
+    assert!(!ok && errors.contains("load one there first"), "{errors}");
+    server.load(UPSTREAM_MODEL);
     let (ok, _, errors) = home.pomona(&adopt);
     assert!(ok, "{errors}");
     eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
+    let (_, answer) = ask(&home, SERVED, 3);
+    assert!(answer.contains(r#""completion_tokens":3"#), "{answer}");
     let fill = json!({ "model": SERVED, "prompt": "a", "suffix": "b" });
     let (status, answer) = post_to(home.node, "/v1/completions", &fill);
     assert!(status == 400 && answer.to_string().contains("its server ignores `suffix`"), "{answer}");
@@ -265,6 +271,25 @@ fn server_is_adopted_once_its_model_loads() {
         let (status, answer) = post_to(port, "/v1/embeddings", &own);
         assert!(status == 400 && answer.to_string().contains("does not support embeddings"), "{answer}");
     }
+}
+
+#[test]
+fn macmlx_is_not_benchmarked_and_serves_only_while_it_has_the_model() {
+    let server = StandIn::listen(StandIn { is_macmlx: true, ..StandIn::default() });
+    server.load(UPSTREAM_MODEL);
+    let (home, url) = (Cluster::start("echo:1"), server.url());
+    let (ok, _, errors) =
+        home.pomona(&["bench", MODEL, "--against", &url, "--against-model", UPSTREAM_MODEL]);
+    assert!(!ok && errors.contains("no count of tokens"), "{errors}");
+
+    home.json(&["engine", "adopt", &url, "--name", SERVED]);
+    eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
+    server.load("another");
+    // A request before the node's next check would load the model again.
+    eventually("the swap is named", SOON, || home.log().contains("load it there again"));
+
+    server.load(UPSTREAM_MODEL);
+    eventually("it answers again", SOON, || ask(&home, SERVED, 3).0 == 200);
 }
 
 #[test]
@@ -284,8 +309,7 @@ fn server_without_chat_is_adopted_for_embeddings_and_rerank() {
 
 #[test]
 fn adopted_server_key_is_read_from_a_file() {
-    let server =
-        StandIn::listen(StandIn { is_loaded: true.into(), key: Some("sk-there"), ..StandIn::default() });
+    let server = StandIn::listen(StandIn { key: Some("sk-there"), ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("key");
@@ -309,7 +333,7 @@ fn adopted_server_key_is_read_from_a_file() {
 
 #[test]
 fn ollama_keeps_its_names_and_context_and_drops_no_history() {
-    let server = StandIn::listen(StandIn { is_loaded: true.into(), is_ollama: true, ..StandIn::default() });
+    let server = StandIn::listen(StandIn { is_ollama: true, ..StandIn::default() });
     let home = Cluster::start("echo:1");
     let host = format!("127.0.0.1:{}", server.port);
     let adoption = home.json(&["engine", "adopt", &host, "--model", "coder"]);

@@ -89,6 +89,8 @@ fn select(url: &str, listed: &[String], wanted: Option<&str>) -> anyhow::Result<
     let all = listed.join(", ");
     let untagged = listed.iter().map(|name| name.trim_end_matches(":latest"));
     match (wanted, listed) {
+        // macMLX lists only the model that it has loaded.
+        (_, []) => bail!("{url} lists no model: load one there first"),
         (Some(wanted), _) => {
             ollama::find(listed, wanted).cloned().with_context(|| {
                 match pomona_admin::nearest(wanted, untagged) {
@@ -98,7 +100,6 @@ fn select(url: &str, listed: &[String], wanted: Option<&str>) -> anyhow::Result<
             })
         }
         (None, [only]) => Ok(only.clone()),
-        (None, []) => bail!("{url} has no model"),
         (None, _) => bail!("{url} has several models: say which with --model, of {all}"),
     }
 }

@@ -157,7 +157,7 @@ async fn check(client: &Client, adopted: &Adopted) -> Result<(), (String, bool)>
         (format!("{url}: {error}"), is_gone)
     })?;
     if !models.contains(&adopted.model) {
-        return Err((format!("{url} no longer has `{}`", adopted.model), true));
+        return Err((format!("{url} no longer has `{}`: load it there again", adopted.model), true));
     }
     if servers::is_unhealthy(client).await {
         return Err((format!("{url} answers 503 at /health: see its log, and restart it"), true));
