@@ -73,8 +73,14 @@ async function remove(mac) {
   const { id, name } = mac;
   const losses = await Promise.all([jobLosses(mac), modelLosses(mac)]);
   if (!confirm(`Remove ${name} from the cluster for good?${losses.join("")}`)) return;
-  await report(admin("DELETE", `nodes/${id}`), `${name} is removed. With a new token it joins as a new Mac.`);
+  await report(admin("DELETE", `nodes/${id}`), `${name} is removed. ${wayBack(mac)}`);
 }
+
+/** How a removed Mac returns. `join` refuses a coordinator's machine. @param {Mac} mac */
+export const wayBack = ({ coordinator }) =>
+  coordinator === undefined
+    ? "With a new token it joins as a new Mac."
+    : 'Its coordinator stays in the cluster. To add the Mac again, run "pomona doctor" on it and follow the advice.';
 
 /** Lines for a question, about the models that would leave the cluster with a Mac. @param {Mac} mac */
 const modelLosses = ({ id }) =>

@@ -48,6 +48,12 @@ export function duration(seconds) {
   return hours === 0 ? `${minutes} min` : `${hours} h ${minutes % 60} min`;
 }
 
+/** Models' names without their publishers, except where only those tell two apart. @param {string[]} names */
+export function shortNames(names) {
+  const short = names.map((name) => name.slice(name.lastIndexOf("/") + 1));
+  return short.map((name, nth) => short.indexOf(name) === short.lastIndexOf(name) ? name : names[nth]);
+}
+
 /** @param {string} identifier */
 export const words = (identifier) => identifier.replaceAll("_", " ").toLowerCase();
 

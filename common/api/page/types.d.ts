@@ -57,6 +57,8 @@ interface UsageRecord {
   at_ms: number;
   /** The id of its API key; `keys` of the admin API has the name. */
   key?: string | null;
+  /** The machine that sent a request without a key, by name. Only `usage` of the admin API has it. */
+  sender?: string;
   model: string;
   class: string;
   class_reason: string;
@@ -148,6 +150,8 @@ interface Mac {
   presence: string;
   stopped?: boolean;
   declines?: boolean;
+  /** The number of the coordinator that runs on it. */
+  coordinator?: number;
   state?: string | null;
   state_reason?: string | null;
   availability: "Open" | "Cordoned" | { Draining: { until_s: number } };
@@ -273,6 +277,7 @@ interface AdminData {
   "keys": ListedKey[];
   "status": {
     not_ready?: string[];
+    coordinators?: { number: number; name: string; this: boolean }[];
     last_copies?: LastCopy[];
     models?: {
       name: string;

@@ -5,7 +5,7 @@ import re
 
 from playwright.sync_api import FilePayload, Locator, Page, Route, expect
 
-from harness import MODEL, ORIGIN, TIMEOUT_S, audit, complete, press, show
+from harness import MODEL, ORIGIN, SETUP, TIMEOUT_S, audit, complete, pomona, press, show
 
 UNKNOWN = "\N{EN DASH}"
 
@@ -60,6 +60,22 @@ def requests_are_filtered(page: Page, moved: int) -> None:
     expect(rows.filter(has_text="interactive").first).to_be_visible()
     expect(view.get_by_label("Search")).to_have_value("")
     expect(view.get_by_role("combobox", name="Class")).to_have_value("")
+
+
+def requests_name_their_sender(page: Page) -> None:
+    """Needs all requests so far to have come to the coordinator's endpoint."""
+    laptop = "http://" + SETUP["laptop"]["POMONA_NODE_HTTP"]
+    answer = page.request.post(f"{laptop}/v1/completions", data={"model": MODEL, "prompt": "One", "max_tokens": 3})
+    assert answer.ok, answer.text()
+    # A report fetches the records of all machines at once.
+    pomona("report")
+    view = section(page, "Requests")
+    senders = view.get_by_role("combobox", name="From")
+    (coordinator,) = pomona("status")["coordinators"]
+    expect(senders.get_by_role("option")).to_have_text(["All", *sorted([coordinator["name"], "laptop-4"])])
+    senders.select_option("laptop-4")
+    expect(view.locator("tbody tr")).to_contain_text([f"laptop-4no key{MODEL}"])
+    press(page, "Clear filters")
 
 
 def a_running_job_is_cancelled(page: Page) -> None:

@@ -105,6 +105,57 @@ def tools_get_their_settings(page: Page) -> None:
             expect(settings.locator("pre, p", has_text=text).first).to_be_visible()
 
 
+WITH_CONTEXT = """async (context) => {
+  const { state, receive } = await import("/page/files/state.js");
+  Object.defineProperty(document, "hidden", { value: true, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+  receive({ endpoint: { ...state.endpoint, models: ["m-8000"], contexts: { "m-8000": context } }, cluster: null });
+}"""
+
+
+def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
+    team = "http://192.0.2.1:8000"
+    page = operator.context.new_page()
+    page.route("**/admin/status", lambda route: route.fulfill(json={"nodes": [], "team": {"url": f"{team}/v1"}}))
+    page.goto(ORIGIN)
+    settings = page.get_by_role("region", name="Settings")
+    tool, code = settings.get_by_role("combobox", name="Tool"), settings.locator("pre").last
+    expect(settings).to_contain_text("usable context")
+    printed = subprocess.check_output(
+        [SETUP["pomona"], "launch", "codex", "--print"], env=os.environ | SETUP["coordinator"], text=True
+    )
+    limits = re.findall(r"(model_context_window|model_auto_compact_token_limit)=(\d+)", printed)
+    assert len(limits) == 2, printed
+    tool.select_option("Codex")
+    expect(code).to_contain_text(" ".join(f"{name} = {tokens}" for name, tokens in limits))
+
+    for context, output in ((8191, 1023), (32_000, 4000), (1_048_576, 32_000)):
+        page.evaluate(WITH_CONTEXT, context)
+        for name, expected in {
+            "Claude Code": f'CONTEXT_TOKENS": "{context}", "CLAUDE_CODE_MAX_OUTPUT_TOKENS": "{output}",',
+            "Codex": f"window = {context} model_auto_compact_token_limit = {context - output} ",
+            "OpenCode": f'"m-8000": {{ "limit": {{ "context": {context}, "output": {output} }}',
+            "Zed": f'"max_tokens": {context} }}',
+            "VS Code": f'"maxInputTokens": {context - output}, "maxOutputTokens": {output} }}',
+        }.items():
+            tool.select_option(name)
+            expect(code).to_contain_text(expected)
+            expect(settings).not_to_contain_text(re.compile("Replace|Elsewhere"))
+
+    settings.get_by_role("combobox", name="Runs on").select_option("Another machine")
+    for name, texts in {
+        "Xcode": [f"URL: {team}"],
+        "aider": [f"{team}/v1 OPENAI_API_KEY=YOUR_KEY"],
+        "Claude Code": [f"--url '{team}'", "Elsewhere", f'"ANTHROPIC_BASE_URL": "{team}"', 'TOKEN": "YOUR_KEY"'],
+    }.items():
+        tool.select_option(name)
+        for text in texts:
+            expect(settings).to_contain_text(text)
+        expect(settings).not_to_contain_text("127.0.0.1")
+    audit(page)
+    page.close()
+
+
 def old_bookmarks_lead_to_their_content(page: Page) -> None:
     for bookmark, view in (("batches", "Activity"), ("rented", "Macs"), ("usage", "Keys"), ("running", "Overview")):
         page.goto(f"{ORIGIN}/#{bookmark}")

@@ -6,7 +6,7 @@ from itertools import product
 
 from playwright.sync_api import Page, expect
 
-from harness import DESKTOP_PX, PHONE_PX, audit, set_look, show
+from harness import DESKTOP_PX, PHONE_PX, audit, press, set_look, show
 from simulation import CLASSES, Json, feed, flow, mac, moves, open_simulated
 
 HOUR = 17
@@ -113,6 +113,27 @@ def prefills_show_on_the_map_and_the_macs_page(operator: Page) -> None:
     expect(page.locator(".mac-models .gauge")).to_have_text(
         ["Prefill: 25 % of 100,000 tokens, 75 s left", "Prefill: 0 % of 900 tokens"]
     )
+    page.close()
+
+
+def cards_drop_publishers(operator: Page) -> None:
+    page = open_simulated(operator, lambda _: 0, HOUR)
+    loaded = ["a/coder", "b/coder", "mlx-community/Qwen3.5-9B-4bit", "tiny"]
+    feed(page, {"nodes": [mac("mini-1", "rack", (0, 0, 0), loaded=loaded)], "flows": [], "moves": []}, HOUR)
+    expect(page.get_by_title(", ".join(loaded))).to_have_text("a/coder, b/coder, Qwen3.5-9B-4bit, tiny")
+    page.close()
+
+
+def a_coordinators_mac_needs_no_token(operator: Page) -> None:
+    page = open_simulated(operator, lambda _: 0, HOUR)
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.route("**/admin/nodes/desk", lambda route: route.fulfill(json={"changed": True}))
+    feed(page, {"nodes": [mac("desk", "rack", (0, 0, 0)) | {"coordinator": 1}], "flows": [], "moves": []}, HOUR)
+    page.locator(".place.mac").get_by_role("link").press("Enter")
+    press(page, "Remove desk")
+    for advice in (page.get_by_role("status"), page.get_by_role("region", name="Membership")):
+        expect(advice).to_contain_text("pomona doctor")
+        expect(advice).not_to_contain_text("token")
     page.close()
 
 

@@ -11,6 +11,12 @@ import { needsRoot, ROOT_FILE, rootCard } from "./connect/root.js";
 const manual = await (await fetch("page/files/clients.md")).text();
 const MANUAL_ADDRESS = "http://127.0.0.1:7710";
 const MANUAL_PORT = "Port: 7710";
+/** The sentence of a note that `withContext` carries out. */
+const CONTEXT_ADVICE = /Replace 64000 [^.]*\./;
+/** As in `admin/src/tools.rs`. */
+const MAX_OUTPUT_TOKENS = 32_000;
+const THIS_MACHINE = "This Mac";
+const OTHER_MACHINE = "Another machine";
 /** A viewer who came through a proxy's prefix needs it in every URL, even on this machine. */
 const IS_LOCAL = !PREFIX && /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 
@@ -25,7 +31,9 @@ const TRUST_LINES = SECTIONS.find(({ code }) => code.includes(ROOT_FILE))?.code 
 /** Sections of the manual with a quoted note, or whose first block of code names the endpoint. */
 const TOOLS = SECTIONS.filter(({ note, code }) => note || code.includes(MANUAL_ADDRESS));
 
-const chosen = { tool: "", model: "" };
+/** @typedef {{origin: string, needsKey: boolean, isLocal: boolean}} Target The endpoint that a tool calls. */
+
+const chosen = { tool: "", model: "", machine: THIS_MACHINE };
 
 /** @param {Endpoint} endpoint */
 export function connect(endpoint) {
@@ -43,27 +51,33 @@ export function connect(endpoint) {
       needsKey ? "Every tool needs an API key. An operator creates one under Keys." : "No API key is needed here.",
     ),
   );
-  const teamUrl = endpoint.is_operator && clusterStatus()?.team?.url;
+  const teamUrl = endpoint.is_operator ? clusterStatus()?.team?.url : null;
   const root = (needsRoot(origin) || (teamUrl && needsRoot(teamUrl))) && rootCard(TRUST_LINES);
   return h(
     "div",
     { key: "connect" },
     h("h2", {}, "Connect a tool"),
-    h("div", { class: "grid wide" }, h("div", {}, own, team(endpoint), root), settings(endpoint, origin, needsKey)),
+    h(
+      "div",
+      { class: "grid wide" },
+      h("div", {}, own, team(endpoint), root),
+      settings(endpoint, { origin, needsKey, isLocal: IS_LOCAL }, teamUrl),
+    ),
   );
 }
 
-/** @param {Endpoint} endpoint @param {string} origin @param {boolean} needsKey */
-function settings({ models, declined, contexts }, origin, needsKey) {
+/** @param {Endpoint} endpoint @param {Target} own @param {string | null | undefined} teamUrl */
+function settings({ models, declined, contexts }, own, teamUrl) {
   // Agents' first prompts alone overflow a small context.
   const [longest] = models.filter((name) => !declined.includes(name)).sort((a, b) => contexts[b] - contexts[a]);
   const model = models.includes(chosen.model) ? chosen.model : longest ?? "my-model";
+  const context = contexts[model] ?? 0;
   const { name, note, file, code, agent } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
-  const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
-  const filled = code.replaceAll(MANUAL_ADDRESS, origin)
-    .replace(MANUAL_PORT, PREFIX ? `URL: ${origin}` : `Port: ${port}`)
-    .replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
-    .replaceAll("my-model", () => model);
+
+  const forOthers = own.isLocal && teamUrl && { origin: teamUrl.replace(/\/v1$/, ""), needsKey: true, isLocal: false };
+  const target = (chosen.machine === OTHER_MACHINE && forOthers) || own;
+  const filled = withTarget(withContext(code, context), target).replaceAll("my-model", () => model);
+
   return h(
     "section",
     { class: "card", "aria-label": "Settings" },
@@ -72,27 +86,52 @@ function settings({ models, declined, contexts }, origin, needsKey) {
       { class: "actions" },
       choice("Tool", { name: "tool", onchange }, TOOLS.map((tool) => tool.name), name),
       models.length > 0 ? choice("Model", { name: "model", onchange }, models, model) : noModel(),
+      forOthers && choice("Runs on", { name: "machine", onchange }, [THIS_MACHINE, OTHER_MACHINE], chosen.machine),
     ),
-    hint(contexts[model] > 0 && `This model has a usable context of ${number(contexts[model])} tokens.`),
+    hint(context > 0 && `This model has a usable context of ${number(context)} tokens.`),
     agent && [
-      hint("Where Pomona is installed, this starts it:"),
-      copyable(launchLine(agent, model, origin, needsKey), `the command that starts ${name}`),
-      hint("Elsewhere, save the settings below."),
+      hint(target.isLocal ? "This starts it in a terminal:" : "Where Pomona is installed, this starts it:"),
+      copyable(launchLine(agent, model, target), `the command that starts ${name}`),
+      hint(`${target.isLocal ? "If an editor on this Mac starts it" : "Elsewhere"}, save the settings below.`),
     ],
-    hint(needsRoot(origin) && filled.includes(origin) && `${name} has to trust the root certificate on this page.`),
-    hint(note),
+    hint(
+      needsRoot(target.origin) && filled.includes(target.origin) &&
+        `${name} has to trust the root certificate on this page.`,
+    ),
+    hint(context > 0 ? note?.replace(CONTEXT_ADVICE, "").trim() || false : note),
     hint(file),
     copyable(filled, `settings for ${name}`),
   );
 }
 
-/** @param {string} agent @param {string} model @param {string} origin @param {boolean} needsKey */
-function launchLine(agent, model, origin, needsKey) {
+/**
+ * Replaces the manual's limits of tokens by those that `pomona launch` derives from a context.
+ * @param {string} code @param {number} context 0 if it is unknown.
+ */
+function withContext(code, context) {
+  if (context === 0) return code;
+  const output = Math.max(1, Math.min(Math.floor(context / 8), MAX_OUTPUT_TOKENS));
+  const prompt = context - output;
+  /** @type {Record<string, number>} */
+  const limits = { 64000: context, 56000: prompt, 8000: output, 32000: context, 28000: prompt, 4000: output };
+  return code.replace(/\b\d+\b/g, (example) => String(limits[example] ?? example));
+}
+
+/** @param {string} code @param {Target} target */
+function withTarget(code, { origin, needsKey, isLocal }) {
+  const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
+  return code.replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
+    .replaceAll(MANUAL_ADDRESS, origin)
+    .replace(MANUAL_PORT, isLocal ? `Port: ${port}` : `URL: ${origin}`);
+}
+
+/** @param {string} agent @param {string} model @param {Target} target */
+function launchLine(agent, model, { origin, needsKey, isLocal }) {
   return [
     needsKey && "POMONA_API_KEY=YOUR_KEY",
     `pomona launch ${agent} --model ${model}`,
-    !IS_LOCAL && `--url '${origin.replaceAll("'", "%27")}'`,
-    !IS_LOCAL && needsRoot(origin) && `--cacert ~/Downloads/${ROOT_FILE}`,
+    !isLocal && `--url '${origin.replaceAll("'", "%27")}'`,
+    !isLocal && needsRoot(origin) && `--cacert ~/Downloads/${ROOT_FILE}`,
   ].filter(Boolean).join(" ");
 }
 

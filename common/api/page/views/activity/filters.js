@@ -4,7 +4,7 @@ import { h } from "../../dom.js";
 import { changed } from "../../state.js";
 import { button, field } from "../../widgets.js";
 
-const FACETS = /** @type {const} */ (["Model", "Mac", "Class", "Key", "Outcome"]);
+const FACETS = /** @type {const} */ (["Model", "Mac", "Class", "From", "Outcome"]);
 
 /** @typedef {Record<(typeof FACETS)[number], string[]> & {id: string}} Facets The values by which a request is found. */
 

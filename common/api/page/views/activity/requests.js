@@ -1,21 +1,27 @@
 // The latest requests, with where each ran and how it went.
 
-import { may } from "../../access.js";
+import { identity, may } from "../../access.js";
 import { h } from "../../dom.js";
 import { latency, number, time, words } from "../../format.js";
-import { nameOf, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
+import { nameOf, poll, SLOW_POLL_INTERVAL_MS, state } from "../../state.js";
+import { clusterStatus } from "../../status.js";
 import { badge, empty, hint, table } from "../../widgets.js";
 import { keyName } from "../keys/names.js";
 import { filterForm, matches } from "./filters.js";
 import { more } from "./more.js";
 
-const COLUMNS = ["Time", "Key", "Model", "Mac", "Class", "First token", "Prompt", "Tokens", "Energy", "Outcome"];
+const COLUMNS = ["Time", "From", "Model", "Mac", "Class", "First token", "Prompt", "Tokens", "Energy", "Outcome"];
 
 /** @param {number} limit @param {Endpoint} endpoint */
-export function requestTable(limit, { usage, is_operator }) {
+export function requestTable(limit, { usage, is_operator, is_node }) {
   const gathered = may("GET", "usage") ? poll("usage", SLOW_POLL_INTERVAL_MS).value?.latest : undefined;
+  const records = new Map(gathered?.map((record) => [record.request, record]));
+  const here = is_operator ? servingMachine(is_node) : undefined;
   // This endpoint's own are here before the coordinator has gathered them, and have their reuse.
-  const records = new Map([...gathered ?? [], ...usage.requests].map((record) => [record.request, record]));
+  for (const own of usage.requests) {
+    records.set(own.request, { ...own, sender: records.get(own.request)?.sender ?? here });
+  }
+
   const all = [...records.values()].sort((a, b) => b.at_ms - a.at_ms);
   if (all.length === 0) {
     return h("div", { class: "card" }, empty("No request yet", "Each is listed here when it ends."));
@@ -34,13 +40,26 @@ export function requestTable(limit, { usage, is_operator }) {
   ];
 }
 
+/** The name of the machine whose endpoint serves the page. Needs a session. @param {boolean} isNode */
+function servingMachine(isNode) {
+  if (isNode) {
+    const node = identity()?.node;
+    return node ? nameOf(node) : undefined;
+  }
+  const own = clusterStatus()?.coordinators?.find((coordinator) => coordinator.this);
+  return own && (state.macs.find((mac) => mac.coordinator === own.number) ?? own).name;
+}
+
+/** The name of a request's key, or else of the machine that sent it. @param {UsageRecord} record */
+const senderName = ({ key, sender }) => (!key && sender) || keyName(key);
+
 /** @param {UsageRecord} record @returns {import("./filters.js").Facets} */
 const facetsOf = (record) => ({
   id: record.request,
   Model: [record.model],
   Mac: places(record),
   Class: [record.class],
-  Key: [keyName(record.key)],
+  From: [senderName(record)],
   Outcome: [outcome(record)[0]],
 });
 
@@ -59,7 +78,7 @@ function row(record) {
   const joules = answers.flatMap((answer) => answer.joules ?? []);
   return [
     time(record.at_ms / 1000),
-    keyName(record.key),
+    [senderName(record), !record.key && record.sender && hint("no key")],
     record.model,
     [place ?? "–", origin && hint(`moved from ${origin}`)],
     [badge(record.class, record.class), hint(`by ${words(record.class_reason)}`)],

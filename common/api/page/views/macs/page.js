@@ -1,7 +1,7 @@
 // One Mac: its readings, models, lease, history, events and actions.
 
 import { may } from "../../access.js";
-import { approval, availabilityActions, budgetForm, leaseForm, membershipForm } from "../../actions.js";
+import { approval, availabilityActions, budgetForm, leaseForm, membershipForm, wayBack } from "../../actions.js";
 import { h } from "../../dom.js";
 import { duration, number, size, time, words } from "../../format.js";
 import { poll, SLOW_POLL_INTERVAL_MS, state, total } from "../../state.js";
@@ -118,7 +118,7 @@ function membership(mac) {
   const form = membershipForm(mac);
   const leaving = mac.lease
     ? "It leaves when its lease ends, or when you evict it."
-    : "Once removed, it needs a new token to join.";
+    : `Once removed, it answers no requests. ${wayBack(mac)}`;
   return form && panel("Membership", hint(leaving), form);
 }
 

@@ -2,7 +2,7 @@
 
 import { may } from "../../access.js";
 import { h } from "../../dom.js";
-import { count, number } from "../../format.js";
+import { count, number, shortNames } from "../../format.js";
 import { changed, state, total, totalWatts } from "../../state.js";
 import { badge, condition, hint, prefillGauge } from "../../widgets.js";
 import { macLink, memoryGauge, powerGauge } from "../macs/parts.js";
@@ -111,14 +111,17 @@ function card(mac) {
 function readings(mac, report) {
   const load = report.classes.filter((of) => of.running > 0).map((of) => badge(`${of.running} ${of.class}`, of.class));
   const waiting = total(report, "waiting");
-  const models = report.models === 0 ? "No model loaded" : report.loaded?.join(", ") || count(report.models, "model");
+  const { loaded = [] } = report;
+  const models = report.models === 0
+    ? "No model loaded"
+    : shortNames(loaded).join(", ") || count(report.models, "model");
   const pace = [
     waiting > 0 && `${number(waiting)} waiting`,
     load.length > 0 && number(state.tokenRates.get(mac.id), "tok/s"),
   ];
   // A card has a fixed height, so one prefill takes the place of the models. The Mac's page shows all.
   const prefill = mac.prefills?.at(0);
-  const serves = prefill ? prefillGauge(prefill.progress, true) : h("span", { title: models }, models);
+  const serves = prefill ? prefillGauge(prefill.progress, true) : h("span", { title: loaded.join(", ") }, models);
   return [
     h(
       "div",
