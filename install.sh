@@ -80,10 +80,15 @@ build() {
     from="$work/source/target/dist"
 }
 
+transfer() {
+    curl -fsSL --connect-timeout 30 --speed-time 60 --speed-limit "$2" --retry "$3" -o "$work/$1" -- "${from%/}/$1" \
+        2>"$work/errors"
+}
+
 download() {
     status=0
-    curl -fsSL --retry 2 --connect-timeout 30 --speed-time 60 -o "$work/$1" -- "${from%/}/$1" 2>"$work/errors" ||
-        status=$?
+    # A connection that crawls is replaced. Later ones may be as slow, since the link is the cause then.
+    transfer "$1" 1024 0 || transfer "$1" 1 2 || status=$?
     case "$status" in
         0) return ;;
         22) advice='check the address after --from' ;;
