@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 pub(crate) enum ConfigCommand {
     /// List every setting with its value and source, and what a running process has instead.
     Show,
-    /// Write settings to the configuration file, as in `pomona config set node.name studio`.
+    /// Write settings to the configuration file, as in `pomona config set node.share mains`.
     ///
     /// Settings that depend on each other go in one command: `tls.certificate FILE tls.key FILE`. A list has commas
     /// between its items.

@@ -25,7 +25,7 @@ const FIRST_DAY: [(&str, &str); 14] = [
     ("ps", "List the loaded models"),
     ("stop", "Unload a model until its next request"),
     ("rm", "Delete models"),
-    ("token", "Add a Mac: `pomona token create` prints the line to run there"),
+    ("node add", "Add a Mac over SSH; without SSH, use `pomona token create`"),
     ("key", "Give a colleague access: `pomona key create NAME`"),
     ("doctor", "Find what does not work, and say how to fix it"),
 ];
@@ -87,7 +87,7 @@ fn short_help(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let mut help = format!("{about}\n{header}Usage:{header:#} pomona [--json] COMMAND\n\n");
     for (name, summary) in FIRST_DAY {
-        let _ = writeln!(help, "  {literal}{name:8}{literal:#}{summary}");
+        let _ = writeln!(help, "  {literal}{name:10}{literal:#}{summary}");
     }
     let _ = writeln!(help, "\n{header}Example:{header:#} {EXAMPLE_SUMMARY}\n{EXAMPLE}");
     help.push_str("`pomona help --all` lists every command; `pomona help COMMAND` explains one.\n");
