@@ -39,8 +39,9 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 
 /// Turns a team's Macs into one inference service.
 ///
-/// `pomona up` starts a whole cluster on this machine: one OpenAI-compatible endpoint for
-/// clients at http://127.0.0.1:7711/v1, and the node's own at http://127.0.0.1:7710/v1.
+/// `pomona up` starts a whole cluster on this machine. Its editors and agents use the
+/// OpenAI-compatible endpoint at http://127.0.0.1:7710/v1. `pomona status` shows the URL for
+/// the rest of the team.
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 100)]
 pub(crate) struct Arguments {
@@ -170,15 +171,16 @@ pub(crate) enum Command {
         all: bool,
     },
     /// List the models of the cluster.
-    Models,
+    Models(Remote),
     /// List the models of the cluster; the same as `models`.
     #[command(visible_alias = "ls")]
-    List,
+    List(Remote),
     /// Download or import a model, here or on other machines; the same as `model pull`.
     Pull(PullArguments),
     /// Chat with a model, and pull it first if the cluster lacks it.
     ///
     /// Piped input goes before the message. Without a message, each piped line is one, unless --stdin is given.
+    /// With --url it pulls nothing.
     Run(Run),
     /// Unload a model to free its memory; the next request loads it again.
     ///
@@ -356,6 +358,8 @@ pub(crate) struct Run {
     /// A model of the cluster, or a source for `pomona pull` that needs no --name; by default the one that
     /// `pomona launch` would choose.
     pub(crate) model: Option<String>,
+    #[command(flatten)]
+    pub(crate) remote: Remote,
     #[command(flatten)]
     pub(crate) options: ChatOptions,
 }

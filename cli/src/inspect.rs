@@ -4,6 +4,7 @@ pub(crate) mod doctor;
 pub(crate) mod logs;
 pub(crate) mod nodes;
 pub(crate) mod page;
+mod remote_models;
 pub(crate) mod selftest;
 pub(crate) mod status;
 pub(crate) mod urls;

@@ -53,6 +53,8 @@ use terminal::tables;
 /// Default log filter. openraft warns of every call to an unreachable coordinator, ten times a second;
 /// Pomona logs its loss once.
 const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::replication=off";
+/// A command that probes a coordinator reports a failed send itself, in the user's terms.
+const COMMAND_LOG_FILTER: &str = "info,openraft=error,openraft::replication=off,quinn_udp=error";
 /// The private node of `pomona bench` would bury its progress under log lines.
 const BENCH_LOG_FILTER: &str = "error";
 /// The configuration is wrong (`EX_USAGE` of sysexits.h).
@@ -102,17 +104,21 @@ fn main() -> ExitCode {
             outcome => finish(outcome.map(drop)),
         };
     }
-    let is_service = matches!(
-        arguments.command,
-        Command::Up { service: false }
-            | Command::Node { command: None }
-            | Command::Coordinator { command: None }
-    );
+    let is_service = is_service(&arguments.command);
     match dispatch(&config, arguments, &progress) {
         // Its output is a log. A failure for lost lines would start a stopped service again.
         Ok(()) if is_service => ExitCode::SUCCESS,
         outcome => finish(outcome),
     }
+}
+
+fn is_service(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Up { service: false }
+            | Command::Node { command: None }
+            | Command::Coordinator { command: None }
+    )
 }
 
 /// Pulls keep the machine awake themselves, since servers run them too.
@@ -128,7 +134,8 @@ fn copies_an_archive(command: &Command) -> bool {
 fn start_log(command: &Command, progress: Progress) {
     let filter = match command {
         Command::Bench(_) => BENCH_LOG_FILTER,
-        _ => DEFAULT_LOG_FILTER,
+        _ if is_service(command) => DEFAULT_LOG_FILTER,
+        _ => COMMAND_LOG_FILTER,
     };
     tracing_subscriber::fmt()
         .with_env_filter(
@@ -179,7 +186,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Why { all } => why::run(config, all, json),
         Command::Nodes { watch: false, all } => nodes::list_once(config, all, json),
         Command::Nodes { watch: true, all } => nodes::watch(config, all, json),
-        Command::Models | Command::List => status::models(config, json),
+        Command::Models(remote) | Command::List(remote) => status::models(config, &remote, json),
         Command::Fallback { command } => fallback::run(config, &command, json),
         Command::Knobs { command } => knobs::run(config, &command, json),
         Command::Accept(accept) => accept::run(config, &accept, json, progress),

@@ -48,6 +48,25 @@ fn shell(home: &Path, lines: &str) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
+fn list_run_and_batch_use_the_invitation(home: &Path) {
+    fs::write(home.join("rows.csv"), "text\nHello\n").unwrap();
+    let chat = format!("run {MODEL} --max-tokens 3 Hello");
+    for (arguments, succeeds, words) in [
+        ("list", true, MODEL),
+        ("--json models", true, "\"usable_context\": 8192"),
+        (chat.as_str(), true, ""),
+        ("run nobody/nothing Hello", false, "ask its operator"),
+        ("batch run rows.csv --prompt {text} --max-tokens 2", true, "Wrote 1 row"),
+        ("batch list", true, "rows.csv"),
+        ("batch list --all", false, "an operator's machine"),
+        ("ps", false, "POMONA_URL serves only"),
+        ("list --url ''", false, "a machine of the cluster"),
+    ] {
+        let (has_succeeded, printed) = shell(home, &format!("pomona-team/run pomona {arguments}"));
+        assert!(has_succeeded == succeeds && printed.contains(words), "{arguments}: {printed}");
+    }
+}
+
 #[test]
 fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     let (mut desk, home) = (Machine::empty(), tempfile::tempdir().unwrap());
@@ -64,6 +83,8 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
 
     let (_, refusal) = run("pomona-team/run pomona chat --model nothing Hello");
     assert!(refusal.contains(MODEL), "{refusal}");
+
+    list_run_and_batch_use_the_invitation(home.path());
 
     let piped = desk.pomona(&["key", "create", "piped"]).1;
     assert!(piped.ends_with("Keep it secret.\n"), "{piped}");

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, value_parser};
 
+use super::remote::Remote;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum BatchCommand {
     /// Submit a file, wait for the job, and write the rows back with their answers.
@@ -16,6 +18,8 @@ pub(crate) enum BatchCommand {
         /// List the jobs of all owners, and why they wait. For operators.
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        remote: Remote,
     },
     /// Wait for a job, and write its rows with their answers. The original file is not needed.
     Results {
@@ -23,17 +27,35 @@ pub(crate) enum BatchCommand {
         id: String,
         #[command(flatten)]
         output: BatchOutput,
+        #[command(flatten)]
+        remote: Remote,
     },
     /// Stop a job. Its finished rows remain available. An operator can stop any owner's job.
     Cancel {
         /// The job's id, or a unique beginning of it.
         id: String,
+        #[command(flatten)]
+        remote: Remote,
     },
     /// Delete the rows and answers of an ended job from the cluster. Its counts stay in the list.
     Delete {
         /// The job's id, or a unique beginning of it.
         id: String,
+        #[command(flatten)]
+        remote: Remote,
     },
+}
+
+impl BatchCommand {
+    pub(crate) fn remote(&self) -> &Remote {
+        match self {
+            Self::Run(BatchRun { remote, .. })
+            | Self::List { remote, .. }
+            | Self::Results { remote, .. }
+            | Self::Cancel { remote, .. }
+            | Self::Delete { remote, .. } => remote,
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -63,6 +85,8 @@ pub(crate) struct BatchRun {
     pub(crate) detach: bool,
     #[command(flatten)]
     pub(crate) output: BatchOutput,
+    #[command(flatten)]
+    pub(crate) remote: Remote,
 }
 
 #[derive(Debug, Args)]

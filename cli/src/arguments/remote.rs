@@ -10,14 +10,25 @@ use ureq::http::Uri;
 pub(crate) struct Remote {
     /// The team's endpoint, such as `https://desk.local:7711`, for a machine outside the cluster.
     #[arg(long, env = URL_VARIABLE, hide_env_values = true, value_parser = origin)]
-    pub(crate) url: Option<String>,
+    url: Option<String>,
     /// The root certificate to trust at that URL, for this command only.
     #[arg(long, env = ROOT_VARIABLE, hide_env_values = true, value_name = "FILE", requires = "url")]
     pub(crate) cacert: Option<PathBuf>,
 }
 
+impl Remote {
+    /// An empty URL is none, so `POMONA_URL= pomona list` asks this machine.
+    pub(crate) fn url(&self) -> Option<&str> {
+        self.url.as_deref().filter(|url| !url.is_empty())
+    }
+}
+
 /// The URL without a final `/v1`. A proxy's prefix stays.
 fn origin(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+
     let has_host = |url: Uri| url.host().is_some_and(|host| !host.is_empty());
     let is_http = text.starts_with("http://") || text.starts_with("https://");
     if !is_http || text.contains(['@', '?', '#']) || !text.parse().is_ok_and(has_host) {

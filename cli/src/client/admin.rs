@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_admin::status::{OWN_STATUS, STATUS, Status};
+use pomona_admin::tools::URL_VARIABLE;
 use pomona_admin::{AdminError, BlockingClient, Client, ClientError, Endpoint, ErrorCode, Events, Reply};
 use pomona_cluster_config::Config;
 use serde::Serialize;
@@ -183,6 +184,10 @@ fn not_running(config: &Config) -> String {
         format!("this machine's coordinator does not run: `{start}` starts it (its state is in {state})")
     } else if machine.is_member() {
         format!("this machine's node does not run: `{start}` starts it")
+    } else if std::env::var_os(URL_VARIABLE).is_some_and(|url| !url.is_empty()) {
+        format!(
+            "this command needs a machine of the cluster: {URL_VARIABLE} serves only `list`, `run`, `chat`, `batch` and `launch`"
+        )
     } else {
         format!(
             "this machine is in no cluster ({state}): `pomona join TOKEN` joins one, `pomona up` creates one"

@@ -60,7 +60,8 @@ pub(crate) fn run(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<ExitCode> {
-    let endpoint = Endpoint::for_batches(config);
+    let endpoint =
+        Endpoint::remote(config, command.remote())?.unwrap_or_else(|| Endpoint::for_batches(config));
     let client = BatchClient::new(&endpoint, progress);
     match command {
         BatchCommand::Run(options) => {
@@ -85,12 +86,12 @@ pub(crate) fn run(
             tables::inform(&format!("The job runs. `pomona batch results {}` writes its answers.", job.id));
             show(&job, &job.id, json);
         }
-        BatchCommand::Results { id, output } => {
+        BatchCommand::Results { id, output, .. } => {
             let job = job::select(list(&client)?, id)?;
             return Delivery::new(output, Path::new(""), json, progress)?.deliver(client, job);
         }
-        BatchCommand::Cancel { id } => cancel(config, &client, id, json)?,
-        BatchCommand::Delete { id } => {
+        BatchCommand::Cancel { id, .. } => cancel(config, &endpoint, &client, id, json)?,
+        BatchCommand::Delete { id, .. } => {
             let job = job::select(list(&client)?, id)?;
             let id = &job.id;
             anyhow::ensure!(
@@ -100,8 +101,8 @@ pub(crate) fn run(
             job.files().try_for_each(|file| client.delete_file(file))?;
             show(&job, &format!("Deleted the files of job {id}."), json);
         }
-        BatchCommand::List { all: true } => all_owners::list(config, json)?,
-        BatchCommand::List { all: false } => match list(&client)? {
+        BatchCommand::List { all: true, .. } => all_owners::list(config, &endpoint, json)?,
+        BatchCommand::List { all: false, .. } => match list(&client)? {
             jobs if json => tables::print_json(&Vec::from_iter(jobs.iter().map(|job| &job.object))),
             jobs if jobs.is_empty() => {
                 tables::say("You have no jobs: `pomona batch run FILE` starts one.");
@@ -112,9 +113,17 @@ pub(crate) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-fn cancel(config: &Config, client: &BatchClient<'_>, typed: &str, json: bool) -> anyhow::Result<()> {
+fn cancel(
+    config: &Config,
+    endpoint: &Endpoint,
+    client: &BatchClient<'_>,
+    typed: &str,
+    json: bool,
+) -> anyhow::Result<()> {
     let id = match list(client).and_then(|jobs| job::select(jobs, typed)) {
         Ok(job) => job.id,
+        // This machine's admin API may be that of another cluster.
+        Err(error) if endpoint.is_remote() => return Err(error),
         Err(error) => return all_owners::cancel(config, typed, json, error),
     };
     let job = Job::read(client.post(&format!("batches/{id}/cancel"), &json!({}))?)?;

@@ -111,7 +111,7 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
     // Before a download, which may take an hour.
     let image_urls = images::data_urls(&run.options.images)?;
-    let endpoint = Endpoint::new(config);
+    let endpoint = Endpoint::remote(config, &run.remote)?.unwrap_or_else(|| Endpoint::new(config));
     let model = match &run.model {
         Some(typed) => find_or_pull(config, &endpoint, typed, progress)?,
         None => usual_model(config, &endpoint, "`pomona run MODEL`")?.into(),
@@ -139,6 +139,10 @@ fn find_or_pull(
         if let Some(model) = ChatModel::find(endpoint, &name)? {
             return Ok(model);
         }
+    }
+    if endpoint.is_remote() {
+        let unknown = pomona_admin::unknown_name("model", typed, endpoint.models()?);
+        anyhow::bail!("{unknown} (only a machine of the cluster can pull one: ask its operator)");
     }
     if !typed.contains(['/', ':']) {
         let unknown = pomona_admin::unknown_name("model", typed, endpoint.models()?);

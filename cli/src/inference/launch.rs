@@ -48,7 +48,7 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
     let mut invocation = tool
         .invocation(&target, &|name| std::env::var(name).ok())
         .with_context(|| format!("{OPENCODE_SETTINGS} is not a JSON object: correct or unset it"))?;
-    if let Some(root) = &options.remote.cacert {
+    if let Some(root) = options.remote.cacert.as_ref().filter(|_| endpoint.is_remote()) {
         let root = std::path::absolute(root)?.to_string_lossy().into_owned();
         invocation.variables.insert(tool.root_variable(), root);
         if let Some(warning) = tool.address_warning(&target.origin) {

@@ -14,10 +14,12 @@ use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::arguments::Remote;
 use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 use crate::host::machine::Machine;
 use crate::host::start::Setup;
-use crate::inspect::{urls, voters};
+use crate::inspect::{remote_models, urls, voters};
 use crate::terminal::format::{gib, or_dash, prefill};
 use crate::terminal::screen::Screen;
 use crate::terminal::tables;
@@ -168,7 +170,11 @@ fn readiness(status: &Status, url: &str) -> String {
 }
 
 /// Lists the catalogue.
-pub(crate) fn models(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(crate) fn models(config: &Config, remote: &Remote, json: bool) -> anyhow::Result<()> {
+    if let Some(endpoint) = Endpoint::remote(config, remote)? {
+        return remote_models::list(&endpoint, json);
+    }
+
     let view = View::fetch(config)?;
     if json {
         view.require_cluster()?;

@@ -35,6 +35,7 @@ fn short_help_fits_one_screen_and_names_real_commands() {
         assert_parses(&format!("pomona {name}"));
     }
     EXAMPLE.lines().for_each(assert_parses);
+    assert!(help.contains("\n  node add  "), "{help}");
     for command in ["pomona token create", "pomona key create NAME"] {
         assert!(help.contains(command), "{help}");
         assert_parses(command);
@@ -55,6 +56,12 @@ fn help_all_lists_every_command_under_its_heading() {
         }
     }
     assert!(rest.contains("--config") && !help.contains("echo-engine"), "{help}");
+}
+
+#[test]
+fn help_all_gives_local_clients_the_url_that_status_does() {
+    let help = refusal("pomona help --all");
+    assert!(help.contains("http://127.0.0.1:7710/v1") && !help.contains("127.0.0.1:7711"), "{help}");
 }
 
 #[test]

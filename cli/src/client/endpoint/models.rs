@@ -17,6 +17,8 @@ pub(crate) struct ModelEntry {
     pub(crate) id: String,
     /// The usable context; the trained one while no node has loaded the model.
     pub(crate) context_window: u32,
+    /// Absent at older endpoints.
+    pub(crate) trained_context_window: Option<u32>,
     /// Absent for adopted models, and at older endpoints.
     pub(crate) task: Option<ModelTask>,
     /// Whether it takes images; absent at older endpoints.

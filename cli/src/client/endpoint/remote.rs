@@ -16,7 +16,7 @@ use crate::host::part::Part;
 impl Endpoint {
     /// `None` without a URL.
     pub(crate) fn remote(config: &Config, remote: &Remote) -> anyhow::Result<Option<Self>> {
-        let Some(origin) = &remote.url else {
+        let Some(origin) = remote.url() else {
             return Ok(None);
         };
         let roots = remote.cacert.as_deref().map_or(Ok(RootCerts::WebPki), roots)?;

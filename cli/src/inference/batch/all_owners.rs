@@ -1,17 +1,23 @@
 //! An operator's view of the jobs of all owners.
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use pomona_admin::batches::{self as api, ListedJob};
 use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
 use crate::client::admin;
+use crate::client::endpoint::Endpoint;
 use crate::terminal::format::{ago, or_dash};
 use crate::terminal::tables;
 
 const HEADER: [&str; 6] = ["ID", "OWNER", "STATUS", "DONE", "FAILED", "AGE"];
 
-pub(super) fn list(config: &Config, json: bool) -> anyhow::Result<()> {
+pub(super) fn list(config: &Config, endpoint: &Endpoint, json: bool) -> anyhow::Result<()> {
+    ensure!(
+        !endpoint.is_remote(),
+        "--all needs an operator's machine, without --url and POMONA_URL: `pomona batch list` shows your key's jobs"
+    );
+
     let listed = admin::reply(config, &api::LIST, [], &())?;
     if json {
         tables::print_json(&listed.json);
@@ -19,7 +25,7 @@ pub(super) fn list(config: &Config, json: bool) -> anyhow::Result<()> {
         tables::say("The cluster has no jobs.");
     } else {
         tables::table(&HEADER, listed.value.iter().map(row).collect());
-        // Below the table: a long cell would make it wrap the ids.
+        // Below the table: a long cell would give each row several lines.
         for job in &listed.value {
             if let Some(why) = &job.waiting {
                 tables::say(&format!("{} waits: {}", job.id, printable(why)));

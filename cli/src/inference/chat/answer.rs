@@ -196,7 +196,7 @@ fn with_nearest_model(error: anyhow::Error, endpoint: &Endpoint, typed: &str) ->
     let models = endpoint.models().unwrap_or_default();
     match nearest(typed, &models) {
         Some(near) if near != typed => anyhow!(unknown_name("model", typed, [near])),
-        // The endpoint's advice is `pomona models`, which needs a member.
+        // The endpoint's advice is `pomona models`, which would need the URL again.
         None if endpoint.is_remote() => anyhow!(unknown_name("model", typed, &models)),
         _ => error,
     }
