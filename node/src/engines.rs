@@ -1,7 +1,8 @@
-//! The programs that can be an engine: the echo, the proxy for adopted servers, and the self-test and tuning records of
-//! `pomona-engine`. The `supervisor` runs them.
+//! The programs that can be an engine: the echo, the proxy for adopted servers, and the records of `pomona-engine`:
+//! its self-test, its tuning and its GPU's failures. The `supervisor` runs them.
 
 pub mod adopted;
+pub mod device_record;
 pub mod echo;
 pub mod engine_check;
 pub mod tuning;

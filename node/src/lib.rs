@@ -216,7 +216,7 @@ pub fn default_name(config: &Config) -> String {
 }
 
 pub use endpoint::tls::issued_certificate;
-pub use engines::{adopted, echo, engine_check, tuning};
+pub use engines::{adopted, device_record, echo, engine_check, tuning};
 pub use kv::disk_cache;
 pub use machine::{offload, share};
 pub use membership::dial_back::{dial_back_address, join_when_dialled};

@@ -6,6 +6,7 @@
 //! | part | state |
 //! |---|---|
 //! | `engine` | the process, its restarts, the GPU lease |
+//! | `device_failures` | errors of the GPU that ended engines, and the limits on launches that follow |
 //! | `kills` | kills of the engine or of an adopted server, and their causes |
 //! | `self_test` | the test that precedes a start |
 //! | `health` | the watchdog and its canaries |
@@ -16,6 +17,7 @@
 
 mod actor;
 mod alone;
+mod device_failures;
 mod engine;
 mod health;
 mod kills;

@@ -6,6 +6,7 @@ from functools import partial
 
 import cases
 import comparison
+import device_failures
 import loads
 import manual
 import pipeline
@@ -54,6 +55,9 @@ class Plan:
 
         return [
             case("main job", cases.main_job),
+            case("GPU failures: the watchdog is relaxed", device_failures.the_watchdog_is_relaxed),
+            case("GPU failures: every long launch is ended", device_failures.short_requests_outlive_killed_ones),
+            case("GPU failures: a lost compiler", device_failures.a_lost_compiler_is_replaced_or_named),
             case(f"main job with {cases.CODER}", cases.serves_an_agent, cases.CODER),
             case(f"main job with {cases.EXPERTS}", cases.serves_an_agent, cases.EXPERTS),
             case("tuner after a long conversation", cases.a_long_conversation_does_not_starve_the_tuner),

@@ -107,7 +107,7 @@ class Node:
         if model.kv_bits != 16:
             self.command("config", "set", f"models.{name}.kv_bits", str(model.kv_bits))
 
-    def command(self, *arguments: str) -> str:
+    def command(self, *arguments: str, may_fail: bool = False) -> str:
         result = subprocess.run(
             [self.product.programs / "pomona", *arguments],
             env=self._environment,
@@ -117,7 +117,7 @@ class Node:
             timeout=PATIENCE_S,
             check=False,
         )
-        assert result.returncode == 0, f"pomona {' '.join(arguments)}: {result.stdout}{result.stderr}"
+        assert may_fail or result.returncode == 0, f"pomona {' '.join(arguments)}: {result.stdout}{result.stderr}"
         return result.stdout
 
     def serve(self, model: Model) -> None:

@@ -23,6 +23,7 @@ use pomona_common::{ClusterId, limits};
 use pomona_discovery::{Discovery, MDNS_GROUP};
 use pomona_link::https::{Certificates, local_name};
 use pomona_link::{Authority, LinkError, probe_send};
+use pomona_node::device_record::DeviceRecord;
 use pomona_node::engine_check::{self, Outcome, Record};
 use pomona_node::reach::ClusterMembership;
 use pomona_store::links::DanglingLink;
@@ -126,6 +127,7 @@ fn independent_facts(config: &Config) -> Facts {
         disk_free: pomona_node::disk_free(&config.state),
         engine: engine(config),
         selftest: selftest(config),
+        device_failure: DeviceRecord::read(&machine.node_folder(), pomona_clocks::wall_s()),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
         dangling_links: DanglingLink::in_store(&machine.models_folder()),

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
 use crate::machine::capacity::EngineCapacity;
+use crate::machine::device_failure::DeviceFailure;
 use crate::machine::report::{EngineBuild, EngineReport};
 use crate::machine::speed::ModelSpeeds;
 use crate::policy::knobs::EngineKnobs;
@@ -141,6 +142,9 @@ pub enum EngineEvent {
     Capacity(EngineCapacity),
     /// Sent in reply to [`EngineCommand::ReportSpeeds`].
     Speeds(ModelSpeeds),
+    /// Last message before an engine ends for an error of the GPU. Only sent to a node that has set
+    /// [`LAUNCH_LIMITS_VARIABLE`](crate::machine::launch_limits::LAUNCH_LIMITS_VARIABLE).
+    DeviceFailed(DeviceFailure),
 }
 
 /// Duration of a part of a prompt.

@@ -1,7 +1,9 @@
 //! One frame of every message.
 
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
+use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
 use pomona_common::machine::gate_counters::Speeds;
+use pomona_common::machine::launch_limits::Launch;
 use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
 use pomona_common::policy::plan::NodeTarget;
@@ -55,6 +57,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         speed_messages(),
         owner_messages(),
         facts_and_waits(),
+        device_messages(),
     ]
     .concat()
 }
@@ -378,6 +381,12 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
         framed(1, &CoordinatorMessage::Facts(Box::new(withheld))),
         framed(3, &GenerationEvent::Parked { behind: Some(model().name) }),
     ]
+}
+
+fn device_messages() -> Vec<Vec<u8>> {
+    let launch = Some(Launch { sequence: 1, queries: 128, keys: 200 });
+    let failure = DeviceFailure { fault: DeviceFault::Watchdog, message: "m".into(), launch };
+    vec![framed(6, &EngineEvent::DeviceFailed(failure))]
 }
 
 fn owner_messages() -> Vec<Vec<u8>> {

@@ -55,8 +55,8 @@
 //! it is prefilled. The same blocks move between engines (`worker/transfers.rs`).
 //!
 //! A step that fails or is not finite drops the whole KV cache of its model. Its answers are retried on plain operations,
-//! and then continue elsewhere (`checks/recovery.rs`). After an error of the GPU itself the process ends, and the node starts a
-//! new one.
+//! and then continue elsewhere (`checks/recovery.rs`). After an error of the GPU itself the process reports it and ends. The node
+//! starts a new one, with smaller launches if macOS's watchdog was the cause.
 //!
 //! A canary compares a model with its state at the load: after a trial, after a step that fails on plain operations too,
 //! and before KV goes to disk or to another engine. A model that differs is unloaded, and the node loads it again.

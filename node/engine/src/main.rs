@@ -11,6 +11,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
 use pomona_common::lasting::EndOnPanic;
+use pomona_common::machine::launch_limits::{LAUNCH_LIMITS_VARIABLE, LaunchLimits};
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath};
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
 use pomona_engine::checks::selftest;
@@ -92,7 +93,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let command = Args::parse().command;
     let backend = backend()?;
     match command {
-        None => serve(backend),
+        None => serve(backend, launch_limits()?),
         Some(Command::Check { model }) => return check(&model, &backend),
         Some(Command::Selftest { short }) => {
             write_line(&serde_json::to_string(&selftest::run(&backend, short)?)?)?;
@@ -149,12 +150,18 @@ fn backend() -> anyhow::Result<Backend> {
         .forcing(paths(FORCE_VARIABLE, FastPath::parse_variants)?))
 }
 
+/// The limits that the node has set; `None` under a node that knows none.
+fn launch_limits() -> anyhow::Result<Option<LaunchLimits>> {
+    let limits = std::env::var(LAUNCH_LIMITS_VARIABLE).ok();
+    limits.map(|limits| limits.parse()).transpose().context(LAUNCH_LIMITS_VARIABLE)
+}
+
 fn write_line(text: &str) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "{text}")?;
     Ok(())
 }
 
-fn serve(backend: Backend) {
+fn serve(backend: Backend, launch_limits: Option<LaunchLimits>) {
     // Ctrl-C and service managers signal the engine too. It ends with its pipe instead, after saving its KV.
     for signal in [libc::SIGINT, libc::SIGTERM] {
         #[expect(unsafe_code, reason = "the standard library cannot ignore a signal")]
@@ -191,7 +198,11 @@ fn serve(backend: Backend) {
             }
         }
     });
-    Worker::new(backend, event_sender).run(&commands);
+    let mut worker = Worker::new(backend, event_sender);
+    if let Some(limits) = launch_limits {
+        worker.limit_launches(limits);
+    }
+    worker.run(&commands);
     drop(commands);
     let _ = writer.join();
     // The reader may still block on the pipe; it ends with the process.

@@ -54,6 +54,7 @@ mod vision;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
+use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, ModelName, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
@@ -127,6 +128,12 @@ impl Worker {
             progress: 0,
             backend,
         }
+    }
+
+    /// Keeps launches within a node's limits, and reports the GPU's failures to it, from which it learns them.
+    pub fn limit_launches(&mut self, limits: LaunchLimits) {
+        self.scheduler.set_launch_limits(limits);
+        self.events.reports_device_failures = true;
     }
 
     /// Works until the commands end.

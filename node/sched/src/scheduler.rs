@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use pomona_common::limits::{self, QueueBound};
 use pomona_common::machine::capacity::MemoryBudget;
+use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
 
 pub use self::admission::Admission;
@@ -88,6 +89,7 @@ pub struct Scheduler {
     pub(crate) saves: disk::Saves,
     /// Bytes for the temporary arrays of steps.
     scratch: u64,
+    launch_limits: LaunchLimits,
     /// Trained contexts, in tokens.
     contexts: BTreeMap<ModelName, u32>,
     /// The latest time that the caller gave.
@@ -135,6 +137,7 @@ impl Scheduler {
             cache,
             saves: disk::Saves::default(),
             scratch: MemoryBudget::fixed(knobs.kv_budget_bytes).scratch,
+            launch_limits: LaunchLimits::default(),
             now: Duration::ZERO,
             contended_until: Duration::ZERO,
             editor_active_until: Duration::ZERO,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pomona_common::machine::launch_limits::Launch;
 use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Class, ModelName};
 
@@ -48,6 +49,16 @@ impl Step {
     /// Tokens that are attended to.
     pub fn context(&self) -> u64 {
         self.rows.iter().map(|row| u64::from(row.start + row.len)).sum()
+    }
+
+    /// Its largest launch of attention, if at most `attention_part` queries attend at once.
+    pub fn largest_launch(&self, attention_part: Option<u32>) -> Option<Launch> {
+        let launches = self.rows.iter().map(|row| Launch {
+            sequence: row.id,
+            queries: row.fed().min(attention_part.unwrap_or(u32::MAX)),
+            keys: row.start + row.fed(),
+        });
+        launches.max_by_key(|launch| u64::from(launch.queries) * u64::from(launch.keys))
     }
 
     /// Measurement to report for a step with interactive prompt tokens that took this long on the device.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_api::StopSignal;
+use pomona_common::machine::device_failure::{DeviceFailure, is_lost_compiler};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Failure, ModelName, Request};
@@ -15,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use super::device_failures::DeviceFailures;
 use super::engine::Engine;
 use super::health::Health;
 use super::kills::Kills;
@@ -40,6 +42,7 @@ const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Actor {
     engine: Engine,
+    device_failures: DeviceFailures,
     kills: Kills,
     self_test: SelfTest,
     health: Health,
@@ -85,6 +88,7 @@ impl Actor {
     ) -> Self {
         Self {
             engine: Engine::new(setup.program, setup.timeouts, setup.folder.clone()),
+            device_failures: DeviceFailures::new(setup.folder.clone()),
             kills,
             self_test: SelfTest::new(setup.folder),
             health: Health::default(),
@@ -278,9 +282,10 @@ impl Actor {
 
     fn start_engine(&mut self) {
         let program = self.engine.begin_attempt();
-        let Some(clearance) = self.self_test.clearance(&program) else {
+        let Some(mut clearance) = self.self_test.clearance(&program) else {
             return;
         };
+        clearance.launch_limits = self.device_failures.limits();
         crate::engines::tuning::forget_step(self.engine.folder());
         self.engine.start(&clearance);
         if let Some(engine) = self.engine.process() {
@@ -303,6 +308,12 @@ impl Actor {
                 self.publish();
             }
             Tested::Unusable(reason) => {
+                if is_lost_compiler(&reason)
+                    && let Some(failure) = DeviceFailure::of(&reason, None)
+                {
+                    self.device_failures.on_reported(failure);
+                    self.device_failures.take_loss(self.has_models());
+                }
                 for model in self.models.target() {
                     self.sequences.fail_parked(&model, &reason);
                     self.models.on_load_failed(model, reason.clone());

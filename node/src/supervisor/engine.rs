@@ -11,6 +11,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::EngineEvent;
 use tokio::time::Instant;
 
+use super::device_failures::DeviceLoss;
 use super::process::{Clearance, EngineProcess, EngineProgram};
 use super::view::EngineView;
 use crate::engines::adopted::GpuLease;
@@ -229,8 +230,13 @@ impl Engine {
         Some(exit)
     }
 
-    pub(super) fn count_crash(&mut self, exit: &Exit, was_answering: bool) {
-        if let Some(cause) = exit.crash_cause() {
+    /// Counts an exit as a crash, unless it was asked for, or the size of a request explains it.
+    pub(super) fn count_crash(&mut self, exit: &Exit, loss: Option<&DeviceLoss>, was_answering: bool) {
+        if loss.is_some_and(|loss| loss.is_due_to_request(was_answering)) {
+            // Shorter requests wait for the next engine.
+            self.backoff = INITIAL_BACKOFF;
+            self.restart_at = Instant::now() + self.backoff;
+        } else if let Some(cause) = loss.map(DeviceLoss::crash_cause).or_else(|| exit.crash_cause()) {
             self.crashes.on_crash(cause, was_answering);
         }
     }

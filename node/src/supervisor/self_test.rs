@@ -42,6 +42,7 @@ impl SelfTest {
             return Some(Clearance {
                 switched_off: record.switched_off(),
                 mlx_protocol: Some(record.protocol()),
+                ..Clearance::default()
             });
         }
         let path = path.clone();

@@ -18,6 +18,7 @@ use pomona_node_decide::turns::{Activity, RunningRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::device_failures::{Blame, DeviceLoss};
 use super::machine_now::MachineNow;
 use super::models::Models;
 use super::process::EngineProcess;
@@ -315,11 +316,17 @@ impl Sequences {
     }
 
     /// Parks sequences for the next engine, and fails those that cannot start again.
-    pub(super) fn on_engine_exit(&mut self, was_closed: bool) {
-        self.active.retain(|_, active| {
-            let survives = active.await_next_engine(was_closed);
+    pub(super) fn on_engine_exit(&mut self, was_closed: bool, loss: Option<&DeviceLoss>) {
+        self.active.retain(|sequence, active| {
+            let survives = match loss.map_or(Blame::Possible, |loss| loss.blame(*sequence)) {
+                Blame::Possible => active.await_next_engine(was_closed),
+                Blame::Cleared => active.await_next_engine(true),
+                Blame::Final => false,
+            };
             if !survives {
-                active.notify(GenerationEvent::Failed(Failure::EngineLost));
+                let is_resumed = !active.request.resume.is_empty();
+                let named = loss.map(|loss| loss.failure_of(*sequence, active.has_answered, is_resumed));
+                active.notify(GenerationEvent::Failed(named.unwrap_or(Failure::EngineLost)));
             }
             survives
         });
@@ -414,7 +421,7 @@ mod tests {
             assert_eq!(active.request.class, Class::Background);
             assert!(!active.retry());
             assert_eq!(sequences.with_engine().count(), usize::from(is_computed));
-            sequences.on_engine_exit(false);
+            sequences.on_engine_exit(false, None);
             assert!(sequences.is_empty());
         }
     }

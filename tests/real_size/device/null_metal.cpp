@@ -9,6 +9,7 @@
 #include "chip.h"
 #include "clock.h"
 #include "cost.h"
+#include "faults.h"
 #include "fused.h"
 #include "interposing.h"
 #include "mlx/backend/metal/metal.h"
@@ -33,6 +34,7 @@ struct Gpu {
   std::recursive_mutex mutex;
   WorkQueue queue;
   ScoreBuffers score_buffers;
+  Compiler compiler;
 };
 
 // Never destroyed, since threads may still evaluate while the process exits.
@@ -68,6 +70,10 @@ struct Computation {
 };
 
 void compute(const array& node, Computation& computation) {
+  // Made at the first launch, when the engine has set the driver's variable.
+  static const Watchdog watchdog;
+  watchdog.check(node);
+  gpu.compiler.check(node);
   if (std::string_view(node.primitive().name()) == "Attention") fast::check_threadgroup_memory(node);
   computation.cost.add(node);
   computation.new_score_bytes += gpu.score_buffers.allocate(node);

@@ -8,6 +8,7 @@ use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
+use pomona_node::device_record::DeviceRecord;
 use pomona_node::engine_check::Outcome;
 use pomona_store::links::DanglingLink;
 
@@ -36,6 +37,7 @@ pub(super) struct Facts {
     pub(super) engine: Option<Result<String, String>>,
     /// Result of the short self-test; `None` until the node has started this build of the engine.
     pub(super) selftest: Option<Outcome>,
+    pub(super) device_failure: Option<DeviceRecord>,
     pub(super) tuning: Vec<TuningRecord>,
     pub(super) model_problems: Vec<ModelProblem>,
     pub(super) dangling_links: Vec<DanglingLink>,

@@ -1,6 +1,7 @@
 //! What the facts about a machine mean for its user. Pure.
 
 mod cluster;
+mod device;
 mod long_inputs;
 mod membership;
 mod network;
@@ -94,6 +95,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
     all.extend(facts.dangling_links.iter().map(dangling_link));
     all.extend(processes::crashing_engine(facts).or_else(|| engine(facts)));
+    all.extend(device::failure(facts));
     all.extend(selftest(facts));
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
     all.extend(facts.model_problems.iter().map(model_setting));

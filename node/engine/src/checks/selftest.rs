@@ -24,6 +24,7 @@ use std::time::Instant;
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Device, Dtype, Stream};
+use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::machine::selftest::{
     EngineSelftest, FastPath, KernelCheck, PROGRESS_VARIABLE, SelftestProgress,
 };
@@ -38,10 +39,20 @@ const BY_FORMAT: [&str; 3] = ["product/", "experts/", "lean drafts/"];
 
 /// The device cannot be used at all.
 #[derive(Debug, thiserror::Error)]
-#[error("MLX cannot compute on the {backend} back end ({reason}): install Pomona again, or report this")]
+#[error("MLX cannot compute on the {backend} back end ({reason}): {}", remedy(.reason))]
 pub struct DeviceError {
     backend: &'static str,
     reason: String,
+}
+
+impl DeviceError {
+    fn of_mlx(backend: &Backend, message: &str) -> Self {
+        Self { backend: backend.name, reason: Vec::from_iter(message.split_whitespace()).join(" ") }
+    }
+}
+
+fn remedy(reason: &str) -> &'static str {
+    if is_lost_compiler(reason) { "restart Pomona" } else { "install Pomona again, or report this" }
 }
 
 /// The runs that a case is part of; each includes the smaller ones.
@@ -168,7 +179,7 @@ pub fn probe(backend: &Backend) -> Result<(), DeviceError> {
     let reason = match measure() {
         Ok(error) if error <= tolerance(backend.dtype) => return Ok(()),
         Ok(error) => format!("a matrix product has a relative error of {error:.1e}"),
-        Err(exception) => exception.what().split_whitespace().collect::<Vec<_>>().join(" "),
+        Err(exception) => return Err(DeviceError::of_mlx(backend, exception.what())),
     };
     Err(DeviceError { backend: backend.name, reason })
 }
@@ -237,6 +248,10 @@ fn run_with(
     });
     for (case, backend) in &plan {
         let check = case.check(backend);
+        // The node would keep a sound path switched off for this build.
+        if let Some(message) = check.message.as_deref().filter(|message| is_lost_compiler(message)) {
+            return Err(DeviceError::of_mlx(backend, message));
+        }
         on_progress(SelftestProgress::Checked(check.clone()));
         result.checks.push(check);
     }

@@ -4,14 +4,19 @@
 use std::ffi::CStr;
 
 use mlx_rs::{Device, Stream};
+use pomona_common::machine::device_failure::DeviceFault;
 
 use crate::runtime::emulation::{Emulation, FAULT_VARIABLE};
 
 /// With the value `cpu`, this variable keeps the engine off the GPU. Tests also use [`crate::runtime::emulation::NAME`].
 pub const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
-/// macOS unwires weights after one or two idle seconds (llama.cpp#17766), unless MLX renews its request this often.
-const RESIDENCY_REFRESH_VARIABLE: &str = "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS";
-const RESIDENCY_REFRESH_MS: &str = "1000";
+/// Values of the variables that the user has not set.
+const DEFAULT_VARIABLES: [(&str, &str); 2] = [
+    // macOS unwires weights after one or two idle seconds (llama.cpp#17766), unless MLX renews its request this often.
+    ("MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS", "1000"),
+    // Relaxes the watchdog of Apple's GPU driver, which ends long launches while a display is on (llama.cpp#20141).
+    ("AGX_RELAX_CDM_CTXSTORE_TIMEOUT", "1"),
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceKind {
@@ -57,7 +62,7 @@ pub(crate) fn select_for_test() {
     DeviceKind::detect();
 }
 
-/// Sets what MLX reads from the environment at its start.
+/// Sets what MLX and the GPU's driver read from the environment at their start.
 ///
 /// # Safety
 /// No other thread may be running, since this changes the environment.
@@ -67,9 +72,11 @@ pub unsafe fn set_mlx_variables() {
     // SAFETY: the caller's promise.
     unsafe { std::env::set_var("MLX_ENABLE_TF32", "0") };
 
-    if std::env::var_os(RESIDENCY_REFRESH_VARIABLE).is_none() {
-        // SAFETY: the caller's promise.
-        unsafe { std::env::set_var(RESIDENCY_REFRESH_VARIABLE, RESIDENCY_REFRESH_MS) };
+    for (name, value) in DEFAULT_VARIABLES {
+        if std::env::var_os(name).is_none() {
+            // SAFETY: the caller's promise.
+            unsafe { std::env::set_var(name, value) };
+        }
     }
 }
 
@@ -80,9 +87,9 @@ pub(crate) fn synchronize() {
     unsafe { mlx_sys::mlx_synchronize(stream.as_ptr()) };
 }
 
-/// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Its state is unknown then.
+/// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Only a new process helps then.
 pub(crate) fn is_device_error(message: &str) -> bool {
-    ["[METAL]", "cuda", "CUDA"].iter().any(|mark| message.contains(mark))
+    DeviceFault::of(message).is_some()
 }
 
 /// Whether an array has its values, without waiting for them.

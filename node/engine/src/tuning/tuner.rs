@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mlx_rs::error::Exception;
+use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{TuningKey, TuningRecord, Verdict};
 use pomona_common::{ModelName, durable};
@@ -53,13 +54,19 @@ pub(crate) struct Tuner {
 
 impl Tuner {
     /// Opens the record of a model that was just loaded.
-    pub(crate) fn add(&mut self, model: &ModelName, decoder: &Decoder, now: Duration) {
+    ///
+    /// # Errors
+    /// MLX's message, if a kernel could not be checked for lack of Metal's compiler. That kernel gets no verdict.
+    pub(crate) fn add(&mut self, model: &ModelName, decoder: &Decoder, now: Duration) -> Result<(), String> {
         let key = key(decoder);
         let shape = key.shape.clone();
         let mut tuning = Tuning::open(self.read(&shape), key, candidates(decoder));
         tuning.add_model(model.as_str());
         tuning.force(&decoder.backend.forced);
         if let Some(reason) = wrong_delta_kernel(decoder) {
+            if is_lost_compiler(&reason) {
+                return Err(reason);
+            }
             tuning.conclude(FastPath::DeltaKernel, Verdict::Wrong { reason });
         }
         self.tunings.insert(shape.clone(), tuning);
@@ -68,21 +75,23 @@ impl Tuner {
         self.watches.remove(model);
         self.pace.note_load(now);
         self.write(model);
-        for kernel in FastPath::KERNELS {
-            self.check_kernel(model, kernel, decoder);
-        }
+        FastPath::KERNELS.into_iter().try_for_each(|kernel| self.check_kernel(model, kernel, decoder))
     }
 
     /// Checks a kernel that the model may come to use. The record names it meanwhile, as in a trial.
-    fn check_kernel(&mut self, model: &ModelName, kernel: FastPath, decoder: &Decoder) {
+    fn check_kernel(&mut self, model: &ModelName, kernel: FastPath, decoder: &Decoder) -> Result<(), String> {
         let record = self.tuning(model).map(Tuning::record);
         if !record.is_some_and(|record| record.in_use.contains(&kernel) || record.pending.contains(&kernel)) {
-            return;
+            return Ok(());
         }
         self.change(model, |tuning| tuning.set_running(Some(kernel)));
         self.unverified = Some((model.clone(), kernel));
         match variants::check(kernel, &decoder.config, &decoder.backend) {
             Ok(()) => self.change(model, |tuning| tuning.set_running(None)),
+            Err(reason) if is_lost_compiler(&reason) => {
+                self.change(model, |tuning| tuning.set_running(None));
+                return Err(reason);
+            }
             Err(reason) => {
                 tracing::warn!(%model, %kernel, reason, "a kernel failed its check: MLX's path is used instead");
                 self.change(model, |tuning| {
@@ -91,6 +100,7 @@ impl Tuner {
                 });
             }
         }
+        Ok(())
     }
 
     pub(crate) fn tuning(&self, model: &ModelName) -> Option<&Tuning> {

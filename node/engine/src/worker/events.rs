@@ -3,32 +3,38 @@
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
+use pomona_common::machine::device_failure::DeviceFailure;
+use pomona_common::machine::launch_limits::Launch;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Failure, GenerationEvent};
 use pomona_sched::SequenceId;
 
 use crate::runtime::timeline;
 
-/// The receiver of events is gone: the node has ended, and so does the engine.
+/// The engine ends: the receiver of events is gone, or the GPU has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Disconnected;
 
 #[derive(Debug)]
-pub(crate) struct Events(SyncSender<EngineEvent>);
+pub(crate) struct Events {
+    sender: SyncSender<EngineEvent>,
+    /// Whether the node knows [`EngineEvent::DeviceFailed`].
+    pub(crate) reports_device_failures: bool,
+}
 
 impl Events {
     pub(crate) fn new(sender: SyncSender<EngineEvent>) -> Self {
-        Self(sender)
+        Self { sender, reports_device_failures: false }
     }
 
     /// Blocks while the node is slow.
     pub(crate) fn send(&self, event: EngineEvent) -> Result<(), Disconnected> {
-        self.0.send(event).map_err(|_| Disconnected)
+        self.sender.send(event).map_err(|_| Disconnected)
     }
 
     /// Drops the event when the node is busy.
     pub(crate) fn send_if_room(&self, event: EngineEvent) {
-        let _ = self.0.try_send(event);
+        let _ = self.sender.try_send(event);
     }
 
     pub(crate) fn send_for(&self, sequence: SequenceId, event: GenerationEvent) -> Result<(), Disconnected> {
@@ -37,6 +43,16 @@ impl Events {
 
     pub(crate) fn send_failure(&self, sequence: SequenceId, failure: Failure) -> Result<(), Disconnected> {
         self.send_for(sequence, GenerationEvent::Failed(failure))
+    }
+
+    /// Tells the node of the GPU's error, with which the engine ends. The node then starts a new one.
+    pub(crate) fn end_for_device(&self, message: &str, launch: Option<Launch>) -> Disconnected {
+        if self.reports_device_failures
+            && let Some(failure) = DeviceFailure::of(message, launch)
+        {
+            let _ = self.send(EngineEvent::DeviceFailed(failure));
+        }
+        Disconnected
     }
 }
 

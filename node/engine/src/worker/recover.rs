@@ -20,9 +20,12 @@ impl Worker {
         let model = &failed.model;
         let is_stage = |id: &SequenceId| self.sequences.get(*id).is_some_and(|one| one.stage.is_some());
         match error {
-            StepError::Mlx(error) if is_device_error(error.what()) || self.models.lane(model).is_none() => {
-                self.fail_model(model, &error)
+            StepError::Mlx(error) if is_device_error(error.what()) => {
+                let launch = self.steps.latest_launch.filter(|launch| failed.ids.contains(&launch.sequence));
+                tracing::error!(%model, error = %error.what(), ?launch, "step failed");
+                Err(self.events.end_for_device(error.what(), launch))
             }
+            StepError::Mlx(error) if self.models.lane(model).is_none() => self.fail_model(model, &error),
             // Its input may be to blame, and it shares no arrays with the model's rows.
             error if failed.ids.iter().any(is_stage) => {
                 tracing::warn!(%model, ?error, "the step of a stage failed");
@@ -106,8 +109,7 @@ impl Worker {
     pub(super) fn fail_model(&mut self, model: &ModelName, error: &Exception) -> Result<(), Disconnected> {
         tracing::error!(%model, error = %error.what(), "step failed");
         if is_device_error(error.what()) {
-            // The node fails all answers over, and starts a new engine.
-            return Err(Disconnected);
+            return Err(self.events.end_for_device(error.what(), None));
         }
         self.close_lane(model, &Failure::EngineLost, Weights::Unchanged)?;
         if let Some(lane) = self.models.lane_mut(model) {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
+use pomona_common::machine::launch_limits::Launch;
 use pomona_common::{Class, ModelName};
 use pomona_sched::{RowWork, Scheduler, SequenceId, Step, Tier};
 
@@ -44,6 +45,8 @@ pub(crate) struct Steps {
     /// Interactive steps since the last part of a load.
     interactive_steps: u32,
     pub(crate) times: StepTimes,
+    /// The largest launch in the step of the latest slice, which is the suspect if the GPU fails.
+    pub(crate) latest_launch: Option<Launch>,
 }
 
 /// The computed results of a pass that has been through all layers.
@@ -64,6 +67,7 @@ impl Steps {
             pace: LayerTimings::default(),
             interactive_steps: 0,
             times: StepTimes::default(),
+            latest_launch: None,
         }
     }
 

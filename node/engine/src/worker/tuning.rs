@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pomona_common::ModelName;
 use pomona_common::machine::capacity::MemoryBudget;
+use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::TuningKey;
 use pomona_sched::{Scheduler, Step};
@@ -15,7 +16,7 @@ use pomona_sched::{Scheduler, Step};
 use crate::models::decoder::Decoder;
 use crate::runtime::device::is_device_error;
 use crate::tuning::tuner::{Memory, Tuner};
-use crate::worker::events::{Clock, Disconnected};
+use crate::worker::events::{Clock, Disconnected, Events};
 use crate::worker::models::Models;
 
 /// A variant of a model that is not measured, and the memory that its trial may take.
@@ -58,13 +59,20 @@ impl PendingTrial {
         decoder: &mut Decoder,
         tuner: &mut Tuner,
         clock: Clock,
+        events: &Events,
     ) -> Result<Option<EndedTrial>, Disconnected> {
         let was_used = decoder.backend.uses(self.variant);
         match tuner.advance(&self.model, self.variant, decoder, self.memory) {
             Ok(false) => return Ok(None),
             Ok(true) => {}
-            // The record still names the variant, for the next engine.
-            Err(error) if is_device_error(error.what()) => return Err(Disconnected),
+            Err(error) if is_device_error(error.what()) => {
+                tracing::error!(model = %self.model, error = %error.what(), "the GPU failed in a trial");
+                // Otherwise the record still names the variant, which the next engine then suspects.
+                if is_lost_compiler(error.what()) {
+                    tuner.pause();
+                }
+                return Err(events.end_for_device(error.what(), None));
+            }
             Err(error) => {
                 tuner.note_error(&self.model, self.variant, &error);
                 // A shortage of memory may pass before the second try.

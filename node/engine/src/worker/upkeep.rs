@@ -7,6 +7,7 @@ mod transfers;
 use std::time::Duration;
 
 use pomona_common::machine::capacity::MemoryBudget;
+use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{EngineKnobs, Failure, ModelName};
 
@@ -50,13 +51,20 @@ impl Worker {
                 self.loads.put_back(load);
                 Ok(())
             }
-            Err(error) => {
-                self.loads.forget(load.model());
-                self.reserve_weights(0);
-                self.events
-                    .send(EngineEvent::LoadFailed { model: load.into_model(), reason: format!("{error:#}") })
-            }
+            Err(error) => self.fail_load(load.into_model(), format!("{error:#}")),
         }
+    }
+
+    fn fail_load(&mut self, model: ModelName, reason: String) -> Result<(), Disconnected> {
+        // The model is not at fault, and a new engine may load it.
+        if is_lost_compiler(&reason) {
+            tracing::error!(%model, error = reason, "the GPU failed in a load");
+            return Err(self.events.end_for_device(&reason, None));
+        }
+
+        self.loads.forget(&model);
+        self.reserve_weights(0);
+        self.events.send(EngineEvent::LoadFailed { model, reason })
     }
 
     /// Returns the model when this was its last part.
@@ -87,7 +95,9 @@ impl Worker {
         if let LoadedModel::Decoder(lane) = &loaded {
             // The checks of kernels would take the error of a queued step for their own.
             self.wait_for_device()?;
-            self.tuner.add(&model, &lane.decoder, self.clock.now());
+            if let Err(reason) = self.tuner.add(&model, &lane.decoder, self.clock.now()) {
+                return self.fail_load(model, reason);
+            }
         }
         self.models.insert(model.clone(), loaded);
         self.models.schedule(&model, &self.tuner, &mut self.scheduler);
@@ -211,7 +221,7 @@ impl Worker {
         let Some(lane) = self.models.lane_mut(&trial.model) else {
             return Ok(wait);
         };
-        let Some(ended) = trial.advance(&mut lane.decoder, &mut self.tuner, self.clock)? else {
+        let Some(ended) = trial.advance(&mut lane.decoder, &mut self.tuner, self.clock, &self.events)? else {
             return Ok(Duration::ZERO);
         };
         self.buffers.note_unused();

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Class, ModelName};
 
@@ -16,6 +17,9 @@ use crate::tier::Tier;
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
 /// Most tokens in a step of a stage. The next stage idles during the first step, and this one during that stage's last.
 pub const MAX_STAGE_CHUNK: u32 = 512;
+/// A limit on launches shortens chunks down to this, since products with weights take long too. Below it, only the
+/// queries attend in smaller parts.
+const MIN_LIMITED_CHUNK: u32 = 256;
 
 impl Scheduler {
     /// Sets the bytes that the temporary arrays of steps may take.
@@ -26,6 +30,11 @@ impl Scheduler {
     /// Bytes that the temporary arrays of steps may take.
     pub fn scratch(&self) -> u64 {
         self.scratch
+    }
+
+    /// Bounds the queries that attend at once, in prompts and with drafts.
+    pub fn set_launch_limits(&mut self, limits: LaunchLimits) {
+        self.launch_limits = limits;
     }
 
     /// Replaces the default cost of a model's prefill.
@@ -84,6 +93,11 @@ impl Scheduler {
 
     /// Most queries of a step that attend at once, if its layers have to run in pieces.
     pub fn attention_part(&self, step: &Step) -> Option<u32> {
+        // Each prompt of such a step is within its own chunk, however many tokens they have together.
+        if !step.is_interruptible() {
+            return None;
+        }
+
         let cost = self.chunks.get(&step.model)?.cost;
         let tokens = step.prefill();
         let queued_slices = if self.overlaps_slices(step) { 2 } else { 1 };
@@ -91,7 +105,7 @@ impl Scheduler {
             let sequence = self.sequences.get(&row.id)?;
             let in_memory = cost.part_within_memory(row.start, tokens, self.scratch);
             let in_time = (self.within_slices(sequence) / queued_slices).max(MIN_CHUNK_TOKENS);
-            (tokens > self.chunk(sequence)).then(|| in_memory.min(in_time))
+            (tokens > self.chunk(sequence)).then(|| in_memory.min(in_time).min(self.max_queries(sequence)))
         };
         let prompts = step.rows.iter().filter(|row| row.len > 1);
         prompts.filter_map(part).min()
@@ -99,7 +113,7 @@ impl Scheduler {
 
     /// Tokens of a sequence's prompt that a step may read if each layer runs in one go.
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
-        let most = self.max_chunk(sequence).min(self.within_slices(sequence));
+        let most = self.max_chunk(sequence).min(self.within_slices(sequence)).min(self.max_queries(sequence));
         let context = sequence.prefilled().unwrap_or(0);
         let chunks = self.chunks.get(&sequence.model);
         chunks.map_or(most, |chunks| chunks.cost.within_memory(context, most, self.scratch))
@@ -107,7 +121,7 @@ impl Scheduler {
 
     /// The same if its layers may run in pieces: the parts of its attention, and its MLP.
     pub(crate) fn chunk_in_pieces(&self, sequence: &Sequence) -> u32 {
-        let most = self.max_chunk(sequence);
+        let most = self.max_chunk(sequence).min(self.max_queries(sequence).max(MIN_LIMITED_CHUNK));
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return most;
         };
@@ -131,6 +145,12 @@ impl Scheduler {
         let of_knobs = self.knobs.class(chunk_class(sequence)).prefill_chunk;
         let of_stage = sequence.stage.as_ref().map_or(u32::MAX, |_| MAX_STAGE_CHUNK);
         of_knobs.min(of_stage).min(self.cache.cost(&sequence.model).step())
+    }
+
+    /// The limit on the launches of a sequence's next chunk.
+    fn max_queries(&self, sequence: &Sequence) -> u32 {
+        let chunk_end = sequence.prefilled().unwrap_or(0).saturating_add(self.max_chunk(sequence));
+        self.launch_limits.max_queries(chunk_end.min(sequence.known())).unwrap_or(u32::MAX)
     }
 
     /// Next tokens of a sequence's prompt that a layer reads within its slices.
@@ -198,6 +218,34 @@ mod tests {
         };
         scheduler.note_layer(&step, Duration::from_micros(50) * step.prefill());
         scheduler.chunk(&scheduler.sequences[&0])
+    }
+
+    #[test]
+    fn no_launch_exceeds_its_limit_and_shorter_contexts_keep_their_chunks() {
+        for kind in [AGENT, EDITOR, BATCH] {
+            let mut knobs = EngineKnobs::default();
+            (knobs.interactive.prefill_chunk, knobs.batch.prefill_chunk) = (1024, 1024);
+            let mut scheduler = Scheduler::new(knobs);
+            scheduler.add_model("m".parse().unwrap(), 1, 100_000);
+            let limits: LaunchLimits = "8:7000,512:3000".parse().unwrap();
+            scheduler.set_launch_limits(limits.clone());
+            submit(&mut scheduler, 0, kind, Duration::ZERO);
+
+            let (mut now, mut queries) = (Duration::ZERO, Vec::new());
+            while queries.last().is_none_or(|(keys, _)| *keys < 10_000) {
+                now += Duration::from_secs(1);
+                assert!(now < Duration::from_secs(100), "the prompt stands still");
+                scheduler.admit(now);
+                let Decision::Begin(step) = scheduler.compose(now) else {
+                    continue;
+                };
+                let launch = step.largest_launch(scheduler.attention_part(&step)).unwrap();
+                assert!(launch.queries <= limits.max_queries(launch.keys).unwrap_or(1024), "{launch:?}");
+                queries.push((launch.keys, launch.queries));
+                scheduler.complete(&step, |_| 0);
+            }
+            assert_eq!(queries[..3], [(1024, 1024), (2048, 1024), (2560, 512)], "{kind:?}");
+        }
     }
 
     #[test]

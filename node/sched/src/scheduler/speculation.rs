@@ -142,7 +142,9 @@ impl Scheduler {
     /// Drafts that fit the answer's limit, which the step's own token needs too, and the KV row.
     fn room_for_drafts(&self, row: &RowWork) -> u32 {
         let in_row = row.kv_slot.capacity.saturating_sub(row.start + row.len);
-        self.left(row.id).saturating_sub(1).min(in_row)
+        let max_queries = self.launch_limits.max_queries(row.start + row.len);
+        let in_launch = max_queries.map_or(u32::MAX, |queries| queries.saturating_sub(row.len));
+        self.left(row.id).saturating_sub(1).min(in_row).min(in_launch)
     }
 
     fn lookup(&self, row: &RowWork) -> Option<&Lookup> {

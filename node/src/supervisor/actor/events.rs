@@ -1,6 +1,7 @@
 //! Passes the engine's events, and its end, to the parts that they concern.
 
 use pomona_common::ModelName;
+use pomona_common::machine::device_failure::DeviceFault;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_node_decide::reload::Remedy;
@@ -67,6 +68,7 @@ impl Actor {
                 self.kills.replace_server(pid, suspect);
                 self.publish();
             }
+            EngineEvent::DeviceFailed(failure) => self.device_failures.on_reported(failure),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
             EngineEvent::Report(report) => {
                 if !report.models.is_empty() && !self.models.is_loading() {
@@ -86,8 +88,12 @@ impl Actor {
             // What it said of models, while it was on its way out, is not true of the next one.
             self.models.forget_failures();
         }
+
+        // Without a target nothing is written: the folder may be about to be deleted.
+        let loss = self.device_failures.take_loss(self.has_models());
+        let has_lost_compiler = loss.as_ref().is_some_and(|loss| loss.fault() == DeviceFault::LostCompiler);
         let in_trial = self.ended_in_trial();
-        let has_dropped_variant = self.blame_variants(&exit);
+        let has_dropped_variant = !has_lost_compiler && self.blame_variants(&exit);
         let suspect = if in_trial || has_dropped_variant {
             Suspect::Trial
         } else if self.models.is_loading_second() {
@@ -96,7 +102,7 @@ impl Actor {
             Suspect::Model(self.models.suspect(self.status.report(), true))
         };
         if matches!(suspect, Suspect::Model(_)) {
-            self.engine.count_crash(&exit, self.sequences.are_any_answering());
+            self.engine.count_crash(&exit, loss.as_ref(), self.sequences.are_any_answering());
         }
         let counted = self.kills.on_engine_exit(&exit, suspect);
         tracing::warn!(
@@ -109,7 +115,7 @@ impl Actor {
         );
         self.status.on_engine_exit();
         self.models.on_engine_exit();
-        self.sequences.on_engine_exit(exit.was_closed);
+        self.sequences.on_engine_exit(exit.was_closed, loss.as_ref());
         self.publish();
     }
 

@@ -57,6 +57,7 @@ impl EngineNames {
             | EngineEvent::Progress(_)
             | EngineEvent::Serves(_)
             | EngineEvent::Steadiness(_)
+            | EngineEvent::DeviceFailed(_)
             | EngineEvent::Admitted(_) => {}
         }
     }

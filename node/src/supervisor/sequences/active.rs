@@ -203,9 +203,9 @@ impl Active {
     }
 
     /// Parks it for the next engine. Returns false if it has answered already, or has lost too many engines. One
-    /// that `was_closed` by the node does not count.
-    pub(super) fn await_next_engine(&mut self, was_closed: bool) -> bool {
-        self.restarts += u32::from(!was_closed);
+    /// whose end it `is_cleared` of does not count.
+    pub(super) fn await_next_engine(&mut self, is_cleared: bool) -> bool {
+        self.restarts += u32::from(!is_cleared);
         if !self.may_restart() {
             return false;
         }

@@ -1,12 +1,14 @@
 use std::path::Path;
 
+use mlx_rs::error::Exception;
+use pomona_common::machine::device_failure::DeviceFault;
+use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::protocol::engine::ModelOptions;
+use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
 use pomona_common::{Request, Sampling, Task};
 
 use crate::models::decoder::mtp::fixture::with_head;
 use crate::runtime::backend::Backend;
-use crate::runtime::device::is_device_error;
 use crate::runtime::emulation::{Emulation, Fault};
 use crate::runtime::timeline::simulated;
 use crate::worker::Worker;
@@ -168,9 +170,26 @@ fn an_error_of_mlx_is_retried_and_blames_nothing() {
 }
 
 #[test]
-fn gpu_errors_terminate_the_engine() {
-    assert!(is_device_error("[METAL] Command buffer execution failed: Impacting Interactivity"));
-    assert!(!is_device_error("[reshape] Cannot reshape array of size 6 into shape (4)"));
+fn a_gpu_error_ends_the_engine_and_is_reported_to_a_node_that_knows_such_reports() {
+    let folder = with_long_context("plain");
+    for is_node_current in [false, true] {
+        let mut engine = exact(folder.path(), false);
+        if is_node_current {
+            engine.worker.limit_launches(LaunchLimits::default());
+        }
+        let id = engine.start(request(&letters(50), Sampling::greedy()));
+        engine.work_until(|worker| worker.sequences[id].answer.len() == 1);
+
+        let failed = super::FailedStep { model: model_name(), ids: vec![id], rows: vec![1] };
+        let error = Exception::custom("[METAL] Command buffer execution failed: Impacting Interactivity");
+        assert!(engine.worker.recover(&failed, error.into()).is_err());
+
+        let reported = engine.take_all_events().into_iter().find_map(|event| match event {
+            EngineEvent::DeviceFailed(failure) => Some((failure.fault, failure.launch?.keys)),
+            _ => None,
+        });
+        assert_eq!(reported, is_node_current.then_some((DeviceFault::Watchdog, 50)));
+    }
 }
 
 #[test]

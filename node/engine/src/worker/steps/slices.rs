@@ -27,6 +27,7 @@ impl Steps {
         sequences: &mut Sequences,
         scheduler: &mut Scheduler,
     ) -> Result<Outcome, StepError> {
+        self.latest_launch = running.pass.as_ref().and_then(|pass| step.largest_launch(pass.attention_part));
         if let Some(work) = running.encoder.take() {
             return Ok(self.encoder_slice(step, running, work, models, sequences, scheduler)?);
         }

@@ -45,6 +45,7 @@ impl Steps {
             }
         };
         running.ids = vec![row.id];
+        self.latest_launch = step.largest_launch(pass.attention_part);
         let (tokens, left) = (pass.tokens(), stage.layers().end - pass.layer);
         if runs_in_pieces(&pass, false, left, !stage.is_last()) {
             running.computed +=

@@ -82,7 +82,7 @@ impl Worker {
                 Err(error) => {
                     tracing::error!(%model, error = %error.what(), "the GPU failed in a canary");
                     self.transfers.saves.halt();
-                    return Err(Disconnected);
+                    return Err(self.events.end_for_device(error.what(), None));
                 }
             }
         }

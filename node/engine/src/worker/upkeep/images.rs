@@ -62,7 +62,7 @@ impl Worker {
         let (model, error) = (&sequence.request.model, format!("{error:#}"));
         tracing::error!(%model, %error, "vision tower failed");
         if is_device_error(&error) {
-            return Err(Disconnected);
+            return Err(self.events.end_for_device(&error, None));
         }
         let detail = format!("the vision tower of {model} failed: {error}");
         self.fail_image(id, Failure::StepFailed { detail })

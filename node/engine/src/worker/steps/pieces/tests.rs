@@ -1,4 +1,5 @@
 use mlx_rs::Dtype;
+use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{ClassReason, Request, Sampling};
 use pomona_sched::{KvOp, KvSlot, SlabId, Tier};
@@ -11,7 +12,7 @@ use crate::runtime::backend::Backend;
 use crate::runtime::emulation::Emulation;
 use crate::runtime::timeline::{self, simulated};
 use crate::worker::Worker;
-use crate::worker::harness::{Engine, letters, request, with_long_context};
+use crate::worker::harness::{Engine, biased, letters, request, with_long_context};
 
 fn metal_in_f32() -> Backend {
     Backend { dtype: Dtype::Float32, ..Backend::emulated(Emulation::default()) }
@@ -60,6 +61,36 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
             let in_parts = logits(&decoder, Some(52), parts_share_keys);
             let error = whole.iter().zip(in_parts).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
             assert!(error < 2e-3, "{tiny}, {parts_share_keys}: {error}");
+        }
+    }
+}
+
+#[test]
+fn limits_on_launches_change_no_answer() {
+    let limits: LaunchLimits = "8:500,64:200".parse().unwrap();
+    for tiny in ["qwen3_5", "gemma3", "glm4_moe_lite", "wide64_gpt_oss"] {
+        let folder = with_long_context(tiny);
+        let run = |limits: &LaunchLimits| {
+            let mut engine = Engine::on(Backend { fixed_draft_depth: Some(12), ..metal_in_f32() }, true);
+            engine.worker.limit_launches(limits.clone());
+            engine.load(folder.path(), ModelOptions::default()).unwrap();
+            for tokens in [700, 300, 60] {
+                engine.start(Request { max_tokens: 24, ..request(&letters(tokens), biased(0.0, 1)) });
+            }
+
+            let mut most_queries = 0;
+            engine.work_until(|worker| {
+                let long = worker.steps.latest_launch.filter(|launch| launch.keys > 520);
+                most_queries = long.map_or(0, |launch| launch.queries).max(most_queries);
+                worker.sequences.is_empty()
+            });
+            (engine.run(Vec::new()), most_queries)
+        };
+
+        let ((wanted, unlimited), (answers, limited)) = (run(&LaunchLimits::default()), run(&limits));
+        assert!(limited == 8 && unlimited > 8, "{tiny}: {limited} and {unlimited} queries");
+        for (got, want) in answers.iter().zip(&wanted) {
+            got.assert_equals(want, tiny);
         }
     }
 }
