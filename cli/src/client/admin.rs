@@ -180,6 +180,11 @@ fn not_running(config: &Config) -> String {
     let start = setup.start_command();
     if machine.has_removed_coordinator() {
         format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy())
+    } else if let Some(address) = machine.original_coordinator() {
+        format!(
+            "this machine's coordinator did not start, as its state folder is a copy of the one at {address}: {}",
+            pomona_coordinator::COPY_REMEDY
+        )
     } else if machine.has_coordinator() {
         format!("this machine's coordinator does not run: `{start}` starts it (its state is in {state})")
     } else if machine.is_member() {

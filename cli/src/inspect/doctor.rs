@@ -137,6 +137,7 @@ fn independent_facts(config: &Config) -> Facts {
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
         has_removed_coordinator: machine.has_removed_coordinator(),
+        original_coordinator: machine.original_coordinator(),
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),

@@ -49,6 +49,8 @@ pub(super) struct Facts {
     pub(super) tls: Option<Result<Certificate, String>>,
     pub(super) is_coordinator: bool,
     pub(super) has_removed_coordinator: bool,
+    /// Where the coordinator's last start found the one that it is a copy of.
+    pub(super) original_coordinator: Option<SocketAddr>,
     pub(super) setup: Setup,
     pub(super) is_laptop: bool,
     /// Minutes after which the machine sleeps, where it does so by itself.

@@ -5,6 +5,7 @@ use pomona_admin::node_state::engine_crashes;
 use pomona_admin::shell_word;
 use pomona_admin::status::NodeStatus;
 use pomona_common::StateFolder;
+use pomona_coordinator::COPY_REMEDY;
 
 use super::{COORDINATOR_HERE, Finding, Level, finding};
 use crate::inspect::doctor::facts::Facts;
@@ -17,6 +18,10 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     if facts.has_removed_coordinator {
         let remedy = facts.setup.removed_coordinator_remedy();
         return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
+    }
+    if let Some(address) = facts.original_coordinator {
+        let found = format!("it did not start, as its state folder is a copy of the one at {address}");
+        return Some(finding(Level::Bad, COORDINATOR_HERE, found, COPY_REMEDY));
     }
     if facts.is_coordinator && facts.status.is_none() {
         return Some(finding(Level::Bad, COORDINATOR_HERE, "it is stopped: it does not run", start));
