@@ -73,6 +73,11 @@ pub enum NodeError {
         "this machine has a cluster of its own in {0}: if that cluster is unused, run `pomona down` and move the folder away; or set POMONA_STATE to another folder"
     )]
     OwnCluster(PathBuf),
+    /// The node beside a coordinator is admitted by the cluster's authority.
+    #[error(
+        "this machine is a coordinator of that cluster, so its node needs no token: `pomona up` starts it, and `pomona doctor` says how a removed one returns"
+    )]
+    OwnCoordinator,
     #[error(
         "no coordinator dialled this machine: let its firewall pass UDP port {}, and check the address in `pomona token create --dial`",
         address.port()

@@ -26,7 +26,10 @@ pub async fn join_cluster(
     lease::finish(&folder).map_err(state_error(&folder))?;
     fs::create_dir_all(&folder).map_err(state_error(&folder))?;
     if state.has_coordinator() {
-        return Err(NodeError::OwnCluster(config.state.clone()));
+        return Err(match Authority::open(&state.authority()) {
+            Ok(authority) if authority.cluster() == token.cluster() => NodeError::OwnCoordinator,
+            _ => NodeError::OwnCluster(config.state.clone()),
+        });
     }
     let place = state.membership();
     let (id_file, key_file) = (state.own_id(), state.join_key());

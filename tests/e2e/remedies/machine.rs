@@ -54,7 +54,14 @@ fn a_founder_whose_node_was_removed_gets_a_new_one() {
     let mut desk = machine();
     desk.start_up("echo");
     STATUS.shows(&desk, "1 of 1 connected");
-    desk.json(&["node", "remove", desk.node_id().trim(), "--yes"]);
+    let (_, advice, errors) = desk.pomona(&["node", "remove", desk.node_id().trim(), "--yes"]);
+    assert!(advice.contains("`pomona doctor`") && !advice.contains("token"), "{advice}{errors}");
+
+    let token = desk.json(&["token", "create"]);
+    let (ok, _, errors) =
+        desk.pomona(&["join", token["token"].as_str().unwrap(), "--coordinator", &desk.quic()]);
+    assert!(!ok && errors.contains("needs no token") && !errors.contains("move the folder"), "{errors}");
+
     Doctor.shows(&desk, "it was removed").follow_all(&mut desk);
     STATUS.shows(&desk, "1 of 1 connected");
 }
