@@ -82,6 +82,12 @@ pub enum Failure {
         "the model `{model}` is on the cluster, which is unreachable from this machine: `pomona models` shows which models answer here"
     )]
     Unreachable { model: String },
+    /// As [`Self::Unreachable`], because another process has this node's identity. Never sent to a peer.
+    #[error(
+        "the model `{model}` is on the cluster, which refuses this machine, as {}",
+        crate::protocol::join::duplicate_message()
+    )]
+    DuplicateNode { model: String },
 }
 
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
@@ -214,6 +220,7 @@ impl Failure {
             | Failure::Internal { .. }
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
+            | Failure::DuplicateNode { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,
         }
@@ -254,6 +261,7 @@ impl Failure {
             | Failure::TimedOut { .. }
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
+            | Failure::DuplicateNode { .. }
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,

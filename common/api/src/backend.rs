@@ -59,6 +59,11 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// The failure of a request for one of [`Self::unreachable_models`].
+    fn unreachable_failure(&self, model: String) -> Failure {
+        Failure::Unreachable { model }
+    }
+
     /// Whether this is a node's endpoint, which prefers its own machine.
     fn is_node(&self) -> bool {
         false

@@ -95,6 +95,10 @@ impl Backend for NodeBackend {
         self.ingress.unreachable_models()
     }
 
+    fn unreachable_failure(&self, model: String) -> Failure {
+        self.ingress.unreachable_failure(model)
+    }
+
     fn is_node(&self) -> bool {
         true
     }

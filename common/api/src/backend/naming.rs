@@ -68,8 +68,7 @@ pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, O
     let known = EndpointNames { backend, unreachable };
     let (record, class) = resolve(&known, name).ok_or_else(|| Failure::unknown_model(name))?;
     if named(record.name.as_str(), unreachable).is_some() {
-        let model = record.name.to_string();
-        return Err(Failure::Unreachable { model });
+        return Err(backend.unreachable_failure(record.name.to_string()));
     }
     Ok((record, class))
 }

@@ -111,9 +111,10 @@ impl RetryCause {
     fn of(failure: &Failure) -> Option<Self> {
         match failure {
             Failure::Overloaded { .. } => Some(Self::Overloaded),
-            Failure::ModelNotLoaded { .. } | Failure::Unreachable { .. } | Failure::UnknownModel { .. } => {
-                Some(Self::ModelNotLoaded)
-            }
+            Failure::ModelNotLoaded { .. }
+            | Failure::Unreachable { .. }
+            | Failure::DuplicateNode { .. }
+            | Failure::UnknownModel { .. } => Some(Self::ModelNotLoaded),
             Failure::ContextExceeded { tokens, context } => {
                 Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
             }
@@ -381,7 +382,7 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         Failure::NodeLost => (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "node_lost"),
         Failure::TimedOut { .. } => (StatusCode::REQUEST_TIMEOUT, "timeout_error", "request_timeout"),
         Failure::NoCloud { .. } => (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "no_cloud"),
-        Failure::Unreachable { .. } => {
+        Failure::Unreachable { .. } | Failure::DuplicateNode { .. } => {
             (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "cluster_unreachable")
         }
         Failure::CloudLost { .. } => (StatusCode::BAD_GATEWAY, "service_unavailable_error", "cloud_lost"),

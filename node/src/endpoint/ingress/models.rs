@@ -66,6 +66,13 @@ impl Ingress {
         self.instructions.borrow().models_elsewhere(&stored)
     }
 
+    pub(crate) fn unreachable_failure(&self, model: String) -> Failure {
+        match self.coordinators.is_duplicate() {
+            true => Failure::DuplicateNode { model },
+            false => Failure::Unreachable { model },
+        }
+    }
+
     /// Whether this node has the version that the request was resolved for, in its store or still in its engine.
     pub(super) fn check_digests(&self, request: &Request) -> Result<(), Failure> {
         let Request { model, digests, .. } = request;
