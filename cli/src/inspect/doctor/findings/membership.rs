@@ -1,6 +1,7 @@
 //! Findings about a node that the coordinators refuse. They replace all findings about the network.
 
 use pomona_admin::shell_word;
+use pomona_common::protocol::join::{DUPLICATE, DUPLICATE_CAUSE, DUPLICATE_REMEDY};
 use pomona_common::{NodeRefusal, StateFolder};
 
 use super::{Finding, Level, PLACE, finding};
@@ -27,6 +28,9 @@ pub(super) fn refusal(facts: &Facts) -> Option<Finding> {
             format!("this machine was removed from the cluster: node {node} is revoked for good"),
             remedy,
         ));
+    }
+    if refusals.contains(&NodeRefusal::Duplicate) {
+        return Some(finding(Level::Bad, PLACE, format!("{DUPLICATE}: {DUPLICATE_CAUSE}"), DUPLICATE_REMEDY));
     }
     refusals.contains(&NodeRefusal::Unapproved).then(|| {
         finding(

@@ -255,6 +255,7 @@ fn a_refused_node_gets_one_verdict_and_no_advice_about_the_network() {
     for (why, words) in [
         ("the coordinator refuses: this node was revoked", "was removed"),
         ("it must be approved again: `pomona node approve`", "awaits approval"),
+        ("another process uses this node's identity", "state folder was copied"),
     ] {
         let mut probed = healthy();
         probed.coordinators[0].1 = no_session(why);
