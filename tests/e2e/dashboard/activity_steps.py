@@ -5,7 +5,17 @@ import re
 
 from playwright.sync_api import FilePayload, Locator, Page, Route, expect
 
-from harness import MODEL, ORIGIN, SETUP, TIMEOUT_S, audit, complete, pomona, press, show
+from harness import (
+    MODEL,
+    ORIGIN,
+    SETUP,
+    TIMEOUT_S,
+    audit,
+    complete,
+    pomona,
+    press,
+    show,
+)
 
 UNKNOWN = "\N{EN DASH}"
 
