@@ -93,7 +93,7 @@ struct Closure {
 struct Waiting {
     target: Target,
     since: Duration,
-    /// The class that last asked for it. Its urgency holds before the request has arrived, and after it has left.
+    /// The most urgent class that asked for it. Its urgency holds before the request has arrived, and after it has left.
     class: Option<Class>,
 }
 
@@ -207,7 +207,7 @@ impl Turns {
     pub fn queue_for(&mut self, target: Target, class: Class, now: Duration) {
         self.queue(target, now);
         if let Some(last) = self.waiting.back_mut() {
-            last.class = Some(class);
+            last.class = last.class.into_iter().chain([class]).min();
         }
     }
 
@@ -253,7 +253,7 @@ impl Turns {
 
         if self.is_next_outranked(now, &activity) {
             self.closure = None;
-        } else if !self.awaits_request(now)
+        } else if !self.awaits_request(now, &activity)
             && self.may_switch(now, &activity)
             && let Some(next) = self.waiting.pop_front()
         {
@@ -266,6 +266,20 @@ impl Turns {
     /// The most urgent class that waits for a model which a target adds.
     fn waiting_class(&self, target: &Target, activity: impl Fn(&ModelName) -> Activity) -> Option<Class> {
         target.difference(&self.current).filter_map(|model| activity(model).most_urgent).min()
+    }
+
+    /// The most urgent class that uses a model which a target lacks.
+    fn displaced_class(
+        &self,
+        target: &Target,
+        now: Duration,
+        activity: impl Fn(&ModelName) -> Activity,
+    ) -> Option<Class> {
+        let user = |model| match self.times.get(model) {
+            Some(times) => times.recent_use(now).class,
+            None => activity(model).most_urgent,
+        };
+        self.current.difference(target).filter_map(user).min()
     }
 
     /// Whether no request waits for the next target.
@@ -286,17 +300,13 @@ impl Turns {
             return false;
         };
 
-        let leaving = self.current.difference(&next.target);
-        let users = leaving.filter_map(|model| match self.times.get(model) {
-            Some(times) => times.recent_use(now).class,
-            None => activity(model).most_urgent,
-        });
+        let displaced = self.displaced_class(&next.target, now, &activity);
         let later = self.waiting.iter().filter_map(|later| self.waiting_class(&later.target, &activity));
-        users.chain(later).any(|other| other < class)
+        later.chain(displaced).any(|other| other < class)
     }
 
     /// Whether the next target's request may still arrive, and turn out to be outranked by a model that would leave.
-    fn awaits_request(&self, now: Duration) -> bool {
+    fn awaits_request(&self, now: Duration, activity: impl Fn(&ModelName) -> Activity) -> bool {
         let Some(next) = self.waiting.front() else {
             return false;
         };
@@ -304,8 +314,7 @@ impl Turns {
             return false;
         }
 
-        let leaving = self.current.difference(&next.target).filter_map(|model| self.times.get(model));
-        leaving.filter_map(|times| times.recent_use(now).class).any(|class| class < Class::Batch)
+        self.displaced_class(&next.target, now, activity).is_some_and(|class| class < Class::Batch)
     }
 
     /// Closes the models that the next target lacks once all have had their turn. Returns whether they are idle too.

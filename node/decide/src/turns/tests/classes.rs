@@ -133,6 +133,15 @@ fn a_batch_requests_target_displaces_no_used_model_before_it_arrives_or_after_it
 }
 
 #[test]
+fn a_batch_request_does_not_lower_the_class_of_a_waiting_target() {
+    let mut turns = loaded();
+    turns.on_request(&name("a"), Interactive, secs(1000));
+    turns.queue_for(target("b kept"), Interactive, secs(1060));
+    turns.queue_for(target("b kept"), Batch, secs(1060));
+    assert!(!keeps_a(&mut turns, 1060, &[("a", IDLE)]));
+}
+
+#[test]
 fn a_coordinators_target_waits_for_its_request_before_it_displaces_a_used_model() {
     for (arrived, is_kept) in [(parked(Batch), true), (parked(Interactive), false)] {
         let mut turns = loaded();
