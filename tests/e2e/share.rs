@@ -171,6 +171,22 @@ fn a_declined_model_is_offered_only_to_its_owner() {
 }
 
 #[test]
+fn a_node_is_ready_only_once_the_teams_stored_model_is_loaded() {
+    let (office, mut mini, mut laptop) = (office(), with_tiny_model(Machine::empty()), new_laptop());
+    mini.join(&office, &["token", "create", "--role", "rack"]);
+    mini.start_node("none");
+    laptop.join(&office, &["token", "create", "--role", "laptop"]);
+    laptop.start_node("none");
+
+    eventually("the model is listed", SOON, || get_from(laptop.node, "/v1/models").1.contains(MODEL));
+    eventually("it is not ready", SOON, || get_from(laptop.node, "/v1/ready").0 == 503);
+
+    mini.stop();
+    mini.start_node(ECHO);
+    eventually("it is ready", SOON, || get_from(laptop.node, "/v1/ready").0 == 200);
+}
+
+#[test]
 fn a_declined_alias_answers_once_another_machine_pulls_its_model() {
     let mut office = Machine::empty();
     office.start_up(ECHO);

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::expected::Expected;
 use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{MODELS, Step, machine_name};
+use crate::vision;
 use crate::world::{Endpoint, World};
 
 /// The editor's model, and the batch client's.
@@ -84,7 +85,7 @@ fn spares_owner_and_is_ready_truly(world: &World, endpoint: Endpoint, owner: usi
         let url = format!("http://127.0.0.1:{}/v1/ready", endpoint.port);
         let ready =
             agent().get(url).header(STRANGER.0, STRANGER.1).call().map_err(|error| error.to_string())?;
-        let models = MODELS.into_iter().chain(PRIVATE);
+        let models = MODELS.into_iter().chain(PRIVATE).chain([vision::MODEL]);
         makers.extend(models.filter_map(|model| answering_node(endpoint, model, STRANGER).ok()));
         match ready.status() == 200 && makers.is_empty() {
             true => Err(format!("{endpoint} is ready, and answers no model")),

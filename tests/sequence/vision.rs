@@ -13,7 +13,7 @@ use crate::failure::{Outcome, fail, wait_for};
 use crate::world::{NO_KEY, World};
 
 /// Has recurrent layers and M-RoPE, so an image changes states and all later positions.
-const MODEL: &str = "qwen3_5_mlx";
+pub(crate) const MODEL: &str = "qwen3_5_mlx";
 const TOLERANCE: f64 = 1e-3;
 const ANSWERS: &str = "the vision model answers";
 

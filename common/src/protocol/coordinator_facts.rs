@@ -12,6 +12,6 @@ use crate::id::ModelName;
 pub struct CoordinatorFacts {
     /// Models of the catalogue that only nodes store whose owners decline other people's requests.
     pub withheld: BTreeSet<ModelName>,
-    /// Whether no connected node that serves the team stores any model.
+    /// Whether no node that serves the team has a model loaded, or would load one on request.
     pub lacks_models: bool,
 }

@@ -18,6 +18,12 @@ pub enum Readiness {
     NothingLoaded,
 }
 
+impl Readiness {
+    pub fn is_ready(self) -> bool {
+        matches!(self, Self::Loaded | Self::LoadsOnRequest)
+    }
+}
+
 /// For a client on the machine of the node `origin`; `None` stands for any other client.
 pub fn readiness(state: &ClusterState, inventory: &Inventory, origin: Option<NodeId>) -> Readiness {
     let mut serving = inventory.iter().filter(|(_, node)| node.audience.includes(origin));
@@ -52,11 +58,6 @@ pub struct TeamOffer {
 }
 
 impl TeamOffer {
-    /// Whether no node that serves the team stores any model.
-    pub fn is_empty(&self) -> bool {
-        self.stored.is_empty()
-    }
-
     /// Adds a node, with its stored models and the usable contexts of its loaded ones.
     pub fn add<'a>(
         &mut self,

@@ -12,7 +12,7 @@ use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::updates::VersionCopy;
-use pomona_decide::{ClusterState, Lease};
+use pomona_decide::{ClusterState, Lease, readiness};
 
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
@@ -237,7 +237,10 @@ impl SentState {
         let mut withheld = offer.withheld.clone();
         withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
 
-        let facts = CoordinatorFacts { withheld, lacks_models: offer.is_empty() };
+        // Only loaded models have a context, so a cluster at work is spared the inventory.
+        let is_ready = !offer.contexts.is_empty() || readiness(state, &inventory(sessions), None).is_ready();
+
+        let facts = CoordinatorFacts { withheld, lacks_models: !is_ready };
         if facts == self.facts {
             return None;
         }

@@ -47,7 +47,7 @@ impl Ingress {
         if view.pid.is_none() {
             failing.push("the engine is not running".to_owned());
         }
-        if view.loaded.is_empty() {
+        if view.loaded.is_empty() || !self.serves(origin) {
             failing.push(view.blocked().unwrap_or_else(|| "no model is loaded yet".to_owned()));
         }
         failing
