@@ -117,7 +117,8 @@ pub(crate) enum Command {
     /// Create, list, change, rotate and revoke API keys, with their permissions and limits.
     ///
     /// On loopback no key is needed, but requests that send one count toward it. An endpoint that other
-    /// machines reach requires a key for every request.
+    /// machines reach requires a key for every request. Once there is a key, requests that a proxy or
+    /// tunnel has marked need one too.
     Key {
         #[command(subcommand)]
         command: keys::KeyCommand,
