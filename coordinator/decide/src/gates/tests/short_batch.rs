@@ -43,7 +43,7 @@ fn a_tail_that_outlasts_short_batch_requests_trips_the_gate_and_opens_a_ticket()
             matches!(world.passed[..], [(_, Gate::Tail, Stage::Tripped), .., (_, _, Stage::Clear)]),
             "{case}"
         );
-        let tickets = &world.state.gates.tickets;
+        let tickets = Vec::from_iter(&world.state.gates.tickets);
         assert!(matches!(&tickets[..], [one] if one.text.contains("even without batch work")), "{case}");
         let unrestricted = shed_levels.iter().filter(|level| **level == ShedLevel::Normal).count();
         assert_eq!((unrestricted, world.shed_level()), (2, ShedLevel::Normal), "held only once: {case}");
