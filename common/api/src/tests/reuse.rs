@@ -17,7 +17,9 @@ fn reuse_of(entry: &Value) -> [&Value; 4] {
 }
 
 fn assert_metrics(model: &Reciter, lines: &[&str]) {
-    let text = metrics::render(&[], model.ingress_stats(), 0);
+    let ingress = model.ingress_stats();
+    let scrape = metrics::Scrape { reports: &[], ingress, usage_lost: 0, is_ready: true, health: None };
+    let text = metrics::render(scrape);
     for line in lines {
         assert!(text.lines().any(|other| other == *line), "{line} in\n{text}");
     }
