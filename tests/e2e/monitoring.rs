@@ -31,13 +31,11 @@ fn the_sample_configuration_scrapes_over_tls_with_a_key() {
     eventually("it leads", SOON, || machine.pomona(&["status"]).0);
 
     let folder = tempfile::tempdir().unwrap();
-    for (file, command) in
-        [("pomona.key", &["key", "create", "prometheus"][..]), ("pomona.crt", &["tls", "root"][..])]
-    {
-        let (ok, printed, errors) = machine.pomona(command);
-        assert!(ok, "{errors}");
-        fs::write(folder.path().join(file), printed).unwrap();
-    }
+    let created = machine.pomona(&["key", "create", "prometheus"]).1;
+    let key = created.split_whitespace().find(|word| word.starts_with("sk-pomona-")).unwrap();
+    fs::write(folder.path().join("pomona.key"), format!("{key}\n")).unwrap();
+    fs::write(folder.path().join("pomona.crt"), machine.pomona(&["tls", "root"]).1).unwrap();
+
     let mut config = manual("prometheus.yml").replace("15s", "1s");
     for setting in ["authorization:", "scheme: https", "tls_config:"] {
         let commented = format!("# {setting}");

@@ -12,7 +12,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const NONE: [&str; 0] = [];
 
 #[test]
-#[ignore = "needs Prometheus, and takes ten minutes"]
+#[ignore = "long: `cargo xtask test alerts`"]
 fn a_killed_rack_node_alerts_until_it_returns_and_absent_laptops_do_not() {
     let coordinator = start_coordinator();
     let desk = start_node(&coordinator, "desk", "rack", Some("small"));
