@@ -83,11 +83,8 @@ pub enum Failure {
     )]
     Unreachable { model: String },
     /// As [`Self::Unreachable`], because another process has this node's identity. Never sent to a peer.
-    #[error(
-        "the model `{model}` is on the cluster, which refuses this machine, as {}",
-        crate::protocol::join::duplicate_message()
-    )]
-    DuplicateNode { model: String },
+    #[error("the model `{model}` is on the cluster, which refuses this machine, as {detail}")]
+    DuplicateNode { model: String, detail: String },
 }
 
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.

@@ -1,6 +1,7 @@
 //! Which models, and which of their versions, the node's endpoint offers.
 
 use pomona_common::model_versions::TestLoad;
+use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{Failure, MachineRole, ModelName, ModelRecord, Request};
 
 use super::{Ingress, not_loaded};
@@ -68,7 +69,7 @@ impl Ingress {
 
     pub(crate) fn unreachable_failure(&self, model: String) -> Failure {
         match self.coordinators.is_duplicate() {
-            true => Failure::DuplicateNode { model },
+            true => Failure::DuplicateNode { model, detail: duplicate_message() },
             false => Failure::Unreachable { model },
         }
     }
