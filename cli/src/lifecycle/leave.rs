@@ -36,7 +36,11 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     let own = belonging(config)?.context("this machine is in no cluster")?;
     let node = own.node.to_string();
     let is_graceful = !options.force && can_drain(config, &own)?;
-    job_losses::announce_of_node(config, &node);
+    let is_duplicate = options.force && is_duplicate(config);
+    // The jobs of a shared identity stay with the other machine.
+    if !is_duplicate {
+        job_losses::announce_of_node(config, &node);
+    }
     let question =
         "Leave the cluster? Joining again needs a new token, and a rented machine deletes its models. [y/N] ";
     if !options.yes {
@@ -46,7 +50,6 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
         empty(config, &node, options)?;
         revoke(config, &own)?;
     }
-    let is_duplicate = options.force && is_duplicate(config);
     process::stop(config, Part::Node)?;
     // First, so that a failure here leaves a command that can be repeated.
     if service::is_installed(config, Part::Node) {
