@@ -4,7 +4,7 @@ use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacit
 use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
 use pomona_common::machine::gate_counters::Speeds;
 use pomona_common::machine::launch_limits::Launch;
-use pomona_common::machine::report::{EngineReport, ModelProgress, NodeReport};
+use pomona_common::machine::report::{ClassReport, EngineReport, ModelProgress, NodeReport};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::spending::Windows;
@@ -27,8 +27,8 @@ use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
-    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, KeyId, MachineRole, NodeId, Pools,
-    Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
+    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, Histogram, KeyId, MachineRole, NodeId,
+    Pools, Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
 };
 
 use super::{batch, cloud, framed, gate_counters, key, knob_set, model, text_request};
@@ -63,11 +63,11 @@ pub(super) fn all() -> Vec<Vec<u8>> {
 }
 
 fn node_messages() -> Vec<Vec<u8>> {
+    // The buckets that nodes up to 0.5.0 send.
+    let millis = Histogram::new(1.0, 18);
+    let class = ClassReport { window_ms: millis.clone(), ttft_ms: millis, ..ClassReport::default() };
     let report = NodeReport {
-        engine: Some(EngineReport {
-            classes: [(Class::Batch, Default::default())].into(),
-            ..EngineReport::default()
-        }),
+        engine: Some(EngineReport { classes: [(Class::Batch, class)].into(), ..EngineReport::default() }),
         ..NodeReport::default()
     };
     vec![
