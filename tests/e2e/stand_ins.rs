@@ -94,6 +94,10 @@ impl StandIn {
                 let data = Vec::from_iter(listed.map(|id| json!({ "id": id })));
                 document(&socket, 200, &json!({"object": "list", "data": data}))
             }
+            Some("/x/status") if self.is_macmlx => {
+                let loaded = *self.loaded.lock().unwrap();
+                document(&socket, 200, &json!({ "loaded_model": loaded }))
+            }
             Some("/v1/batch/stats") if self.tells => document(&socket, 200, &self.stats()),
             Some("/v1/chat/completions") if self.is_encoder => {
                 document(&socket, 400, &json!({"error": {"message": "no chat"}}))
@@ -201,6 +205,12 @@ fn ask(home: &Cluster, model: &str, tokens: u32) -> (u16, String) {
     (status, answer.to_string())
 }
 
+fn assert_refuses_suffix(home: &Cluster) {
+    let fill = json!({ "model": SERVED, "prompt": "a", "suffix": "b", "max_tokens": 3 });
+    let (status, answer) = post_to(home.node, "/v1/completions", &fill);
+    assert!(status == 400 && answer.to_string().contains("its server ignores `suffix`"), "{answer}");
+}
+
 /// Interactive requests that the node reports as running.
 fn interactive(home: &Cluster) -> u64 {
     let engine = &home.json(&["nodes"])[0]["report"]["engine"];
@@ -217,6 +227,7 @@ fn directly_used_batch_server_sheds_batch_work() {
     eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
     let (_, answer) = ask(&home, SERVED, 3);
     assert!(answer.contains("apple apple apple"), "{answer}");
+    assert_refuses_suffix(&home);
     let batch = format!("{SERVED}:batch");
     assert_eq!(ask(&home, &batch, 3).0, 200);
     // The load that it reports while it works for Pomona is not counted twice.
@@ -257,9 +268,7 @@ fn server_is_adopted_once_its_model_loads() {
     eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
     let (_, answer) = ask(&home, SERVED, 3);
     assert!(answer.contains(r#""completion_tokens":3"#), "{answer}");
-    let fill = json!({ "model": SERVED, "prompt": "a", "suffix": "b" });
-    let (status, answer) = post_to(home.node, "/v1/completions", &fill);
-    assert!(status == 400 && answer.to_string().contains("its server ignores `suffix`"), "{answer}");
+    assert_refuses_suffix(&home);
 
     for port in [home.coordinator, home.node] {
         let texts = json!({ "model": SERVED, "input": ["one", "two", "three"] });

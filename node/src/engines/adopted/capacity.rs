@@ -50,6 +50,13 @@ pub async fn is_llama_server(client: &Client) -> bool {
     matches!(props, Ok(Ok(props)) if props["default_generation_settings"].is_object())
 }
 
+/// Whether a server is macMLX.
+pub(super) async fn is_macmlx(client: &Client) -> bool {
+    let path = below_root(client, "/x/status");
+    let status = tokio::time::timeout(QUERY_TIMEOUT, client.get_at(&path)).await;
+    matches!(status, Ok(Ok(status)) if status.get("loaded_model").is_some())
+}
+
 /// A path beside the server's `/v1`.
 pub(super) fn below_root(client: &Client, path: &str) -> String {
     let base = &client.address().base;

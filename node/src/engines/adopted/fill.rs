@@ -9,6 +9,8 @@ use pomona_upstream::{Client, Piece, UpstreamError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::capacity::is_macmlx;
+
 /// Words in the suffix of the probe: far more tokens than a template adds.
 const PROBE_WORDS: usize = 128;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,6 +32,11 @@ pub enum FillSupport {
 
 /// Sends a long suffix, and looks for it in the server's count of tokens.
 pub async fn probe(client: &Client, name: ModelName, there: &str) -> FillSupport {
+    // macMLX ignores `suffix`, and streams no count that would show it.
+    if is_macmlx(client).await {
+        return FillSupport::Ignored;
+    }
+
     let mut ask = TextRequest::new(name, TextPrompt::Text("a".to_owned()), 1);
     let body = json!({ "prompt": "a", "suffix": " b".repeat(PROBE_WORDS), "max_tokens": 1 });
     ask.body = Some(body.to_string().into());
