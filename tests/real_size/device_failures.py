@@ -71,6 +71,7 @@ def a_lost_compiler_is_replaced_or_named(product: Product) -> str:
             assert COMPILER_MESSAGE in error and "restart Pomona" in error, error
             finding = node.wait_until("doctor calls the GPU broken", lambda: gpu_finding(node, "broken"))
             assert COMPILER_MESSAGE in finding["found"] and "restart Pomona" in finding["advice"], finding
+            assert ".cpp" not in error + finding["found"], "a message has a path of the build"
 
     return f"{finding['found']}: {finding['advice']}"
 

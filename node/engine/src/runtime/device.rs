@@ -3,6 +3,7 @@
 
 use std::ffi::CStr;
 
+use mlx_rs::error::Exception;
 use mlx_rs::{Device, Stream};
 use pomona_common::machine::device_failure::DeviceFault;
 
@@ -90,6 +91,13 @@ pub(crate) fn synchronize() {
 /// Whether the GPU itself reported the error, such as a command buffer that macOS ended. Only a new process helps then.
 pub(crate) fn is_device_error(message: &str) -> bool {
     DeviceFault::of(message).is_some()
+}
+
+/// An error with its causes, or only MLX's message if the GPU is at fault: an exception displays that escaped, and with
+/// a path of the build.
+pub(crate) fn describe_error(error: &anyhow::Error) -> String {
+    let of_mlx = error.chain().find_map(|cause| cause.downcast_ref::<Exception>()).map(Exception::what);
+    of_mlx.filter(|message| is_device_error(message)).map_or_else(|| format!("{error:#}"), str::to_owned)
 }
 
 /// Whether an array has its values, without waiting for them.

@@ -11,6 +11,7 @@ use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{EngineKnobs, Failure, ModelName};
 
+use crate::runtime::device::describe_error;
 use crate::worker::Worker;
 use crate::worker::budget;
 use crate::worker::events::Disconnected;
@@ -51,7 +52,7 @@ impl Worker {
                 self.loads.put_back(load);
                 Ok(())
             }
-            Err(error) => self.fail_load(load.into_model(), format!("{error:#}")),
+            Err(error) => self.fail_load(load.into_model(), describe_error(&error)),
         }
     }
 

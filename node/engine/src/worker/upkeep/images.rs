@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_common::Failure;
 use pomona_sched::SequenceId;
 
-use crate::runtime::device::is_device_error;
+use crate::runtime::device::{describe_error, is_device_error};
 use crate::worker::Worker;
 use crate::worker::events::Disconnected;
 
@@ -59,7 +59,7 @@ impl Worker {
             self.progress += 1;
             return self.send_progress(now);
         };
-        let (model, error) = (&sequence.request.model, format!("{error:#}"));
+        let (model, error) = (&sequence.request.model, describe_error(&error));
         tracing::error!(%model, %error, "vision tower failed");
         if is_device_error(&error) {
             return Err(self.events.end_for_device(&error, None));

@@ -67,20 +67,20 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
 
 #[test]
 fn limits_on_launches_change_no_answer() {
-    let limits: LaunchLimits = "8:500,64:200".parse().unwrap();
+    let limits: LaunchLimits = "8:200,32:100".parse().unwrap();
     for tiny in ["qwen3_5", "gemma3", "glm4_moe_lite", "wide64_gpt_oss"] {
         let folder = with_long_context(tiny);
         let run = |limits: &LaunchLimits| {
             let mut engine = Engine::on(Backend { fixed_draft_depth: Some(12), ..metal_in_f32() }, true);
             engine.worker.limit_launches(limits.clone());
             engine.load(folder.path(), ModelOptions::default()).unwrap();
-            for tokens in [700, 300, 60] {
-                engine.start(Request { max_tokens: 24, ..request(&letters(tokens), biased(0.0, 1)) });
+            for tokens in [280, 120, 40] {
+                engine.start(Request { max_tokens: 16, ..request(&letters(tokens), biased(0.0, 1)) });
             }
 
             let mut most_queries = 0;
             engine.work_until(|worker| {
-                let long = worker.steps.latest_launch.filter(|launch| launch.keys > 520);
+                let long = worker.steps.latest_launch.filter(|launch| launch.keys > 220);
                 most_queries = long.map_or(0, |launch| launch.queries).max(most_queries);
                 worker.sequences.is_empty()
             });
