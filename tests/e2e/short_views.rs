@@ -45,6 +45,20 @@ fn a_single_mac_gets_short_views_and_no_warning() {
 }
 
 #[test]
+fn a_long_name_can_be_copied_from_every_table() {
+    const NAME: &str = "mlx-community/Qwen3-Coder-30B-A3B-Instruct-4bit";
+    let mut mac = Machine::empty();
+    mac.pull_model_as(NAME);
+    mac.start_up("echo");
+    eventually("it is loaded", SOON, || mac.pomona(&["ps"]).1.contains(NAME));
+
+    for command in ["list", "ps", "plan show", "model list"] {
+        let table = shown(&mac, command);
+        assert!(table.contains(NAME), "{table}");
+    }
+}
+
+#[test]
 fn an_empty_laptop_pulls_its_model_and_a_loss_needs_a_yes() {
     let desk = single("");
     let mut laptop = Machine::empty();

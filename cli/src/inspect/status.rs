@@ -175,7 +175,7 @@ pub(crate) fn models(config: &Config, remote: &Remote, json: bool) -> anyhow::Re
         return remote_models::list(&endpoint, json);
     }
 
-    let view = View::fetch(config)?;
+    let view = View::fetch_with_own_loads(config)?;
     if json {
         view.require_cluster()?;
         tables::print_json(&view.json.get("models"));
@@ -251,7 +251,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
 
 /// Lists the loaded models by machine.
 pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
-    let view = View::fetch(config)?;
+    let view = View::fetch_with_own_loads(config)?;
     let replicas = replicas(&view.status);
     let row = |replica: &Replica<'_>| {
         vec![
