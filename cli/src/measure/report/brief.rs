@@ -118,7 +118,7 @@ mod tests {
             for (_, heading) in TABLES {
                 let at = lines.iter().position(|line| line.trim().starts_with(heading)).unwrap();
                 assert!(!lines[at].contains("FAILED"), "{lines:#?}");
-                let tokens = format!(" {},000,000,000 ", 2 * rows);
+                let tokens = format!(" {},000,000,000", 2 * rows);
                 assert!(
                     lines[at + 1].contains(&format!("x{rows} ")) && lines[at + 1].contains(&tokens),
                     "{lines:#?}"
