@@ -59,7 +59,7 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     complete(3, key, "priority")
     view.get_by_text("At this endpoint since its start").click()
     expect(view.get_by_role("region", name="Totals").get_by_role("row", name="ci 1")).to_contain_text("Wh")
-    show(operator, "Activity").get_by_role("combobox", name="Key").select_option("ci")
+    show(operator, "Activity").get_by_role("combobox", name="From").select_option("ci")
     expect(view.get_by_role("region", name="Requests").get_by_role("row", name="interactive")).to_have_count(1)
     press(operator, "Clear filters")
 
