@@ -139,7 +139,7 @@ fn all(built: &Built, full: bool, report: &mut Report) -> anyhow::Result<()> {
     idle::beside(
         report,
         |report| {
-            let mut command = usual(built, "all()", full, report)?;
+            let mut command = usual(built, &first_run(full, report), full, report)?;
             report.step("tests", || run("nextest", &mut command))?;
             report.step("agent's prefills", || bench::agent::check_counts(&built.programs, "cpu"))?;
             report.step("agents' recorded days", || run("replay", &mut agent_day::replay(built)?))?;
@@ -154,6 +154,21 @@ fn all(built: &Built, full: bool, report: &mut Report) -> anyhow::Result<()> {
         install(built, report)?;
     }
     Ok(())
+}
+
+/// The filterset of the run with the machine's own back end. On Linux it leaves out what runs on Metal's paths afterwards,
+/// except the comparisons with mlx-lm, which are stricter in f32.
+fn first_run(full: bool, report: &mut Report) -> String {
+    if full || cfg!(target_os = "macos") {
+        return "all()".to_owned();
+    }
+
+    report.skip(
+        "most engine tests on the CPU's paths",
+        "they run on Metal's; `cargo xtask test full` runs both",
+    );
+    let slowest = selection::LONG_ON_METALS_PATHS.filterset;
+    format!("not ({ON_METALS_PATHS}) or binary(=parity) or {slowest}")
 }
 
 /// The engine's tests and the short agent scenario, with the decisions that the engine takes on a Mac.
