@@ -32,6 +32,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     let cuts = ["up", "down"].map(|direction| cut(&mut relay, &coordinator, direction));
     let before = lost(&coordinator);
     relay.control("delay 40");
+    eventually("doctor names the long line", SOON, || node.pomona(&["doctor"]).1.contains(" ms away"));
     relay.control("loss 3");
     eventually("the line is known to be long", SOON, || status(&coordinator)["nodes"][0]["line"] == "wan");
     let answers = scale.pick(5, 40);

@@ -11,14 +11,13 @@ use crate::world::World;
 
 const NAMES: &str = "doctor names what is wrong";
 /// Warnings about the computer that runs the test, and about the way in which the test starts its machines.
-const OF_THE_HOST: [&str; 9] = [
+const OF_THE_HOST: [&str; 8] = [
     "service: ",
     "sleep: ",
     "listen backlog: ",
     "state folder: other users",
     "it listens on loopback",
     "gave no result within",
-    " ms away",
     " ms from coordinator",
     "a laptop",
 ];

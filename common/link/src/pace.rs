@@ -1,9 +1,10 @@
 //! Limits the rate of weight transfers while requests are running; otherwise they go at full speed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Bytes a second while the engine works: a third of a gigabit link, and little of a core.
 const BUSY_BYTES_S: f64 = 40.0 * 1024.0 * 1024.0;
@@ -50,7 +51,7 @@ impl TransferThrottle {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn throughput_is_independent_of_chunk_size() {
         let pace = TransferThrottle::new(|| true);
         let began = Instant::now();
@@ -61,7 +62,7 @@ mod tests {
         assert!((150..400).contains(&took.as_millis()), "{took:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn weight_transfer_is_throttled_only_while_the_engine_is_busy() {
         let took = |busy: bool| async move {
             let pace = TransferThrottle::new(move || busy);

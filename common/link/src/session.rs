@@ -80,6 +80,12 @@ impl Session {
         self.connection.rtt()
     }
 
+    /// Returns the shortest round-trip time on the present path. It measures the network, whereas single round trips
+    /// also wait for busy processors. QUIC's search for the packet size adds several samples just after the handshake.
+    pub fn shortest_round_trip(&self) -> Duration {
+        self.connection.min_rtt()
+    }
+
     /// Kind of line to the peer, by the round trip.
     pub fn line(&self) -> Line {
         Line::of(self.round_trip())

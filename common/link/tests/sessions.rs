@@ -1,7 +1,7 @@
 //! Sessions over real sockets on loopback.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -10,6 +10,8 @@ use pomona_common::{ClusterId, Failure, NodeId};
 use pomona_link::{Accepted, Authority, CloseCode, Dialler, Endpoint, LinkError, Purpose, Role};
 
 const LOOPBACK: &str = "127.0.0.1:0";
+/// Only a failing test reaches it.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn authority(cluster: u128) -> (tempfile::TempDir, Authority) {
     let folder = tempfile::tempdir().unwrap();
@@ -33,7 +35,7 @@ async fn node_and_coordinator_exchange_messages() {
         };
         assert_eq!(session.peer().role, role);
         let (mut send, mut receive) = session.accept().await.unwrap();
-        let hello: NodeMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
+        let hello: NodeMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
         assert!(matches!(hello, NodeMessage::Store { .. }));
         send.send(&CoordinatorMessage::Welcome { version: "1".into() }).await.unwrap();
         session.ended().await;
@@ -42,11 +44,35 @@ async fn node_and_coordinator_exchange_messages() {
         let session = client.dial(address, Purpose::Control).await.unwrap();
         let (mut send, mut receive) = session.open().await.unwrap();
         send.send(&NodeMessage::Store { models: vec![] }).await.unwrap();
-        let welcome: CoordinatorMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
+        let welcome: CoordinatorMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
         assert!(matches!(welcome, CoordinatorMessage::Welcome { .. }));
         session.close("done");
     };
     tokio::join!(serve, ask);
+}
+
+#[tokio::test]
+async fn one_late_reply_does_not_lengthen_the_shortest_round_trip() {
+    const BUSY: Duration = Duration::from_millis(800);
+    let (_folder, authority) = authority(1);
+    let loopback = LOOPBACK.parse().unwrap();
+    let server = Endpoint::server(loopback, authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
+    let role = Role::Node(NodeId::from_bits(7));
+    let client = Endpoint::client(loopback, authority.issue(role).unwrap()).unwrap();
+    let accept_late = async {
+        tokio::time::sleep(BUSY).await;
+        server.accept().await.unwrap().finish().await.unwrap()
+    };
+
+    let (_accepted, session) =
+        tokio::join!(accept_late, client.dial(server.local_address().unwrap(), Purpose::Control));
+    let session = session.unwrap();
+
+    let began = Instant::now();
+    while session.shortest_round_trip() >= session.round_trip().min(BUSY / 2) {
+        assert!(began.elapsed() < FRAME_TIMEOUT, "{:?}", session.shortest_round_trip());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 #[tokio::test]
@@ -135,7 +161,7 @@ async fn peers_negotiate_the_older_protocol_version() {
                 panic!("a member gets a session");
             };
             let (mut send, mut receive) = session.accept().await.unwrap();
-            let _: NodeMessage = receive.expect(Duration::from_secs(2)).await.unwrap();
+            let _: NodeMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
             send.send(&CoordinatorMessage::Aliases(Box::default())).await.unwrap();
             send.send(&CoordinatorMessage::Members(vec![])).await.unwrap();
             send.finish();

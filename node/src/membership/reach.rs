@@ -90,7 +90,7 @@ impl Prober {
         Ok(Some(Self { cluster, stored, has_coordinator, caller }))
     }
 
-    /// Returns the round-trip time to the coordinator at an address.
+    /// Returns the shortest round-trip time to the coordinator at an address.
     ///
     /// # Errors
     /// No coordinator of this cluster answers there, or it refuses this machine's node.
@@ -101,7 +101,7 @@ impl Prober {
         };
         let endpoint = Endpoint::client(any_port_toward(address), identity)?;
         let session = endpoint.dial(address, Purpose::Control).await?;
-        let round_trip = session.round_trip();
+        let round_trip = session.shortest_round_trip();
         session.close("reachability check done");
         endpoint.close().await;
         Ok(round_trip)
@@ -125,7 +125,7 @@ impl ClusterMembership {
         self.identity.has_expired()
     }
 
-    /// Opens a session with a coordinator, and closes it. Returns the round-trip time.
+    /// Opens a session with a coordinator, and closes it. Returns the shortest round-trip time.
     ///
     /// # Errors
     /// No coordinator answers there, or it refuses this machine.
@@ -158,10 +158,9 @@ impl ClusterMembership {
         }
         let endpoint = Endpoint::client(any_port_toward(address), identity)?;
         let session = endpoint.dial(address, Purpose::Control).await?;
-        let round_trip = session.round_trip();
         // A revoked node is told so after the handshake.
-        let refused = tokio::time::timeout(round_trip * 2 + wait, session.ended()).await;
-        let code = session.close_code();
+        let refused = tokio::time::timeout(session.round_trip() * 2 + wait, session.ended()).await;
+        let (code, round_trip) = (session.close_code(), session.shortest_round_trip());
         session.close("reachability check done");
         endpoint.close().await;
         match refused {

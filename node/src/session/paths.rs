@@ -52,12 +52,12 @@ pub(crate) async fn watch(
     }
 }
 
-/// Round-trip time of a handshake at this address. Costs that all paths have are in all results.
+/// Shortest round-trip time of a handshake at this address. Costs that all paths have are in all results.
 async fn measure(context: &SessionContext, peer: u64, address: SocketAddr) -> Result<Duration, LinkError> {
     let identity = context.credentials.identity(context.id)?;
     let dialler = &context.dialler;
     let session = dialler.dial(address, Purpose::Control, &identity).await?;
-    let round_trip = session.round_trip();
+    let round_trip = session.shortest_round_trip();
     let found = session.peer().role.coordinator();
     session.close("measured");
     if found == Some(peer) {

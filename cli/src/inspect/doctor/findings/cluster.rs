@@ -23,7 +23,8 @@ pub(super) fn coordinators(facts: &Facts) -> Vec<Finding> {
         .coordinators
         .iter()
         .map(|(address, reached)| match reached {
-            Ok(round_trip) if *round_trip > SLOW_ROUND_TRIP => finding(
+            // On loopback only a busy processor is slow.
+            Ok(round_trip) if *round_trip > SLOW_ROUND_TRIP && !address.ip().is_loopback() => finding(
                 Level::Warning,
                 what,
                 format!("{address} is {} ms away", round_trip.as_millis()),

@@ -50,6 +50,16 @@ fn healthy_machine_has_no_findings_to_fix() {
 }
 
 #[test]
+fn a_slow_round_trip_is_blamed_on_the_network_only_if_there_is_one() {
+    let slow = |ip: [u8; 4]| {
+        worst(&Facts { coordinators: vec![((ip, 7712).into(), Ok(Duration::from_millis(80)))], ..healthy() })
+    };
+
+    assert_eq!(slow([10, 0, 0, 1]), [(Level::Warning, "coordinators")]);
+    assert_eq!(slow([127, 0, 0, 1]), []);
+}
+
+#[test]
 fn a_missing_expired_or_expiring_certificate_is_reported() {
     let valid_for = |hours: u64| {
         Ok(Certificate { hosts: vec!["mini.local".into()], left: Some(Duration::from_secs(hours * 3600)) })
