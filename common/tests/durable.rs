@@ -1,5 +1,4 @@
 //! Replacements of files and folders, also interrupted ones. `tests/e2e/power_cut.rs` checks their syncs.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;

@@ -1,5 +1,4 @@
 //! The released layout of the state folder, and the rule for the node's id.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
 use std::path::Path;

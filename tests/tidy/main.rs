@@ -239,6 +239,25 @@ fn files_are_short_and_named_after_one_idea() {
     }
 }
 
+/// A file that `tests/main.rs` does not name would never run.
+#[test]
+fn each_crate_has_one_integration_program_with_all_its_files() {
+    let packages = metadata()["packages"].as_array().unwrap();
+    for package in packages.iter().filter(|package| package["source"].is_null()) {
+        let folder = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("tests");
+        let files = Vec::from_iter(sources().into_iter().filter(|path| path.parent() == Some(&folder)));
+        let main = fs::read_to_string(folder.join("main.rs")).unwrap_or_default();
+        let manifest = fs::read_to_string(folder.with_file_name("Cargo.toml")).unwrap();
+
+        for file in files.iter().filter(|file| files.len() > 1 && !file.ends_with("main.rs")) {
+            let name = file.file_stem().unwrap().to_string_lossy();
+            let is_named =
+                main.contains(&format!("mod {name};")) || manifest.contains(&format!("name = \"{name}\""));
+            assert!(is_named, "{} is no module of tests/main.rs", file.display());
+        }
+    }
+}
+
 /// Clippy runs for macOS, so it would skip other items that only Linux has.
 #[test]
 fn code_for_linux_is_linted() {

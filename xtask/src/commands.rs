@@ -83,25 +83,6 @@ pub(crate) fn cargo_test(name: &str, profile: &str) -> Command {
     command
 }
 
-/// Installs Debian's packages, when this user may.
-pub(crate) fn apt_install(missing: &[&str]) -> anyhow::Result<()> {
-    let line = format!("apt-get install -y --no-install-recommends {}", missing.join(" "));
-    let is_root = output("id", Command::new("id").arg("-u"))?.trim() == "0";
-    if !is_root || !exists("apt-get") {
-        bail!("system packages are missing; as root: {line}");
-    }
-    println!("installing {}", missing.join(" "));
-    let apt = |arguments: &[&str]| {
-        let mut command = Command::new("apt-get");
-        command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
-        run("apt-get", &mut command)
-    };
-    apt(&["update", "-qq"])?;
-    let mut arguments = vec!["install", "-y", "-qq", "--no-install-recommends"];
-    arguments.extend(missing);
-    apt(&arguments)
-}
-
 /// Whether a program answers to `--version`.
 pub(crate) fn exists(program: &str) -> bool {
     Command::new(program)

@@ -1,35 +1,36 @@
-//! Work for the processor time that tests leave unused: most of them wait for timers.
+//! Runs `verify` in the processor time that tests leave unused: most of them wait for timers.
 
 use std::process::Command;
 
-use anyhow::anyhow;
+use anyhow::ensure;
+use pomona_rig::Process;
 
+use crate::commands::exists;
 use crate::report::Report;
+use crate::verify::verify;
 
-/// Runs `background` at idle priority beside `foreground`, or after it where the system has no such priority.
-pub(crate) fn beside(
+/// Runs `verify` at idle priority beside the tests, or after them where the system has no such priority.
+pub(crate) fn verify_beside(
     report: &mut Report,
-    foreground: impl FnOnce(&mut Report) -> anyhow::Result<()>,
-    background: impl Fn(&mut Report) -> anyhow::Result<()> + Sync,
+    tests: impl FnOnce(&mut Report) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut of_background = Report::default();
-    let (first, second) = std::thread::scope(|scope| {
-        let thread = scope.spawn(|| become_idle().then(|| background(&mut of_background)));
-        (foreground(report), thread.join())
-    });
-    report.append(of_background);
-    if let (Err(_), Ok(Some(Err(error)))) = (&first, &second) {
-        eprintln!("error: {error:#}");
+    if !exists("chrt") {
+        tests(report)?;
+        return verify(report);
     }
-    first?;
-    second.map_err(|_| anyhow!("a step panicked"))?.unwrap_or_else(|| background(report))
-}
 
-/// Lowers this thread, and so every process that it starts.
-fn become_idle() -> bool {
-    let thread = std::fs::read_link("/proc/thread-self").unwrap_or_default();
-    thread.file_name().is_some_and(|id| {
-        let lowered = Command::new("chrt").args(["--idle", "--pid", "0"]).arg(id).status();
-        lowered.is_ok_and(|status| status.success())
-    })
+    // In a process of its own, whose core-seconds count only when it is awaited, and so for no step of the tests.
+    let log = crate::target().join("verify.log");
+    let mut command = Command::new("chrt");
+    command.args(["--idle", "0"]).arg(std::env::current_exe()?).arg("verify");
+    let mut background = Process::start(&mut command, &log)?;
+
+    let tested = tests(report);
+    let verified = report.step("verify (seconds after the tests, core-seconds of all of it)", || {
+        let status = background.child().wait()?;
+        print!("{}", String::from_utf8_lossy(&std::fs::read(&log)?));
+        ensure!(status.success(), "`cargo xtask verify` ended with {status}");
+        Ok(())
+    });
+    tested.and(verified)
 }

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "this is a tool for the terminal")]
 
+mod apt;
 mod bench;
 mod commands;
 mod conda;
@@ -66,6 +67,9 @@ enum Command {
     Test {
         /// One of the longer tests, instead of the usual ones.
         kind: Option<test::Kind>,
+        /// Only the usual tests that the changes since this revision can affect, such as HEAD or origin/main.
+        #[arg(long, value_name = "REV", conflicts_with = "kind")]
+        since: Option<String>,
         #[command(flatten)]
         sequence: test::SequenceOptions,
     },
@@ -112,7 +116,7 @@ fn main() -> ExitCode {
         Command::Up => up::up(),
         Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
-        Command::Test { kind, sequence } => test::test(kind, &sequence, &mut report),
+        Command::Test { kind, since, sequence } => test::test(kind, since.as_deref(), &sequence, &mut report),
         Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
         Command::CheckDarwin => {
             mlx::ensure().and_then(|()| darwin::check(LintLevel::detect(&mut report)?, &mut report))

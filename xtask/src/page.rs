@@ -5,8 +5,8 @@ use std::process::Command;
 
 use anyhow::bail;
 
-use crate::commands::{apt_install, exists, run};
-use crate::python;
+use crate::commands::{exists, run};
+use crate::{apt, python};
 
 /// The page's folder, from the repository's root.
 pub(crate) const FOLDER: &str = "common/api/page";
@@ -18,7 +18,7 @@ pub(crate) fn browser() -> anyhow::Result<&'static str> {
     match BROWSERS.into_iter().find(|browser| exists(browser)) {
         Some(browser) => Ok(browser),
         None if cfg!(target_os = "macos") => bail!("Chrome is missing: brew install --cask google-chrome"),
-        None => apt_install(&["chromium", "fonts-dejavu-core"]).map(|()| "chromium"),
+        None => apt::install(&["chromium", "fonts-dejavu-core"]).map(|()| "chromium"),
     }
 }
 

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 
+use crate::apt;
 use crate::commands::{exists, run};
 
 /// Finds the program, or unpacks Debian's: installing that package would start a service.
@@ -17,9 +18,12 @@ pub(crate) fn program() -> anyhow::Result<PathBuf> {
     let program = folder.join("usr/bin/prometheus");
     if !program.exists() {
         std::fs::create_dir_all(&folder)?;
-        let unpack = "{ apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; } \
-                      && dpkg-deb --extract prometheus_*.deb .";
-        run("Prometheus", Command::new("sh").args(["-c", unpack]).current_dir(folder))?;
+        let unpack = || {
+            let script = "apt-get download -qq prometheus && dpkg-deb --extract prometheus_*.deb .";
+            run("Prometheus", Command::new("sh").args(["-c", script]).current_dir(&folder))
+        };
+        // Only root may update the lists of packages.
+        unpack().or_else(|_| apt::update().and_then(|()| unpack()))?;
     }
     Ok(program)
 }

@@ -1,11 +1,28 @@
-//! What ran and what was skipped, and why.
+//! What ran and how long it took, and what was skipped and why.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
+
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+
+const SLOWEST_TESTS: usize = 20;
 
 #[derive(Default)]
 pub(crate) struct Report {
-    ran: Vec<(String, Duration)>,
+    ran: Vec<StepTime>,
+    tests: Vec<TestTime>,
     skipped: Vec<(String, String)>,
+}
+
+struct StepTime {
+    name: String,
+    seconds: f64,
+    core_seconds: f64,
+}
+
+pub(crate) struct TestTime {
+    pub(crate) name: String,
+    pub(crate) seconds: f64,
 }
 
 impl Report {
@@ -16,10 +33,21 @@ impl Report {
         step: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         println!("\n── {name}");
-        let began = Instant::now();
-        let result = step().map_err(|error| error.context(format!("step `{name}` failed")))?;
-        self.ran.push((name.to_owned(), began.elapsed()));
-        Ok(result)
+        let (began, core_seconds_before) = (Instant::now(), core_seconds());
+        let result = step();
+
+        self.ran.push(StepTime {
+            name: format!("{name}{}", if result.is_ok() { "" } else { ": FAILED" }),
+            seconds: began.elapsed().as_secs_f64(),
+            core_seconds: core_seconds() - core_seconds_before,
+        });
+        result.map_err(|error| error.context(format!("step `{name}` failed")))
+    }
+
+    pub(crate) fn add_tests(&mut self, tests: impl IntoIterator<Item = TestTime>) {
+        self.tests.extend(tests);
+        self.tests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+        self.tests.truncate(SLOWEST_TESTS);
     }
 
     /// Notes that something was not done because this machine cannot.
@@ -42,6 +70,7 @@ impl Report {
 
     pub(crate) fn append(&mut self, other: Report) {
         self.ran.extend(other.ran);
+        self.add_tests(other.tests);
         self.skipped.extend(other.skipped);
     }
 
@@ -54,15 +83,30 @@ impl Report {
         if self.ran.is_empty() && self.skipped.is_empty() {
             return;
         }
-        println!("\nran:");
-        for (name, took) in &self.ran {
-            println!("  {:6.1} s  {name}", took.as_secs_f64());
+
+        if !self.tests.is_empty() {
+            println!("\nslowest tests:");
         }
+        for test in &self.tests {
+            println!("  {:7.1} s  {}", test.seconds, test.name);
+        }
+
+        println!("\nran:");
+        for step in &self.ran {
+            println!("  {:7.1} s  {:7.1} core-s  {}", step.seconds, step.core_seconds, step.name);
+        }
+
         println!("skipped: {}", if self.skipped.is_empty() { "nothing" } else { "" });
         for (name, why) in &self.skipped {
             println!("  {name}: {why}");
         }
     }
+}
+
+/// Processor time so far of this process, and of all descendants that have ended and were awaited by their parents.
+fn core_seconds() -> f64 {
+    let usages = [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().flat_map(getrusage);
+    usages.map(|usage| (usage.user_time() + usage.system_time()).num_milliseconds() as f64 / 1e3).sum()
 }
 
 /// Whether this is CI.

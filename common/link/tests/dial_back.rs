@@ -1,5 +1,4 @@
 //! Coordinators dial a node's port, and the node dials back from it.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::net::SocketAddr;
 

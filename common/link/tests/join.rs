@@ -1,5 +1,4 @@
 //! Joining over real sockets on loopback: admission and refusals.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,5 +1,4 @@
 //! Certificates that have run out, on clocks that are moved.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! A coordinator that is killed and started again, as its peers see it.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::net::SocketAddr;
 use std::sync::mpsc;

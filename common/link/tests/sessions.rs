@@ -1,5 +1,4 @@
 //! Sessions over real sockets on loopback.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,4 @@
 //! A Mac with Ethernet and Wi-Fi in one subnet. Only Linux has a second address on loopback.
-#![cfg(any(target_os = "linux", clippy))]
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

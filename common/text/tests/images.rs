@@ -1,5 +1,4 @@
 //! Prompts with images, against transformers' processors on the engine's tiny models, and in published chat templates.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};

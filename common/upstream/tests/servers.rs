@@ -1,5 +1,4 @@
 //! Servers of every kind: good ones, and those that hang, redirect, break off or send something else.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::time::Duration;
 

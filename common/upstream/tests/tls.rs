@@ -1,5 +1,4 @@
 //! Which certificates are trusted over TLS.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! What entries let keys take is counted once, however often batches are lost, said again to this leader or
 //! the next, and whoever restarts.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 use pomona_common::policy::key::{KeyHash, KeyLimits, KeyRecord};
 use pomona_common::policy::spending::{Account, Batch, IngressId, Windows};

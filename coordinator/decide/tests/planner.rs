@@ -1,15 +1,9 @@
 //! The planner against its promises, on made-up clusters.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::expect_used, reason = "a test")]
 
-#[path = "planner/copies.rs"]
 mod copies;
-#[path = "planner/own_copies.rs"]
 mod own_copies;
-#[path = "planner/owners.rs"]
 mod owners;
-#[path = "planner/stops.rs"]
 mod stops;
-#[path = "planner/switches.rs"]
 mod switches;
 
 use std::collections::BTreeSet;

@@ -1,15 +1,11 @@
 //! A disk that becomes full at some byte: nothing hangs, everything acknowledged survives the restart, and the error
 //! names the disk.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
-
-#[path = "support/disk.rs"]
-mod disk;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use disk::{Disk, History, leading};
+use crate::disk::{Disk, History, leading};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, Reply};
 use pomona_raft::{RaftError, Replica};

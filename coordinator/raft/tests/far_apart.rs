@@ -1,8 +1,4 @@
 //! Coordinators on a long line keep their quorum: for writes, reads, large entries, snapshots and elections.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
-
-#[path = "support/disk.rs"]
-mod disk;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disk::{Disk, History};
+use crate::disk::{Disk, History};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};

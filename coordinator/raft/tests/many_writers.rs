@@ -1,13 +1,9 @@
 //! Many callers write at once while Raft publishes its metrics with every commit: reading them must not block Raft.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
-
-#[path = "support/disk.rs"]
-mod disk;
 
 use std::sync::mpsc;
 use std::time::Duration;
 
-use disk::{Disk, History, leading};
+use crate::disk::{Disk, History, leading};
 use pomona_common::{ClusterId, NodeId, limits};
 use pomona_decide::{Command, Reply};
 use pomona_raft::{RaftError, Replica};

@@ -1,6 +1,5 @@
 //! Coordinators restored from copies of their folders at any moment: nothing that a majority acknowledged is lost, and
 //! all end with one state.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::path::Path;

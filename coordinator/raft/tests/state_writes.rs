@@ -1,12 +1,8 @@
 //! A commit writes what changed: its bytes hardly depend on the size of the state.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
-
-#[path = "support/disk.rs"]
-mod disk;
 
 use std::collections::BTreeMap;
 
-use disk::{Alone, Disk, History, Operation, config, leading};
+use crate::disk::{Alone, Disk, History, Image, Operation, config, leading};
 use pomona_common::policy::key::{KeyHash, KeyRecord};
 use pomona_common::{
     BatchDialect, BatchEndpoint, BatchId, BatchOwner, BlobDigest, BlobRef, ClusterId, FileId, KeyId, NodeId,
@@ -71,7 +67,7 @@ async fn add_ended_job(replica: &Replica, number: u128) {
 
 /// Starts a replica on the disks as a killed process leaves them.
 async fn start_on_copy(operations: &[Operation]) -> Replica {
-    let mut images = [disk::Image::default(), disk::Image::default()];
+    let mut images = [Image::default(), Image::default()];
     for operation in operations {
         if let Operation::Write { disk, .. } | Operation::SetLen { disk, .. } = operation {
             images[*disk].unsynced.push(operation.clone());

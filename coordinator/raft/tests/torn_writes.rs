@@ -1,14 +1,10 @@
 //! Durability on a disk that loses unsynced data: at every sync point, and between, the machine loses power, and
 //! unsynced writes are kept, dropped or torn at random. After the restart everything acknowledged is there, or the
 //! restart fails with a named error. (`kill -9` cannot show this: the page cache survives it.)
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
-
-#[path = "support/disk.rs"]
-mod disk;
 
 use std::time::Duration;
 
-use disk::{Alone, Disk, History, Image, Operation, config, leading};
+use crate::disk::{Alone, Disk, History, Image, Operation, config, leading};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, Move, PlanStep, Reply};
 use pomona_raft::Replica;

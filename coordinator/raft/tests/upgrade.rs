@@ -1,6 +1,5 @@
 //! A newer leader and an older follower: the follower receives nothing that it cannot read, and commands that it does
 //! not know are refused with its number until it is updated.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,13 +1,5 @@
 //! Answers from the prefix cache equal those without it: over seeded random conversations with branches,
 //! cancellations, and a budget that evicts and trims rows; and from disk, after a restart.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "harness/engine.rs"]
-mod harness;
-#[path = "harness/precision.rs"]
-mod precision;
 
 use std::path::{Path, PathBuf};
 
@@ -18,9 +10,9 @@ use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
 use pomona_store::ModelFolder;
 
-use fixtures::{Answer, FURTHER_FAMILIES, disk_cache, tiny_path};
-use harness::Engine;
-use precision::{Precision, dtypes};
+use crate::fixtures::{self, Answer, FURTHER_FAMILIES, disk_cache, tiny_path};
+use crate::harness::Engine;
+use crate::precision::{Precision, dtypes};
 
 const ROUNDS: u64 = 7;
 

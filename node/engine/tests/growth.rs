@@ -1,18 +1,10 @@
 //! An answer that outgrows its KV row goes on in a larger one as if nothing had happened.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "harness/engine.rs"]
-mod harness;
-#[path = "harness/precision.rs"]
-mod precision;
 
 use pomona_common::{EngineKnobs, FinishReason, Request, Sampling};
 
-use fixtures::{Answer, model_name};
-use harness::Engine;
-use precision::{Precision, dtypes};
+use crate::fixtures::{Answer, model_name};
+use crate::harness::Engine;
+use crate::precision::{Precision, dtypes};
 
 /// The first row has 2,048 tokens, the second 4,096, and the third is a slab of its own.
 const TOKENS: u32 = 4200;

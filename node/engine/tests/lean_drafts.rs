@@ -1,6 +1,5 @@
 //! The bytes of the output layer that a draft reads. MLX has one memory counter for the process, so this is a program
 //! of its own.
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
 use mlx_rs::Array;
 use mlx_rs::memory::{active_memory, peak_memory, reset_peak_memory};

@@ -1,12 +1,4 @@
 //! Pipelined decoding, as on a GPU, changes no answer.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "harness/engine.rs"]
-mod harness;
-#[path = "harness/precision.rs"]
-mod precision;
 
 use std::collections::BTreeMap;
 
@@ -15,9 +7,9 @@ use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, EngineKnobs, FinishReason, Request, Sampling};
 
-use fixtures::{Answer, model_name, tiny_path};
-use harness::{BUFFERED_EVENTS, Engine};
-use precision::{Precision, dtypes, golden, logits_after};
+use crate::fixtures::{self, Answer, model_name, tiny_path};
+use crate::harness::{BUFFERED_EVENTS, Engine};
+use crate::precision::{Precision, dtypes, golden, logits_after};
 
 /// Concurrent sequences, for fewer slots: interactive ones preempt batch.
 const CONCURRENT_SEQUENCES: u64 = 8;

@@ -1,16 +1,8 @@
 //! Logits of tiny random models of every variant against mlx-lm's, whatever the chunking.
 //! The goldens are made by `make_tiny.py`.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "parity/gguf.rs"]
 mod gguf;
-#[path = "parity/layouts.rs"]
 mod layouts;
-#[path = "harness/precision.rs"]
-mod precision;
-#[path = "parity/quantized_kv.rs"]
 mod quantized_kv;
 
 use std::path::PathBuf;
@@ -25,8 +17,8 @@ use pomona_engine::runtime::backend::Backend;
 use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{LayerKind, ModelFolder};
 
-use fixtures::tiny_path;
-use precision::{Precision, backend_in, dtypes, golden, largest_difference, logits_by_chunk};
+use crate::fixtures::tiny_path;
+use crate::precision::{Precision, backend_in, dtypes, golden, largest_difference, logits_by_chunk};
 
 const CAPACITY: u32 = 256;
 

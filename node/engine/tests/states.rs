@@ -1,22 +1,14 @@
 //! Conversations with models that cannot truncate KV rows to any length, because of recurrent states or sliding
 //! windows: whatever is interrupted, cancelled or restored, each answer is the one that its prompt gets alone.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "harness/engine.rs"]
-mod harness;
-#[path = "harness/precision.rs"]
-mod precision;
 
 use std::collections::BTreeMap;
 
 use mlx_rs::Dtype;
 use pomona_common::{Class, EngineKnobs, Request, Sampling};
 
-use fixtures::Answer;
-use harness::Engine;
-use precision::{Precision, dtypes};
+use crate::fixtures::{self, Answer};
+use crate::harness::Engine;
+use crate::precision::{Precision, dtypes};
 
 const CONVERSATIONS: u64 = 6;
 const TURNS: u64 = 4;

@@ -1,11 +1,5 @@
 //! Logits of tiny models that see against transformers', from an image's file through the tower and the decoder.
 //! The goldens are made by `make_vision`.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-#[path = "../src/fixtures.rs"]
-mod fixtures;
-#[path = "harness/precision.rs"]
-mod precision;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +22,7 @@ use pomona_sched::{KvOp, KvSlot, SlabId};
 use pomona_store::{LayerKind, ModelFolder, VisionFolder};
 use serde_json::Value;
 
-use precision::{F32_TOLERANCE, backend_in, dtypes, largest_difference};
+use crate::precision::{F32_TOLERANCE, backend_in, dtypes, largest_difference};
 
 /// Holds the longest case.
 const CAPACITY: u32 = 768;

@@ -1,6 +1,5 @@
 //! The share of real texts' tokens that lean drafts can name, with Qwen3.5's vocabulary of 248,320. Each step is scored
 //! by the pages that were chosen from the tokens before it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "a test")]
 
 use std::fs;
 use std::path::PathBuf;

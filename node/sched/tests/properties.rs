@@ -1,5 +1,4 @@
 //! Properties of the scheduler over random histories of arrivals, cancellations and steps.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

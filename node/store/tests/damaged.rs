@@ -1,6 +1,5 @@
 //! Damaged model files: truncated at every place, missing, contradicting each other. Every one is
 //! a named error; none panics, none is opened.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};

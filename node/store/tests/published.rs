@@ -1,9 +1,6 @@
 //! Untidy layouts of published folders and GGUF files, all of which come into a store.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
-#[path = "published/gguf.rs"]
 mod converted;
-#[path = "published/heads.rs"]
 mod heads;
 
 use std::fs;

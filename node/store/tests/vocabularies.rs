@@ -1,6 +1,5 @@
 //! Tokenizers made from GGUF files against the tokens that the models' own tokenizers give: llama.cpp has both, for its
 //! own tests (`models/ggml-vocab-*.gguf` with `.inp` and `.out`).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "a test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -10,7 +10,7 @@ use pomona_common::hex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::MODEL;
+use super::MODEL;
 
 const PAGE_FILES: usize = 2;
 

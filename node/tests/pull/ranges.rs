@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::mock::{Listing, response};
-use crate::{Site, WEIGHTS, files, is_for_weights};
+use super::mock::{Listing, response};
+use super::{Site, WEIGHTS, files, is_for_weights};
 
 /// Stands for the CDN's 50 GB.
 const LIMIT: usize = 3_000;

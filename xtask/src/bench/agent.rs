@@ -61,7 +61,7 @@ pub(super) fn agent(rounds: usize) -> anyhow::Result<(Value, Value)> {
 
 /// Checks the counts of a short conversation with each model. Measures no time, and needs no peer.
 pub(crate) fn check_counts(programs: &Path, device: &str) -> anyhow::Result<()> {
-    let models = ScaleModels::write(work_folder("agent-short")?)?;
+    let models = ScaleModels::write(work_folder(&format!("agent-short-{device}"))?)?;
     let mut results = Results::default();
     for model in &MODELS {
         conversation::run(programs, &models, model, Size::Short, device, None)?

@@ -6,7 +6,8 @@ use std::process::Command;
 use anyhow::bail;
 
 use super::platform::Platform;
-use crate::commands::{apt_install, exists};
+use crate::apt;
+use crate::commands::exists;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -33,7 +34,7 @@ enum Remedy {
 pub(super) fn ensure(platform: Platform, purpose: Purpose) -> anyhow::Result<()> {
     match remedy(platform, purpose, is_present) {
         None => Ok(()),
-        Some(Remedy::Packages(packages)) => apt_install(&packages),
+        Some(Remedy::Packages(packages)) => apt::install(&packages),
         Some(Remedy::Advice(advice)) => bail!(advice),
     }
 }

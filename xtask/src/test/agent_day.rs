@@ -1,23 +1,23 @@
 //! Runs `tests/agent_day`: a scripted day of each coding agent, in which every request's cached tokens are checked.
 
+use std::path::Path;
 use std::process::Command;
 
-use super::nextest::Built;
 use crate::{hub, node, python};
 
 /// Set to `1`, the agents' requests replace the recorded ones.
 const RECORD_VARIABLE: &str = "POMONA_TEST_RECORD_DAYS";
 
 /// The command that replays the recorded requests.
-pub(super) fn replay(built: &Built) -> anyhow::Result<Command> {
+pub(super) fn replay(programs: &Path) -> anyhow::Result<Command> {
     let mut command = python::python(&python::install_alone("scale")?);
-    command.arg(crate::root().join("tests/agent_day")).arg("--programs").arg(&built.programs);
+    command.arg(crate::root().join("tests/agent_day")).arg("--programs").arg(programs);
     Ok(command)
 }
 
 /// The command that runs the agents themselves.
-pub(super) fn live(built: &Built) -> anyhow::Result<Command> {
-    let mut command = replay(built)?;
+pub(super) fn live(programs: &Path) -> anyhow::Result<Command> {
+    let mut command = replay(programs)?;
     command
         .arg("--agents")
         .arg(node::install("tests/clients/package.json")?)

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::commands::{apt_install, exists};
+use crate::apt;
+use crate::commands::exists;
 
 /// Debian's packages, each with a file of it. The machines' `PATH` has only the system's folders.
 const TOOLS: [(&str, &str); 3] =
@@ -25,7 +26,7 @@ pub(super) fn install_mac_tools() -> anyhow::Result<()> {
 }
 
 pub(super) fn install_zsh() -> anyhow::Result<()> {
-    if exists("zsh") { Ok(()) } else { apt_install(&["zsh"]) }
+    if exists("zsh") { Ok(()) } else { apt::install(&["zsh"]) }
 }
 
 pub(super) fn install_sshd() -> anyhow::Result<()> {
@@ -37,6 +38,6 @@ fn install(tools: &[(&str, &str)]) -> anyhow::Result<()> {
     let packages = Vec::from_iter(missing.map(|(package, _)| *package));
     match packages.is_empty() {
         true => Ok(()),
-        false => apt_install(&packages),
+        false => apt::install(&packages),
     }
 }

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::commands::{WORKSPACE, build_tool, cargo, cargo_all, exists, output, run};
+use super::junit;
+use crate::commands::{self, WORKSPACE, build_tool, cargo, cargo_all, exists, output};
+use crate::report::{Report, TestTime};
 
 const VERSION: &str = "0.9.143";
 /// Tests and the programs that they start; no documentation has examples that run.
@@ -20,7 +22,13 @@ pub(super) struct Built {
 impl Built {
     pub(super) fn build(profile: &str) -> anyhow::Result<Self> {
         let built = Self { programs: crate::target().join(profile), nextest: install()? };
-        run("build", cargo_all("build", profile).args(TARGETS))?;
+        commands::run("build", cargo_all("build", profile).args(TARGETS))?;
+        if cfg!(target_os = "linux") {
+            let mut compiler = Command::new("cc");
+            compiler.args(["-O2", "-shared", "-fPIC", "-o"]).arg(built.cached_ids());
+            commands::run("cc", compiler.arg(crate::root().join("xtask/src/test/cached_ids.c")).arg("-ldl"))?;
+        }
+
         // With these two lists a run needs no cargo, whose lock the lints hold meanwhile.
         let mut list = built.nextest("list");
         list.args(["--cargo-profile", profile, "--cargo-quiet"]).args(WORKSPACE).args([
@@ -46,7 +54,8 @@ impl Built {
             .arg("--cargo-metadata")
             .arg(self.metadata())
             .args(["--run-ignored", "all", "--no-tests", "fail", "--filterset", filterset])
-            .env("POMONA_TEST_PROGRAMS", &self.programs);
+            .env("POMONA_TEST_PROGRAMS", &self.programs)
+            .env("POMONA_TEST_CACHED_IDS", self.cached_ids());
         command
     }
 
@@ -56,6 +65,11 @@ impl Built {
         command
     }
 
+    /// The library that `.config/nextest.toml` preloads into the engine's tests.
+    fn cached_ids(&self) -> PathBuf {
+        self.programs.join("cached_ids.so")
+    }
+
     fn binaries(&self) -> PathBuf {
         self.programs.join("test-binaries.json")
     }
@@ -63,6 +77,19 @@ impl Built {
     fn metadata(&self) -> PathBuf {
         self.programs.join("test-metadata.json")
     }
+}
+
+/// Runs a command of [`Built::tests`] as a step, and notes its tests' times.
+pub(super) fn run(step: &str, command: &mut Command, report: &mut Report) -> anyhow::Result<()> {
+    let junit = crate::target().join("nextest/default/junit.xml");
+    let _ = fs::remove_file(&junit);
+    let result = report.step(step, || commands::run("nextest", command));
+
+    let times = junit::test_times(&fs::read_to_string(junit).unwrap_or_default());
+    report.add_tests(
+        times.into_iter().map(|test| TestTime { name: format!("{} ({step})", test.name), ..test }),
+    );
+    result
 }
 
 /// Finds cargo-nextest, or builds it into `target/`.
@@ -76,7 +103,7 @@ fn install() -> anyhow::Result<PathBuf> {
         println!("building cargo-nextest, once; https://nexte.st has ready-made ones");
         let mut install = cargo();
         install.args(["install", "--locked", "--debug", "cargo-nextest", "--version", VERSION]);
-        run("cargo install", install.arg("--root").arg(root))?;
+        commands::run("cargo install", install.arg("--root").arg(root))?;
     }
     Ok(program)
 }

@@ -7,6 +7,11 @@ use std::process::Command;
 
 use crate::commands::exists;
 
+pub(super) const REAL_PROCESSES: &str =
+    "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys) or binary(=sequence)";
+/// The tests of xtask that start the programs.
+pub(super) const SCENARIOS: &str = "package(xtask) and test(/^test::scenarios::/)";
+
 /// Tests that run or are skipped together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Group {
@@ -55,11 +60,13 @@ pub(super) const LONG_SCENARIOS: Group = Group {
 /// They always run in f32. A CPU emulates bf16 so slowly that a second run takes as long as all other tests' together.
 pub(super) const LONG_ON_METALS_PATHS: Group = Group {
     name: "the four slowest engine tests again on Metal's paths",
-    filterset: "test(=logits_match_mlx_lm_for_any_chunking) or test(=generation_continues_after_kv_row_growth) \
-                or test(=with_sliding_windows) or test(=windows_never_miss_a_token)",
+    filterset: "test(=parity::logits_match_mlx_lm_for_any_chunking) or test(/^growth::/) \
+                or test(=conversations::with_sliding_windows) or test(=states::windows_never_miss_a_token)",
 };
-pub(super) const DRAFT_COVERAGE: Group =
-    Group { name: "lean drafts on real texts", filterset: "binary(=draft_coverage)" };
+pub(super) const DRAFT_COVERAGE: Group = Group {
+    name: "lean drafts on real texts",
+    filterset: "package(pomona-sched) and test(/^draft_coverage::/)",
+};
 pub(super) const ADDRESS_SPACES: Group = Group {
     name: "address spaces of kernels",
     filterset: "package(pomona-engine) and test(kernel_tests::clang_)",
@@ -89,6 +96,8 @@ const CGROUPS: Group = Group {
     name: "scenarios under a memory limit",
     filterset: "binary(=cluster) and test(/^(memory|served_memory)$/)",
 };
+const REAL_SIZE: Group =
+    Group { name: "models at real size", filterset: "test(=test::scenarios::models_run_at_real_size)" };
 const SYSTEMD: Group = Group {
     name: "systemd's check of the unit",
     filterset: "binary(=e2e) and test(systemd_accepts_the_unit)",
@@ -105,6 +114,7 @@ pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
         (JOURNEYS, has_namespaces, without_namespaces),
         (MAC_DISK, cfg!(target_os = "macos") || (has_namespaces && has_fuse), "they need root and /dev/fuse"),
         (CGROUPS, can_limit_memory(), "memory cgroups need root on Linux"),
+        (REAL_SIZE, cfg!(target_os = "linux"), super::real_size::NEEDS_LINUX),
         (SYSTEMD, has_systemd, "systemd-analyze is not installed"),
     ]
     .into_iter()

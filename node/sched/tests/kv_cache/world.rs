@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::{Class, EngineKnobs, ModelName};
 use pomona_sched::{Caching, Decision, NewSequence, Refusal, RowCost, Scheduler, SequenceId};
 
-use crate::memory::Memory;
+use super::memory::Memory;
 
 /// The token of every answer.
 pub(crate) const ANSWER: u32 = 7;

@@ -1,5 +1,4 @@
 //! The KV cache under agents' conversations at their real sizes, and under random ones.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 mod memory;
 mod world;

@@ -1,6 +1,5 @@
 //! Tolerances by precision. f32 is held to mlx-lm's logits and to equal tokens on every device. In 16 bits the bound is
 //! mlx-lm's own error on the same model, which `make_tiny.py` measures.
-#![allow(dead_code, reason = "each test program uses a part")]
 
 use mlx_rs::Dtype;
 use pomona_common::Request;

@@ -1,5 +1,4 @@
 //! An engine on a thread of its own, which a test reaches by commands and events.
-#![allow(dead_code, reason = "each test program uses a part")]
 
 use std::collections::BTreeMap;
 use std::path::Path;

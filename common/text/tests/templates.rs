@@ -1,6 +1,5 @@
 //! A conversation of a coding agent in the chat templates that models come with, which llama.cpp has for its own tests
 //! (`models/templates`).
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
 mod families;
 

@@ -1,5 +1,4 @@
 //! Weights from node to node: several sources, damage, interruption, strangers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 mod site;
 

@@ -1,5 +1,4 @@
 //! Properties of the scheduler beside a vision tower, over random arrivals under a tight budget. A token is one byte.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 mod tower;
 

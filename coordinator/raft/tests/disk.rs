@@ -1,5 +1,4 @@
 //! Disks for redb that record all operations, lose what was not synced, and become full.
-#![allow(dead_code, unreachable_pub, reason = "each test uses its part")]
 
 use std::io;
 use std::path::PathBuf;
@@ -13,7 +12,7 @@ use redb::{Database, StorageBackend};
 const CLOSES_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
-pub enum Operation {
+pub(crate) enum Operation {
     Write {
         disk: usize,
         offset: u64,
@@ -32,10 +31,10 @@ pub enum Operation {
 }
 
 /// Everything that happened to both disks, in order.
-pub type History = Arc<Mutex<Vec<Operation>>>;
+pub(crate) type History = Arc<Mutex<Vec<Operation>>>;
 
 #[derive(Debug)]
-pub struct Disk {
+pub(crate) struct Disk {
     number: usize,
     content: Arc<Mutex<Vec<u8>>>,
     history: History,
@@ -43,7 +42,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub fn database(
+    pub(crate) fn database(
         number: usize,
         content: Vec<u8>,
         history: &History,
@@ -54,7 +53,7 @@ impl Disk {
 
     /// Opens a database on a disk with `room` bytes left. Overwriting takes room too, as on a copy-on-write file
     /// system.
-    pub fn with_room(
+    pub(crate) fn with_room(
         number: usize,
         content: &Arc<Mutex<Vec<u8>>>,
         history: &History,
@@ -125,9 +124,9 @@ impl StorageBackend for Disk {
 
 /// A disk image under construction: what is durable, and what is not yet.
 #[derive(Default, Clone)]
-pub struct Image {
-    pub durable: Vec<u8>,
-    pub unsynced: Vec<Operation>,
+pub(crate) struct Image {
+    pub(crate) durable: Vec<u8>,
+    pub(crate) unsynced: Vec<Operation>,
 }
 
 impl Image {
@@ -145,14 +144,14 @@ impl Image {
         }
     }
 
-    pub fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         for operation in std::mem::take(&mut self.unsynced) {
             Self::apply(&mut self.durable, &operation, whole(&operation));
         }
     }
 
     /// Content after a power loss: each unsynced write is whole, missing or torn.
-    pub fn after_power_loss(&self, random: &mut impl FnMut() -> u64) -> Vec<u8> {
+    pub(crate) fn after_power_loss(&self, random: &mut impl FnMut() -> u64) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         for operation in &self.unsynced {
             let keep = match (random() % 3, operation) {
@@ -176,7 +175,7 @@ fn whole(operation: &Operation) -> usize {
 
 /// A transport without peers.
 #[derive(Clone)]
-pub struct Alone;
+pub(crate) struct Alone;
 
 impl Transport for Alone {
     fn version(&self, _: u64) -> Option<u16> {
@@ -192,12 +191,12 @@ impl Transport for Alone {
     }
 }
 
-pub fn config() -> ReplicaConfig {
+pub(crate) fn config() -> ReplicaConfig {
     ReplicaConfig { id: 1, folder: PathBuf::new() }
 }
 
 /// Starts a single replica on these databases, and waits until it leads.
-pub async fn leading(log: Arc<Database>, machine: Arc<Database>) -> Replica {
+pub(crate) async fn leading(log: Arc<Database>, machine: Arc<Database>) -> Replica {
     let replica = Replica::start_on(config(), log, machine, Alone).await.unwrap();
     replica.found().await.unwrap();
     assert!(replica.wait_for_leader(Duration::from_secs(10)).await);

@@ -1,5 +1,4 @@
 //! `model pull` against a mock hub on loopback.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
 
 mod causes;
 mod encoders;

@@ -1,0 +1,6 @@
+//! The integration tests of this crate, as one program: each further one would compile and link the same code again.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod reuse;
+mod servers;
+mod tls;

@@ -1,0 +1,11 @@
+//! The integration tests of this crate, as one program: each further one would compile and link the same code again.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
+
+mod disk;
+mod disk_full;
+mod far_apart;
+mod many_writers;
+mod restored;
+mod state_writes;
+mod torn_writes;
+mod upgrade;

@@ -1,0 +1,5 @@
+//! The integration tests of this crate, as one program: each further one would compile and link the same code again.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test")]
+
+mod pull;
+mod weights;

@@ -1,0 +1,38 @@
+// Preloaded into the engine's tests on Linux. MLX 0.32's `is_main_thread` asks the kernel for the ids of the process and
+// of the thread at every operation, which is half the processor time of a test with a tiny model. It can go once MLX
+// caches the answer.
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+enum { MAX_SYSCALL_ARGUMENTS = 6 };
+
+// Programs that a test starts may fork, after which the cached ids would be wrong.
+__attribute__((constructor)) static void spare_children(void) { unsetenv("LD_PRELOAD"); }
+
+long syscall(long number, ...) {
+    static __thread long (*next)(long, ...);
+    static __thread long thread_id;
+    if (!next) next = dlsym(RTLD_NEXT, "syscall");
+
+    if (number == SYS_gettid) {
+        if (!thread_id) thread_id = next(number);
+        return thread_id;
+    }
+
+    long arguments[MAX_SYSCALL_ARGUMENTS];
+    va_list list;
+    va_start(list, number);
+    for (int i = 0; i < MAX_SYSCALL_ARGUMENTS; i++) arguments[i] = va_arg(list, long);
+    va_end(list);
+    return next(number, arguments[0], arguments[1], arguments[2], arguments[3], arguments[4], arguments[5]);
+}
+
+pid_t getpid(void) {
+    static __thread pid_t process_id;
+    if (!process_id) process_id = (pid_t)syscall(SYS_getpid);
+    return process_id;
+}
