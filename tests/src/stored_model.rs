@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
+use pomona_rig::stores::copy_model;
 
 use crate::{MODEL, gguf, programs};
 
@@ -17,19 +17,7 @@ pub(crate) fn copy_to(state: &Path) {
     lock.lock().expect("a lock");
     import_if_outdated(&template);
 
-    let models = state.join("node/models");
-    fs::create_dir_all(&models).expect("a folder");
-    // A running node skips folders with this ending.
-    let partial = models.join(format!("{MODEL}.partial"));
-    let copied =
-        Command::new("cp").arg("-Rp").arg(template.join("node/models").join(MODEL)).arg(&partial).status();
-    assert!(copied.expect("cp").success());
-    // A node trusts a record without stamps that is newer than the files, and would otherwise hash the copy.
-    let path = partial.join("pomona.json");
-    let mut record: Value = serde_json::from_slice(&fs::read(&path).expect("a record")).expect("JSON");
-    record["stamps"].take();
-    fs::write(path, record.to_string()).expect("a record");
-    fs::rename(partial, models.join(MODEL)).expect("a store without the model");
+    copy_model(&template.join("node/models").join(MODEL), state).expect("a store without the model");
     lock.unlock().expect("a lock");
 }
 

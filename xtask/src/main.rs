@@ -8,6 +8,7 @@ mod bench;
 mod commands;
 mod conda;
 mod darwin;
+mod demo;
 mod dist;
 mod figures;
 mod fuzz;
@@ -52,6 +53,8 @@ struct Arguments {
 enum Command {
     /// Set everything up, build, fetch the default model, and start a cluster on this machine.
     Up,
+    /// Set everything up, build, and show a small team at work on this machine: a laptop that gets hot, and two minis.
+    Demo(demo::DemoOptions),
     /// Set everything up and build the programs into `target/release`, for a machine that joins a cluster.
     Build,
     /// Build this platform's archive and packages into `target/dist`.
@@ -114,6 +117,7 @@ fn main() -> ExitCode {
     let mut report = Report::default();
     let result = match Arguments::parse().command {
         Command::Up => up::up(),
+        Command::Demo(options) => demo::demo(&options),
         Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
         Command::Test { kind, since, sequence } => test::test(kind, since.as_deref(), &sequence, &mut report),

@@ -9,6 +9,7 @@ mod process;
 mod python;
 pub mod resources;
 pub mod servers;
+pub mod stores;
 mod streamed;
 
 pub use ports::{Ports, free_port};

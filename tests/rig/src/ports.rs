@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::Context;
 use parking_lot::Mutex;
 
 /// All blocks lie below the ephemeral range.
@@ -19,32 +20,41 @@ struct Block {
 }
 
 impl Block {
-    fn reserve() -> Self {
+    fn reserve() -> Option<Self> {
         // A new process begins at another block, where no server of an ended test lingers.
         let blocks = (0..BLOCK_COUNT).map(|nth| (std::process::id() + nth) % BLOCK_COUNT);
-        let reserved = blocks.map(|nth| FIRST_PORT + nth as u16 * BLOCK_SIZE).find_map(|first| {
+        blocks.map(|nth| FIRST_PORT + nth as u16 * BLOCK_SIZE).find_map(|first| {
             Some(Self {
                 _reservation: UdpSocket::bind(("127.0.0.1", first)).ok()?,
                 unused: first + 1..first + BLOCK_SIZE,
             })
-        });
-        reserved.expect("a free block of ports")
+        })
     }
 }
 
 /// Returns a port that is free for TCP and UDP, and stays so until its server binds it, also across restarts.
 pub fn free_port() -> u16 {
+    reserve_port().expect("a free port")
+}
+
+fn reserve_port() -> anyhow::Result<u16> {
     static BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
     let is_free = |port: &u16| {
         let at = ("127.0.0.1", *port);
         TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok()
     };
+
     let mut blocks = BLOCKS.lock();
     loop {
         if let Some(port) = blocks.last_mut().and_then(|block| block.unused.find(is_free)) {
-            return port;
+            return Ok(port);
         }
-        blocks.push(Block::reserve());
+        blocks.push(Block::reserve().with_context(|| {
+            let end = u32::from(FIRST_PORT) + BLOCK_COUNT * u32::from(BLOCK_SIZE);
+            format!(
+                "the loopback ports from {FIRST_PORT} to {end} are taken: end the programs that hold them"
+            )
+        })?);
     }
 }
 
@@ -60,7 +70,15 @@ pub struct Ports {
 
 impl Ports {
     pub fn free() -> Self {
-        Self { node: free_port(), coordinator: free_port(), quic: free_port() }
+        Self::reserve().expect("free ports")
+    }
+
+    /// As [`Ports::free`], for a command that people run.
+    ///
+    /// # Errors
+    /// Other programs hold the whole range.
+    pub fn reserve() -> anyhow::Result<Self> {
+        Ok(Self { node: reserve_port()?, coordinator: reserve_port()?, quic: reserve_port()? })
     }
 
     /// Makes a `pomona` command use this state folder and these endpoints, and hides installed services from it.

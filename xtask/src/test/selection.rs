@@ -10,7 +10,7 @@ use crate::commands::exists;
 pub(super) const REAL_PROCESSES: &str =
     "binary(=e2e) or binary(=cluster) or binary(=bad_input) or binary(=journeys) or binary(=sequence)";
 /// The tests of xtask that start the programs.
-pub(super) const SCENARIOS: &str = "package(xtask) and test(/^test::scenarios::/)";
+pub(super) const SCENARIOS: &str = "binary(=demo) or (package(xtask) and test(/^test::scenarios::/))";
 
 /// Tests that run or are skipped together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
