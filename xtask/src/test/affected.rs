@@ -23,7 +23,7 @@ const XTASK: &str = "xtask";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TestSelection {
     All,
-    Some {
+    Part {
         /// Crates with all their tests.
         packages: BTreeSet<String>,
         /// Whether the tests of real processes and the scenarios run.
@@ -32,7 +32,7 @@ pub(super) enum TestSelection {
 }
 
 impl TestSelection {
-    pub(super) const PROCESSES: Self = Self::Some { packages: BTreeSet::new(), processes: true };
+    pub(super) const PROCESSES: Self = Self::Part { packages: BTreeSet::new(), processes: true };
 
     /// The tests that the differences between a revision and the work tree can affect.
     pub(super) fn since(revision: &str) -> anyhow::Result<Self> {
@@ -51,18 +51,18 @@ impl TestSelection {
     }
 
     pub(super) fn has_process_tests(&self) -> bool {
-        matches!(self, Self::All | Self::Some { processes: true, .. })
+        matches!(self, Self::All | Self::Part { processes: true, .. })
     }
 
     pub(super) fn has_package(&self, name: &str) -> bool {
         match self {
             Self::All => true,
-            Self::Some { packages, .. } => packages.contains(name),
+            Self::Part { packages, .. } => packages.contains(name),
         }
     }
 
     pub(super) fn filterset(&self) -> String {
-        let Self::Some { packages, processes } = self else {
+        let Self::Part { packages, processes } = self else {
             return "all()".to_owned();
         };
 
@@ -116,15 +116,22 @@ fn select(files: &[PathBuf], crates: &[WorkspaceCrate]) -> TestSelection {
             continue;
         };
 
-        let is_in_tests = file.starts_with(owner.folder.join("tests"));
+        // Other crates' tests read the data of tests too, the engine's tiny models above all.
         let is_rust = file.extension().is_some_and(|extension| extension == "rs");
-        match (is_in_tests, is_rust) {
-            // Other crates' tests read such data too, the engine's tiny models above all.
-            (true, false) => return TestSelection::All,
-            (true, true) => packages.insert(owner.name.clone()),
-            (false, _) if owner.name == XTASK => return TestSelection::All,
-            (false, _) => changed.insert(owner.name.clone()),
-        };
+        if owner.name == XTASK || (!is_rust && file.iter().any(|part| part == "tests")) {
+            return TestSelection::All;
+        }
+
+        if file.starts_with(owner.folder.join("tests")) {
+            packages.insert(owner.name.clone());
+        } else {
+            changed.insert(owner.name.clone());
+        }
+    }
+
+    // The CLI's tests include `tests/src/manual.rs`.
+    if changed.contains(PROCESS_TESTS) {
+        packages.insert(CLI.to_owned());
     }
 
     let rebuilt = with_dependents(changed, crates);
@@ -134,7 +141,7 @@ fn select(files: &[PathBuf], crates: &[WorkspaceCrate]) -> TestSelection {
     packages.extend(rebuilt.iter().cloned());
 
     let processes = packages.contains(PROCESS_TESTS) || PROGRAMS.iter().any(|name| rebuilt.contains(*name));
-    TestSelection::Some { packages, processes }
+    TestSelection::Part { packages, processes }
 }
 
 /// Adds the crates that link any of these, also through others.

@@ -9,7 +9,7 @@ fn selected(files: &[&str]) -> TestSelection {
 }
 
 fn only(package: &str) -> TestSelection {
-    TestSelection::Some { packages: BTreeSet::from([package.to_owned()]), processes: false }
+    TestSelection::Part { packages: BTreeSet::from([package.to_owned()]), processes: false }
 }
 
 #[test]
@@ -32,6 +32,11 @@ fn a_process_test_selects_the_process_tests_without_the_engines() {
     let selected = selected(&["tests/e2e/offload.rs"]);
 
     assert!(selected.has_process_tests() && !selected.has_package(ENGINE), "{selected:?}");
+}
+
+#[test]
+fn a_file_that_another_crate_includes_selects_that_crate() {
+    assert!(selected(&["tests/src/manual.rs"]).has_package(CLI));
 }
 
 #[test]
