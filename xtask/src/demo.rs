@@ -146,7 +146,7 @@ fn pull(programs: &Path, workload: &Workload, folder: &Path) -> anyhow::Result<P
     Ok(model)
 }
 
-/// Without a terminal nobody watches, so no browser starts.
+/// Prints the link, and starts a browser only if the output is a terminal.
 fn open_dashboard(coordinator: &DemoMachine) -> anyhow::Result<()> {
     let arguments: &[&str] = if std::io::stdout().is_terminal() { &["page"] } else { &["page", "--print"] };
     let printed = coordinator.output(arguments)?;
