@@ -38,7 +38,7 @@ pub fn problems_of_source(root: &Path, source: &str) -> Vec<String> {
     let words = source.split(|sign| !is_in_path(sign));
     let paths = words.map(|word| word.trim_start_matches("../").trim_end_matches('.'));
     let is_top_page = |path: &str| {
-        ["ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "README.md"]
+        ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "README.md"]
             .iter()
             .any(|page| path.starts_with(page))
     };

@@ -124,7 +124,7 @@ fn stage(build: Build, programs: &Path, tree: &Path) -> anyhow::Result<()> {
     documents.current_dir(crate::root());
     documents.args(["-R", "README.md", "LICENSE-APACHE", "LICENSE-MIT", "docs"]);
     // The manual links to these.
-    documents.args(["ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"]);
+    documents.args(["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]);
     run("cp", documents.arg(&doc))?;
     notices::write(build, &doc, &libexec, &bundled)?;
     // Packages must not depend on the builder's umask.
