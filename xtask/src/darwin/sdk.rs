@@ -31,6 +31,7 @@ pub(super) fn write(sdk: &Path, zig: &Path) -> anyhow::Result<()> {
         write_if_changed(&sdk.join(format!("usr/lib/lib{name}.tbd")), &text)?;
     }
     // zig has a whole stub of libSystem, but with an architecture that lld does not know, and without arm64.
+    // The stub is of a newer macOS than the oldest supported one, which may lack a symbol that links here.
     let system = fs::read_to_string(zig.with_file_name("lib/libc/darwin/libSystem.tbd"))?;
     let system = system.replace("arm64e.x1-", "arm64-");
     for name in ["System", "c", "m"] {

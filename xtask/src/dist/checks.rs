@@ -1,4 +1,6 @@
 //! Static checks of a Mac package, for faults that would otherwise first show when a Mac starts it.
+//!
+//! Imports from the system's own libraries are not checked: only stubs of those are at hand (`darwin/sdk.rs`).
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
 //! What the engine gives to attention, held against the dispatch rules of MLX 0.32.5 for Metal
 //! (`backend/metal/scaled_dot_product_attention.cpp`). Shapes and strides are the same on every back end, so these tests
-//! run without a Mac.
+//! run without a Mac. The rules of this version were read from its library's machine code.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! The kernel's check at load: steps through a whole layer of the model, with the kernel and with plain operations.
+//!
+//! The self-test is not enough: an earlier kernel passed it on CUDA, and was wrong in a model for an unknown reason.
 
 use std::rc::Rc;
 
