@@ -1,6 +1,7 @@
 //! Faults of a whole cluster, with figures: real processes, killed, cut off and started anew.
 //! A short form runs with all tests; `cargo xtask test cluster` runs everything in full. Its last
 //! line is one JSON object; raw samples and histories lie in `target/cluster`.
+//! The scenarios poll, so a measured wait may be up to 0.2 s too long.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod batches;

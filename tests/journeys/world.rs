@@ -1,4 +1,7 @@
 //! The guide's machines: four in an office, one at a hosting company, and a home for the laptop.
+//!
+//! The office's NAT forwards no port. The package, `ssh` and `sshd` are real; scripts in `system/` stand in for `sudo`,
+//! Claude Code and systemd. On Linux the guide's updates get the installed package, so they replace nothing.
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -57,6 +57,7 @@ def main(title: str, context: int, turn: int, answer: int) -> None:
     # Without values of its own, a model gets Pomona's temperature of 1 here too.
     cut_offs = dict(published.sampling)
     temperature, penalty = cut_offs.pop("temperature", 1.0), cut_offs.pop("repetition_penalty", None)
+    # mlx-lm's penalty covers the last 20 tokens, and Pomona's the whole text.
     # The last token of a prompt runs as a decode step.
     tokens = generate_step(
         mx.array([1] * (turn + 1)),

@@ -1,5 +1,8 @@
 //! Seeded sequences of operators' commands on real processes, with jobs and streams in flight. A seed decides the steps,
 //! not their timing. `cargo xtask test sequence` runs many seeds.
+//!
+//! No sequence runs another step during a fault, loses two disks, or restores a backup from before a change of members.
+//! A restore ends the checks of jobs whose data may have had only one copy.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod chats;

@@ -47,6 +47,8 @@
 //!
 //! Recurrent layers keep a state of one size beside the rows. Layers with a window have a ring for its tokens and 1,024
 //! more. Such rows go back to checkpoints, at which the scheduler ends prefill steps. No step runs twice on a row.
+//! A ring's spare places do not slow decoding on Metal, whose kernels read no masked key (`sdpa_vector.h`). The tokens
+//! after a turn's checkpoint take a second pass: about 3 % of a modelled turn of 450 tokens on Gemma 4 31B.
 //!
 //! With `kv_bits = 8`, full-attention layers store packed numbers (`blocks/quantized_attention.rs`). Metal decodes over
 //! them in place; prefill and other back ends dequantise as many heads of one layer as the scratch memory holds.

@@ -2,6 +2,10 @@
 //!
 //! A shared host's speed changes by a third within a minute, so earlier steps are no baseline. A twin of the engine
 //! decodes the same answers on the same core at the same time, and sends nothing.
+//!
+//! The ratios have no limit, because they say nothing of a Mac: here copies, checksums and the socket take time from
+//! the decoding core, whereas a Mac decodes on its GPU. Sends are paced by the clock, so on a shared core the twin also
+//! overstates their cost.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
