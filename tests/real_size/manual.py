@@ -9,9 +9,9 @@ Row = list[str]
 
 
 class Table:
-    """The table of a page whose header begins with the given text."""
+    """The table of a page whose header begins with the given text. A relative path is a page of the reference."""
 
-    def __init__(self, page: str, header: str) -> None:
+    def __init__(self, page: str | Path, header: str) -> None:
         self.path = REFERENCE / page
         self._header = header
 
@@ -37,7 +37,7 @@ def format_row(row: Row) -> str:
     return f"| {' | '.join(row)} |"
 
 
-RECOMMENDATIONS = Table("models.md", "| chip | memory, GB | model |")
+RECOMMENDATIONS = Table(Path(__file__).with_name("recommendations.md"), "| chip | memory, GB | model |")
 CONTEXTS = Table("models.md", "| model | 16 GB | 24 GB | 32 GB, GPU limit of two thirds | 32 GB | 48 GB | 64 GB |")
 # The columns of that table. A context does not depend on the chip.
 CONTEXT_MACS = [Mac("M4 Pro", *memory) for memory in ((16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9))]

@@ -1,4 +1,12 @@
-//! The built-in list of good models. docs/reference/models.md has the sources of their sizes.
+//! The built-in list of good models.
+//!
+//! Sizes are from Rapid-MLX's `vllm_mlx/model_sizes.json` of 2026-08-22, where Qwen3.6-27B stands in for Qwen3.8-27B.
+//! Those of Qwen2.5-Coder are computed at 4.5 bits for each parameter, plus the tokenizer. The last three sizes and the
+//! encoders' input limits are from MTEB.
+//!
+//! Shapes were compared with copies of the makers' configurations, or of a model of the same shape, chiefly in the
+//! repositories `ai-dynamo/aiconfigurator`, `AI-Hypercomputer/maxtext`, `THUDM/slime` and `Lightning-AI/litgpt`. The
+//! recurrent layers of Qwen3.5-4B and the reranker's input limit had no such source.
 
 use pomona_store::DecoderConfig;
 

@@ -130,7 +130,9 @@ impl ChipSpeed {
         })
     }
 
-    /// Estimates the prefill of a 4-bit model from the parameters that its layers apply to each token.
+    /// Estimates the prefill of a 4-bit model from the parameters that its layers apply to each token. For Qwen3-8B
+    /// under MLX, the wait is 7 % above Apple's published time on an M4, and 30 % above it on an M5
+    /// (`machinelearning.apple.com/research/exploring-llms-mlx-m5`).
     pub fn prefill_tokens_per_s(&self, active_parameters: u64) -> f64 {
         f64::from(self.reference_tokens_per_s) * REFERENCE_PARAMETERS / active_parameters.max(1) as f64
     }

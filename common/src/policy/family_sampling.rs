@@ -1,5 +1,5 @@
 //! Sampling that makers recommend for a model family, for models whose files have none.
-//! docs/reference/models.md has the sources.
+//! The cards and Z.ai's page that are named below were read in copies and quotations.
 
 use crate::policy::sampling_defaults::SamplingDefaults;
 
@@ -25,16 +25,27 @@ pub struct FamilyTraits<'a> {
 pub struct FamilySampling(&'static [(&'static str, f64)]);
 
 impl FamilySampling {
+    /// The cards of Qwen3.5-27B, for coding, and of Qwen3-235B-A22B.
     const QWEN_REASONING: Self = Self(&[("temperature", 0.6), ("top_p", 0.95), ("top_k", 20.0)]);
+    /// Qwen's values without reasoning, and Qwen 2.5's own file without its penalty.
     const QWEN: Self = Self(&[("temperature", 0.7), ("top_p", 0.8), ("top_k", 20.0)]);
+    /// The card of gemma-4-31B-it, and the Gemma team's values for Gemma 3, as `lmstudio.ai/yazon/gemma-3` has them.
     const GEMMA: Self = Self(&[("temperature", 1.0), ("top_p", 0.95), ("top_k", 64.0)]);
+    /// The README of `openai/gpt-oss`.
     const GPT_OSS: Self = Self(&[("temperature", 1.0), ("top_p", 1.0)]);
+    /// The defaults of Z.ai's API, at `docs.z.ai/api-reference/llm/chat-completion`.
     const GLM: Self = Self(&[("temperature", 0.6), ("top_p", 0.95)]);
+    /// The card of `MiniMax-M2`.
     const MINIMAX: Self = Self(&[("temperature", 1.0), ("top_p", 0.95), ("top_k", 40.0)]);
+    /// The card of LFM2.
     const LFM: Self = Self(&[("temperature", 0.3), ("min_p", 0.15), ("repetition_penalty", 1.05)]);
+    /// `example_chat_completion.py` in `meta-llama/llama3`.
     const LLAMA_3: Self = Self(&[("temperature", 0.6), ("top_p", 0.9)]);
+    /// The card of Magistral.
     const MISTRAL_REASONING: Self = Self(&[("temperature", 0.7), ("top_p", 0.95)]);
+    /// The card of Mistral Small.
     const MISTRAL_SMALL: Self = Self(&[("temperature", 0.15)]);
+    /// The card of Ministral 3, which asks for less than 0.1.
     const MINISTRAL: Self = Self(&[("temperature", 0.05)]);
 
     const ALL: [Self; 11] = [

@@ -5,9 +5,9 @@ use crate::models::fit::MacSpeed;
 use crate::models::fit::tests::mac;
 
 const GIB: u64 = 1 << 30;
-const MANUAL: &str = include_str!("../../../../docs/reference/models.md");
+const MACS: &str = include_str!("../../../../tests/real_size/recommendations.md");
 const MACS_HEADER: &str = "| chip | memory, GB | model | first token after | fits, but is too slow |";
-/// The manual's names of the advised models.
+/// That table's names of the advised models.
 const SIZES: [&str; 4] = ["27B", "35B-A3B", "9B", "4B"];
 
 fn size(choice: Choice) -> &'static str {
@@ -19,8 +19,8 @@ fn selected(hardware: Hardware) -> Option<&'static str> {
 }
 
 #[test]
-fn every_mac_of_the_manual_gets_its_model_and_wait() {
-    let lines = MANUAL.lines().skip_while(|line| *line != MACS_HEADER);
+fn every_mac_of_the_table_gets_its_model_and_wait() {
+    let lines = MACS.lines().skip_while(|line| *line != MACS_HEADER);
     let rows: Vec<&str> = lines.skip(2).take_while(|line| line.starts_with('|')).collect();
     assert!(rows.len() >= 30, "{rows:?}");
     let wait = |choice: Choice| rough_duration(choice.first_wait.unwrap());

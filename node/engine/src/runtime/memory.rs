@@ -99,6 +99,7 @@ impl GpuMemory {
     }
 
     /// Wires the weights that are loaded now. macOS 15 slows others down even far below the GPU's limit (ollama#17367).
+    /// Near that limit, macOS pages unwired weights out between steps, which is 10 to 40 times slower (mlx-lm#652).
     pub(crate) fn wire(self, weights: u64) {
         let is_wanted = std::env::var(WIRING_VARIABLE).map_or(true, |value| value != "false");
         if !self.is_metal || !is_wanted {
