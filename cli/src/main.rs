@@ -32,7 +32,6 @@ mod terminal;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
 use pomona_cluster_config::Config;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
@@ -208,7 +207,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
             Ok(())
         }
         Command::PullForPage { model } => store::pull_for_page(config, &model),
-        Command::ManPages { folder } => Ok(clap_mangen::generate_to(Arguments::command(), folder)?),
+        Command::ManPages { folder } => Ok(clap_mangen::generate_to(help::full_command(), folder)?),
         Command::EchoEngine { .. }
         | Command::AdoptedEngine { .. }
         | Command::Selftest { .. }

@@ -7,6 +7,7 @@
 
 mod agreed;
 mod cloud;
+mod descriptions;
 mod disk_cache;
 pub mod edit;
 mod environment;
@@ -32,6 +33,7 @@ use pomona_common::{CloudName, EngineKnobs, HostPort, ModelName, Share, SloSet, 
 
 pub use agreed::agreed_values;
 pub use cloud::{CloudConfig, CloudKey, CloudModel, server_address};
+pub use descriptions::{SettingDescription, setting_descriptions};
 pub use disk_cache::DiskCacheConfig;
 pub use environment::Environment;
 pub use laptop::LaptopConfig;

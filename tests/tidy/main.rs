@@ -5,6 +5,7 @@ mod circles;
 mod limits;
 mod manual;
 mod renames;
+mod settings;
 mod state_paths;
 mod zsh;
 
@@ -287,9 +288,10 @@ fn no_todo_markers_remain() {
 
 #[test]
 fn every_variable_that_is_read_is_documented() {
-    let page = fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
+    let pages = ["docs/reference/configuration.md", "docs/development/tests.md"];
+    let text = pages.map(|page| fs::read_to_string(root().join(page)).unwrap()).concat();
     for name in pomona_cluster_config::variable_names() {
-        assert!(page.contains(&format!("`{name}`")), "{name} is not in docs/reference/configuration.md");
+        assert!(text.contains(&format!("`{name}`")), "{name} is in none of {pages:?}");
     }
 }
 

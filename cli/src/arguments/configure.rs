@@ -8,12 +8,14 @@ use clap::{Args, Subcommand};
 pub(crate) enum ConfigCommand {
     /// List every setting with its value and source, and what a running process has instead.
     Show,
-    /// Write settings to the configuration file, as in `pomona config set node.share mains`.
+    /// Write settings to the configuration file; `pomona config set --help` lists them.
     ///
     /// Settings that depend on each other go in one command: `tls.certificate FILE tls.key FILE`. A list has commas
     /// between its items.
     Set {
+        /// One of the settings below.
         key: String,
+        /// Its new value.
         #[arg(allow_negative_numbers = true)]
         value: String,
         /// Further keys, each with its value.

@@ -1,6 +1,7 @@
 //! The first level of the command line: a short help for the first day, all commands in groups, and no trace of
 //! hidden ones.
 
+mod examples;
 mod tips;
 
 use std::ffi::OsString;
@@ -57,8 +58,13 @@ pub(crate) fn parse() -> Arguments {
     try_parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit())
 }
 
+/// All commands, with the examples in their help.
+pub(crate) fn full_command() -> Command {
+    examples::with_examples(Arguments::command(), "pomona")
+}
+
 fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    let command = Arguments::command();
+    let command = full_command();
     let parsed = if asks_for_all(words) {
         let template = grouped_help(&command);
         let footer = format!("Settings and variables: docs/reference/configuration.md\n{}", manual_line());
