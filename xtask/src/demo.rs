@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pomona_common::StateFolder;
+use pomona_common::{ModelName, StateFolder};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::machine::{DemoMachine, HOT_WATTS};
@@ -34,6 +34,8 @@ pub(crate) struct DemoOptions {
 
 /// The model and the engine of every node.
 struct Workload {
+    /// Whether the engine computes, with a model of the hub.
+    is_real: bool,
     /// The argument of `pomona pull`.
     source: &'static str,
     model: &'static str,
@@ -43,9 +45,15 @@ struct Workload {
 }
 
 const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
-const REAL: Workload =
-    Workload { source: DEFAULT_MODEL, model: DEFAULT_MODEL, engine: "mlx", agent_tokens: 8000 };
+const REAL: Workload = Workload {
+    is_real: true,
+    source: DEFAULT_MODEL,
+    model: DEFAULT_MODEL,
+    engine: "mlx",
+    agent_tokens: 8000,
+};
 const ECHO: Workload = Workload {
+    is_real: false,
     source: concat!(env!("CARGO_MANIFEST_DIR"), "/../node/engine/tests/vision/qwen3_5"),
     model: "tiny",
     engine: "echo:80",
@@ -72,7 +80,7 @@ impl Interrupt {
 
 pub(crate) fn demo(options: &DemoOptions) -> anyhow::Result<()> {
     let workload = if options.echo { &ECHO } else { &REAL };
-    if !options.echo {
+    if workload.is_real {
         let available = pomona_probe::Probe::new(false, None).sample(None).memory_available.value();
         available.map(|bytes| check_memory(bytes.get())).transpose()?;
     }
@@ -105,7 +113,7 @@ fn run(programs: &Path, workload: &Workload, folder: &Path, interrupt: &Interrup
         "Starting a coordinator, two minis and a laptop as processes on this machine, with {} on the {} engine.\n\
          Their sensors are scripted: the watts and the battery are made up. Each line below is observed.\n",
         workload.model,
-        if workload.engine == REAL.engine { "real" } else { "echo" },
+        if workload.is_real { "real" } else { "echo" },
     );
     let mut team = Team::start(programs, workload, &model, folder, interrupt)?;
     open_dashboard(&team.coordinator)?;
@@ -130,15 +138,15 @@ fn check_memory(available_bytes: u64) -> anyhow::Result<()> {
 
 /// Returns the stored model's folder. A download stays in `target` for the next demo.
 fn pull(programs: &Path, workload: &Workload, folder: &Path) -> anyhow::Result<PathBuf> {
-    let is_download = workload.source == DEFAULT_MODEL;
-    let home = if is_download { crate::target().join("demo") } else { folder.to_owned() };
+    let home = if workload.is_real { crate::target().join("demo") } else { folder.to_owned() };
     let store = DemoMachine::create("store", &home, programs, "none")?;
-    let model = StateFolder::new(store.state()).models().join(workload.model.replace('/', "--"));
+    let name: ModelName = workload.model.parse()?;
+    let model = StateFolder::new(store.state()).models().join(name.as_folder());
     if model.exists() {
         return Ok(model);
     }
 
-    if is_download {
+    if workload.is_real {
         println!("Downloading {DEFAULT_MODEL} (0.25 GiB) from the Hugging Face hub, once.");
     }
     let pulled = store.json(&["pull", "--name", workload.model, workload.source]);

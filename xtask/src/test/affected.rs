@@ -11,12 +11,12 @@ use super::selection::{REAL_PROCESSES, SCENARIOS};
 use crate::commands::{locked_packages, output};
 
 pub(super) const ENGINE: &str = "pomona-engine";
-/// Its tests include those that check the commands of every page of the manual.
+/// The CLI's tests include those that check the commands of every page of the manual.
 const CLI: &str = "pomona";
 /// The crates of the programs that tests start.
 const PROGRAMS: [&str; 3] = [CLI, ENGINE, PROCESS_TESTS];
 const PROCESS_TESTS: &str = "pomona-tests";
-/// It sets up and starts every test.
+/// xtask sets up and starts every test.
 const XTASK: &str = "xtask";
 
 /// The tests of a run, before those are left out that are long or cannot run here.
@@ -66,7 +66,7 @@ impl TestSelection {
             return "all()".to_owned();
         };
 
-        // These tests read every file.
+        // The tidy tests read every file.
         let mut parts = vec!["binary(=tidy)".to_owned()];
         parts.extend(packages.iter().map(|name| format!("package(={name})")));
         if *processes {
@@ -78,7 +78,7 @@ impl TestSelection {
 
 struct WorkspaceCrate {
     name: String,
-    /// From the repository's root.
+    /// The crate's folder, from the repository's root.
     folder: PathBuf,
     dependencies: Vec<String>,
     /// The dependencies that only its tests have.
@@ -86,7 +86,7 @@ struct WorkspaceCrate {
 }
 
 impl WorkspaceCrate {
-    /// `None` for a package of `cargo metadata` that is not ours.
+    /// Returns `None` for a package of `cargo metadata` that is not ours.
     fn of(package: &Value) -> Option<Self> {
         let folder = Path::new(package["manifest_path"].as_str()?).parent()?;
         let names = |are_for_tests: bool| {
@@ -168,7 +168,7 @@ fn paths(listed: &str) -> impl Iterator<Item = PathBuf> {
     listed.split_terminator('\0').map(PathBuf::from)
 }
 
-/// The files that differ from the revision, with new and deleted ones. None is an error, since no test would run.
+/// The files that differ from the revision, with new and deleted ones. An empty list is an error, since no test would run.
 fn changed_files(root: &Path, revision: &str) -> anyhow::Result<Vec<PathBuf>> {
     let mut resolve = git(root);
     resolve.args(["rev-parse", "--verify", "--quiet", "--end-of-options", &format!("{revision}^{{commit}}")]);
