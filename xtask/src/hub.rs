@@ -14,6 +14,7 @@ pub(crate) struct HubModel {
     repository: &'static str,
     folder: &'static str,
     weights_sha256: &'static str,
+    /// The files to download, the weights first.
     pub(crate) files: &'static [&'static str],
 }
 
@@ -63,7 +64,19 @@ pub(crate) const GRANITE: HubModel = HubModel {
     ],
 };
 
+pub(crate) const QWEN_CODER: HubModel = HubModel {
+    repository: "Qwen/Qwen2.5-Coder-0.5B-Instruct-GGUF",
+    folder: "qwen2.5-coder-0.5b",
+    weights_sha256: "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32",
+    files: &["qwen2.5-coder-0.5b-instruct-q4_k_m.gguf"],
+};
+
 impl HubModel {
+    /// Downloads the model once, and returns the file of its weights.
+    pub(crate) fn weights(&self) -> anyhow::Result<PathBuf> {
+        Ok(self.download()?.join(self.files[0]))
+    }
+
     /// Downloads the model once, and returns its folder.
     pub(crate) fn download(&self) -> anyhow::Result<PathBuf> {
         let folder = crate::target().join("bench").join(self.folder);
@@ -79,10 +92,12 @@ impl HubModel {
                 .arg(format!("https://huggingface.co/{}/resolve/main/{file}", self.repository));
             run(&format!("download of {file}"), &mut curl)?;
         }
-        let digest = sha256(&fs::read(partial.join(WEIGHTS))?);
+
+        let weights = self.files[0];
+        let digest = sha256(&fs::read(partial.join(weights))?);
         ensure!(
             digest == self.weights_sha256,
-            "{WEIGHTS} of {} has SHA-256 {digest}, expected {}",
+            "{weights} of {} has SHA-256 {digest}, expected {}",
             self.repository,
             self.weights_sha256
         );

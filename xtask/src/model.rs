@@ -1,4 +1,4 @@
-//! Small real models for tests and benchmarks, from wheels that are pinned by hash.
+//! Small real models for tests and benchmarks, as GGUF files that are pinned by hash.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,17 +6,14 @@ use std::process::Command;
 use anyhow::{Context, bail};
 
 use crate::commands::{run, sha256};
-use crate::python;
+use crate::{hub, python};
 
 /// Name of SmolLM2 in the catalogue.
 pub(crate) const NAME: &str = "smollm2-135m-instruct";
 /// SHA-256 of the GGUF file inside the pinned wheel.
 const SHA256: &str = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53";
-/// Real models of other families for tests: the requirements file with their parts, and the SHA-256 of the whole.
-const OTHER_FAMILIES: [(&str, &str); 2] = [
-    ("gemma", "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818"),
-    ("qwen", "1d9614638d18024d0fbb36575a15f1302a3adf044df10345688ec4f6e1c4ff32"),
-];
+/// SHA-256 of the GGUF file of Gemma 3 270M, whose parts are in several wheels.
+const GEMMA_SHA256: &str = "a5fd3b62230aa5ec60212297dc9d20eaa70578ac519e00d93a17e44c087a6818";
 
 /// Imports the GGUF file into the store below `state` unless it is there.
 pub(crate) fn ensure(state: &Path, pomona: &Path) -> anyhow::Result<&'static str> {
@@ -45,13 +42,12 @@ pub(crate) fn gguf() -> anyhow::Result<PathBuf> {
 
 /// The checked GGUF files of Gemma 3 270M and Qwen2.5-Coder 0.5B.
 pub(crate) fn other_families() -> anyhow::Result<Vec<PathBuf>> {
-    OTHER_FAMILIES.into_iter().map(|(name, sha256)| join_parts(name, sha256)).collect()
+    Ok(vec![join_parts("gemma", GEMMA_SHA256)?, qwen()?])
 }
 
 /// The checked GGUF file of Qwen2.5-Coder 0.5B.
 pub(crate) fn qwen() -> anyhow::Result<PathBuf> {
-    let (name, sha256) = OTHER_FAMILIES[1];
-    join_parts(name, sha256)
+    hub::QWEN_CODER.weights()
 }
 
 fn join_parts(name: &str, sha256: &str) -> anyhow::Result<PathBuf> {

@@ -16,7 +16,7 @@ use crate::load::{self, Answer};
 use crate::{model, python};
 
 pub(super) const NOTES: [&str; 2] = [
-    "The file has 11 lines. The prompt includes the answer's first three, with the new name, because this model otherwise copies the \
+    "The file has 11 lines. The prompt includes the answer's first three, with the new name, because a small model may otherwise copy the \
      file unchanged. Pomona writes up to 112 further tokens, and `mlx_lm.server` 32.",
     "Prose is the first 40 tokens of a story; each of the 8 streams writes 12 tokens of another. These two run twice as many rounds \
      as the others, and one more. With ÷ without is the median of the rounds' own ratios.",
@@ -31,13 +31,14 @@ const PEER_TOKENS: u32 = 32;
 const PROSE_TOKENS: u32 = 40;
 const STREAM_TOKENS: u32 = 12;
 const SEEDED_TOKENS: u32 = 32;
-/// A model of the hub, and a smaller one with its vocabulary.
-const DRAFT_PAIR: [&str; 2] = ["HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"];
-const DRAFT_PAIR_TOKENS: u32 = 48;
+const MEASURED_MODEL: &str = "HuggingFaceTB/SmolLM2-360M-Instruct";
+/// A smaller model with the measured one's vocabulary.
+const DRAFT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const DRAFTED_PROSE_TOKENS: u32 = 48;
 
 const OLD_NAME: &str = "rows";
 const NEW_NAME: &str = "crates";
-/// Lines of the answer that are written for the model: by itself, so small a model copies the file unchanged.
+/// Lines of the answer that are written for the model: by itself, so small a model may copy the file unchanged.
 const BEGUN_LINES: usize = 3;
 const MIN_CHANGED_LINES: f64 = 2.0;
 const FILE: &str = r#"def report(rows: list[dict], min_sugar: float) -> str:
@@ -109,7 +110,7 @@ fn with_ngram_lookup(
     results: &mut Results,
 ) -> anyhow::Result<()> {
     let packages = python::oracle()?;
-    let stored = model::import(&programs.join("pomona"), &work.join("gguf"), MODEL, &model::qwen()?)?;
+    let stored = from_hub(programs, MEASURED_MODEL)?;
     let (script, weights) = (crate::root().join("xtask/mlx/dequantize.py"), work.join("f32"));
     run("dequantize", python::python(&packages).arg(script).args([&stored, &weights]))?;
     let with = Single::start(programs, work.join("on"), &weights, &[])?;
@@ -145,15 +146,14 @@ fn with_draft_model(
     rounds: usize,
     group: &mut Group<'_>,
 ) -> anyhow::Result<()> {
-    let [large, small] = DRAFT_PAIR.map(|source| from_hub(programs, source));
-    let large = large?;
+    let large = from_hub(programs, MEASURED_MODEL)?;
     let mut with = Single::stopped(programs, work.join("drafted"), &large, &[])?;
-    with.import("draft", &small?)?;
+    with.import("draft", &from_hub(programs, DRAFT_MODEL)?)?;
     with.set_model_option(r#"draft_model = "draft""#)?;
     with.restart()?;
     let without = Single::start(programs, work.join("undrafted"), &large, &[SPECULATION_OFF])?;
     let [on, off] = [&with, &without].map(Side::of);
-    compare(&[&on, &off], &prose(1, DRAFT_PAIR_TOKENS), rounds, None, group).map(drop)
+    compare(&[&on, &off], &prose(1, DRAFTED_PROSE_TOKENS), rounds, None, group).map(drop)
 }
 
 /// Pulls a model once, and returns its folder.
