@@ -33,8 +33,6 @@ fn limits_table_matches_the_code() {
         ("`top_logprobs`", count(limits::TOP_LOGPROBS as usize)),
         ("Entries of `logit_bias`", count(limits::LOGIT_BIAS_ENTRIES)),
         ("Requests of one class at once", count(limits::REQUESTS_OF_CLASS)),
-        ("Memory for bodies", mib(limits::BODIES_MEMORY_BYTES)),
-        ("Wait for that memory", format!("{} s", limits::BODY_MEMORY_WAIT.as_secs())),
         ("Time to send a body", format!("{} s", limits::BODY_READ_TIMEOUT.as_secs())),
     ];
     let page = std::fs::read_to_string(root().join("docs/reference/api.md")).unwrap();

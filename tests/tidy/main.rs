@@ -306,7 +306,9 @@ fn every_route_is_documented_with_its_access() {
             continue;
         }
         let path = row.path.replace("{*id}", "NAME").replace("{id}", "ID").replace("{class}", "CLASS");
-        assert!(page.contains(&path), "{path} is not in docs/reference/api.md");
+        // Only the dashboard calls its routes.
+        let is_private = path.starts_with("/page/");
+        assert!(is_private || page.contains(&path), "{path} is not in docs/reference/api.md");
         assert!(matches!(row.open_to, "everybody" | "loopback" | "operator"), "{path}");
     }
     let open: Vec<&str> =

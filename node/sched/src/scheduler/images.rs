@@ -92,6 +92,7 @@ impl Scheduler {
         }
         self.end(id);
         let longest = self.cache.longest_beside(&model, bytes);
+        // The refusal names a context that fits with an answer, so that an agent can compact its history to it.
         let context = longest.saturating_sub(RESERVE_AHEAD_TOKENS).min(tokens);
         Err(Refusal::ContextExceeded { tokens, context })
     }
