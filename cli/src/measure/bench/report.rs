@@ -19,6 +19,19 @@ use crate::terminal::{format, tables};
 const HEADER: [&str; 9] =
     ["WORKLOAD", "SIDE", "TOK/S", "RATIO", "BANDWIDTH", "FROM DRAFTS", "TOK/STEP", "J/TOKEN", "ROUNDS"];
 
+/// The result of a run. Programs rely on the fields of its JSON:
+///
+/// | field | holds |
+/// |---|---|
+/// | `version`, `engine`, `machine` | Pomona's version; back end, precision and build; chip, system and memory |
+/// | `model`, `other` | name, digest and bytes of the weights; the other server's model, or `null` |
+/// | `plan` | contexts, tokens, streams, the KV budget and the chip's bandwidth |
+/// | `conditions` | the power sensor, and the worst of battery, Low Power Mode and thermal state |
+/// | `variants` | `in_use`, `pending` and `verdicts` of the model's tuning record, or `null` |
+/// | `trials` | this run's trials: `variant`, `workload` and `verdict` |
+/// | `summary` | the table's rows, each a `Summary`; `phase` is `prefill`, `decode` or `rewrite` |
+/// | `rounds` | each `Row` in order; `result` is `measured`, or `unavailable` or `failed` with a `reason` |
+/// | `error` | why the run ended early, or `null` |
 pub(super) struct Report {
     title: String,
     /// The fields of the JSON that are known before the first round.
