@@ -146,7 +146,6 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     });
     let notes: &[&str] = match kind {
         Kind::Agent => &agent::NOTES,
-        Kind::Engine => &engine::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
     };

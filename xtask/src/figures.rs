@@ -20,7 +20,7 @@ const FAILED: &str = "failed";
 /// Group, name and value of a figure.
 type Row<'a> = (&'a str, &'a str, &'a Value);
 
-/// Keeps a result with its raw samples, and writes the page and README's table anew.
+/// Keeps a result with its raw samples, and writes the page and README's figures anew.
 pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> anyhow::Result<()> {
     let folder = crate::root().join("docs/reference/benchmarks");
     fs::create_dir_all(&folder)?;
@@ -28,7 +28,7 @@ pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> 
     write_page()
 }
 
-/// Writes the page and README's table from what is kept.
+/// Writes the page and README's figures from what is kept.
 pub(crate) fn write_page() -> anyhow::Result<()> {
     fs::write(crate::root().join("docs/reference/benchmarks.md"), page::page()?)?;
     let path = crate::root().join("README.md");

@@ -6,7 +6,7 @@ from itertools import product
 
 from playwright.sync_api import Page, expect
 
-from harness import DESKTOP_PX, PHONE_PX, audit, press, set_look, show
+from harness import DESKTOP_PX, PHONE_PX, PICTURES, audit, press, set_look, show
 from simulation import CLASSES, Json, feed, flow, mac, moves, open_simulated
 
 HOUR = 17
@@ -185,5 +185,7 @@ def a_team_at_work_is_pictured(operator: Page) -> None:
     expect(page.get_by_role("status")).to_contain_text("Simulated")
     height = today.evaluate("(charts) => Math.ceil(charts.getBoundingClientRect().bottom)")
     page.set_viewport_size({"width": DESKTOP_PX, "height": height})
+    if PICTURES:
+        page.get_by_role("region", name="Map").screenshot(path=f"{PICTURES}/map.png")
     audit(page, "overview")
     page.close()

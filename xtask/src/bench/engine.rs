@@ -11,9 +11,6 @@ use super::rounds::{Samples, ratio};
 use super::{THREADS, rivals, work_folder};
 use crate::load::{Server, closed_loop, mixed};
 
-pub(super) const NOTES: [&str; 1] =
-    ["On Linux, Pomona decodes up to 8 rows with OpenBLAS's sgemv, where MLX calls sgemm \
-     (`xtask/mlx/shim.c`). That part of its lead does not apply to a Mac."];
 /// Mixed load per round.
 const MIXED: Duration = Duration::from_secs(20);
 /// Tokens per request of the closed loop.

@@ -50,9 +50,10 @@ const STREAMS: [usize; 2] = [1, 8];
 pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
     let selection = std::env::var(SELECTION_VARIABLE).ok();
     let selected = selected(selection.as_deref())?;
+    let results = crate::root().join("docs/reference/benchmarks/families.json");
     let (mut figures, mut raw) = match selection {
-        Some(_) => stored()?,
-        None => (json!({}), json!({})),
+        Some(_) if results.exists() => stored(&results)?,
+        _ => (json!({}), json!({})),
     };
     let packages = python::oracle()?;
     let tiny = TINY.into_iter().filter(|name| selected.contains(name)).map(|name| {
@@ -91,9 +92,8 @@ fn selected(selection: Option<&str>) -> anyhow::Result<Vec<&str>> {
 }
 
 /// The stored figures and samples. Each model's samples get the conditions of their own run.
-fn stored() -> anyhow::Result<(Value, Value)> {
-    let file = fs::read(crate::root().join("docs/reference/benchmarks/families.json"))?;
-    let mut result: Value = serde_json::from_slice(&file)?;
+fn stored(results: &Path) -> anyhow::Result<(Value, Value)> {
+    let mut result: Value = serde_json::from_slice(&fs::read(results)?)?;
     let (mut figures, mut raw) = (result["figures"].take(), result["raw"].take());
     if let Some(figures) = figures.as_object_mut() {
         figures.retain(|name, _| raw.get(name).is_some());

@@ -29,7 +29,7 @@ struct Subject {
 }
 
 const SUBJECTS: [Subject; 2] = [
-    Subject { name: "smollm2", weights: model::gguf, scored_chars: 9_000, is_timed: true },
+    Subject { name: "smollm2", weights: model::gguf, scored_chars: 6_000, is_timed: true },
     Subject { name: "qwen", weights: model::qwen, scored_chars: 4_000, is_timed: false },
 ];
 

@@ -1,9 +1,9 @@
-//! Fills README's table of figures from `readme.md`.
+//! Fills README's list of figures from `readme.md`.
 
 use anyhow::Context;
 use serde_json::Value;
 
-use super::{items, number, rows, template};
+use super::{items, rows, template};
 
 const TEMPLATE: &str = include_str!("readme.md");
 const BEGIN: &str = "<!-- figures: written by `cargo xtask bench page` -->";
@@ -17,22 +17,16 @@ pub(super) fn update(readme: &str) -> anyhow::Result<String> {
 }
 
 fn figures() -> anyhow::Result<String> {
-    let (head, sections) = template::load(TEMPLATE)?;
-    let mut text = head.trim_end().to_owned();
-    let mut list: Vec<String> = Vec::new();
+    let (_, sections) = template::load(TEMPLATE)?;
+    let mut lines = Vec::new();
     for section in &sections {
-        text.push('\n');
-        text.push_str(&template::fill(section.template, &section.result).0);
-        list.extend(caveats(&section.result));
+        lines.push(template::fill(section.template, &section.result).0);
+        lines.extend(caveats(&section.result).map(|caveats| format!("  {caveats}")));
     }
-    if !list.is_empty() {
-        text.push_str("\n\n");
-        text.push_str(&list.join("\n"));
-    }
-    Ok(text)
+    Ok(lines.join("\n"))
 }
 
-/// A list item with the bold openings of a result's notes, and its failures, also those of figures that README omits.
+/// The bold openings of a result's notes, and its failures, also those of figures that README omits.
 fn caveats(result: &Value) -> Option<String> {
     let opening = |note: &Value| {
         let (bold, _) = note.as_str()?.strip_prefix("**")?.split_once("**")?;
@@ -46,8 +40,7 @@ fn caveats(result: &Value) -> Option<String> {
     if failed > 0 {
         sentences.push(format!("Figures with failed rounds: {failed}."));
     }
-    let command = number(&result["command"]);
-    (!sentences.is_empty()).then(|| format!("- `{command}`: {}", sentences.join(" ")))
+    (!sentences.is_empty()).then(|| sentences.join(" "))
 }
 
 #[cfg(test)]
@@ -56,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    const MAX_ROWS: usize = 6;
+    const MAX_ITEMS: usize = 5;
 
     #[test]
     fn the_readme_matches_the_stored_results() {
@@ -65,13 +58,12 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_short_and_has_every_value() {
+    fn the_list_is_short_and_has_every_value() {
         let text = figures().unwrap();
-        let table: Vec<&str> = text.lines().filter(|line| line.starts_with('|')).skip(2).collect();
-        assert!((1..=MAX_ROWS).contains(&table.len()), "{text}");
-        for row in table {
-            assert!(!row.contains(template::MISSING), "the results lack a value: {row}");
-        }
+
+        let items = text.lines().filter(|line| line.starts_with("- ")).count();
+        assert!((1..=MAX_ITEMS).contains(&items), "{text}");
+        assert!(!text.contains(template::MISSING), "the results lack a value: {text}");
     }
 
     #[test]
@@ -87,13 +79,10 @@ mod tests {
     fn bold_notes_and_failed_rounds_are_caveats() {
         let failed = json!({ "value": null, "rounds": 1, "failures": 1, "errors": ["timeout"] });
         let result = json!({
-            "command": "bench", "notes": ["A **method**.", "**Warm kernels.** Details."],
+            "notes": ["A **method**.", "**Warm kernels.** Details."],
             "figures": { "cores": 2, "8b": { "tok/s": failed } },
         });
-        assert_eq!(
-            caveats(&result).as_deref(),
-            Some("- `bench`: Warm kernels. Figures with failed rounds: 1.")
-        );
+        assert_eq!(caveats(&result).as_deref(), Some("Warm kernels. Figures with failed rounds: 1."));
         assert_eq!(caveats(&json!({ "notes": ["A method."], "figures": { "cores": 2 } })), None);
     }
 }
