@@ -1,4 +1,4 @@
-//! Memory as XNU accounts for it (`doc/vm/memorystatus_notify.md` in its sources), in the units of a report.
+//! Memory as XNU accounts for it (`doc/vm/memorystatus_notify.md` in xnu-11417), in the units of a report.
 //!
 //! XNU warns when the compressor holds more than half of the memory that is not wired. Wired memory alone, such as a
 //! large model's, is no pressure. `kern.memorystatus_level` and sysinfo's available memory mean something else: all

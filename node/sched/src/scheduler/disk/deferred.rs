@@ -1,5 +1,7 @@
 //! Saves whose tails wait, because the conversation's next turn would supersede them. A released one is planned again,
 //! as [final](SavePlan::is_final).
+//!
+//! A 27B model's tail has over 150 MB, so writing one after each turn would wear the SSD. A crash loses a waiting tail.
 
 #[cfg(test)]
 mod tests;
