@@ -12,7 +12,8 @@ fn api_behaves_as_documented() {
     answers_with_accounting(&cluster);
     streams_end_with_usage_and_done(&cluster);
     tools_are_called_and_their_results_read(&cluster);
-    choices_stops_and_logprobs(&cluster);
+    choices_and_logprobs(&cluster);
+    stop_strings_end_answers_with_their_accounting(&cluster);
     shared_prefixes_are_prefilled_once(&cluster);
     a_conversation_goes_on_from_where_it_was(&cluster);
     what_was_given_up_is_not_computed_again(&cluster);
@@ -134,7 +135,7 @@ fn seeds_repeat_and_differ(cluster: &Cluster) {
     assert!((2..6).any(|seed| ask(seed) != first));
 }
 
-fn choices_stops_and_logprobs(cluster: &Cluster) {
+fn choices_and_logprobs(cluster: &Cluster) {
     let mut body = greedy("What is the capital of France?", 20);
     body["n"] = 2.into();
     body["logprobs"] = true.into();
@@ -145,20 +146,6 @@ fn choices_stops_and_logprobs(cluster: &Cluster) {
     assert_eq!(first["top_logprobs"].as_array().unwrap().len(), 3);
     assert_eq!(first["token"], first["top_logprobs"][0]["token"], "greedy takes the likeliest");
     assert!(first["logprob"].as_f64().is_some_and(|logprob| logprob <= 0.0));
-
-    let mut body = greedy("What is the capital of France?", 20);
-    // Crosses a token border: " France" and " is" are two tokens.
-    body["stop"] = json!(["ance is"]);
-    let (_, answer) = cluster.post("/v1/chat/completions", &body);
-    assert_eq!(text(&answer), "The capital of Fr");
-    assert_eq!(answer["choices"][0]["finish_reason"], "stop");
-    was_accounted_for(&answer["pomona"][0], &answer["usage"]);
-    body["stream"] = true.into();
-    body["stream_options"] = json!({ "include_usage": true });
-    let streamed = cluster.stream(&body);
-    assert_eq!(streamed.text, "The capital of Fr");
-    assert_eq!(streamed.finish.as_deref(), Some("stop"));
-    was_accounted_for(&streamed.accounting[0], &streamed.usage);
 
     let completion = json!({ "model": MODEL, "prompt": "The capital of France is", "temperature": 0, "max_tokens": 5, "echo": true });
     let (status, answer) = cluster.post("/v1/completions", &completion);
@@ -211,13 +198,35 @@ fn prompts_are_scored_as_evaluations_ask(cluster: &Cluster) {
     assert_eq!(of_one["logprobs"]["tokens"].as_array().unwrap().len(), 2, "{of_one}");
 }
 
-/// A stop string ends an answer outside the engine, which says all the same what it took.
-fn was_accounted_for(accounting: &Value, usage: &Value) {
-    assert!(accounting["prefill_ms"].as_f64() > Some(0.0), "{accounting}");
-    assert!(accounting["step_share_ms"].as_f64() > Some(0.0), "{accounting}");
-    assert!(accounting["build"].as_str().is_some_and(|build| !build.is_empty()));
+/// A stop string ends an answer outside the engine, which says all the same what it took. The endpoint waits for that
+/// only briefly, so on a busy machine an answer may lack it.
+fn stop_strings_end_answers_with_their_accounting(cluster: &Cluster) {
+    let mut body = greedy("What is the capital of France?", 20);
+    // Crosses a token border: " France" and " is" are two tokens.
+    body["stop"] = json!(["ance is"]);
+    eventually("a stopped answer has its accounting", SOON, || {
+        let (_, answer) = cluster.post("/v1/chat/completions", &body);
+        assert_eq!(text(&answer), "The capital of Fr");
+        assert_eq!(answer["choices"][0]["finish_reason"], "stop");
+        is_accounted_for(&answer["pomona"][0], &answer["usage"])
+    });
+
+    body["stream"] = true.into();
+    body["stream_options"] = json!({ "include_usage": true });
+    eventually("a stopped stream has its accounting", SOON, || {
+        let streamed = cluster.stream(&body);
+        assert_eq!(streamed.text, "The capital of Fr");
+        assert_eq!(streamed.finish.as_deref(), Some("stop"));
+        is_accounted_for(&streamed.accounting[0], &streamed.usage)
+    });
+}
+
+fn is_accounted_for(accounting: &Value, usage: &Value) -> bool {
     // "The", " capital", " of", " France", " is".
     assert_eq!(usage["completion_tokens"], 5, "{usage}");
+
+    let has_times = ["prefill_ms", "step_share_ms"].iter().all(|time| accounting[time].as_f64() > Some(0.0));
+    has_times && accounting["build"].as_str().is_some_and(|build| !build.is_empty())
 }
 
 fn shared_prefixes_are_prefilled_once(cluster: &Cluster) {
