@@ -122,7 +122,7 @@ fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     mini_is_listed_by_name(&laptop, &coordinator);
 
     let file = gguf();
-    let pull = documented("pomona model pull ./model.gguf");
+    let pull = documented("pomona pull ./model.gguf");
     let examples = [("./model.gguf", file.to_str().unwrap()), ("my-model", "only-on-mini")];
     enter(&mini, &filled(&pull, &examples));
     let ask_other = filled(&ask, &[(MODEL, "only-on-mini")]);

@@ -5,7 +5,7 @@ mod readme;
 mod template;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -20,11 +20,14 @@ const FAILED: &str = "failed";
 /// Group, name and value of a figure.
 type Row<'a> = (&'a str, &'a str, &'a Value);
 
+/// The file of a benchmark's stored result, which need not exist.
+pub(crate) fn result_file(name: &str) -> PathBuf {
+    crate::root().join(format!("docs/reference/benchmarks/{name}.json"))
+}
+
 /// Keeps a result with its raw samples, and writes the page and README's figures anew.
 pub(crate) fn keep(name: &str, notes: &[&str], figures: &Value, raw: &Value) -> anyhow::Result<()> {
-    let folder = crate::root().join("docs/reference/benchmarks");
-    fs::create_dir_all(&folder)?;
-    write(&folder.join(format!("{name}.json")), name, notes, figures, raw)?;
+    write(&result_file(name), name, notes, figures, raw)?;
     write_page()
 }
 

@@ -50,7 +50,7 @@ const STREAMS: [usize; 2] = [1, 8];
 pub(super) fn families(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
     let selection = std::env::var(SELECTION_VARIABLE).ok();
     let selected = selected(selection.as_deref())?;
-    let results = crate::root().join("docs/reference/benchmarks/families.json");
+    let results = crate::figures::result_file("families");
     let (mut figures, mut raw) = match selection {
         Some(_) if results.exists() => stored(&results)?,
         _ => (json!({}), json!({})),

@@ -15,7 +15,7 @@ use std::fs;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::{Row, cell, entries, number, rows};
+use super::{Row, cell, entries, number, result_file, rows};
 
 /// Stands for a placeholder without a value.
 pub(super) const MISSING: &str = "–";
@@ -32,7 +32,7 @@ pub(super) fn load(template: &str) -> anyhow::Result<(&str, Vec<Section<'_>>)> {
     let mut sections = Vec::new();
     for part in parts {
         let (name, template) = part.split_once(" -->\n").context("an unclosed comment in a template")?;
-        let path = crate::root().join(format!("docs/reference/benchmarks/{name}.json"));
+        let path = result_file(name);
         if !path.exists() {
             continue;
         }
