@@ -31,6 +31,8 @@ const PEER_TOKENS: u32 = 32;
 const PROSE_TOKENS: u32 = 40;
 const STREAM_TOKENS: u32 = 12;
 const SEEDED_TOKENS: u32 = 32;
+/// Low enough for so small a model to follow the file, so that drafts are accepted.
+const SEEDED_TEMPERATURE: f64 = 0.3;
 const MEASURED_MODEL: &str = "HuggingFaceTB/SmolLM2-360M-Instruct";
 /// A smaller model with the measured one's vocabulary.
 const DRAFT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -246,7 +248,7 @@ fn report_answers(on: &[Sample], off: &[Sample], group: &mut Group<'_>) {
 }
 
 fn compare_seeded(on: &Side, off: &Side, group: &mut Group<'_>) -> anyhow::Result<()> {
-    let workload = Workload { sampling: Some((0.8, 1)), ..rewrite() };
+    let workload = Workload { sampling: Some((SEEDED_TEMPERATURE, 1)), ..rewrite() };
     let (with, text) = workload.ask(on, &workload.prompts[0], SEEDED_TOKENS)?;
     let (_, expected) = workload.ask(off, &workload.prompts[0], SEEDED_TOKENS)?;
     ensure!(with.accepted_tokens > 0, "the seeded answer accepted no draft: {text:?}");
