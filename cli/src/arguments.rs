@@ -259,7 +259,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: ModelCommand,
     },
-    /// Back up this machine's coordinator to one file, even while it runs. Models and batch data are not included.
+    /// Back up this machine's coordinator to one file, even while it runs. Models, batch data and settings are not included.
     Backup {
         /// The file. It contains the cluster's private key: keep it as safe as a password.
         file: PathBuf,

@@ -90,8 +90,10 @@ pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     } else {
         tables::say(&format!(
             "{} has the cluster's state and its private key: anyone with the file can act as its coordinator.\n\
-             `pomona restore {}` brings it to a machine without a cluster.",
+             It has no settings: if this machine has a {}, keep a copy of that too.\n\
+             `pomona restore {}` brings the backup to a machine without a cluster.",
             file.display(),
+            state.config_file().display(),
             shell_word(&file.to_string_lossy())
         ));
     }
@@ -206,6 +208,11 @@ fn report_restored(config: &Config, manifest: &Manifest) {
          It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
         manifest.coordinator, manifest.cluster
     ));
+    tables::say(&format!(
+        "Neither are settings, such as security.require_keys: if you kept a config.toml, copy it to {} before the start.",
+        config.state_folder().config_file().display()
+    ));
+
     let mut restored = config.clone();
     pomona_coordinator::apply_listen_choices(&mut restored);
     if restored != *config {
