@@ -22,7 +22,11 @@ type Row<'a> = (&'a str, &'a str, &'a Value);
 
 /// The file of a benchmark's stored result, which need not exist.
 pub(crate) fn result_file(name: &str) -> PathBuf {
-    crate::root().join(format!("docs/reference/benchmarks/{name}.json"))
+    results_folder().join(format!("{name}.json"))
+}
+
+pub(crate) fn results_folder() -> PathBuf {
+    crate::root().join("docs/reference/benchmarks")
 }
 
 /// Keeps a result with its raw samples, and writes the page and README's figures anew.

@@ -108,7 +108,7 @@ pub(super) fn gpu(options: &Options, rounds: usize) -> anyhow::Result<()> {
     for (part, file) in [(Part::Comparison, "gpu.json"), (Part::Steps, steps::FILE)] {
         let results = packed.join(file);
         if options.parts.contains(&part) && options.out.is_none() && results.exists() {
-            fs::copy(results, crate::root().join("docs/reference/benchmarks").join(file))?;
+            fs::copy(results, figures::results_folder().join(file))?;
             figures::write_page()?;
         }
     }
