@@ -132,6 +132,22 @@ fn pull_finds_the_running_node_from_a_shell_without_its_address() {
 }
 
 #[test]
+fn pull_of_a_listed_model_returns_once_the_coordinator_knows_the_copy() {
+    let mut machine = Machine::empty();
+    machine.pull_model_as("pear");
+    machine.start_up("echo");
+    eventually("it is listed", SOON, || machine.pomona(&["models"]).1.contains("pear"));
+    let has_no_copy =
+        || machine.json(&["plan", "show"])["models"][0]["unplaced"] == "no connected node stores it";
+    std::fs::remove_dir_all(machine.path("node/models/pear")).unwrap();
+    eventually("its only copy is gone", SOON, has_no_copy);
+
+    machine.pull_model_as("pear");
+
+    assert!(!has_no_copy());
+}
+
+#[test]
 fn chat_names_a_frozen_coordinator() {
     let cluster = founder();
     cluster.signal("STOP");

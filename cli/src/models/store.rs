@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
+use pomona_admin::models::STORED;
 use pomona_admin::status::STATUS;
 use pomona_admin::{misspelling_of, shell_word, unknown_name};
 use pomona_cluster_config::{Config, EngineKind};
@@ -131,7 +132,7 @@ pub(crate) fn pull(
     report(config, &record, json)
 }
 
-/// Gives a running node time to find a new model, so that a script's next request gets no 404.
+/// Gives a running node time to find a new model, so that a script's next request gets no 404 or 503.
 fn await_listing(config: &Config, name: &ModelName) {
     if !Machine::of(config).runs_in_any_version(Part::Node) {
         return;
@@ -143,7 +144,15 @@ fn await_listing(config: &Config, name: &ModelName) {
         let listed = endpoint.models();
         listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
     };
-    wait_until(LISTING_TIMEOUT, || !endpoints.iter().any(lacks_it));
+    wait_until(LISTING_TIMEOUT, || !endpoints.iter().any(lacks_it) && !is_unreported(config, name));
+}
+
+/// Whether a coordinator has yet to hear of this machine's copy. Endpoints also list a model that no connected node
+/// stores, as after a restore.
+fn is_unreported(config: &Config, name: &ModelName) -> bool {
+    let node = config.state_folder().node_id();
+    let stored = node.and_then(|node| admin::call_within(config, STATUS_TIMEOUT, &STORED, [&node]));
+    stored.is_some_and(|stored| stored.iter().all(|own| own.model != *name))
 }
 
 /// Pulls a model to this machine.
