@@ -52,6 +52,19 @@ fn restored_coordinator_catches_up_with_its_peer() {
 }
 
 #[test]
+fn backup_and_restore_name_the_configuration_file_in_use() {
+    let first = founder();
+    let paths = ["monday.backup", "named.toml"].map(|name| first.path(name));
+    let [file, named] = paths.each_ref().map(|path| path.to_str().unwrap());
+    std::fs::write(named, "").unwrap();
+
+    for (machine, command) in [(&first, "backup"), (&Machine::empty(), "restore")] {
+        let (ok, printed, errors) = machine.pomona(&["--config", named, command, file]);
+        assert!(ok && printed.contains(named), "{printed}{errors}");
+    }
+}
+
+#[test]
 fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
     let mut studio = Machine::empty();
     studio.pull_model();

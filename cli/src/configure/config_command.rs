@@ -14,7 +14,7 @@ use anyhow::{Context, bail};
 use pomona_cluster_config::{Config, Environment, edit};
 
 use crate::arguments::ConfigCommand;
-use crate::host::settings::{absolute, default_file};
+use crate::host::settings::file_in_use;
 use crate::terminal::tables;
 
 /// The configuration as this shell has it.
@@ -48,7 +48,7 @@ pub(crate) fn run(
     command: Option<&ConfigCommand>,
     json: bool,
 ) -> anyhow::Result<()> {
-    let path = file.map_or_else(|| default_file(environment), absolute);
+    let path = file_in_use(file, environment);
     match command {
         None | Some(ConfigCommand::Show) => {
             let mut shell = Shell::read(path, environment)?;

@@ -191,6 +191,11 @@ pub(crate) fn default_file(environment: &dyn Environment) -> PathBuf {
     absolute(&config.state_folder().config_file())
 }
 
+/// The configuration file of a command: the one that `--config` or POMONA_CONFIG named, or else the default one.
+pub(crate) fn file_in_use(named: Option<&Path>, environment: &dyn Environment) -> PathBuf {
+    named.map_or_else(|| default_file(environment), absolute)
+}
+
 pub(crate) fn read_text(file: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<String> {
     let path = file.map_or_else(|| default_file(environment), Path::to_path_buf);
     match fs::read_to_string(&path) {

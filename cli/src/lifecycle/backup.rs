@@ -17,6 +17,7 @@ use zip::{CompressionMethod, ZipArchive, ZipWriter};
 use crate::client::admin::call;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+use crate::host::settings::{Process, file_in_use};
 use crate::terminal::tables;
 
 /// File with a backup's metadata.
@@ -66,7 +67,11 @@ fn find_node_marker(state: &StateFolder) -> PathBuf {
     state.coordinator().join("find-node")
 }
 
-pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Result<()> {
+pub(crate) fn back_up(
+    (config, config_file): (&Config, Option<&Path>),
+    file: &Path,
+    json: bool,
+) -> anyhow::Result<()> {
     let machine = Machine::of(config);
     let state = config.state_folder();
     if !machine.has_coordinator() {
@@ -93,7 +98,7 @@ pub(crate) fn back_up(config: &Config, file: &Path, json: bool) -> anyhow::Resul
              It has no settings: if this machine has a {}, keep a copy of that too.\n\
              `pomona restore {}` brings the backup to a machine without a cluster.",
             file.display(),
-            state.config_file().display(),
+            file_in_use(config_file, &Process).display(),
             shell_word(&file.to_string_lossy())
         ));
     }
@@ -166,7 +171,11 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Makes this machine the coordinator of a backup. Nothing changes unless all of the file can be used.
-pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Result<()> {
+pub(crate) fn restore(
+    (config, config_file): (&Config, Option<&Path>),
+    file: &Path,
+    json: bool,
+) -> anyhow::Result<()> {
     let (mut archive, manifest) = open(file)?;
     refuse_occupied(config, &manifest.cluster)?;
 
@@ -183,7 +192,7 @@ pub(crate) fn restore(config: &Config, file: &Path, json: bool) -> anyhow::Resul
     if json {
         tables::print_json(&manifest);
     } else {
-        report_restored(config, &manifest);
+        report_restored(config, config_file, &manifest);
     }
     Ok(())
 }
@@ -202,7 +211,7 @@ fn open(file: &Path) -> anyhow::Result<(ZipArchive<File>, Manifest)> {
     Ok((archive, manifest))
 }
 
-fn report_restored(config: &Config, manifest: &Manifest) {
+fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manifest) {
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
          It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
@@ -210,7 +219,7 @@ fn report_restored(config: &Config, manifest: &Manifest) {
     ));
     tables::say(&format!(
         "Neither are settings, such as security.require_keys: if you kept a config.toml, copy it to {} before the start.",
-        config.state_folder().config_file().display()
+        file_in_use(config_file, &Process).display()
     ));
 
     let mut restored = config.clone();
@@ -368,7 +377,7 @@ mod tests {
         archive.finish()?;
         let mut config = Config::load("", &BTreeMap::new())?;
         config.state = folder.path().join("state");
-        let refusal = restore(&config, &file, false).unwrap_err().to_string();
+        let refusal = restore((&config, None), &file, false).unwrap_err().to_string();
         assert!(refusal.contains("Pomona 9.0.0, which is newer"), "{refusal}");
         assert!(!config.state.exists());
         Ok(())
@@ -385,9 +394,9 @@ mod tests {
             fs::create_dir_all(path.parent().context("no folder")?)?;
             fs::write(path, text)?;
         }
-        back_up(&config, &folder.join("backup"), true)?;
+        back_up((&config, None), &folder.join("backup"), true)?;
         config.state = folder.join("new");
-        restore(&config, &folder.join("backup"), true)?;
+        restore((&config, None), &folder.join("backup"), true)?;
         Ok(config)
     }
 
