@@ -81,7 +81,7 @@ fn update_from(released: &Path) -> Value {
         }
     });
     let (_, shown, _) = coordinators[0].pomona(&["nodes"]);
-    // Until the next release, today's programs have the number of the last one, and `nodes` cannot tell them apart.
+    // `nodes` tells programs apart only by their version numbers, which are equal in a rolling restart.
     let has_other_number = version_of(&nodes[0]) != version_of(&coordinators[0]);
     assert_eq!(shown.contains("runs another version"), has_other_number, "{shown}");
     // None has to move if all end while their machines drain.
