@@ -1,5 +1,5 @@
 # Runs README's commands and the tests on Linux and macOS, runs our kernels with Metal, benchmarks beside mlx_lm.server,
-# and installs the Mac archive.
+# installs the Mac archive, and checks advisories.
 name: ci
 
 on:
@@ -19,20 +19,36 @@ env:
   POMONA_ENGINE_DEVICE: cpu
 
 jobs:
+  # With the Rust that rustup gives a newcomer. The other jobs have the oldest one that Pomona supports.
   readme:
     strategy:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, macos-15, macos-26]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 75
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
+        with:
+          rust: stable
       - run: .github/readme.sh target/release/pomona cargo xtask up
       - run: target/release/pomona selftest --json
+      - run: cargo xtask test
+
+  # `cargo xtask verify` works without a network, and so cannot fetch the database of advisories.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/toolchain
+      - run: pip install --require-hashes -r xtask/mlx/deny.txt
+      - run: cargo-deny check advisories
 
   test:
     strategy:
@@ -49,7 +65,7 @@ jobs:
       - if: runner.os == 'Linux'
         run: echo "$CONDA/condabin" >>"$GITHUB_PATH"
       - if: runner.os == 'macOS'
-        run: brew install cargo-nextest micromamba prometheus
+        run: brew install micromamba prometheus
       - name: Test under macOS's default limit of open files
         run: |
           ulimit -Sn 256
@@ -65,7 +81,6 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
-      - run: brew install cargo-nextest
       - run: cargo xtask test kernels
         env:
           POMONA_TEST_BF16_SOURCES: ${{ runner.temp }}/bf16

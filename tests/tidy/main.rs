@@ -4,6 +4,7 @@
 mod circles;
 mod limits;
 mod manual;
+mod profiles;
 mod renames;
 mod settings;
 mod state_paths;
@@ -86,6 +87,7 @@ fn sources() -> Vec<PathBuf> {
 fn tracked(patterns: &[&str]) -> Vec<PathBuf> {
     let output =
         Command::new("git").arg("ls-files").args(patterns).current_dir(root()).output().expect("git");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).lines().map(|line| root().join(line)).collect()
 }
 

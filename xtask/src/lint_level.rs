@@ -68,8 +68,10 @@ mod tests {
     #[test]
     fn workflows_install_the_projects_rust() {
         let action = include_str!("../../.github/actions/toolchain/action.yml");
-        assert!(action.contains(&format!("rustup toolchain install {PROJECT_RUST} ")), "{action}");
-        assert!(action.contains(&format!("rustup default {PROJECT_RUST}\n")), "{action}");
+        assert!(action.contains(&format!("default: \"{PROJECT_RUST}\"\n")), "{action}");
+        for command in ["rustup toolchain install \"$RUST\" ", "rustup default \"$RUST\"\n"] {
+            assert!(action.contains(command), "{action}");
+        }
     }
 
     /// A denied lint of rustc would fail a plain build, which no flag of `xtask` reaches.

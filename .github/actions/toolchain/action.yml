@@ -1,11 +1,18 @@
 name: toolchain
 description: Installs what README asks of a machine that builds Pomona.
 
+inputs:
+  rust:
+    description: The toolchain to install; by default the oldest one that Pomona supports.
+    default: "1.95"
+
 runs:
   using: composite
   steps:
     - shell: bash
-      run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt,rust-docs && rustup default 1.95
+      env:
+        RUST: ${{ inputs.rust }}
+      run: rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt,rust-docs && rustup default "$RUST"
     - if: runner.os == 'Linux'
       uses: actions/setup-python@v6
       with:
