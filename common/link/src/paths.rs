@@ -34,6 +34,8 @@ struct Peer {
     in_use: Option<SocketAddr>,
     /// As it was last measured.
     round_trips: BTreeMap<SocketAddr, Duration>,
+    /// The line of the latest session, and the shortest round trip that was measured on it.
+    latest: (SocketAddr, Duration),
     wait: Duration,
     next: Duration,
     /// How often in a row another line was faster.
@@ -60,6 +62,7 @@ impl Paths {
         let peer = self.peers.entry(peer).or_insert_with(|| Peer {
             in_use: None,
             round_trips: BTreeMap::new(),
+            latest: (address, round_trip),
             wait: INITIAL_PROBE_INTERVAL,
             next: now,
             better: 0,
@@ -68,13 +71,17 @@ impl Paths {
         });
         peer.in_use = Some(address);
         // Probes ran side by side, so they compare better than one handshake on a busy machine.
-        peer.round_trips.entry(address).or_insert(round_trip);
+        let in_use = *peer.round_trips.entry(address).or_insert(round_trip);
+        // The last probe of a line may have been slow on a busy machine, or lost with the line.
+        let previous = FasterPath::of(peer.latest, in_use).filter(|path| path.address != address);
+        peer.note_in_use(address, in_use);
+
         // A line that passes handshakes and breaks under traffic is tried ever more rarely.
         if peer.changes < UNSTABLE_SWITCHES || peer.changed.is_none_or(|at| now > at + STABILITY_WINDOW) {
             peer.wait = INITIAL_PROBE_INTERVAL;
         }
         (peer.next, peer.better) = (now + peer.wait, 0);
-        peer.faster()
+        peer.faster().or(previous)
     }
 
     /// The session with a coordinator ended.
@@ -113,6 +120,9 @@ impl Paths {
     /// any.
     pub fn measured(&mut self, peer: u64, round_trips: BTreeMap<SocketAddr, Duration>) -> Option<FasterPath> {
         let peer = self.peers.get_mut(&peer)?;
+        if let Some((address, round_trip)) = round_trips.get_key_value(&peer.latest.0) {
+            peer.note_in_use(*address, *round_trip);
+        }
         peer.round_trips = round_trips;
         let faster = peer.faster();
         peer.better = if faster.is_some() { peer.better + 1 } else { 0 };
@@ -124,8 +134,20 @@ impl Peer {
     fn faster(&self) -> Option<FasterPath> {
         let in_use = *self.round_trips.get(&self.in_use?)?;
         let (address, round_trip) = self.round_trips.iter().min_by_key(|(_, round_trip)| **round_trip)?;
-        let is_faster = *round_trip < in_use / 2 && *round_trip + MIN_RTT_IMPROVEMENT < in_use;
-        is_faster.then_some(FasterPath { address: *address, round_trip: *round_trip, in_use })
+        FasterPath::of((*address, *round_trip), in_use)
+    }
+
+    fn note_in_use(&mut self, address: SocketAddr, round_trip: Duration) {
+        let (latest, shortest) = self.latest;
+        self.latest = (address, if address == latest { shortest.min(round_trip) } else { round_trip });
+    }
+}
+
+impl FasterPath {
+    /// Returns `None` unless the line is clearly faster than the one in use.
+    fn of((address, round_trip): (SocketAddr, Duration), in_use: Duration) -> Option<Self> {
+        let is_faster = round_trip < in_use / 2 && round_trip + MIN_RTT_IMPROVEMENT < in_use;
+        is_faster.then_some(Self { address, round_trip, in_use })
     }
 }
 
@@ -159,6 +181,22 @@ mod tests {
         assert_eq!(paths.began(1, fast, ms(9), ms(1000)), None);
         let known = paths.began(1, slow, ms(13), ms(2000));
         assert_eq!(known.map(|path| path.address), Some(fast));
+    }
+
+    #[test]
+    fn a_slow_or_lost_last_probe_does_not_hide_the_fall_back() {
+        let (fast, slow) = (at(1), at(2));
+        for last_probe in [vec![(fast, MS * 16), (slow, MS * 13)], vec![(slow, MS * 13)]] {
+            let mut paths = Paths::default();
+            paths.began(1, fast, MS * 9, Duration::ZERO);
+            paths.measured(1, [(fast, MS), (slow, MS * 13)].into());
+            paths.measured(1, last_probe.into_iter().collect());
+            paths.ended(1);
+
+            let known = paths.began(1, slow, MS * 13, SECOND * 10);
+
+            assert_eq!(known, Some(FasterPath { address: fast, round_trip: MS, in_use: MS * 13 }));
+        }
     }
 
     #[test]
