@@ -171,7 +171,9 @@ fn a_bug_report_of_a_failing_member_has_the_cause_and_no_name() {
     machine.set("POMONA_ENGINE", "none");
     machine.set("POMONA_API_KEY", key.as_str());
     machine.set("HOME", home.to_string_lossy());
-    machine.set("USER", "secretary");
+    for variable in ["USER", "LOGNAME", "SUDO_USER"] {
+        machine.set(variable, "secretary");
+    }
 
     let file = machine.path("report.json");
     let (code, _, errors) = Run::start(&machine, &["selftest", "--report", file.to_str().unwrap()]).finish();

@@ -51,8 +51,10 @@ impl<'a> BugReport<'a> {
         let machine = config.unwrap_or(&without_file);
         let records = pomona_node::tuning::records(&machine.state);
         let home = environment.get("HOME").unwrap_or_default();
-        let mut names = vec![pomona_probe::host_name(), machine.node_name.clone()];
-        names.extend(pomona_probe::host_name().split('.').next().map(str::to_owned));
+        // A Mac has two names where DHCP gives it one.
+        let hosts = pomona_probe::certified_names(&pomona_probe::host_name());
+        let mut names = [hosts.as_slice(), std::slice::from_ref(&machine.node_name)].concat();
+        names.extend(hosts.iter().filter_map(|host| host.split('.').next()).map(str::to_owned));
         names.extend(["USER", "LOGNAME", "SUDO_USER"].into_iter().filter_map(|name| environment.get(name)));
         names.extend(Path::new(&home).file_name().map(|name| name.to_string_lossy().into_owned()));
         names.extend(records.iter().flat_map(|record| record.models.iter().cloned()));
