@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pomona_fuzz::{TARGETS, run, seeds};
 use pomona_tests::Random;
+use rustix::time::{ClockId, clock_gettime};
 
 /// Variations of each input, unless a number is given.
 const VARIATIONS: u64 = 150;
-/// No input takes longer: templates have fuel, sizes have limits.
+/// No input takes more processor time: templates have fuel, sizes have limits.
 const INPUT_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 fn folder(target: &str) -> PathBuf {
@@ -57,9 +58,11 @@ fn vary(input: &[u8], other: &[u8], random: &mut Random) -> Vec<u8> {
 }
 
 fn timed(target: &str, name: &str, bytes: &[u8]) {
-    let began = Instant::now();
+    // The wall clock would also count the time that other programs take.
+    let processor_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
+    let began = processor_time();
     run(target, bytes);
-    let took = began.elapsed();
+    let took = processor_time() - began;
     assert!(took < INPUT_TIME_LIMIT, "{target}/{name} took {took:?}: {bytes:02x?}");
 }
 

@@ -45,7 +45,7 @@ fn apart(mut lan: Lan, scale: Scale) -> Value {
         let wanted = coordinator.pomona(&["model", "place", model, "--replicas", "2"]);
         assert!(wanted.0, "{}", wanted.2);
     }
-    eventually("both have both", SOON, || {
+    wait_for_copies("both have both", [&first, &second], || {
         holders(&coordinator, MODEL) == 2 && holders(&coordinator, OTHER_MODEL) == 2
     });
     let brought_s = began.elapsed().as_secs_f64();
@@ -78,9 +78,23 @@ fn neighbours(mut lan: Lan) -> f64 {
     assert!(wanted.0, "{}", wanted.2);
     eventually("one replica is there", SOON, || holders(&coordinator, MODEL) >= 1);
     let began = Instant::now();
-    eventually("both replicas are there", SOON, || holders(&coordinator, MODEL) == 2);
+    wait_for_copies("both replicas are there", [&first, &second], || holders(&coordinator, MODEL) == 2);
     assert!(!second.log().contains("relaying weights through a coordinator"), "{}", second.log());
     began.elapsed().as_secs_f64()
+}
+
+/// Waits for as long as the nodes' copies advance: a busy machine relays a model in minutes.
+fn wait_for_copies(what: &str, nodes: [&Machine; 2], mut is_done: impl FnMut() -> bool) {
+    let copied_bytes = || -> u64 { nodes.iter().filter_map(|node| most_copied_bytes(&node.log())).sum() };
+    while !is_done() {
+        let before = copied_bytes();
+        eventually(what, SOON, || is_done() || copied_bytes() > before);
+    }
+}
+
+fn most_copied_bytes(log: &str) -> Option<u64> {
+    let progress = log.lines().filter(|line| line.contains("model copy progress"));
+    progress.filter_map(|line| line.split_once(" done=")?.1.split(' ').next()?.parse().ok()).max()
 }
 
 /// What one host sends to the other is lost for a while: the node is missed, and the other one answers.

@@ -1,7 +1,7 @@
 //! A line that is cut in one direction.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_common::{ClusterId, NodeId};
@@ -50,8 +50,18 @@ const WINDOWFUL: usize = 200_000;
 
 /// The silence of a LAN and one check more. QUIC's own timeout is 13 s.
 const DETECTION_LIMIT: Duration = Duration::from_millis(3200);
-/// A busy machine may miss the limit by itself.
-const TRIES: usize = 8;
+/// Shorter than the time between a session's checks, so a busy machine delays more ticks than checks.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Returns the time that a future takes, without the time by which this thread's timers were late.
+async fn time_without_stalls(future: impl Future<Output = ()>) -> Duration {
+    let mut future = std::pin::pin!(future);
+    let mut elapsed = Duration::ZERO;
+    while tokio::time::timeout(TICK, &mut future).await.is_err() {
+        elapsed += TICK;
+    }
+    elapsed
+}
 
 /// Cuts a new session's line, and returns the time until both ends have noticed.
 async fn detection_time(direction: Direction, busy: bool) -> Result<Duration, Box<dyn std::error::Error>> {
@@ -76,13 +86,14 @@ async fn detection_time(direction: Direction, busy: bool) -> Result<Duration, Bo
         assert!(here.is_open() && there.is_open(), "a quiet line is no cut one");
 
         *cut.lock() = Some(direction);
-        let began = Instant::now();
         let (mut send, _receive) = here.open().await?;
         if busy {
             send.send_bytes(&[0; WINDOWFUL]).await?;
         }
-        tokio::join!(here.ended(), there.ended());
-        Ok::<_, LinkError>(began.elapsed())
+        let both_ended = async {
+            tokio::join!(here.ended(), there.ended());
+        };
+        Ok::<_, LinkError>(time_without_stalls(both_ended).await)
     };
 
     tokio::select! {
@@ -91,17 +102,13 @@ async fn detection_time(direction: Direction, busy: bool) -> Result<Duration, Bo
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// On one thread, so that both ends and the test stall together.
+#[tokio::test]
 async fn both_ends_detect_a_one_way_partition() -> Result<(), Box<dyn std::error::Error>> {
     // Also when more waits to be sent than the line has room for.
     for (direction, busy) in [(Direction::Up, false), (Direction::Down, false), (Direction::Down, true)] {
-        for tries_left in (0..TRIES).rev() {
-            let took = detection_time(direction, busy).await?;
-            if took < DETECTION_LIMIT {
-                break;
-            }
-            assert!(tries_left > 0, "{direction:?}, busy {busy}: {took:?}");
-        }
+        let took = detection_time(direction, busy).await?;
+        assert!(took < DETECTION_LIMIT, "{direction:?}, busy {busy}: {took:?}");
     }
     Ok(())
 }

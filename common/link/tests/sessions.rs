@@ -76,9 +76,9 @@ async fn one_late_reply_does_not_lengthen_the_shortest_round_trip() {
 
 #[tokio::test]
 async fn a_deadline_is_renewed_while_a_large_frame_arrives() {
-    const WITHIN: Duration = Duration::from_millis(200);
-    /// A busy machine may miss the deadline by itself.
-    const TRIES: usize = 30;
+    const FIRST_DEADLINE: Duration = Duration::from_millis(200);
+    /// A busy machine may miss a deadline by itself, so each try doubles it. Without renewal every try fails.
+    const TRIES: u32 = 8;
     let (_folder, authority) = authority(1);
     let loopback = LOOPBACK.parse().unwrap();
     let server = Endpoint::server(loopback, authority.issue(Role::Coordinator(1)).unwrap()).unwrap();
@@ -93,22 +93,22 @@ async fn a_deadline_is_renewed_while_a_large_frame_arrives() {
     };
     let detail = "x".repeat(200_000);
     let frame = pomona_wire::encode(&GenerationEvent::Failed(Failure::Internal { detail })).unwrap();
-    let transfer = async |is_completed: bool| {
+    let transfer = async |within: Duration, is_completed: bool| {
         let (mut send, _replies) = sender.open().await.unwrap();
         send.send_bytes(&frame[..frame.len() / 2]).await.unwrap();
         let (_send, mut receive) = receiver.accept().await.unwrap();
         let rest = async {
-            tokio::time::sleep(WITHIN * 3 / 2).await;
+            tokio::time::sleep(within * 3 / 2).await;
             if is_completed {
                 send.send_bytes(&frame[frame.len() / 2..]).await.unwrap();
             }
         };
-        tokio::join!(receive.expect::<GenerationEvent>(WITHIN), rest).0
+        tokio::join!(receive.expect::<GenerationEvent>(within), rest).0
     };
-    let stalled = transfer(false).await;
+    let stalled = transfer(FIRST_DEADLINE, false).await;
     assert!(matches!(stalled, Err(LinkError::Deadline(_))));
-    for _ in 0..TRIES {
-        if transfer(true).await.is_ok() {
+    for nth in 0..TRIES {
+        if transfer(FIRST_DEADLINE * (1 << nth), true).await.is_ok() {
             return;
         }
     }

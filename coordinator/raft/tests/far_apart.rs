@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::PATIENCE;
 use crate::disk::{Disk, History};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
@@ -18,7 +19,6 @@ const SYNC: Duration = Duration::from_millis(40);
 /// Calls above this size take longer than openraft's deadline, as in QUIC's slow start.
 const LARGE_BYTES: usize = 32 * 1024;
 const LARGE_DELAY: Duration = Duration::from_millis(700);
-const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 struct Cluster {

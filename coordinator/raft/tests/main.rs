@@ -9,3 +9,6 @@ mod restored;
 mod state_writes;
 mod torn_writes;
 mod upgrade;
+
+/// Bound of a wait for something that takes seconds. Only a failing test reaches it, however busy the machine is.
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(300);

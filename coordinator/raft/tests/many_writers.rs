@@ -1,8 +1,8 @@
 //! Many callers write at once while Raft publishes its metrics with every commit: reading them must not block Raft.
 
 use std::sync::mpsc;
-use std::time::Duration;
 
+use crate::PATIENCE;
 use crate::disk::{Disk, History, leading};
 use pomona_common::{ClusterId, NodeId, limits};
 use pomona_decide::{Command, Reply};
@@ -12,8 +12,6 @@ use tokio::task::JoinSet;
 const WRITERS: u64 = 8;
 /// Commands per writer. A lock taken twice by one caller once stopped everything within a few hundred.
 const COMMANDS: u64 = 400;
-/// Far longer than the writes take.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
 fn concurrent_writers_do_not_block_each_other() {

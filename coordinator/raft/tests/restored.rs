@@ -6,14 +6,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::PATIENCE;
 use pomona_common::policy::key::{KeyHash, KeyRecord};
 use pomona_common::{ClusterId, KeyId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Calls between replicas of one process.
 #[derive(Clone)]
