@@ -227,7 +227,7 @@ pub use machine::{offload, share};
 pub use membership::dial_back::{dial_back_address, join_when_dialled};
 pub use membership::joining::{issue_own_membership, join_cluster, leave_cluster};
 pub use membership::reach;
-pub use pomona_probe::{disk_free, is_laptop, listener, process_memory, sleep_minutes};
+pub use pomona_probe::{disk_free, listener, process_memory, sleep_minutes};
 pub use session::saved_instructions::saved_catalogue;
 pub use supervisor::engine_pid;
 

@@ -398,6 +398,7 @@ fn supervisor_setup(config: &Config, state: &LocalState, disk_cache: &Keeper) ->
         models: ModelSettings::new(config),
         slos: config.slos.clone(),
         timeouts: config.timeouts,
+        probe_script: config.probe_script.clone(),
         folder: state.folder.clone(),
     })
 }

@@ -87,6 +87,7 @@ pub(crate) struct Setup {
     pub(crate) models: ModelSettings,
     pub(crate) slos: SloSet,
     pub(crate) timeouts: ProgressTimeouts,
+    pub(crate) probe_script: Option<PathBuf>,
     /// The node's folder, with a record of the running engine.
     pub(crate) folder: PathBuf,
 }

@@ -77,6 +77,7 @@ def serve(programs: Path, model: Reciter, folder: Path) -> Iterator[Endpoint]:
             "USER": "operator",
             "OPENBLAS_NUM_THREADS": "1",
             "POMONA_STATE": str(folder / "state"),
+            "POMONA_PROBE_POWER": "false",
             "POMONA_PROBE_SCRIPT": str(Path(__file__).parents[1] / "calm_readings.json"),
             "POMONA_MDNS": "false",
             "POMONA_FIRST_MODEL": "none",
@@ -85,6 +86,8 @@ def serve(programs: Path, model: Reciter, folder: Path) -> Iterator[Endpoint]:
             "POMONA_DISK_CACHE_MIB": "0",
             **{f"POMONA_{name}": f"{LOOPBACK}:{port}" for name, port in zip(LISTENERS, ports, strict=True)},
         }
+        if device := os.environ.get("POMONA_ENGINE_DEVICE"):
+            environment["POMONA_ENGINE_DEVICE"] = device
         pomona, log = programs / "pomona", folder / "node.log"
         with log.open("wb") as file:
             options: Json = {"env": environment, "stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}

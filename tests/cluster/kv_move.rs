@@ -13,6 +13,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::lan::Lan;
 use pomona_tests::{MODEL, Machine, Streamed, eventually};
 use serde_json::{Value, json};
@@ -49,8 +50,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     lead(&mut coordinator);
     coordinator.pin(1);
     let script = coordinator.path("readings.json");
-    let power =
-        |watts: u32| std::fs::write(&script, json!({ "power_watts": watts }).to_string()).expect("a script");
+    let power = |watts: u32| sensors::write_watts(&script, watts);
     power(12);
     let laptop = Machine::on_lan(&hosts[1]);
     laptop.configure(&format!("[probe]\nscript = {script:?}\n"));

@@ -7,6 +7,7 @@ mod unmarked;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, stream_from};
 use serde_json::{Value, json};
 
@@ -29,15 +30,15 @@ const HANDOVER: Duration = Duration::from_secs(10);
 pub(crate) fn run(_: Scale) -> Value {
     let folder = tempfile::tempdir().expect("a folder");
     let script = folder.path().join("readings.json");
-    let power = |watts: u32| std::fs::write(&script, json!({ "power_watts": watts }).to_string());
-    power(12).expect("a script");
+    let power = |watts: u32| sensors::write_watts(&script, watts);
+    power(12);
     let (mut coordinator, mut laptop, mut rack) = (Machine::empty(), Machine::empty(), Machine::empty());
     laptop.set("MLX_BATCH_MAX_BATCH_SIZE", SLOTS.to_string());
     pin_pair(&mut coordinator, (&mut laptop, &mut rack), &script);
     // The same answers without a disturbance, and a person without company.
     let undisturbed = batch_at(&rack, || ());
     let unloaded = ask_for(&laptop, UNLOADED);
-    let unmarked = unmarked::run(&coordinator, &laptop, &unloaded, |watts| power(watts).expect("a script"));
+    let unmarked = unmarked::run(&coordinator, &laptop, &unloaded, power);
     // As long as the rack is there, batch work goes there by itself.
     rack.stop();
     eventually("the rack is gone", SOON, || holders(&coordinator, MODEL) == 1);
@@ -61,7 +62,7 @@ pub(crate) fn run(_: Scale) -> Value {
                 |role, wanted: &str, running, waiting| at(role) == (wanted.to_owned(), running, waiting);
             let rest = STREAMS as u64 - SLOTS;
             eventually("some wait at the laptop", SOON, || is_at("laptop", "normal", SLOTS, rest));
-            power(70).expect("a script");
+            power(70);
             let hot = Instant::now();
             eventually("the laptop has handed over", HANDOVER, || {
                 is_at("laptop", "move_running", 0, 0) && is_at("rack", "normal", STREAMS as u64, 0)

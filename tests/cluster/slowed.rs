@@ -5,6 +5,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_rig::{Process, resources};
 use pomona_tests::{MODEL, Machine, agent, eventually, greedy};
 use serde_json::{Value, json};
@@ -28,7 +29,7 @@ pub(crate) fn run(_: Scale) -> Value {
     let folder = tempfile::tempdir().expect("a folder");
     let script = folder.path().join("readings.json");
     let builds = |builds: bool| {
-        std::fs::write(&script, json!({ "indexing": builds }).to_string()).expect("a script");
+        sensors::write(&script, &json!({ "chip": sensors::LARGE_CHIP, "indexing": builds }));
         std::thread::sleep(REPORT_DELAY);
     };
     builds(false);
@@ -104,6 +105,6 @@ fn ask_case(port: u16, nth: usize, words: usize) -> (String, f64) {
 fn start_build(core: usize) -> Process {
     let mut busy = Command::new("sh");
     busy.args(["-c", "while :; do :; done"]);
-    let started = Process::spawn(&mut resources::pinned(&busy, &core.to_string()));
+    let started = Process::spawn(&mut resources::pinned(&busy, &pomona_tests::nth_core(core)));
     started.expect("taskset").without_grace()
 }

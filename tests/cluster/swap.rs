@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, eventually};
 use serde_json::{Value, json};
 
@@ -17,9 +18,7 @@ const CLEAR_TIMEOUT: Duration = Duration::from_secs(66);
 pub(crate) fn run(_: Scale) -> Value {
     let folder = tempfile::tempdir().expect("a folder");
     let script = folder.path().join("readings.json");
-    let swap = |mb: u64| {
-        std::fs::write(&script, json!({ "swap_used_bytes": mb * 1_000_000 }).to_string()).expect("a script");
-    };
+    let swap = |mb: u64| sensors::write(&script, &json!({ "swap_used_bytes": mb * 1_000_000 }));
     swap(0);
     let (mut coordinator, mut node) = (Machine::empty(), Machine::empty());
     coordinator.configure("[gates.swap]\nliteral = true\n");

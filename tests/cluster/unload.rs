@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, eventually, greedy, stream_from};
 use serde_json::{Value, json};
 
@@ -18,8 +19,8 @@ const MIN_WEIGHT_BYTES: u64 = 200 << 20;
 pub(crate) fn run(_: Scale) -> Value {
     let folder = tempfile::tempdir().expect("a folder");
     let script = folder.path().join("readings.json");
-    let pressure = |percent: u32| std::fs::write(&script, json!({ "pressure_percent": percent }).to_string());
-    pressure(20).expect("a script");
+    let pressure = |percent: u32| sensors::write(&script, &json!({ "pressure_percent": percent }));
+    pressure(20);
     let (mut coordinator, mut laptop, mut rack) = (Machine::empty(), Machine::empty(), Machine::empty());
     lead(&mut coordinator);
     laptop.configure(&format!("[probe]\nscript = {script:?}\n"));
@@ -30,7 +31,7 @@ pub(crate) fn run(_: Scale) -> Value {
     eventually("its memory is told", SOON, || rss(&here()) > Some(MIN_WEIGHT_BYTES));
     let before = rss(&here());
 
-    pressure(90).expect("a script");
+    pressure(90);
     let began = Instant::now();
     eventually("batch is held off", SOON, || shed_level(&here()) == "hold");
     eventually("the model makes room", UNLOAD_TIMEOUT, || shed_level(&here()) == "unload");

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use pomona_rig::sensors;
 use pomona_rig::servers::{self, Server};
 use pomona_rig::{Process, events, python};
 use pomona_tests::{
@@ -26,7 +27,10 @@ fn home(script: &Path) -> Cluster {
 }
 
 fn watts(script: &Path, watts: f64) {
-    std::fs::write(script, json!({ "has_battery": true, "power_watts": watts }).to_string()).unwrap();
+    sensors::write(
+        script,
+        &json!({ "chip": sensors::LARGE_CHIP, "has_battery": true, "power_watts": watts }),
+    );
 }
 
 fn asking(model: &str, prompt: &str, max_tokens: u32) -> Value {

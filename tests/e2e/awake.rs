@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use pomona_link::https::local_name;
+use pomona_rig::sensors;
 use pomona_tests::macos::Wakefulness::{Awake, AwakeWhileOpen, Sleeps};
 use pomona_tests::macos::{Mac, Wakefulness};
 use pomona_tests::{Machine, SOON, eventually, root};
@@ -118,8 +119,7 @@ fn servers_stay_awake_once_they_are_shared_and_after_a_restart() {
 fn a_laptop_that_coordinates_stays_awake_only_on_mains_and_open() {
     let mut laptop = Host::new("laptop");
     laptop.mac.set("battery", "80");
-    // On a real Mac the rig's calm readings would replace pmset's.
-    laptop.machine.set("POMONA_PROBE_SCRIPT", laptop.machine.path("no readings").to_str().unwrap());
+    laptop.machine.script_sensors(&sensors::readings_beside_stand_ins(&serde_json::json!({})));
     laptop.found();
     let mut mini = Host::new("mini");
     mini.join(&laptop, "rack", "none");

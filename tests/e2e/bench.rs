@@ -12,11 +12,9 @@ const TOO_FAST: &str = "too few pieces to be timed";
 fn machine(available_bytes: u64) -> Machine {
     let mut machine = Machine::empty();
     machine.pull_model();
-    let (script, temporary) = (machine.path("readings.json"), machine.path("tmp"));
-    let readings = json!({ "power_watts": WATTS, "memory_available_bytes": available_bytes });
-    fs::write(&script, readings.to_string()).unwrap();
+    machine.script_sensors(&json!({ "power_watts": WATTS, "memory_available_bytes": available_bytes }));
+    let temporary = machine.path("tmp");
     fs::create_dir(&temporary).unwrap();
-    machine.set("POMONA_PROBE_SCRIPT", script.to_str().unwrap());
     machine.set("TMPDIR", temporary.to_str().unwrap());
     machine
 }

@@ -3,6 +3,7 @@
 use std::io::BufReader;
 
 use pomona_rig::events::Events;
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, SOON, agent, eventually, get_from, greedy, hold_stream, post_to};
 use serde_json::{Value, json};
 
@@ -16,10 +17,7 @@ const SLOW_ECHO: &str = "echo:125";
 /// Runs `pomona up` on a new machine named `first`, until its model is loaded.
 fn first_machine(has_battery: bool, engine: &str) -> Machine {
     let mut first = Machine::empty();
-    let script = first.path("readings.json");
-    let readings = json!({ "has_battery": has_battery, "on_battery": false, "pressure_percent": 10 });
-    std::fs::write(&script, readings.to_string()).unwrap();
-    first.configure(&format!("[probe]\nscript = {script:?}\n"));
+    first.script_sensors(&json!({ "has_battery": has_battery }));
     first.set("POMONA_NODE_NAME", "first");
     first.pull_model();
     start(&mut first, engine);
@@ -41,7 +39,7 @@ fn a_first_machine_without_a_battery_takes_a_hot_laptops_streams() {
     let mut first = first_machine(false, SLOW_ECHO);
     assert_eq!(seen(&first, "first")["role"], "rack");
     let script = first.path("hot.json");
-    std::fs::write(&script, r#"{"power_watts": 60}"#).unwrap();
+    sensors::write_watts(&script, 60);
     let mut laptop = node(&first, "laptop", "laptop", SLOW_ECHO, Some(&script));
     eventually("the laptop has the model", SOON, || is_loaded(&first, "laptop"));
     let streams = Vec::from_iter((0..6).map(|i| hold_stream(laptop.node, &format!("Task {i}"))));

@@ -1,5 +1,6 @@
 //! Requests go where the list of their class says, in its order, and are held where it says so.
 
+use pomona_rig::sensors;
 use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, greedy, hold_stream};
 use serde_json::Value;
 
@@ -173,7 +174,7 @@ fn memory_pressure_admits_only_interactive_requests() {
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("readings.json");
     let pressure =
-        |percent: u32| std::fs::write(&script, format!("{{\"pressure_percent\": {percent}}}")).unwrap();
+        |percent: u32| sensors::write(&script, &serde_json::json!({ "pressure_percent": percent }));
     pressure(40);
     let cluster = Cluster::configured("echo:1", &format!("[probe]\nscript = {script:?}\n"));
     cluster.wait_ready();

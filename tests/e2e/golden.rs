@@ -3,8 +3,8 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
+use pomona_rig::READY_TIMEOUT;
 use pomona_tests::{Cluster, MODEL, agent, eventually, installed, root};
 use serde_json::{Value, json};
 
@@ -55,11 +55,11 @@ fn real_models_of_other_families_match_mlx_lm_tokens() {
     let [files, oracle] =
         ["POMONA_TEST_FAMILIES", "POMONA_TEST_ORACLE"].map(|name| installed(name).into_os_string());
     for file in std::env::split_paths(&files) {
-        let name = file.file_stem().unwrap().to_str().unwrap();
+        let name = file.file_name().unwrap().to_str().unwrap().trim_end_matches(".gguf");
         let cluster = Cluster::in_f32();
         let (ok, _, errors) = cluster.pomona(&["model", "pull", "--name", name, file.to_str().unwrap()]);
         assert!(ok, "{errors}");
-        eventually("it is loaded", Duration::from_secs(120), || {
+        eventually("it is loaded", READY_TIMEOUT, || {
             let status = cluster.json(&["status"]);
             let mut loaded = status["loaded"].as_array().into_iter().flatten();
             loaded.any(|loaded| loaded == name)

@@ -11,7 +11,7 @@ use pomona_tests::{Machine, SOON, eventually, get_from, programs, root};
 
 /// The file of `cargo xtask dist` with this ending.
 fn packed(ending: &str) -> PathBuf {
-    let files = fs::read_dir(programs().join("dist")).expect("no packages: run `cargo xtask test`");
+    let files = fs::read_dir(programs().join("dist")).expect("no packages: run `cargo xtask test slow`");
     let mut files = files.map(|file| file.unwrap().path());
     files.find(|file| file.to_str().unwrap().ends_with(ending)).unwrap()
 }

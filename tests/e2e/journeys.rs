@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, SOON, eventually, gguf, manual, programs, root};
 use serde_json::{Value, json};
 
@@ -187,7 +188,7 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
         assert!(!ok && errors.contains(why), "{errors}");
     }
     assert_eq!(seen(&coordinator, "mini-7")["availability"], "Open");
-    enter(&mini, &format!("{} --within 1 --yes", documented("pomona leave")));
+    enter(&mini, &format!("{} --yes", documented("pomona leave")));
     eventually("it has stopped", SOON, || mini.has_ended_well());
     assert!(!mini.path("node/membership").exists() && mini.pomona(&["model", "list"]).1.contains(MODEL));
     assert!(row(&enter(&coordinator, &documented("pomona nodes")), "mini-7").is_none());
@@ -207,7 +208,7 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     let mut laptop = Machine::empty();
     laptop.pull_model();
     let readings = laptop.path("readings.json");
-    let draw = |watts: u32| fs::write(&readings, format!("{{\"power_watts\": {watts}}}")).unwrap();
+    let draw = |watts: u32| sensors::write_watts(&readings, watts);
     draw(12);
     laptop.set("POMONA_PROBE_SCRIPT", readings.to_str().unwrap());
     let create = filled(

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use pomona_rig::sensors;
 use pomona_tests::macos::Mac;
 use pomona_tests::{Machine, SOON, eventually, get_from, send};
 use serde_json::Value;
@@ -120,8 +121,7 @@ fn pmset_and_ioreg_tell_a_laptop_its_supply_and_its_lock() {
     mac.set("battery", "64");
     mac.set("supply", "Battery Power");
     let mut machine = on(&mac);
-    // On a real Mac the rig's calm readings would replace pmset's.
-    machine.set("POMONA_PROBE_SCRIPT", machine.path("no readings").to_str().unwrap());
+    machine.script_sensors(&sensors::readings_beside_stand_ins(&serde_json::json!({})));
     machine.start_up("echo");
     eventually("the battery is reported", SOON, || {
         let conditions = own_node(&machine)["report"]["machine"]["conditions"].clone();

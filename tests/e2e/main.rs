@@ -76,6 +76,7 @@ mod resume;
 mod roles;
 mod sampling;
 mod selftest;
+mod sensors;
 mod service;
 mod settings;
 mod share;

@@ -6,6 +6,7 @@ mod prometheus;
 use std::fs;
 use std::process::Command;
 
+use pomona_rig::sensors;
 use pomona_tests::{Cluster, Machine, SOON, eventually, get_from, greedy, post_to, root, send};
 use serde_json::Value;
 
@@ -51,7 +52,10 @@ fn the_sample_configuration_scrapes_over_tls_with_a_key() {
 #[ignore = "needs Prometheus"]
 fn every_panel_has_data_and_alerts_fire() {
     let script = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&script, r#"{"power_watts": 20, "pressure_percent": 5, "swap_used_bytes": 1}"#).unwrap();
+    sensors::write(
+        script.path(),
+        &serde_json::json!({ "power_watts": 20, "pressure_percent": 5, "swap_used_bytes": 1 }),
+    );
     let cluster = Cluster::configured("mlx", &format!("[probe]\nscript = {:?}\n", script.path()));
     let config = manual("prometheus.yml").replace("15s", "1s");
     let prometheus = Prometheus::start(cluster.state.path(), &config, cluster.coordinator);

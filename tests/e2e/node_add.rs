@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use pomona_rig::sensors;
 use pomona_tests::lan::command_on;
 use pomona_tests::{Cluster, MODEL, SOON, eventually, free_port, programs, send};
 use serde_json::{Value, json};
@@ -41,8 +42,10 @@ impl Host {
              PidFile none\nStrictModes no\nPermitUserRC no\nPasswordAuthentication no\n\
              KbdInteractiveAuthentication no\nLogLevel INFO\n\
              SetEnv \"HOME={root}/a home\" PATH={root}/bin:/usr/bin:/bin:/usr/sbin:/sbin POMONA_ENGINE=echo \
-             POMONA_TEST_ROOT={root} POMONA_MDNS=false POMONA_NODE_HTTP=127.0.0.1:{} POMONA_NODE_QUIC=127.0.0.1:0 POMONA_PROBE_POWER=false\n",
-            free_port()
+             POMONA_TEST_ROOT={root} POMONA_MDNS=false POMONA_NODE_HTTP=127.0.0.1:{} POMONA_NODE_QUIC=127.0.0.1:0 POMONA_PROBE_POWER=false \
+             \"POMONA_PROBE_SCRIPT={}\"\n",
+            free_port(),
+            sensors::calm_file().display()
         );
         let client = format!(
             "Host mini\nHostName {address}\nPort {port}\nIdentityFile {root}/key\nIdentitiesOnly yes\n\

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::{
     MODEL, Machine, SOON, Streamed, agent, eventually, get_from, greedy, hold_stream, post_to,
     stream_counting_start, stream_from,
@@ -78,10 +79,9 @@ fn answered_by(laptop: &Machine, body: &Value) -> String {
 fn a_hot_laptop_moves_batch_to_the_rack_and_keeps_interactive_requests() {
     let folder = tempfile::tempdir().unwrap();
     let [script, racks] = ["readings.json", "rack.json"].map(|name| folder.path().join(name));
-    let write = |to: &Path, watts: f64| std::fs::write(to, format!("{{\"power_watts\": {watts}}}")).unwrap();
-    let power = |watts: f64| write(&script, watts);
+    let power = |watts: f64| sensors::write_watts(&script, watts);
     power(12.0);
-    write(&racks, 40.0);
+    sensors::write_watts(&racks, 40.0);
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
@@ -145,7 +145,7 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
     const TOKENS: u32 = 800;
     let coordinator = crate::coordinators::founder();
     let script = coordinator.path("readings.json");
-    std::fs::write(&script, r#"{"power_watts": 12}"#).unwrap();
+    sensors::write_watts(&script, 12);
     let laptop = node(&coordinator, "laptop", "laptop", "echo:125", Some(&script));
     let rack = node(&coordinator, "mini-7", "rack", "echo:5", None);
     eventually("both answer", SOON, || {
@@ -166,7 +166,7 @@ fn a_laptop_that_becomes_hot_keeps_two_unmarked_streams_and_its_editor() {
         let longest = ["first", "second"]
             .map(|nth| hold_stream(laptop_port, &format!("The {nth} long context, which stays")));
         eventually("a cool laptop runs all", SOON, || why()["unmarked"]["running_here"] == 10);
-        std::fs::write(&script, r#"{"power_watts": 70}"#).unwrap();
+        sensors::write_watts(&script, 70);
         let undisturbed: Vec<_> = (0..8).map(|i| scope.spawn(move || stream(rack_port, i))).collect();
         for (moved, undisturbed) in moved.into_iter().zip(undisturbed) {
             let (moved, undisturbed) = (moved.join().unwrap(), undisturbed.join().unwrap());
@@ -335,12 +335,12 @@ pub(crate) fn is_loaded(at: &Machine, name: &str) -> bool {
 fn stalled_batch_work_shows_in_commands_metrics_and_its_stream() {
     let coordinator = crate::coordinators::founder();
     let script = coordinator.path("readings.json");
-    std::fs::write(&script, r#"{"power_watts": 12}"#).unwrap();
+    sensors::write_watts(&script, 12);
     let laptop = node(&coordinator, "laptop-4", "laptop", "echo:20", Some(&script));
     let url = format!("http://127.0.0.1:{}/v1/chat/completions", laptop.node);
     eventually("it answers", SOON, || is_loaded(&coordinator, "laptop-4"));
     let response = agent().post(url).send_json(batch(0)).unwrap();
-    std::fs::write(&script, r#"{"power_watts": 60}"#).unwrap();
+    sensors::write_watts(&script, 60);
     let mut lines = BufReader::new(response.into_body().into_reader()).lines().map(Result::unwrap);
     let comment = lines.find(|line| line.starts_with(": keep-alive")).unwrap();
     for part in ["1 batch request", " s: ", "60 W", "another node"] {

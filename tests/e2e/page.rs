@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pomona_rig::sensors;
 use pomona_tests::file_server::Hub;
 use pomona_tests::{Machine, SOON, eventually, images, installed, programs, root};
 use serde_json::json;
@@ -63,7 +64,7 @@ fn start_coordinator(hub: &Hub) -> Machine {
 /// Its readings come from a file of its name on the coordinator's machine.
 fn echo_node(coordinator: &Machine, hub: &Hub, name: &str, role: &str, watts: u16) -> Machine {
     let script = coordinator.path(name);
-    std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
+    sensors::write_watts(&script, watts);
     let mut machine = with_hub(hub);
     machine.pull_model();
     machine.join(coordinator, &["token", "create", "--role", role, "--name", name]);

@@ -1,6 +1,7 @@
 //! `node.share`: an owner declines other people's requests.
 
 use pomona_rig::http::agent;
+use pomona_rig::sensors;
 use pomona_tests::batches::{Client, input};
 use pomona_tests::{MODEL, Machine, SOON, eventually, get_from, greedy, hold_stream, model_folder, post_to};
 use serde_json::{Value, json};
@@ -19,8 +20,8 @@ fn new_laptop() -> Machine {
 }
 
 fn set_battery(laptop: &Machine, on_battery: bool) {
-    let readings = json!({ "on_battery": on_battery, "battery_percent": 80, "pressure_percent": 10 });
-    std::fs::write(laptop.path("readings.json"), readings.to_string()).unwrap();
+    let readings = json!({ "has_battery": true, "on_battery": on_battery, "battery_percent": 80 });
+    sensors::write(&laptop.path("readings.json"), &readings);
 }
 
 fn office() -> Machine {
@@ -208,12 +209,17 @@ fn a_rented_mac_leaves_only_once_the_team_has_a_usable_copy() {
     let _laptop = declining_laptop(&office);
     eventually("both have loaded it", SOON, || office.json(&["ps"]).as_array().unwrap().len() == 2);
 
-    let (has_left, _, errors) = rented.pomona(&["leave", "--yes", "--within", "1"]);
+    let (has_left, _, errors) = rented.pomona(&["leave", "--yes"]);
     assert!(!has_left && errors.contains("node.share always"), "{errors}");
     assert!(rented.pomona(&["model", "list"]).1.contains(MODEL));
 
     mini.join(&office, &["token", "create", "--role", "rack"]);
     mini.start_node(ECHO);
+    // `leave` gives a blocked copy only seconds, which a busy machine needs for the mini's start.
+    eventually("the mini reports", SOON, || {
+        let is_the_mini = |node: &Value| node["role"] == "rack" && !node["report"]["engine"].is_null();
+        office.json(&["nodes"]).as_array().unwrap().iter().any(is_the_mini)
+    });
     let (has_left, _, errors) = rented.pomona(&["leave", "--yes"]);
     assert!(has_left, "{errors}");
     eventually("the team is answered", SOON, || answers(office.coordinator, CHAT));

@@ -5,6 +5,7 @@ mod classes;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use pomona_common::machine::capacity::RESERVE_BYTES;
+use pomona_rig::sensors;
 use pomona_tests::{
     MODEL, Machine, SOON, StopOnDrop, agent, eventually, get_from, hold_request, model_folder, post_to,
     try_stream,
@@ -29,8 +30,7 @@ fn with_room_for_one() -> Machine {
         model_folder::write_wide(&folder, version, WIDTH);
         machine.json(&["pull", folder.to_str().unwrap(), "--name", model]);
     }
-    let total = pomona_probe::usable_memory().unwrap();
-    let budget_mib = ((total - RESERVE_BYTES) >> 20) - ROOM_MIB;
+    let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - ROOM_MIB;
     machine.set("POMONA_KV_BUDGET_MIB", budget_mib.to_string());
     machine
 }

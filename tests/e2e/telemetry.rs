@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use pomona_rig::sensors;
 use pomona_tests::{Cluster, SOON, admin_at, eventually, programs};
 use serde_json::Value;
 
@@ -15,11 +16,11 @@ fn history(cluster: &Cluster, path: &str) -> (u16, Value) {
 fn telemetry_reaches_history_metrics_and_watch() {
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("readings.json");
-    std::fs::write(
-        &script,
-        r#"{"power_watts": 42.0, "on_battery": true, "battery_percent": 61.0, "gpu_percent": 900.0}"#,
-    )
-    .unwrap();
+    let readings = serde_json::json!({
+        "chip": sensors::LARGE_CHIP, "power_watts": 42.0, "gpu_percent": 900.0,
+        "has_battery": true, "on_battery": true, "battery_percent": 61.0,
+    });
+    sensors::write(&script, &readings);
     let cluster = Cluster::configured("echo", &format!("[probe]\nscript = {script:?}\n"));
     eventually("three seconds of power are known", SOON, || {
         let (_, answer) = history(&cluster, "power/60");

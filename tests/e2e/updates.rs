@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pomona_common::ModelTask;
+use pomona_rig::sensors;
 use pomona_tests::model_folder::{self, favourite};
 use pomona_tests::{Machine, SOON, StopOnDrop, encoder_folder, eventually, hold_request, post_to};
 use serde_json::{Value, json};
@@ -168,8 +169,7 @@ fn a_rented_machine_cannot_pull_under_the_name_of_a_team_model_that_it_lacks() {
 #[test]
 fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them_if_the_new_ones_fail() {
     let mut mini = Machine::empty();
-    let readings = mini.path("readings.json");
-    mini.set("POMONA_PROBE_SCRIPT", readings.to_str().unwrap());
+    mini.script_sensors(&json!({}));
     // The engine refuses this setting for an embedding model, but only when it loads one.
     mini.configure("[models.m]\nkv_bits = 8\n");
     update(&mini, 0);
@@ -180,7 +180,7 @@ fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them
     let answer = || post_to(mini.node, CHAT, &chat("m", 8)).1["choices"][0]["message"]["content"].clone();
 
     for (old, new, available) in [(0, 1, 8_u64 << 30), (1, 3, 1)] {
-        std::fs::write(&readings, json!({ "memory_available_bytes": available }).to_string()).unwrap();
+        sensors::write(&mini.path("readings.json"), &json!({ "memory_available_bytes": available }));
         eventually("the reading arrives", SOON, || {
             mini.json(&["nodes"])[0]["report"]["machine"]["memory_available"]
                 .to_string()

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use pomona_rig::sensors;
 use pomona_tests::lan::{Internet, command_on};
 use pomona_tests::{macos, root};
 use serde_json::{Value, json};
@@ -86,12 +87,12 @@ impl Computer {
     }
 
     pub(crate) fn draw(&self, watts: u32) {
-        let mut readings = json!({ "power_watts": watts, "pressure_percent": 10 });
+        let mut readings = json!({ "chip": sensors::LARGE_CHIP, "power_watts": watts });
         if self.path("power_supply/BAT0").exists() {
             readings["on_battery"] = false.into();
             readings["battery_percent"] = 80.into();
         }
-        self.write("readings.json", &readings.to_string());
+        self.write("readings.json", &sensors::readings_beside_stand_ins(&readings).to_string());
     }
 
     /// Lasts until the next [`draw`](Self::draw).

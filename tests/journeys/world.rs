@@ -178,7 +178,7 @@ fn start_hub(system: System, folder: &Path, address: &str) -> HelperProcess {
 fn copy_package(from: &Path, to: &Computer) {
     let folder = to.path("home/admin/dist");
     fs::create_dir(&folder).unwrap();
-    let files = fs::read_dir(from).expect("no packages: run `cargo xtask test`");
+    let files = fs::read_dir(from).expect("no packages: run `cargo xtask test slow`");
     for file in files.flatten() {
         if !file.file_name().to_string_lossy().contains(".deb") {
             fs::copy(file.path(), folder.join(file.file_name())).unwrap();

@@ -22,6 +22,7 @@ from simulator import (
     launches,
     median_chunk,
     new_score_bytes,
+    preloading,
     seconds,
 )
 
@@ -107,14 +108,14 @@ def mlx_lm(product: Product, title: str, context: int) -> Side:
     core = importlib.util.find_spec("mlx.core")
     assert core and core.origin, "the comparison needs the packages of xtask/mlx/oracle.txt"
     # Python loads MLX too late for the device's symbols, and keeps them private.
-    preloads = f"{product.libraries.device} {Path(core.origin).parent / 'lib/libmlx.so'}"
+    preloads = preloading(product.libraries.device, Path(core.origin).parent / "lib/libmlx.so")
     sizes = (context, MEASURED_TURN_TOKENS, SHORT_ANSWER_TOKENS + DECODE_STEPS)
 
     with tempfile.TemporaryDirectory(prefix="real-size-") as folder:
         device = Device(MAC, Path(folder))
         peer = subprocess.run(
             [sys.executable, "-B", Path(__file__).with_name("peer.py"), title, *map(str, sizes)],
-            env=os.environ | device.variables | {"LD_PRELOAD": preloads},
+            env=os.environ | device.variables | preloads,
             stdout=subprocess.PIPE,
             timeout=PATIENCE_S,
             check=True,

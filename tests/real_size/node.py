@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import models
 from models import Model
 from ports import LOOPBACK, reserved_ports
-from simulator import GIB, Device, Libraries, Mac
+from simulator import GIB, Device, Libraries, Mac, preloading
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -51,8 +51,8 @@ class Product:
     @staticmethod
     def prepare(programs: Path, libraries: Libraries, folder: Path) -> "Product":
         script = folder / "pomona-engine"
-        engine, device = (shlex.quote(str(path)) for path in (programs / "pomona-engine", libraries.device))
-        script.write_text(ENGINE_SCRIPT.format(engine=engine, device=device))
+        engine = shlex.quote(str(programs / "pomona-engine"))
+        script.write_text(ENGINE_SCRIPT.format(engine=engine, device=libraries.device.name))
         script.chmod(0o755)
         return Product(programs, libraries, script)
 
@@ -78,7 +78,8 @@ class Node:
         self.port = ports[0]
         self._process: subprocess.Popen[bytes] | None = None
         (self.state / "node/models").mkdir(parents=True)
-        readings = CALM_READINGS | {"has_battery": False, "swap_used_bytes": 0, "swapped_out_bytes": 0}
+        # The simulated device supplies the memory.
+        readings = CALM_READINGS | {"chip": f"Apple {mac.chip}", "memory_total_bytes": None, "memory_available_bytes": None}
         (folder / "readings.json").write_text(json.dumps(readings))
         total_kib = mac.memory_gib * GIB // 1024
         meminfo = {"MemTotal": total_kib, "MemFree": total_kib, "MemAvailable": total_kib}
@@ -91,6 +92,7 @@ class Node:
             "SIMULATED_MEMINFO": str(folder / "meminfo"),
             "POMONA_STATE": str(self.state),
             "POMONA_ENGINE_PROGRAM": str(product.engine_script),
+            "POMONA_PROBE_POWER": "false",
             "POMONA_PROBE_SCRIPT": str(folder / "readings.json"),
             "POMONA_PROBE_INTERVAL_MS": "200",
             "POMONA_MDNS": "false",
@@ -133,7 +135,7 @@ class Node:
         with (self.folder / "node.log").open("wb") as log:
             self._process = subprocess.Popen(
                 [self.product.programs / "pomona", "up"],
-                env=self._environment | {"LD_PRELOAD": str(self.product.libraries.host)},
+                env=self._environment | preloading(self.product.libraries.host),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -138,3 +138,11 @@ def median_chunk(evaluations: list[Evaluation], experts_per_token: int) -> int:
         if remaining <= 0:
             return count // experts_per_token
     return 0
+
+
+def preloading(*libraries: Path) -> dict[str, str]:
+    """The variables that preload these libraries. LD_PRELOAD cannot hold a path with a space, so it gets their names."""
+    return {
+        "LD_PRELOAD": " ".join(library.name for library in libraries),
+        "LD_LIBRARY_PATH": ":".join(str(library.parent) for library in libraries),
+    }

@@ -1,6 +1,7 @@
 //! A machine whose owner declines the team for a while, and has memory for one of two private models.
 
 use pomona_common::machine::capacity::RESERVE_BYTES;
+use pomona_rig::sensors;
 use pomona_tests::batches::CHAT;
 use pomona_tests::{agent, model_folder};
 use serde_json::{Value, json};
@@ -24,7 +25,7 @@ const BATCH: (&str, &str) = ("x-pomona-class", "batch");
 /// Ends with the machine as it was.
 pub(crate) fn go_private(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
     let owner = step.subject;
-    let budget_mib = ((pomona_probe::usable_memory().unwrap() - RESERVE_BYTES) >> 20) - ROOM_MIB;
+    let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - ROOM_MIB;
     world.run(owner, "config set node.share never")?;
     world.run(owner, &format!("config set engine.kv_budget_mib {budget_mib}"))?;
     restart(world, expected, owner);

@@ -1,21 +1,26 @@
-//! Keeps the Mac that runs the tests out of their verdicts, and their leftovers out of the Mac.
+//! Keeps the machine that runs the tests out of their verdicts, and their leftovers out of that machine.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
+use pomona_rig::sensors;
+
 use crate::root;
 
-/// Replaces the readings for which a node would shed work: the tests alone exceed a laptop's power budget. A
-/// configuration file with a script of its own keeps that.
+/// Makes the machine the calm one of [`sensors`]. A configuration file with a script of its own keeps that.
 pub(crate) fn calm_sensors(command: &mut Command, configuration: &Path) {
-    if !cfg!(target_os = "macos") {
-        return;
+    sensors::configure(command, &sensors::calm_file());
+    if std::fs::read_to_string(configuration).is_ok_and(|text| text.contains("script =")) {
+        command.env_remove("POMONA_PROBE_SCRIPT");
     }
-    command.env("POMONA_PROBE_POWER", "false");
-    let has_script = std::fs::read_to_string(configuration).is_ok_and(|text| text.contains("script ="));
-    if !has_script {
-        command.env("POMONA_PROBE_SCRIPT", root().join("tests/calm_readings.json"));
+}
+
+/// Released versions ignore a script with a key that they do not know, so they get one with their own keys.
+pub(crate) fn adapt_sensors_to_release(command: &mut Command, programs: &Path) {
+    let releases = std::env::var_os("POMONA_TEST_RELEASED").unwrap_or_default();
+    if std::env::split_paths(&releases).any(|release| release == programs) {
+        sensors::configure(command, &root().join("tests/released_readings.json"));
     }
 }
 

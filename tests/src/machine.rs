@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use pomona_rig::{Ports, Process, resources};
-use serde_json::Value;
+use pomona_rig::{Ports, Process, resources, sensors};
+use serde_json::{Value, json};
 
 use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
@@ -65,6 +65,13 @@ impl Machine {
     /// Sets an environment variable for what is started from now on.
     pub fn set(&mut self, name: &'static str, value: impl Into<String>) {
         self.variables.push((name, value.into()));
+    }
+
+    /// Gives the machine a script of its own with these changes of the calm readings. Later calls reach a running node.
+    pub fn script_sensors(&mut self, changes: &Value) {
+        let script = self.path("readings.json");
+        sensors::write(&script, changes);
+        self.set("POMONA_PROBE_SCRIPT", script.to_string_lossy());
     }
 
     /// The process id of what runs there.
@@ -220,8 +227,9 @@ impl Machine {
         self.start(self.command(&["node"]), engine);
     }
 
-    /// Starts its node in a control group, with its engine.
+    /// Starts its node in a control group, with its engine. The node reads the group's real limit.
     pub fn start_node_in(&mut self, group: &MemoryGroup, engine: &str) {
+        self.script_sensors(&json!({ "memory_total_bytes": null, "memory_available_bytes": null }));
         self.start(group.confine(&self.command(&["node"])), engine);
     }
 
@@ -325,6 +333,7 @@ impl Machine {
         let mut command = self.program(&self.programs.join("pomona").to_string_lossy());
         let listens = if self.namespace.is_some() { "0.0.0.0" } else { "127.0.0.1" };
         host::calm_sensors(&mut command, &self.configuration());
+        host::adapt_sensors_to_release(&mut command, &self.programs);
         if self.configuration().exists() {
             command.arg("--config").arg(self.configuration());
         }

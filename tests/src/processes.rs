@@ -36,17 +36,41 @@ pub(crate) fn wait_until_stopped(pid: u32) {
     });
 }
 
-/// Lets all threads of a process use this core only, on Linux.
-pub(crate) fn pin(pid: u32, core: usize) {
+/// Lets all threads of a process use only the `nth` of this test's cores, on Linux.
+pub(crate) fn pin(pid: u32, nth: usize) {
     if cfg!(target_os = "linux") {
+        let core = nth_core(nth);
         // `taskset` fails if a thread ends meanwhile.
-        eventually("the process is pinned", SOON, || resources::pin(pid, &core.to_string()).is_ok());
+        eventually("the process is pinned", SOON, || resources::pin(pid, &core).is_ok());
     }
+}
+
+/// The number by which Linux knows the `nth` of this test's cores. With fewer cores, the count starts again.
+pub fn nth_core(nth: usize) -> String {
+    let status = std::fs::read_to_string("/proc/self/status").expect("a status");
+    let cores = allowed_cores(&status).expect("a list of cores");
+    cores[nth % cores.len()].to_string()
+}
+
+/// Reads a line such as `Cpus_allowed_list: 2-3,8`. A container may lack the first cores of its host.
+fn allowed_cores(status: &str) -> Option<Vec<usize>> {
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
+    let mut cores = Vec::new();
+    for range in list.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        cores.extend(first.parse::<usize>().ok()?..=last.parse().ok()?);
+    }
+    Some(cores)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cores_of_a_container_are_listed() {
+        assert_eq!(allowed_cores("Cpus_allowed:\t10c\nCpus_allowed_list:\t2-3,8\n"), Some(vec![2, 3, 8]));
+    }
 
     #[test]
     fn system_ps_reports_children_and_memory() {

@@ -111,7 +111,7 @@ fn run(programs: &Path, workload: &Workload, folder: &Path, interrupt: &Interrup
     let model = pull(programs, workload, folder)?;
     println!(
         "Starting a coordinator, two minis and a laptop as processes on this machine, with {} on the {} engine.\n\
-         Their sensors are scripted: the watts and the battery are made up. Each line below is observed.\n",
+         Their sensors are scripted: the chips, the watts and the battery are made up. Each line below is observed.\n",
         workload.model,
         if workload.is_real { "real" } else { "echo" },
     );

@@ -77,7 +77,7 @@ pub(crate) enum Kind {
     Agent,
 }
 
-const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
+pub(crate) const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
 const METAL_ON_CPU: &str = "metal-on-cpu";
 /// The engine's tests that run again with Metal's paths. The others have those always, or compute nothing with MLX.
 const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(runtime::metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";

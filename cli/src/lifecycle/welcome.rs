@@ -83,7 +83,9 @@ fn settled_status(config: &Config, node: NodeId, expects_load: bool) -> Status {
 }
 
 fn device(config: &Config, capacity: Option<&NodeCapacity>) -> Device {
-    let (Some(capacity), Some(memory)) = (capacity, pomona_probe::usable_memory()) else {
+    let (Some(capacity), Some(memory)) =
+        (capacity, pomona_probe::usable_memory(config.probe_script.as_deref()))
+    else {
         return Device::Unknown;
     };
     let gpu = match capacity.gpu_limit {
@@ -92,7 +94,7 @@ fn device(config: &Config, capacity: Option<&NodeCapacity>) -> Device {
         None if capacity.engine.is_some() => return Device::Cpu,
         None => return Device::Unknown,
     };
-    let (chip, os) = pomona_probe::chip_and_os();
+    let (chip, os) = pomona_probe::chip_and_os(config.probe_script.as_deref());
     Device::Gpu(Hardware {
         memory,
         gpu: Some(gpu),

@@ -65,7 +65,8 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     let footprint = Footprint::new(&ModelFolder::open(&folder)?, &engine, kv_bits);
     let mut probe = Probe::new(config.probe_power, config.probe_script.clone());
     let machine = probe.sample(None);
-    let memory = pomona_probe::usable_memory().context("the size of this machine's memory is unavailable")?;
+    let memory = pomona_probe::usable_memory(config.probe_script.as_deref())
+        .context("the size of this machine's memory is unavailable")?;
     let speed = ChipSpeed::of(&machine.chip, memory).filter(|_| engine.backend == "metal");
     let plan = Plan {
         contexts: BTreeSet::from_iter(options.contexts.iter().copied()),

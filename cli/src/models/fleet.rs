@@ -73,8 +73,8 @@ pub(crate) fn own_hardware(config: &Config, status: &Status) -> Option<Hardware>
 
 /// This machine by its sensors and settings, and the GPU's limit if an engine has named it.
 pub(crate) fn probed_hardware(config: &Config, gpu_limit: Option<u64>) -> Option<Hardware> {
-    let memory = pomona_probe::usable_memory()?;
-    let (chip, os) = pomona_probe::chip_and_os();
+    let memory = pomona_probe::usable_memory(config.probe_script.as_deref())?;
+    let (chip, os) = pomona_probe::chip_and_os(config.probe_script.as_deref());
     Some(Hardware {
         memory,
         gpu: gpu_of(&chip, memory, gpu_limit),

@@ -59,7 +59,7 @@ fn this_machine(config: &Config) -> Option<Group> {
         runtime.block_on(engine_check::info(&program)).ok()
     });
     let hardware = fleet::probed_hardware(config, engine.and_then(|engine| engine.gpu_limit))?;
-    let (chip, _) = pomona_probe::chip_and_os();
+    let (chip, _) = pomona_probe::chip_and_os(config.probe_script.as_deref());
     let member = Member { name: "this machine".to_owned(), is_own: true, ..Member::default() };
     Some(Group::new(&chip, hardware, member))
 }

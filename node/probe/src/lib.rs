@@ -39,6 +39,7 @@ use pomona_common::machine::report::MachineReport;
 use pomona_common::platform::is_macos;
 use pomona_common::unit::{Bytes, Reading};
 use processes::Processes;
+use script::{Script, ScriptFile};
 use sysinfo::{CpuRefreshKind, MemoryRefreshKind, RefreshKind, System};
 
 /// Reads the machine. One owner calls [`Probe::sample`] at the rate of the configuration.
@@ -51,14 +52,14 @@ pub struct Probe {
     tools: Option<tools::Poller>,
     chip: String,
     os: String,
-    script: Option<PathBuf>,
+    script: Option<ScriptFile>,
 }
 
 impl Probe {
     /// A probe; `power` says whether power sensors are read, `script` replaces readings.
     pub fn new(power: bool, script: Option<PathBuf>) -> Self {
         let kinds = RefreshKind::nothing().with_memory(MemoryRefreshKind::everything());
-        let (chip, os) = chip_and_os();
+        let (chip, os) = host_chip_and_os();
         Self {
             system: System::new_with_specifics(kinds).ok(),
             agent: Processes::default(),
@@ -67,7 +68,7 @@ impl Probe {
             tools: is_macos().then(tools::Poller::start),
             chip,
             os,
-            script,
+            script: script.map(ScriptFile::open),
         }
     }
 
@@ -98,8 +99,9 @@ impl Probe {
             report.conditions = tools.conditions(&report.conditions);
         }
         (report.power, report.power_source, report.conditions.rails) = self.sensors.power();
-        if let Some(path) = &self.script {
-            script::apply(path, &mut report);
+        if let Some(file) = &mut self.script {
+            file.refresh();
+            file.script.apply(&mut report);
         }
         report
     }
@@ -136,15 +138,21 @@ impl Probe {
 
     /// Bytes that the system has written to swap since it started.
     pub fn swapped_out(&self) -> Reading<Bytes> {
-        match self.script.as_deref().and_then(script::swapped_out) {
-            Some(scripted) => Reading::Scripted(scripted),
+        match self.script.as_ref().and_then(|file| file.script.swapped_out_bytes) {
+            Some(scripted) => Reading::Scripted(Bytes(scripted)),
             None => Reading::measured(self.sensors.swapped_out()),
         }
     }
 }
 
-/// The processor's name, and the operating system with its version and build; empty where unknown.
-pub fn chip_and_os() -> (String, String) {
+/// The processor's name, and the operating system with its version and build; empty where unknown. A script of
+/// readings replaces either.
+pub fn chip_and_os(script: Option<&Path>) -> (String, String) {
+    let (script, (chip, os)) = (Script::read(script), host_chip_and_os());
+    (script.chip.unwrap_or(chip), script.os.unwrap_or(os))
+}
+
+fn host_chip_and_os() -> (String, String) {
     let system = System::new_with_specifics(RefreshKind::nothing()).ok();
     let chip = system.and_then(|mut system| {
         system.refresh_cpu_list(CpuRefreshKind::nothing());
@@ -157,8 +165,12 @@ pub fn chip_and_os() -> (String, String) {
     (chip.unwrap_or_default(), os)
 }
 
-/// Bytes of physical memory, or the lower limit of a container; `None` if unknown.
-pub fn usable_memory() -> Option<u64> {
+/// Bytes of physical memory, or the lower limit of a container; `None` if unknown. A script of readings replaces both.
+pub fn usable_memory(script: Option<&Path>) -> Option<u64> {
+    Script::read(script).memory_total_bytes.or_else(host_memory)
+}
+
+fn host_memory() -> Option<u64> {
     let kinds = RefreshKind::nothing().with_memory(MemoryRefreshKind::everything());
     let system = System::new_with_specifics(kinds).ok()?;
     let total = Some(system.total_memory()).filter(|total| *total > 0)?;
@@ -172,14 +184,10 @@ pub fn disk_free(path: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Whether this machine is a laptop: it has a battery of its own.
-pub fn is_laptop() -> bool {
-    if is_macos() { tools::has_battery() } else { system::has_battery() }
-}
-
-/// As [`is_laptop`], unless a script of readings says otherwise.
+/// Whether this machine has a battery of its own, and so is a laptop. A script of readings replaces the answer.
 pub fn has_battery(script: Option<&Path>) -> bool {
-    script.and_then(script::has_battery).unwrap_or_else(is_laptop)
+    let of_host = || if is_macos() { tools::has_battery() } else { system::has_battery() };
+    Script::read(script).has_battery().unwrap_or_else(of_host)
 }
 
 /// Minutes without input after which a Mac sleeps; 0 for never, `None` elsewhere.

@@ -71,7 +71,7 @@ impl Shared {
         }
         Self {
             view: watch::Sender::new(view),
-            machine: Arc::new(MachineNow::new()),
+            machine: Arc::new(MachineNow::new(setup.probe_script.clone())),
             prompts: Arc::new(Prompts::of(setup.node)),
         }
     }

@@ -19,7 +19,7 @@ pub(super) fn memory(
     if view.kills_of.contains_key(model) {
         return Err("the engine was killed with it");
     }
-    let total = pomona_probe::usable_memory().ok_or("this machine's memory is unknown")?;
+    let total = machine.usable_memory().ok_or("this machine's memory is unknown")?;
     let is_mac = cfg!(target_os = "macos");
     let backend = view.report.as_ref().map(|report| report.build.backend.as_str());
     let has_gpu = is_mac || view.capacity.has_gpu(backend);

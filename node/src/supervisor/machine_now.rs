@@ -1,5 +1,6 @@
 //! The latest readings of the machine, for the engine's supervisor.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,9 @@ use pomona_node_decide::{Scarcity, Warmth};
 #[derive(Debug)]
 pub(crate) struct MachineNow {
     began: Instant,
+    /// The setting `probe.script`.
+    script: Option<PathBuf>,
+    has_battery: bool,
     read: Mutex<Read>,
     meter: Mutex<EnergyMeter>,
 }
@@ -47,8 +51,18 @@ pub(crate) struct ProcessTree {
 }
 
 impl MachineNow {
-    pub(super) fn new() -> Self {
-        Self { began: Instant::now(), read: Mutex::default(), meter: Mutex::default() }
+    pub(super) fn new(script: Option<PathBuf>) -> Self {
+        let has_battery = pomona_probe::has_battery(script.as_deref());
+        Self { began: Instant::now(), script, has_battery, read: Mutex::default(), meter: Mutex::default() }
+    }
+
+    pub(super) fn has_battery(&self) -> bool {
+        self.has_battery
+    }
+
+    /// Asks the probe, since an engine may start before the first reading.
+    pub(super) fn usable_memory(&self) -> Option<u64> {
+        pomona_probe::usable_memory(self.script.as_deref())
     }
 
     /// Stores a reading, with the processes that work in the engine's place.
@@ -140,7 +154,7 @@ mod tests {
     #[test]
     fn a_slot_gets_the_energy_of_its_time_and_a_dropped_one_takes_none_of_it() {
         let held = Duration::from_millis(20);
-        let now = Arc::new(MachineNow::new());
+        let now = Arc::new(MachineNow::new(None));
         assert_eq!(MeteredSlot::open(&now, 1).close(), None, "there is no reading yet");
 
         let machine = MachineReport {

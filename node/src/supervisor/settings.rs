@@ -48,7 +48,6 @@ pub(super) struct Settings {
     /// Whether it was last told that memory is short.
     is_short: bool,
     tuning_permit: TuningPermit,
-    is_laptop: bool,
 }
 
 /// The source of settings that has changed.
@@ -79,7 +78,6 @@ impl Settings {
             agent_pace: FULL_PACE,
             is_short: false,
             tuning_permit: TuningPermit::default(),
-            is_laptop: pomona_probe::is_laptop(),
         }
     }
 
@@ -97,7 +95,7 @@ impl Settings {
         self.agent_pace = FULL_PACE;
         self.is_short = false;
         self.features.start(engine);
-        self.send_budget(engine);
+        self.send_budget(engine, machine);
         self.send_instructions(Some(engine));
         self.send_shortage(engine, machine);
     }
@@ -224,11 +222,11 @@ impl Settings {
     }
 
     /// Tells a new engine to derive its KV budget, unless the configuration sets one.
-    fn send_budget(&self, engine: &EngineProcess) {
+    fn send_budget(&self, engine: &EngineProcess, machine: &MachineNow) {
         if !self.automatic_kv_budget {
             return;
         }
-        match pomona_probe::usable_memory() {
+        match machine.usable_memory() {
             Some(memory_bytes) => {
                 engine.send(EngineCommand::AutomaticBudget { memory_bytes });
             }
@@ -262,7 +260,7 @@ impl Settings {
         let now = self.instructions.borrow();
         let conditions = TuningConditions {
             power,
-            is_laptop: self.is_laptop,
+            is_laptop: machine.has_battery(),
             budget: now.comfort,
             is_short_of_memory,
             is_draining: now.is_draining,

@@ -1,5 +1,6 @@
 """The overview: next steps, the live map, today's charts, what needs attention, and the settings of tools."""
 
+import json
 import os
 import re
 import subprocess
@@ -173,15 +174,20 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         answers = clients.map(complete, [STREAM_TOKENS] * STREAMS)
         expect(laptop).to_contain_text(f"{STREAMS} batch")
         expect(view.get_by_role("img", name=f"{STREAMS} batch from the team's endpoint to laptop-4")).to_be_visible()
-        Path(SETUP["readings"]).write_text('{"power_watts": 60}')
+        set_watts(60)
         # First, because the arrows of moves fade.
         expect(view.get_by_role("img", name="batch moved from laptop-4 to mini-7")).to_be_visible()
         expect(mini).to_contain_text(re.compile(rf"{MODEL}\d+\stok/s{STREAMS} batch"))
         expect(laptop).to_contain_text(re.compile(r"shedding.*60\sW of 45\sW.*No requests"))
         audit(page)
         a_hot_mac_shows_its_power(page)
-        Path(SETUP["readings"]).write_text('{"power_watts": 14}')
+        set_watts(14)
         list(answers)
+
+
+def set_watts(watts: int) -> None:
+    script = Path(SETUP["readings"])
+    script.write_text(json.dumps(json.loads(script.read_text()) | {"power_watts": watts}))
 
 
 def an_older_coordinator_shows_its_warnings(operator: Page) -> None:

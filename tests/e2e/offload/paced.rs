@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use pomona_rig::sensors;
 use pomona_tests::{Machine, SOON, eventually, greedy, hold_request, post_to};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{answered_by, is_loaded, node};
 use crate::sleep::seen;
@@ -15,7 +16,7 @@ const SETTLED_WATTS: f64 = 16.4;
 fn a_paced_agent_is_explained_leaves_for_a_rack_and_is_paced_away_from_the_cluster() {
     let mut coordinator = crate::coordinators::founder();
     let script = coordinator.path("readings.json");
-    let power = |watts: f64| std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
+    let power = |watts: f64| sensors::write_watts(&script, watts);
     power(SETTLED_WATTS);
     let mut laptop = Machine::empty();
     laptop.pull_model();
@@ -58,7 +59,7 @@ fn paced_agents_are_booked_with_no_more_than_the_machine_drew() {
     const AGENTS: usize = 3;
     let coordinator = crate::coordinators::founder();
     let script = coordinator.path("readings.json");
-    std::fs::write(&script, json!({ "power_watts": WATTS }).to_string()).unwrap();
+    sensors::write_watts(&script, WATTS);
     let mut laptop = Machine::empty();
     laptop.pull_model();
     laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);

@@ -1,5 +1,6 @@
 //! A laptop's owner bounds how much slower its agents may get, or sends them to a faster rack.
 
+use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy, hold_request};
 use serde_json::{Value, json};
 
@@ -22,7 +23,7 @@ impl Office {
     fn new((laptop_engine, rack_engine): (&str, &str), watts: u32, setting: &str) -> Self {
         let coordinator = crate::coordinators::founder();
         let script = coordinator.path("readings.json");
-        std::fs::write(&script, json!({ "power_watts": watts }).to_string()).unwrap();
+        sensors::write_watts(&script, watts);
         let mut laptop = Machine::empty();
         laptop.pull_model();
         laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);

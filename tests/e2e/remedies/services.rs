@@ -21,7 +21,7 @@ impl WithServices {
         let (shown, program) = (folder.display(), programs().join("pomona"));
         fs::create_dir(folder.join("units")).unwrap();
         let confined = format!(
-            "unset SUDO_USER POMONA_TEST_ROOT\nexec unshare --mount sh -c 'mount --bind {shown}/units /etc/systemd/system && exec {} \"$@\"' pomona \"$@\"",
+            "unset SUDO_USER POMONA_TEST_ROOT\nexec unshare --mount sh -c 'mount --bind {shown}/units /etc/systemd/system && exec \"{}\" \"$@\"' pomona \"$@\"",
             program.display()
         );
         stand_in(folder, "pomona", &confined);

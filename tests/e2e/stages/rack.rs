@@ -47,10 +47,7 @@ impl Rack {
         eventually("the coordinator leads", SOON, || leads(&coordinator));
         let start = |name: &&str| {
             let mut node = tiny::machine(MODEL, family, "cpu", add_third_layer);
-            let readings = node.path("readings.json");
-            let calm = json!({ "power_watts": WATTS, "pressure_percent": 10, "on_battery": false });
-            fs::write(&readings, calm.to_string()).unwrap();
-            node.set("POMONA_PROBE_SCRIPT", readings.to_string_lossy());
+            node.script_sensors(&json!({ "power_watts": WATTS }));
             node.set("OPENBLAS_NUM_THREADS", "1");
             if !has_disk_cache {
                 node.set("POMONA_DISK_CACHE_MIB", "0");

@@ -1,4 +1,4 @@
-//! What tests and benchmarks share: processes that end with their owner, ports, and one HTTP client.
+//! What tests and benchmarks share: processes that end with their owner, ports, scripted sensors, and one HTTP client.
 #![forbid(unsafe_code)]
 #![allow(clippy::expect_used, reason = "helpers of tests")]
 
@@ -8,6 +8,7 @@ mod ports;
 mod process;
 mod python;
 pub mod resources;
+pub mod sensors;
 pub mod servers;
 pub mod stores;
 mod streamed;

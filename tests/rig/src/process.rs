@@ -12,8 +12,8 @@ use crate::http;
 /// Time from SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Python's servers import a hundred packages before they listen.
-pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bound of a start on a busy machine. Python's servers import a hundred packages before they listen.
+pub const READY_TIMEOUT: Duration = Duration::from_secs(240);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A child process. Dropping it sends SIGTERM, so that it ends its own children, and later SIGKILL.

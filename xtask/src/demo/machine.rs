@@ -7,14 +7,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
-use pomona_rig::{Ports, Process};
+use pomona_rig::{Ports, Process, sensors};
 use serde_json::{Value, json};
+
+use crate::test::DEVICE_VARIABLE;
 
 pub(super) const LAPTOP: &str = "laptop";
 pub(super) const LOG_FILE: &str = "log";
+/// Within the power budget of a laptop with [`sensors::LARGE_CHIP`].
 pub(super) const COOL_WATTS: u32 = 14;
 /// Above the power budget of every chip.
 pub(super) const HOT_WATTS: u32 = 90;
+const MINI_CHIP: &str = "Apple M4 Pro";
 
 pub(super) struct DemoMachine {
     pub(super) name: &'static str,
@@ -37,11 +41,10 @@ impl DemoMachine {
 
         let mut pomona = Command::new(programs.join("pomona"));
         machine.ports.configure(&mut pomona, &machine.state());
-        pomona
-            .env("POMONA_NODE_QUIC", "127.0.0.1:0")
-            .env("POMONA_ENGINE", engine)
-            .env("POMONA_PROBE_POWER", "false")
-            .env("POMONA_PROBE_SCRIPT", machine.readings());
+        sensors::configure(&mut pomona, &machine.readings());
+        pomona.env("POMONA_NODE_QUIC", "127.0.0.1:0").env("POMONA_ENGINE", engine);
+        // The launcher drops the caller's settings, but a machine whose GPU cannot compute needs this one.
+        pomona.envs(std::env::var_os(DEVICE_VARIABLE).map(|device| (DEVICE_VARIABLE, device)));
         fs::write(machine.launcher(), launcher_script(&pomona))?;
         fs::set_permissions(machine.launcher(), Permissions::from_mode(0o755))?;
         Ok(machine)
@@ -63,16 +66,10 @@ impl DemoMachine {
 
     /// Scripts the power. The other readings keep the real machine's state out of the story.
     pub(super) fn set_watts(&self, watts: u32) -> anyhow::Result<()> {
-        let readings = json!({
-            "power_watts": watts, "has_battery": self.name == LAPTOP, "on_battery": false, "low_power": false,
-            "pressure_percent": 10, "swapped_out_bytes": 0, "gpu_percent": 0, "indexing": false, "video": false,
-            "capture": false, "locked": false, "idle_s": 0,
-        });
-
-        // In one step, since a node takes half a file for none.
-        let draft = self.readings().with_extension("new");
-        fs::write(&draft, format!("{readings:#}\n"))?;
-        Ok(fs::rename(draft, self.readings())?)
+        let is_laptop = self.name == LAPTOP;
+        let chip = if is_laptop { sensors::LARGE_CHIP } else { MINI_CHIP };
+        let changes = json!({ "chip": chip, "has_battery": is_laptop, "power_watts": watts });
+        Ok(sensors::try_write(&self.readings(), &changes)?)
     }
 
     fn command(&self, arguments: &[&str]) -> Command {

@@ -26,6 +26,7 @@ pub(super) const ROWS: usize = 4;
 const INHERITED: [&str; 2] = [DISABLE_VARIABLE, "POMONA_ENGINE_DEVICE"];
 /// Readings of an idle machine: a busy one would shed the requests.
 const READINGS: &str = r#"{ "pressure_percent": 0, "memory_available_bytes": 4294967296, "on_battery": false,
+    "thermal": "nominal", "swap_used_bytes": 0, "swapped_out_bytes": 0,
     "low_power": false, "indexing": false, "video": false, "capture": false }"#;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for a graceful stop, in which a node ends its engine.

@@ -18,8 +18,8 @@ const REQUIRED_SENSORS: [&str; 2] = ["memory_total", "memory_available"];
 const QUARANTINE: &str = "com.apple.quarantine";
 
 pub(super) async fn system(engine: Option<PathBuf>) -> anyhow::Result<Finding> {
-    let (chip, os) = pomona_probe::chip_and_os();
-    let memory = pomona_probe::usable_memory();
+    let (chip, os) = pomona_probe::chip_and_os(None);
+    let memory = pomona_probe::usable_memory(None);
     let folder = engine.and_then(|engine| Some(engine.canonicalize().ok()?.parent()?.to_owned()));
     let mut quarantined = Vec::new();
     if let Some(folder) = folder.as_ref().filter(|_| pomona_common::platform::is_macos()) {
@@ -42,7 +42,7 @@ pub(super) async fn system(engine: Option<PathBuf>) -> anyhow::Result<Finding> {
     };
     Ok(finding.with(json!({
         "chip": chip, "architecture": std::env::consts::ARCH, "os": os, "memory_bytes": memory,
-        "is_laptop": pomona_probe::is_laptop(), "quarantined": quarantined,
+        "is_laptop": pomona_probe::has_battery(None), "quarantined": quarantined,
     })))
 }
 

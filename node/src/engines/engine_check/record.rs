@@ -62,7 +62,7 @@ impl Identity {
 }
 
 fn system() -> String {
-    let (chip, os) = pomona_probe::chip_and_os();
+    let (chip, os) = pomona_probe::chip_and_os(None);
     format!("{chip}, {os}")
 }
 

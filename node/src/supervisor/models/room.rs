@@ -20,7 +20,7 @@ impl Room<'_> {
         let Some(report) = self.status.report() else {
             return false;
         };
-        let Some(memory) = pomona_probe::usable_memory() else {
+        let Some(memory) = self.machine.usable_memory() else {
             return false;
         };
         let capacity = self.status.capacity();

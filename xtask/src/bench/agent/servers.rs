@@ -4,7 +4,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use pomona_rig::servers::{Server, mlx_lm};
-use pomona_rig::{Ports, Process};
+use pomona_rig::{Ports, Process, sensors};
+use tempfile::TempDir;
 
 use super::client::Endpoint;
 use super::scale::ScaleModels;
@@ -19,6 +20,8 @@ pub(super) struct Pomona {
     port: u16,
     names: Vec<&'static str>,
     _process: Process,
+    /// Outside the clone, whose path may be too long for a socket. Dropped after the process.
+    _state: TempDir,
 }
 
 impl Pomona {
@@ -31,12 +34,13 @@ impl Pomona {
         device: &str,
     ) -> anyhow::Result<Self> {
         let label = names.join("-");
-        let state = models.work.join(&label);
+        let state = tempfile::tempdir()?;
         for name in names {
-            model::import(&programs.join("pomona"), &state, name, &models.folder(name))?;
+            model::import(&programs.join("pomona"), state.path(), name, &models.folder(name))?;
         }
         let ports = Ports::free();
-        let mut command = cluster(programs, &state, "mlx", ports);
+        let mut command = cluster(programs, state.path(), "mlx", ports);
+        sensors::configure(&mut command, &sensors::calm_file());
         command
             .env("POMONA_KV_BUDGET_MIB", budget_mib.to_string())
             .env("POMONA_FIRST_MODEL", "none")
@@ -47,6 +51,7 @@ impl Pomona {
             port: ports.coordinator,
             names: names.to_vec(),
             _process: Process::serve(&mut command, &log, &ports.coordinator_url("/v1/ready"))?,
+            _state: state,
         };
         let see_log = || format!("see {}", log.display());
         for name in names {
