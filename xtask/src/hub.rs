@@ -64,6 +64,20 @@ pub(crate) const GRANITE: HubModel = HubModel {
     ],
 };
 
+pub(crate) const SMOLLM2: HubModel = HubModel {
+    repository: "HuggingFaceTB/SmolLM2-360M-Instruct",
+    folder: "smollm2-360m-instruct",
+    weights_sha256: "e6bffe7435d7ddc10fd3b9a9efd429dafbacb1cb17015fb5562664e7532bf86e",
+    files: &[
+        WEIGHTS,
+        "config.json",
+        "generation_config.json",
+        "special_tokens_map.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ],
+};
+
 pub(crate) const QWEN_CODER: HubModel = HubModel {
     repository: "Qwen/Qwen2.5-Coder-0.5B-Instruct-GGUF",
     folder: "qwen2.5-coder-0.5b",

@@ -66,12 +66,12 @@ enum Command {
         #[arg(long)]
         url: Option<String>,
     },
-    /// Set everything up and run the tests.
+    /// Set everything up and run the first tier of tests, which needs no root, browser or server.
     Test {
-        /// One of the longer tests, instead of the usual ones.
+        /// Other tests instead, such as the second tier.
         kind: Option<test::Kind>,
-        /// Only the usual tests that the changes since this revision can affect, such as HEAD or origin/main.
-        #[arg(long, value_name = "REV", conflicts_with = "kind")]
+        /// Only the tests of the tiers that the changes since this revision can affect, such as HEAD or origin/main.
+        #[arg(long, value_name = "REV")]
         since: Option<String>,
         #[command(flatten)]
         sequence: test::SequenceOptions,

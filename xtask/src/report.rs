@@ -5,13 +5,17 @@ use std::time::Instant;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
-const SLOWEST_TESTS: usize = 20;
+/// Number of tests that the summary prints.
+const COSTLIEST_TESTS: usize = 20;
+/// The file in `target` that has the times of all tests of the latest run.
+const TIMES_FILE: &str = "test-times.tsv";
 
 #[derive(Default)]
 pub(crate) struct Report {
     ran: Vec<StepTime>,
     tests: Vec<TestTime>,
     skipped: Vec<(String, String)>,
+    last_line: Option<&'static str>,
 }
 
 struct StepTime {
@@ -23,6 +27,8 @@ struct StepTime {
 pub(crate) struct TestTime {
     pub(crate) name: String,
     pub(crate) seconds: f64,
+    /// `None` for a test that was killed.
+    pub(crate) core_seconds: Option<f64>,
 }
 
 impl Report {
@@ -46,8 +52,13 @@ impl Report {
 
     pub(crate) fn add_tests(&mut self, tests: impl IntoIterator<Item = TestTime>) {
         self.tests.extend(tests);
-        self.tests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-        self.tests.truncate(SLOWEST_TESTS);
+        let cost = |test: &TestTime| test.core_seconds.unwrap_or(f64::INFINITY);
+        self.tests.sort_by(|a, b| cost(b).total_cmp(&cost(a)));
+    }
+
+    /// Sets the line with which the summary ends.
+    pub(crate) fn end_with(&mut self, line: &'static str) {
+        self.last_line = Some(line);
     }
 
     /// Notes that something was not done because this machine cannot.
@@ -85,10 +96,7 @@ impl Report {
         }
 
         if !self.tests.is_empty() {
-            println!("\nslowest tests:");
-        }
-        for test in &self.tests {
-            println!("  {:7.1} s  {}", test.seconds, test.name);
+            self.print_tests();
         }
 
         println!("\nran:");
@@ -100,6 +108,30 @@ impl Report {
         for (name, why) in &self.skipped {
             println!("  {name}: {why}");
         }
+
+        if let Some(line) = self.last_line {
+            println!("\n{line}");
+        }
+    }
+
+    fn print_tests(&self) {
+        let rows =
+            self.tests.iter().map(|test| format!("{:.2}\t{}\t{}\n", test.seconds, test.cost(), test.name));
+        let table: String = std::iter::once("seconds\tcore_seconds\ttest\n".to_owned()).chain(rows).collect();
+        match std::fs::write(crate::target().join(TIMES_FILE), table) {
+            Ok(()) => println!("\ncostliest tests (target/{TIMES_FILE} has all):"),
+            Err(error) => println!("\ncostliest tests (cannot write target/{TIMES_FILE}: {error}):"),
+        }
+
+        for test in self.tests.iter().take(COSTLIEST_TESTS) {
+            println!("  {:7.1} s  {:>7} core-s  {}", test.seconds, test.cost(), test.name);
+        }
+    }
+}
+
+impl TestTime {
+    fn cost(&self) -> String {
+        self.core_seconds.map_or("unknown".to_owned(), |core_seconds| format!("{core_seconds:.2}"))
     }
 }
 

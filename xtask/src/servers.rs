@@ -20,7 +20,6 @@ pub(crate) fn install() -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
         ("POMONA_TEST_LITELLM", python::install("litellm")?),
         ("POMONA_TEST_VLLM_MLX", vllm_mlx()?),
         ("POMONA_TEST_LLAMA_SERVER", llama_server()?),
-        ("POMONA_TEST_CODE_MODEL", crate::model::qwen()?),
         ("POMONA_TEST_OLLAMA", ollama()?),
     ])
 }

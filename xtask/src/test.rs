@@ -2,6 +2,8 @@
 
 mod affected;
 mod agent_day;
+mod core_seconds;
+mod environment;
 mod journeys;
 mod junit;
 mod nextest;
@@ -10,9 +12,11 @@ mod real_size;
 mod scenarios;
 mod selection;
 mod sequence;
+mod tiers;
 mod tools;
 mod usual;
 
+use std::path::Path;
 use std::process::Command;
 
 use clap::ValueEnum;
@@ -20,16 +24,23 @@ use clap::ValueEnum;
 use self::affected::TestSelection;
 use self::nextest::Built;
 pub(crate) use self::sequence::Options as SequenceOptions;
+use self::tiers::Tiers;
+use self::tools::TestTools;
+use self::usual::UsualTests;
 use crate::commands::{CI, RELEASE, cargo_test, run};
 use crate::report::Report;
 use crate::{
     bench, dist, git_install, hub, mlx, model, node, page, prometheus, python, released, servers, up,
 };
 
-/// Longer tests than those of every submission.
+/// Other tests than the first tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
-    /// Everything, with the long figures.
+    /// The second tier: real processes, the engine in f32, and tests that need root, a browser or a download.
+    Slow,
+    /// Both tiers, in one run.
+    All,
+    /// Both tiers, with `servers` and `install`.
     Full,
     /// Only the tests of real processes.
     E2e,
@@ -65,7 +76,7 @@ pub(crate) enum Kind {
     Servers,
     /// Coding agents and SDKs.
     Clients,
-    /// A real Gemma and a real Qwen against mlx-lm.
+    /// A real Gemma, Granite, SmolLM2 and Qwen against mlx-lm.
     Models,
     /// The page in Chromium; writes the pictures of the manual.
     Page,
@@ -83,7 +94,7 @@ const METAL_ON_CPU: &str = "metal-on-cpu";
 const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(runtime::metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";
 const KERNELS: &str = "package(pomona-engine) and test(/^layers::delta::|metal_source|kernel::|tiled::/)";
 
-/// The usual tests, those of them that the changes since a revision can affect, or one of the kinds.
+/// The first tier or one of the kinds. `since` keeps those tests of a tier that the changes since a revision can affect.
 pub(crate) fn test(
     kind: Option<Kind>,
     since: Option<&str>,
@@ -95,16 +106,22 @@ pub(crate) fn test(
             || !matches!(kind, Some(Kind::Cluster | Kind::Journeys | Kind::KvMove | Kind::Clients)),
         "these tests need Linux's network namespaces; `cargo xtask test` runs here"
     );
+    anyhow::ensure!(
+        since.is_none() || matches!(kind, None | Some(Kind::Slow | Kind::All)),
+        "--since selects among the two tiers: give it alone, or with `slow` or `all`"
+    );
     let selected = since.map_or(Ok(TestSelection::All), TestSelection::since)?;
-    report.step("set-up", mlx::ensure_for_packages)?;
+    report.step("set-up", if kind.is_none() { mlx::ensure } else { mlx::ensure_for_packages })?;
 
     // Their clients are so many that the tests themselves have to be optimised.
     let profile = if matches!(kind, Some(Kind::Cluster | Kind::Crowd)) { RELEASE } else { CI };
     let mut build = || report.step("build", || Built::build(profile));
+    let usual = |tiers, selected| UsualTests { tiers, selected, is_full: kind == Some(Kind::Full) };
     let mut command = match kind {
-        None => return usual::run(&selected, false, report),
-        Some(Kind::Full) => return usual::run(&selected, true, report),
-        Some(Kind::E2e) => return usual::run(&TestSelection::PROCESSES, false, report),
+        None => return usual(Tiers::First, &selected).run(report),
+        Some(Kind::Slow) => return usual(Tiers::Second, &selected).run(report),
+        Some(Kind::All | Kind::Full) => return usual(Tiers::Both, &selected).run(report),
+        Some(Kind::E2e) => return usual(Tiers::Both, &TestSelection::PROCESSES).run(report),
         Some(Kind::Metal) => return metal(&build()?, report),
         Some(Kind::Families) => return families(&build()?, report),
         Some(Kind::RealSize) => return real_size::long(&build()?.programs, report),
@@ -119,12 +136,12 @@ pub(crate) fn test(
         Some(Kind::Kernels) => kernels(&build()?),
         Some(Kind::Journeys) => long_journeys(&build()?, report)?,
         Some(Kind::Sequence) => sequence::command(&build()?, seeds),
-        Some(Kind::Servers) => other_servers(&build()?)?,
+        Some(Kind::Servers) => other_servers(&build()?, report)?,
         Some(Kind::Page) => page_with_pictures(&build()?)?,
         Some(Kind::Accept) => alone(&build()?, selection::ACCEPT.filterset)?,
         Some(Kind::Alerts) => alerts(&build()?)?,
         Some(Kind::Rack) => build()?.tests(selection::RACK.filterset),
-        Some(Kind::Models) => models(&build()?)?,
+        Some(Kind::Models) => models(&build()?, report)?,
         Some(Kind::Agent) => agent(&build()?, report)?,
     };
     nextest::run("tests", &mut command, report)
@@ -194,14 +211,21 @@ fn alerts(built: &Built) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-fn other_servers(built: &Built) -> anyhow::Result<Command> {
-    let mut command = alone(built, selection::SERVERS.filterset)?;
-    command.envs(servers::install()?);
+fn other_servers(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
+    let mut tools = TestTools::default();
+    tools.add_servers(report)?;
+
+    let filterset = format!("({}) and {}", selection::SERVERS.filterset, selection::all_but(&tools.skipped));
+    let mut command = alone(built, &filterset)?;
+    command.envs(tools.variables);
     Ok(command)
 }
 
-fn models(built: &Built) -> anyhow::Result<Command> {
-    let families = std::env::join_paths(model::other_families()?)?;
+fn models(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
+    let mut families = vec![model::gemma()?, hub::GRANITE.download()?, hub::SMOLLM2.download()?];
+    families.extend(report.require("a real Qwen against mlx-lm", model::qwen())?);
+    let families = std::env::join_paths(families)?;
+
     let packages = ["pytorch-cpu==2.13.0", "transformers==4.57.6", "sentence-transformers==5.3.0"];
     let with_torch = crate::conda::install("sentence-transformers", &packages)?;
     let mut command = alone(built, selection::MODELS.filterset)?;
@@ -257,48 +281,45 @@ fn clients(built: &Built, report: &mut Report) -> anyhow::Result<()> {
 
 /// The same command in a network namespace of its own.
 fn on_loopback_only(inner: &Command) -> Command {
-    let variables = inner.get_envs().filter_map(|(name, value)| Some((name, value?)));
-    let mut command = Command::new("unshare");
-    command
+    let mut unshare = Command::new("unshare");
+    unshare
         .args(["--map-root-user", "--net", "sh", "-c"])
         .args(["ip link set lo up && exec \"$@\"", "sh"])
-        .arg(inner.get_program())
-        .args(inner.get_args())
-        .current_dir(crate::root())
-        .envs(variables);
-    command
+        .current_dir(crate::root());
+    pomona_rig::wrapped(unshare, inner)
 }
 
 /// The tests that have a long form, then all scenarios.
 fn cluster(built: &Built, report: &mut Report) -> anyhow::Result<()> {
-    let long_forms =
-        "binary(=restored) or (binary(=e2e) and test(/^(backups|sleep)::|clients_of_a_shared_hostname/))";
+    let long_forms = "(package(=pomona-raft) and test(/^restored::/)) \
+                      or (binary(=e2e) and test(/^(backups|sleep)::|clients_of_a_shared_hostname/))";
     let mut command = alone(built, long_forms)?;
     command
         .env("POMONA_TEST_RESTORES", "200")
         .env("POMONA_TEST_CLUSTER", "full")
         .env("POMONA_TEST_CLIENTS", python::install("clients")?);
-    run("nextest", &mut command)?;
+    nextest::run("long forms", &mut command, report)?;
     scenarios(RELEASE, &[], report)
 }
 
 /// One scenario on the optimised programs.
 fn measure_product(name: &str, report: &mut Report) -> anyhow::Result<()> {
     let programs = report.step("product", up::build)?;
-    let mut command = cargo_test("cluster", CI);
-    command.env("POMONA_TEST_PROGRAMS", programs);
-    run_scenarios(command, &["--exact", name], report)
+    run_scenarios(CI, &programs, &["--exact", name], report)
 }
 
 fn scenarios(profile: &str, names: &[&str], report: &mut Report) -> anyhow::Result<()> {
-    run_scenarios(cargo_test("cluster", profile), names, report)
+    run_scenarios(profile, &crate::target().join(profile), names, report)
 }
 
 /// Scenarios of `tests/cluster` in full, all or those that `names` selects. The last line is their figures as JSON.
-fn run_scenarios(mut command: Command, names: &[&str], report: &mut Report) -> anyhow::Result<()> {
+fn run_scenarios(profile: &str, programs: &Path, names: &[&str], report: &mut Report) -> anyhow::Result<()> {
+    let mut command = cargo_test("cluster", profile);
+    environment::remove_settings(&mut command);
     command
         .args(["--", "--include-ignored"])
         .args(names)
+        .env("POMONA_TEST_PROGRAMS", programs)
         .env("POMONA_TEST_GGUF", model::gguf()?)
         .env("POMONA_TEST_CLUSTER", "full");
     if names.is_empty() || names.contains(&"update") {

@@ -367,7 +367,7 @@ fn session() -> [Message; 9] {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn published_templates_show_the_images_of_every_role() {
     for (name, tiny, results) in PUBLISHED {
         let model = published(name, tiny);
@@ -382,7 +382,7 @@ fn published_templates_show_the_images_of_every_role() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn a_screenshot_keeps_the_tool_loop_before_it_cached() {
     let (session, tools) = (session(), [tool("Takes a screenshot.")]);
     for (name, tiny, _) in PUBLISHED {

@@ -57,12 +57,13 @@ fn read_file() -> Value {
 
 #[expect(clippy::expect_used, reason = "a test")]
 fn templates() -> PathBuf {
-    let folder = std::env::var_os("POMONA_TEST_VOCABULARIES").expect("the variable of `cargo xtask test`");
+    let folder =
+        std::env::var_os("POMONA_TEST_VOCABULARIES").expect("the variable of `cargo xtask test slow`");
     PathBuf::from(folder).join("templates")
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn agent_requests_render_in_every_template() {
     let folder = templates();
     let tool = read_file();
@@ -154,7 +155,7 @@ fn encode(model: &ModelText, messages: &[Message]) -> EncodedChat {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn later_prompts_share_the_boundaries_of_real_templates() {
     let folder = templates();
     let mut tool_loop = agent_messages();
@@ -240,7 +241,7 @@ fn prompt(model: &ModelText, messages: &[Message], tools: &[Value]) -> Result<St
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn every_template_accepts_an_irregular_conversation() {
     let (session, tools) = (untidy_session(), untidy_tools());
     let (mut failed, mut count) = (Vec::new(), 0);
@@ -270,7 +271,7 @@ fn every_template_accepts_an_irregular_conversation() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn adapted_prompts_are_prefix_stable_for_any_line_ending() {
     let (mut session, tools) = (untidy_session(), untidy_tools());
     // Templates themselves drop the reasoning of earlier questions.

@@ -24,7 +24,7 @@ const PROMPT_TOKENS: usize = 13_000;
 
 fn folder(variable: &str) -> PathBuf {
     let folder = std::env::var_os(variable);
-    folder.expect("a variable of `cargo xtask test`").into()
+    folder.expect("a variable of `cargo xtask test slow`").into()
 }
 
 fn tokenizer() -> CoreBPE {
@@ -69,7 +69,7 @@ fn coverage(prompt: &[u32], answer: &[u32]) -> (f64, f64) {
 }
 
 #[test]
-#[ignore = "needs Qwen's vocabulary and texts: `cargo xtask test`"]
+#[ignore = "needs Qwen's vocabulary and texts: `cargo xtask test slow`"]
 fn lean_drafts_cover_98_percent_of_english_chinese_and_code() {
     let tokenizer = tokenizer();
     let tokens = |text: String| tokenizer.encode_ordinary(&text)[..TEXT_TOKENS].to_vec();
@@ -95,7 +95,7 @@ fn lean_drafts_cover_98_percent_of_english_chinese_and_code() {
 }
 
 #[test]
-#[ignore = "needs Qwen's vocabulary and texts: `cargo xtask test`"]
+#[ignore = "needs Qwen's vocabulary and texts: `cargo xtask test slow`"]
 fn drafts_cover_99_percent_of_other_languages_after_an_english_prompt() {
     let tokenizer = tokenizer();
     let english = tokenizer.encode_ordinary(&prose("book"));

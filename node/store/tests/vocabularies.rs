@@ -36,11 +36,11 @@ fn text_of(vocabulary: &Gguf) -> ModelText {
 
 fn published() -> PathBuf {
     let folder = std::env::var_os("POMONA_TEST_VOCABULARIES");
-    PathBuf::from(folder.expect("the variable of `cargo xtask test`"))
+    PathBuf::from(folder.expect("the variable of `cargo xtask test slow`"))
 }
 
 #[test]
-#[ignore = "needs published vocabularies: `cargo xtask test`"]
+#[ignore = "needs published vocabularies: `cargo xtask test slow`"]
 fn tokens_match_the_reference_tokenizers() {
     let folder = published();
     let (mut wrong, mut compared) = (Vec::new(), 0);
@@ -157,7 +157,7 @@ fn message(letter: char) -> Message {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn templates_for_files_without_one_give_the_makers_prompts() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/gguf");
     let tools = tools();

@@ -138,7 +138,7 @@ fn import_real(programs: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
         let folder = model::import(&programs.join("pomona"), &state, &name, &file)?;
         Ok((format!("real {name}"), folder))
     };
-    model::other_families()?.into_iter().map(import).collect()
+    [model::gemma()?, model::qwen()?].into_iter().map(import).collect()
 }
 
 fn start(programs: &Path, packages: &Path, source: &Path) -> anyhow::Result<Rivals> {

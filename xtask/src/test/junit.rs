@@ -1,19 +1,14 @@
 //! Reads the tests' durations from nextest's JUnit report.
 
-use crate::report::TestTime;
-
-/// The tests of a report. Their names are Rust's paths, which XML does not escape.
-pub(super) fn test_times(xml: &str) -> Vec<TestTime> {
+/// The names and seconds of a report's tests. The names are Rust's paths, which XML does not escape.
+pub(super) fn test_seconds(xml: &str) -> Vec<(String, f64)> {
     let tags = xml.split("<testcase").skip(1).filter_map(|rest| Some(rest.split_once('>')?.0));
-    tags.filter_map(test_time).collect()
+    tags.filter_map(name_and_seconds).collect()
 }
 
-fn test_time(tag: &str) -> Option<TestTime> {
+fn name_and_seconds(tag: &str) -> Option<(String, f64)> {
     let attribute = |name: &str| Some(tag.split_once(&format!(" {name}=\""))?.1.split_once('"')?.0);
-    Some(TestTime {
-        name: format!("{} {}", attribute("classname")?, attribute("name")?),
-        seconds: attribute("time")?.parse().ok()?,
-    })
+    Some((format!("{} {}", attribute("classname")?, attribute("name")?), attribute("time")?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -30,7 +25,7 @@ mod tests {
                 </testcase>
             </testsuite></testsuites>"#;
 
-        let times = Vec::from_iter(test_times(xml).into_iter().map(|test| (test.name, test.seconds)));
+        let times = test_seconds(xml);
         let name = |test: &str| format!("pomona-link::integration join::{test}");
         assert_eq!(times, [(name("once"), 0.25), (name("twice"), 8.5)]);
     }

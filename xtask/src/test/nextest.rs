@@ -4,11 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::junit;
-use crate::commands::{self, WORKSPACE, build_tool, cargo, cargo_all, exists, output};
+use serde_json::Value;
+
+use super::{core_seconds, environment, junit};
+use crate::commands::{self, WORKSPACE, build_tool, cargo, cargo_all, output};
+use crate::python;
 use crate::report::{Report, TestTime};
 
-const VERSION: &str = "0.9.143";
 /// Tests and the programs that they start; no documentation has examples that run.
 const TARGETS: [&str; 4] = ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine"];
 
@@ -47,15 +49,36 @@ impl Built {
 
     /// The command that runs the tests of a filterset, ignored ones too. It fails if there are none.
     pub(super) fn tests(&self, filterset: &str) -> Command {
-        let mut command = self.nextest("run");
+        let mut command = self.without_cargo("run");
+        environment::remove_settings(&mut command);
         command
-            .arg("--binaries-metadata")
-            .arg(self.binaries())
-            .arg("--cargo-metadata")
-            .arg(self.metadata())
             .args(["--run-ignored", "all", "--no-tests", "fail", "--filterset", filterset])
             .env("POMONA_TEST_PROGRAMS", &self.programs)
-            .env("POMONA_TEST_CACHED_IDS", self.cached_ids());
+            .env("POMONA_TEST_CORE_SECONDS", core_seconds_folder());
+        if cfg!(target_os = "linux") {
+            command.env("POMONA_TEST_CACHED_IDS", self.cached_ids());
+        }
+        command
+    }
+
+    /// Returns the filterset of the ignored tests among those of this one. A filterset cannot ask for that attribute.
+    pub(super) fn ignored_tests(&self, filterset: &str) -> anyhow::Result<String> {
+        let mut list = self.without_cargo("list");
+        list.args(["--run-ignored", "only", "--message-format", "json", "--filterset", filterset]);
+        let listed: Value = serde_json::from_str(&output("nextest list", &mut list)?)?;
+
+        let mut filters = vec!["none()".to_owned()];
+        for (binary, suite) in listed["rust-suites"].as_object().into_iter().flatten() {
+            let tests = suite["testcases"].as_object().into_iter().flatten();
+            let matching = tests.filter(|(_, test)| test["filter-match"]["status"] == "matches");
+            filters.extend(matching.map(|(name, _)| format!("(binary_id(={binary}) and test(={name}))")));
+        }
+        Ok(filters.join(" or "))
+    }
+
+    fn without_cargo(&self, subcommand: &str) -> Command {
+        let mut command = self.nextest(subcommand);
+        command.arg("--binaries-metadata").arg(self.binaries()).arg("--cargo-metadata").arg(self.metadata());
         command
     }
 
@@ -65,7 +88,7 @@ impl Built {
         command
     }
 
-    /// The library that `.config/nextest.toml` preloads into the engine's tests.
+    /// The library that `run-test.sh` preloads into the engine's tests.
     fn cached_ids(&self) -> PathBuf {
         self.programs.join("cached_ids.so")
     }
@@ -83,27 +106,31 @@ impl Built {
 pub(super) fn run(step: &str, command: &mut Command, report: &mut Report) -> anyhow::Result<()> {
     let junit = crate::target().join("nextest/default/junit.xml");
     let _ = fs::remove_file(&junit);
+    let _ = fs::remove_dir_all(core_seconds_folder());
+    fs::create_dir_all(core_seconds_folder())?;
+
     let result = report.step(step, || commands::run("nextest", command));
 
-    let times = junit::test_times(&fs::read_to_string(junit).unwrap_or_default());
-    report.add_tests(
-        times.into_iter().map(|test| TestTime { name: format!("{} ({step})", test.name), ..test }),
-    );
+    let core_seconds = core_seconds::read(&core_seconds_folder());
+    let times = junit::test_seconds(&fs::read_to_string(junit).unwrap_or_default());
+    report.add_tests(times.into_iter().map(|(name, seconds)| TestTime {
+        seconds,
+        core_seconds: core_seconds.get(&name).copied(),
+        name: format!("{name} ({step})"),
+    }));
     result
 }
 
-/// Finds cargo-nextest, or builds it into `target/`.
+/// The folder in which `run-test.sh` leaves its records.
+fn core_seconds_folder() -> PathBuf {
+    crate::target().join("nextest/core-seconds")
+}
+
+/// Finds a cargo-nextest that is new enough for `.config/nextest.toml`, or downloads one into `target/`.
 fn install() -> anyhow::Result<PathBuf> {
-    if exists("cargo-nextest") {
+    let checked = build_tool("cargo-nextest").args(["nextest", "show-config", "version"]).output();
+    if checked.is_ok_and(|checked| checked.status.success()) {
         return Ok("cargo-nextest".into());
     }
-    let root = crate::target().join("nextest");
-    let program = root.join("bin/cargo-nextest");
-    if !program.exists() {
-        println!("building cargo-nextest, once; https://nexte.st has ready-made ones");
-        let mut install = cargo();
-        install.args(["install", "--locked", "--debug", "cargo-nextest", "--version", VERSION]);
-        commands::run("cargo install", install.arg("--root").arg(root))?;
-    }
-    Ok(program)
+    Ok(python::install("nextest")?.join("bin/cargo-nextest"))
 }

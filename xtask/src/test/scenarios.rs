@@ -7,7 +7,7 @@ use crate::bench::agent::check_counts;
 use crate::commands::run;
 
 fn programs() -> PathBuf {
-    std::env::var_os("POMONA_TEST_PROGRAMS").expect("run this test through `cargo xtask test`").into()
+    std::env::var_os("POMONA_TEST_PROGRAMS").expect("run this test through `cargo xtask test slow`").into()
 }
 
 #[test]

@@ -51,6 +51,10 @@ pub(super) const SERVERS: Group = Group {
     name: "mlx-lm, vllm-mlx, llama-server, Ollama and LiteLLM",
     filterset: "binary(=e2e) and test(/^litellm::|^fill::|^adopted::.*_is_adopted$|a_live_mlx_lm/)",
 };
+pub(super) const CODE_MODEL: Group = Group {
+    name: "inline completion with Qwen2.5-Coder, beside llama-server",
+    filterset: "binary(=e2e) and test(/^fill::/)",
+};
 pub(super) const UPDATE: Group =
     Group { name: "update of the released versions", filterset: "binary(=cluster) and test(=update)" };
 pub(super) const LONG_SCENARIOS: Group = Group {
@@ -78,7 +82,8 @@ pub(super) const MONITORING: Group =
 pub(super) const ALERTS: Group =
     Group { name: "alerts of an outage", filterset: "binary(=e2e) and test(/^monitoring::outage::/)" };
 pub(super) const JOURNEYS: Group = Group { name: "the guide's commands", filterset: "binary(=journeys)" };
-pub(super) const ZSH: Group = Group { name: "commands pasted into zsh", filterset: "test(/zsh/)" };
+pub(super) const ZSH: Group =
+    Group { name: "commands pasted into zsh", filterset: "binary(=tidy) and test(/^zsh::/)" };
 pub(super) const MAC_DISK: Group = Group {
     name: "tests on a disk that ignores letter case",
     filterset: "test(/case_insensitive_disk/) or (binary(=journeys) and test(=guide_on_macs))",

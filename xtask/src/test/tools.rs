@@ -1,4 +1,4 @@
-//! Installs the programs and data that the usual tests need.
+//! Installs the programs and data that the second tier of tests needs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +10,7 @@ use crate::report::Report;
 use crate::{conda, model, page, prometheus, python, servers};
 
 /// The outcome of the installation.
+#[derive(Default)]
 pub(super) struct TestTools {
     /// The variables by which tests find them.
     pub(super) variables: Vec<(&'static str, PathBuf)>,
@@ -47,6 +48,16 @@ impl TestTools {
             skipped.push(selection::DRAFT_COVERAGE);
         }
         Ok(Self { variables, skipped })
+    }
+
+    /// Adds other programs' servers. Only one test needs Qwen, so the others run where it does not download.
+    pub(super) fn add_servers(&mut self, report: &mut Report) -> anyhow::Result<()> {
+        self.variables.extend(servers::install()?);
+        match report.require(selection::CODE_MODEL.name, model::qwen())? {
+            Some(file) => self.variables.push(("POMONA_TEST_CODE_MODEL", file)),
+            None => self.skipped.push(selection::CODE_MODEL),
+        }
+        Ok(())
     }
 }
 

@@ -1,14 +1,16 @@
-//! The usual tests: what `cargo xtask test` runs without a kind.
+//! The usual tests, in their two tiers: `cargo xtask test` and `cargo xtask test slow`.
 
 use anyhow::anyhow;
 
 use super::affected::{ENGINE, TestSelection};
+use super::environment;
 use super::nextest::Built;
 use super::selection::{self, Group};
+use super::tiers::{LEFT_OUT, Tiers};
 use super::tools::TestTools;
 use crate::commands::CI;
 use crate::report::{Report, in_ci};
-use crate::{dist, idle, servers, up};
+use crate::{dist, idle, up};
 
 /// Tests that only their own kind runs.
 const LONG_TESTS: [(Group, &str); 11] = [
@@ -25,23 +27,81 @@ const LONG_TESTS: [(Group, &str); 11] = [
     (selection::FAMILIES, "families"),
 ];
 
-/// Builds and runs the selected tests, and in CI `verify` too. `is_full` adds those of `cargo xtask test full`.
-pub(super) fn run(selected: &TestSelection, is_full: bool, report: &mut Report) -> anyhow::Result<()> {
-    let (built, tools) = build_and_install(report)?;
-    let tests = |report: &mut Report| run_tests(&built, tools, selected, is_full, report);
-    if in_ci() {
-        idle::verify_beside(report, tests)?;
-    } else {
-        report.skip("format, lints and documentation", "`cargo xtask verify` checks them");
-        tests(report)?;
+/// The tests of one run.
+pub(super) struct UsualTests<'a> {
+    pub(super) tiers: Tiers,
+    pub(super) selected: &'a TestSelection,
+    /// Adds the tests of `cargo xtask test full`.
+    pub(super) is_full: bool,
+}
+
+impl UsualTests<'_> {
+    /// Builds and runs them. In CI, `verify` runs beside the second tier, whose tests leave it time while they wait.
+    pub(super) fn run(&self, report: &mut Report) -> anyhow::Result<()> {
+        if !self.tiers.has_second() {
+            report.end_with(LEFT_OUT);
+            let built = report.step("build", || Built::build(CI))?;
+            return self.run_tests(&built, TestTools::default(), report);
+        }
+
+        let (built, tools) = build_and_install(report)?;
+        let tests = |report: &mut Report| {
+            let tools = self.prepare_second_tier(&built, tools, report)?;
+            self.run_tests(&built, tools, report)
+        };
+        if in_ci() {
+            idle::verify_beside(report, tests)?;
+        } else {
+            report.skip("format, lints and documentation", "`cargo xtask verify` checks them");
+            tests(report)?;
+        }
+
+        if self.is_full {
+            // With the features that programs have by themselves, as people build them.
+            report.step("product", up::build)?;
+            super::install(&built, report)?;
+        }
+        Ok(())
     }
 
-    if is_full {
-        // With the features that programs have by themselves, as people build them.
-        report.step("product", up::build)?;
-        super::install(&built, report)?;
+    /// Packs the programs, and adds the long tests to those that are skipped.
+    fn prepare_second_tier(
+        &self,
+        built: &Built,
+        mut tools: TestTools,
+        report: &mut Report,
+    ) -> anyhow::Result<TestTools> {
+        if self.selected.has_process_tests() {
+            report.step("packages", || dist::pack(&built.programs, &built.programs.join("dist"), None))?;
+        }
+
+        let mut long = LONG_TESTS.to_vec();
+        match self.is_full {
+            true => tools.add_servers(report)?,
+            false => long.push((selection::SERVERS, "servers")),
+        }
+        for (group, kind) in long {
+            report.skip(group.name, &format!("long; `cargo xtask test {kind}` runs it"));
+            tools.skipped.push(group);
+        }
+        Ok(tools)
     }
-    Ok(())
+
+    fn run_tests(&self, built: &Built, tools: TestTools, report: &mut Report) -> anyhow::Result<()> {
+        let (selected, tiers) = (self.selected.filterset(), self.tiers.filterset(built)?);
+        let mut command =
+            built.tests(&format!("({selected}) and ({tiers}) and {}", selection::all_but(&tools.skipped)));
+        environment::remove_proxies(&mut command);
+        // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
+        command.envs(tools.variables).env("OPENBLAS_NUM_THREADS", "1");
+        super::nextest::run("tests", &mut command, report)?;
+
+        // A run of nextest has each test once, so the second back end needs a run of its own.
+        if self.tiers.has_first() && self.selected.has_package(ENGINE) {
+            super::metals_paths(built, self.is_full, report)?;
+        }
+        Ok(())
+    }
 }
 
 fn build_and_install(report: &mut Report) -> anyhow::Result<(Built, TestTools)> {
@@ -56,39 +116,4 @@ fn build_and_install(report: &mut Report) -> anyhow::Result<(Built, TestTools)> 
     });
     report.append(of_tools);
     ready
-}
-
-fn run_tests(
-    built: &Built,
-    tools: TestTools,
-    selected: &TestSelection,
-    is_full: bool,
-    report: &mut Report,
-) -> anyhow::Result<()> {
-    if selected.has_process_tests() {
-        report.step("packages", || dist::pack(&built.programs, &built.programs.join("dist"), None))?;
-    }
-
-    let TestTools { mut variables, mut skipped } = tools;
-    let mut long = LONG_TESTS.to_vec();
-    match is_full {
-        true => variables.extend(servers::install()?),
-        false => long.push((selection::SERVERS, "servers")),
-    }
-    for (group, kind) in long {
-        report.skip(group.name, &format!("long; `cargo xtask test {kind}` runs it"));
-        skipped.push(group);
-    }
-
-    let mut command =
-        built.tests(&format!("({}) and {}", selected.filterset(), selection::all_but(&skipped)));
-    // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
-    command.envs(variables).env("OPENBLAS_NUM_THREADS", "1");
-    super::nextest::run("tests", &mut command, report)?;
-
-    // A run of nextest has each test once, so the second back end needs a run of its own.
-    if selected.has_package(ENGINE) {
-        super::metals_paths(built, is_full, report)?;
-    }
-    Ok(())
 }

@@ -164,7 +164,7 @@ fn fnv1a(text: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn prompts_equal_those_of_transformers() {
     let (golden, messages) = (golden(), messages());
     for (name, hashes) in golden["hashes"].as_object().unwrap() {
@@ -179,7 +179,7 @@ fn prompts_equal_those_of_transformers() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn calls_and_reasoning_that_a_template_writes_are_read_back() {
     let messages = messages();
     // These templates show no calls, so the adapter writes them.
@@ -206,7 +206,7 @@ fn one_call() -> Vec<Message> {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn forced_calls_have_the_format_of_the_template() {
     let messages = one_call();
     for (name, end) in FAMILIES {
@@ -228,7 +228,7 @@ fn forced_calls_have_the_format_of_the_template() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn a_forced_call_keeps_the_cached_prefix() {
     let messages = messages();
     for (name, _) in FAMILIES {
@@ -243,7 +243,7 @@ fn a_forced_call_keeps_the_cached_prefix() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn strict_tools_allow_only_valid_calls_with_key_tags() {
     let messages = one_call();
     let has_key_tags = |name: &str| ["GLM", "ling", "Laguna"].iter().any(|part| name.contains(part));
@@ -258,7 +258,7 @@ fn strict_tools_allow_only_valid_calls_with_key_tags() {
 }
 
 #[test]
-#[ignore = "needs published templates: `cargo xtask test`"]
+#[ignore = "needs published templates: `cargo xtask test slow`"]
 fn muse_glimmer_gets_its_effort_and_its_tools_once() {
     let mut model = Model::new("muse-glimmer", &MARKS);
     let mut messages = messages();

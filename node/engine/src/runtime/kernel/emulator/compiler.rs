@@ -21,7 +21,7 @@ const CLANG: (&str, &str) = (
 const GCC: (&str, &str) =
     ("g++", "-fsanitize=thread,bounds-strict,object-size,alignment,integer-divide-by-zero");
 const SYSTEM: (&str, &str) = if cfg!(target_os = "macos") { CLANG } else { GCC };
-/// Path of clang 18 or later. `cargo xtask test` sets it.
+/// Path of clang 18 or later. `cargo xtask test slow` sets it.
 const CLANG_VARIABLE: &str = "POMONA_TEST_CLANG";
 const COMMON_FLAGS: &str = "-std=c++20 -fno-exceptions";
 /// A fortified `longjmp` refuses to change stacks.
