@@ -1,7 +1,7 @@
 """Runs Pomona's programs with models at real size, on a Metal device that computes nothing.
 
 `cargo xtask test slow` runs the short form, and `cargo xtask test real-size` the long one. docs/reference/real-size.md says
-what the device models. `--long --only "against mlx-lm" --write-manual` rewrites only that page's tables, and needs the
+what the device models. `--long --only modelled --write-manual` rewrites only that page's tables, and needs the
 packages of xtask/mlx/oracle.txt.
 """
 

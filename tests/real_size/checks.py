@@ -7,18 +7,23 @@ from functools import partial
 import cases
 import comparison
 import device_failures
+import drafts
 import loads
 import manual
 import pipeline
 from node import Product
 from simulator import Mac
 
+# For the recommended models against mlx-lm, on chips from M4 on.
 MIN_PREFILL_RATIO = 0.9
+MIN_DECODE_RATIO = 1
 REWRITE_HINT = "`POMONA_TEST_WRITE_MANUAL=1 cargo xtask test real-size` updates its table"
 # The short form loads these models on every Mac of the table of contexts, and the others on one.
 RECOMMENDED = ("Qwen3.5-9B", cases.DENSE, cases.EXPERTS)
 USUAL_MAC = Mac("M4 Pro", 32)
 SMALLEST_RECOMMENDATION = ("Qwen3.5-4B", Mac("M1", 8, 8))
+# These follow every change of the engine, so a difference from the manual is no failure.
+MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS)
 
 
 @dataclass(frozen=True)
@@ -35,13 +40,13 @@ class Plan:
         self._product = product
         self._is_long = is_long
         self._rewrites = rewrites
-        self._tables = {table: table.rows() for table in (manual.CONTEXTS, manual.COUNTS, manual.SPEEDS)}
+        self._tables = {table: table.rows() for table in (manual.CONTEXTS, *MODELLED_TABLES)}
 
     def checks(self) -> list[Check]:
-        return [*self._cases(), *self._comparisons(), *self._contexts(), *self._recommendations()]
+        return [*self._cases(), *self._comparisons(), *self._rounds(), *self._contexts(), *self._recommendations()]
 
     def print_tables(self) -> None:
-        for table in (manual.COUNTS, manual.SPEEDS):
+        for table in MODELLED_TABLES:
             print("", table.header(), *map(manual.format_row, self._tables[table]), sep="\n")
 
     def write_manual(self) -> None:
@@ -76,21 +81,30 @@ class Plan:
     def _comparisons(self) -> list[Check]:
         rows = self._tables[manual.COUNTS] if self._is_long else []
         return [
-            Check(f"against mlx-lm: {title} at {context}", partial(self._compare, index, title, context))
-            for index, (title, context, *_) in enumerate(rows)
+            Check(f"modelled: {title} on {mac} at {context}", partial(self._compare, index, title, mac, context))
+            for index, (title, mac, context, *_) in enumerate(rows)
         ]
 
-    def _compare(self, index: int, title: str, context: str) -> str:
-        found = comparison.compare(self._product, title, int(context.replace(",", "")))
-        # These follow every change of the engine, so a difference from the manual is no failure.
-        self._tables[manual.COUNTS][index][2:] = found.counts()
-        self._tables[manual.SPEEDS][index][2:] = found.speeds()
+    def _compare(self, index: int, title: str, mac: str, context: str) -> str:
+        found = comparison.compare(self._product, title, Mac.parse(mac), int(context.replace(",", "")))
+        self._tables[manual.COUNTS][index][3:] = found.counts()
+        self._tables[manual.SPEEDS][index][3:] = found.speeds()
         figures = (
-            f"modelled prefill at {found.prefill_ratio:.2f} of mlx-lm's, decode at {found.decode_ratio:.2f}; "
+            f"modelled prefill at {found.prefill_ratio:.3f} of mlx-lm's, decode at {found.decode_ratio:.3f}; "
             f"a step has {found.ours.step_launches:,.0f} launches against {found.peer.step_launches:,.0f}"
         )
-        assert title != cases.EXPERTS or found.prefill_ratio >= MIN_PREFILL_RATIO, figures
+        if title in RECOMMENDED and mac.startswith(("M4", "M5")):
+            assert found.prefill_ratio >= MIN_PREFILL_RATIO and found.decode_ratio > MIN_DECODE_RATIO, figures
         return figures
+
+    def _rounds(self) -> list[Check]:
+        rows = self._tables[manual.DRAFTS] if self._is_long else []
+        return [Check(f"modelled: drafts of {row[0]} on {row[1]}", partial(self._round, row)) for row in rows]
+
+    def _round(self, row: manual.Row) -> str:
+        title, mac, depth, *_ = row
+        row[3:] = drafts.round_figures(self._product, title, Mac.parse(mac), int(depth))
+        return manual.format_row(row)
 
     def _contexts(self) -> list[Check]:
         return [

@@ -41,8 +41,9 @@ RECOMMENDATIONS = Table(Path(__file__).with_name("recommendations.md"), "| chip 
 CONTEXTS = Table("models.md", "| model | 16 GB | 24 GB | 32 GB, GPU limit of two thirds | 32 GB | 48 GB | 64 GB |")
 # The columns of that table. A context does not depend on the chip.
 CONTEXT_MACS = [Mac("M4 Pro", *memory) for memory in ((16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9))]
-COUNTS = Table("real-size.md", "| model | context | chunk |")
-SPEEDS = Table("real-size.md", "| model | context | modelled prefill")
+COUNTS = Table("real-size.md", "| model | Mac | context | chunk |")
+SPEEDS = Table("real-size.md", "| model | Mac | context | modelled prefill")
+DRAFTS = Table("real-size.md", "| model | Mac | drafts |")
 
 
 def recommendations() -> list[tuple[str, Mac]]:

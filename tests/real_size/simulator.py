@@ -8,7 +8,7 @@ from pathlib import Path
 
 SOURCES = Path(__file__).with_name("device")
 GIB = 1 << 30
-# TFLOPS and GB/s that kernels reach. They are assumptions, and only those of the M4 Pro enter published figures.
+# TFLOPS and GB/s that kernels reach. They are assumptions.
 # Chips of other generations get the speeds of the M4 of their tier.
 SPEEDS = {"": (3.5, 100), "Pro": (7, 230), "Max": (14, 460), "Ultra": (28, 700)}
 M5_FLOPS_FACTOR = 3
@@ -23,6 +23,12 @@ class Mac:
     def __str__(self) -> str:
         limit = "" if self.gpu_twelfths == 9 else f", GPU limit of {self.gpu_twelfths}/12"
         return f"{self.chip} with {self.memory_gib} GB{limit}"
+
+    @staticmethod
+    def parse(cell: str) -> "Mac":
+        """Reads a cell of the manual, such as `M4 Pro, 32 GB`. A star marks the GPU limit of two thirds."""
+        chip, memory = cell.split(", ")
+        return Mac(chip, int(memory.split()[0]), 8 if memory.endswith("*") else 9)
 
 
 @dataclass(frozen=True)
@@ -58,6 +64,11 @@ class Evaluation:
     product_rows: int
     chunk_rows: int
     expert_rows: int
+    sorted_values: int
+    sort_seconds: float
+    dense_flops: float
+    tiled_flops: float
+    counted_values: int
     seconds: float
     # Whether the host had waited for all earlier work, so that the GPU idled while this was built.
     starts_idle: bool
@@ -109,6 +120,10 @@ def seconds(evaluations: list[Evaluation]) -> float:
 
 def launches(evaluations: list[Evaluation]) -> int:
     return sum(evaluation.launches for evaluation in evaluations)
+
+
+def sorted_values(evaluations: list[Evaluation]) -> int:
+    return sum(evaluation.sorted_values for evaluation in evaluations)
 
 
 def idle_waits(evaluations: list[Evaluation]) -> int:

@@ -22,6 +22,7 @@ struct Chip {
   // Metal's recommended working set.
   size_t gpu_limit = strtoull(required_variable("NULL_METAL_GPU_BYTES"), nullptr, 10);
   bool has_tensor_units = name.find("M5") != std::string::npos;
+  bool has_wide_gemv = name.find("M1") == std::string::npos && name.find("M2") == std::string::npos;
 };
 
 inline const Chip& chip() {

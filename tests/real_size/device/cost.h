@@ -1,14 +1,17 @@
 // Counts and modelled time of one evaluation. Each launch takes the longer of its arithmetic and its memory traffic,
-// with the tiles of MLX's products. Views and MLX's implicit copies are free.
+// with the tiles of MLX's products and the rounds of its sorts. Views and MLX's implicit copies are free.
 #pragma once
 
 #include <cmath>
+#include <optional>
 #include <string_view>
 #include <unordered_map>
 #include <unordered_set>
 
 #include "chip.h"
+#include "dense_product.h"
 #include "fused.h"
+#include "sort_cost.h"
 
 namespace mlx::core {
 
@@ -21,6 +24,14 @@ class Cost {
   long chunk_rows = 0;
   // Most pairs of token and expert in one product.
   long expert_rows = 0;
+  // Values of all sorts and partitions, and the part of `seconds` that they take.
+  long sorted_values = 0;
+  double sort_seconds = 0;
+  // Arithmetic that dense products need, and that of their whole tiles.
+  double dense_flops = 0;
+  double tiled_flops = 0;
+  // Values written in rows of the width NULL_METAL_COUNTED_WIDTH, but for those of quantised products.
+  long counted_values = 0;
   double seconds = 0;
 
   // Takes each node after its inputs.
@@ -31,6 +42,9 @@ class Cost {
       if (!inputs.empty()) view_bytes_[node.id()] = std::min<double>(stored_bytes(inputs[0]), node.nbytes());
       return;
     }
+    if (const std::optional<int> axis = sorted_axis(node.primitive())) return add_sort(inputs[0], *axis);
+
+    if (node.ndim() > 0 && node.shape(-1) == counted_width() && name != "QuantizedMatmul") counted_values += node.size();
     const Work work = name == "GatherQMM" ? experts(node) : Work{flops(name, node), traffic(name, node)};
     const long count = name == "Concatenate" ? inputs.size() : 1;
     launches += count;
@@ -58,6 +72,31 @@ class Cost {
     return views.contains(name);
   }
 
+  static std::optional<int> sorted_axis(const Primitive& primitive) {
+    const std::string_view name = primitive.name();
+    if (name == "Sort") return static_cast<const Sort&>(primitive).state();
+    if (name == "ArgSort") return static_cast<const ArgSort&>(primitive).state();
+    if (name == "Partition") return static_cast<const Partition&>(primitive).state().second;
+    if (name == "ArgPartition") return static_cast<const ArgPartition&>(primitive).state().second;
+    return std::nullopt;
+  }
+
+  void add_sort(const array& values, int axis) {
+    const size_t width = values.shape(axis);
+    const SortCost sort = SortCost::of(values.size() / width, width, values.itemsize());
+    const double took = sort.bytes / chip().bytes_per_s + sort.search_seconds + sort.launches * LAUNCH_S;
+
+    launches += sort.launches;
+    sorted_values += values.size();
+    sort_seconds += took;
+    seconds += took;
+  }
+
+  static int counted_width() {
+    static const char* const width = getenv("NULL_METAL_COUNTED_WIDTH");
+    return width ? atoi(width) : -1;
+  }
+
   double stored_bytes(const array& x) const {
     const auto view = view_bytes_.find(x.id());
     return view == view_bytes_.end() ? x.nbytes() : view->second;
@@ -74,14 +113,19 @@ class Cost {
 
   double flops(std::string_view name, const array& node) {
     if (const auto* fused = dynamic_cast<const Fused*>(&node.primitive())) return fused->flops;
-    if (name == "Matmul" || name == "AddMM") return 2.0 * node.size() * node.inputs()[0].shape(-1);
+    if (name == "Matmul" || name == "AddMM") {
+      const DenseProduct product(node);
+      dense_flops += product.needed_flops();
+      tiled_flops += product.tiled_flops();
+      return product.tiled_flops();
+    }
     if (name != "QuantizedMatmul") return 0;
     const double rows = node.size() / node.shape(-1);
     if (node.inputs()[1].ndim() == 2) {
       product_rows += rows;
       chunk_rows = std::max<long>(chunk_rows, rows);
     }
-    const double computed = rows < MIN_TILED_ROWS ? rows : std::ceil(rows / PRODUCT_TILE_ROWS) * PRODUCT_TILE_ROWS;
+    const double computed = rows < MIN_TILED_ROWS ? rows : whole_tiles(rows, PRODUCT_TILE_ROWS);
     return 2 * computed * node.shape(-1) * node.inputs()[0].shape(-1);
   }
 
