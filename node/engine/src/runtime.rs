@@ -2,6 +2,7 @@
 //! that mlx-rs lacks.
 
 pub mod backend;
+pub(crate) mod compiled;
 pub mod device;
 pub mod emulation;
 pub(crate) mod kernel;

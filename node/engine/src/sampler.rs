@@ -2,7 +2,9 @@
 
 pub(crate) mod device;
 pub(crate) mod draw;
+mod noise;
 pub(crate) mod penalties;
+mod top_k;
 
 use pomona_common::Sampling;
 use pomona_common::protocol::generation::TokenLogprob;

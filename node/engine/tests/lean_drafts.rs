@@ -46,8 +46,7 @@ fn a_draft_reads_30_percent_of_the_output_layer_and_copies_none() {
         let logits = head.logits(&x, &backend).unwrap();
         logits.eval().unwrap();
         let added = peak_memory().unwrap().saturating_sub(before);
-        let rows = logits.as_slice::<f32>().iter().filter(|logit| logit.is_finite());
-        let share = rows.count() as f64 / f64::from(VOCAB);
+        let share = logits.size() as f64 / f64::from(VOCAB);
         println!("{name}: {share:.3} of the rows, {added} bytes of scratch memory");
         assert!((0.25..=0.3).contains(&share) && added <= MAX_SCRATCH_BYTES, "{name}");
     }

@@ -83,6 +83,11 @@ impl DraftVocabulary {
         &self.pages
     }
 
+    /// The tokens of the pages, in ascending order.
+    pub fn tokens(&self) -> impl Iterator<Item = u32> {
+        self.pages.iter().flat_map(|page| page * PAGE_TOKENS..(page + 1) * PAGE_TOKENS)
+    }
+
     /// Whether a draft can be this token.
     pub fn contains(&self, token: u32) -> bool {
         self.pages.binary_search(&(token / PAGE_TOKENS)).is_ok()

@@ -4,7 +4,7 @@
 //! nothing is copied, and each step of each sequence may choose other pages.
 
 use mlx_rs::error::Exception;
-use mlx_rs::ops::{concatenate, gather_mm};
+use mlx_rs::ops::gather_mm;
 use mlx_rs::{Array, Dtype};
 use pomona_sched::DraftVocabulary;
 
@@ -19,10 +19,9 @@ const PAGE_ROWS: i32 = DraftVocabulary::PAGE_TOKENS as i32;
 pub struct PagedHead {
     /// Has the shape `[all pages, PAGE_ROWS, hidden]`.
     weight: Weight,
+    /// Has only the rows of the chosen pages.
     bias: Option<Array>,
     pages: Array,
-    /// For each page of the layer its index in `pages`, or their number.
-    indices: Array,
 }
 
 impl PagedHead {
@@ -32,29 +31,22 @@ impl PagedHead {
     /// The layer does not consist of whole pages, or lacks one of these.
     pub fn new(layer: &Linear, pages: &[u32]) -> Result<Self, Exception> {
         let count = layer.weight.shape().0 / PAGE_ROWS;
-        let mut indices = vec![pages.len() as u32; count as usize];
-        for (index, page) in pages.iter().enumerate() {
-            let entry = indices.get_mut(*page as usize);
-            *entry.ok_or_else(|| Exception::custom("a page beyond the output layer"))? = index as u32;
+        if pages.iter().any(|page| *page >= count as u32) {
+            return Err(Exception::custom("a page beyond the output layer"));
         }
-        Ok(Self {
-            weight: layer.weight.split(count)?,
-            bias: layer.bias.clone(),
-            pages: Array::from_slice(pages, &[pages.len() as i32]),
-            indices: Array::from_slice(&indices, &[count]),
-        })
+
+        let pages = Array::from_slice(pages, &[pages.len() as i32]);
+        let of_pages = |bias: &Array| bias.reshape(&[count, PAGE_ROWS])?.take_axis(&pages, 0)?.reshape(&[-1]);
+        let bias = layer.bias.as_ref().map(of_pages).transpose()?;
+        Ok(Self { weight: layer.weight.split(count)?, bias, pages })
     }
 
-    /// The logits `[1, vocab]` in f32 of `[1, hidden]`, with minus infinity outside the pages. Each stays at its token's
-    /// id, by which samplers draw their noise and apply penalties.
+    /// The logits `[1, tokens of the pages]` in f32 of `[1, hidden]`, in the order of the pages.
     ///
     /// # Errors
     /// MLX refuses the shapes.
     pub fn logits(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        let chosen = self.product(&self.weight, x, backend)?.as_dtype(Dtype::Float32)?;
-        let absent = Array::from_slice(&[f32::NEG_INFINITY; PAGE_ROWS as usize], &[1, PAGE_ROWS]);
-        let by_index = concatenate(&[chosen.reshape(&[-1, PAGE_ROWS])?, absent], 0)?;
-        let logits = by_index.take_axis(&self.indices, 0)?.reshape(&[1, -1])?;
+        let logits = self.product(&self.weight, x, backend)?.as_dtype(Dtype::Float32)?.reshape(&[1, -1])?;
         match &self.bias {
             Some(bias) => logits.add(bias),
             None => Ok(logits),

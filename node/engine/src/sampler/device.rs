@@ -1,13 +1,20 @@
 //! The draw of `draw.rs` as operations of MLX, so that a GPU can start the next step without waiting for the host. It
 //! gives the same tokens, but for ties within the rounding of f32.
 
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::indexing::argmax_axis;
-use mlx_rs::ops::{argsort_axis, minimum, select};
-use mlx_rs::{Array, Dtype};
+use mlx_rs::ops::{concatenate, select};
 use pomona_common::Sampling;
 
-use super::draw::{GAMMA, MIX_ROUNDS, MIX_SHIFT, noise_key};
+use super::draw::noise_key;
+use super::{noise, top_k};
+use crate::runtime::backend::Backend;
 use crate::runtime::ops;
 use crate::runtime::running_sum::{Terms, running_sum};
 
@@ -20,6 +27,15 @@ pub(crate) struct Draw {
     top_p: f32,
     min_p: f32,
     key: u64,
+}
+
+/// The work that a draw needs. Rows are drawn by method, so that none pays for the sort of another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Method {
+    Greedy,
+    Unfiltered,
+    BestBlocks,
+    WholeSort,
 }
 
 impl Draw {
@@ -39,97 +55,121 @@ impl Draw {
         }
     }
 
-    fn filters(&self) -> bool {
-        self.top_k < u32::MAX || self.top_p < 1.0 || self.min_p > 0.0
+    fn method(&self, width: u32) -> Method {
+        match self.top_k {
+            1 => Method::Greedy,
+            u32::MAX if self.top_p >= 1.0 && self.min_p <= 0.0 => Method::Unfiltered,
+            k if top_k::block_len(width, k).is_some() => Method::BestBlocks,
+            _ => Method::WholeSort,
+        }
     }
 }
 
 /// The token of each row of `[rows, vocab]` logits in f32, as `[rows]`.
-pub(crate) fn sample(logits: &Array, draws: &[Draw]) -> Result<Array, Exception> {
-    if draws.iter().all(|draw| draw.top_k == 1) {
-        return argmax_axis(logits, -1, false);
-    }
-    let (rows, vocab) = (logits.dim(0), logits.dim(1));
-    let column = |of: fn(&Draw) -> f32| Array::from_iter(draws.iter().map(of), &[rows, 1]);
-    let temperatures = column(|draw| draw.temperature);
-    let keys = Array::from_iter(draws.iter().map(|draw| draw.key.wrapping_add(GAMMA)), &[rows, 1]);
-    let ranks = |count: i32| Array::arange::<_, u32>(0, count, None);
-    if !draws.iter().any(Draw::filters) {
-        let scaled = logits.subtract(logits.max_axis(-1, true)?)?.divide(temperatures)?;
-        return argmax_axis(scaled.add(gumbel(&keys, &ranks(vocab)?)?)?, -1, false);
-    }
-    let most = draws.iter().map(|draw| draw.top_k).fold(1, u32::max).min(vocab as u32) as i32;
-    let tokens = ops::slice(&argsort_axis(logits.negative()?, -1)?, &[0, 0], &[rows, most])?;
-    let sorted = logits.take_along_axis(&tokens, -1)?;
-    let sorted = sorted.subtract(ops::slice(&sorted, &[0, 0], &[rows, 1])?)?;
-    let weights = sorted.exp()?;
-    let top_k = Array::from_iter(draws.iter().map(|draw| draw.top_k), &[rows, 1]);
-    let is_candidate = (ranks(most)?.lt(top_k)?).logical_and(weights.ge(column(|draw| draw.min_p))?)?;
-    let weights = weights.multiply(&is_candidate)?;
-    // Rounding must not cut the tail where `top_p` is off.
-    let top_p = column(|draw| if draw.top_p < 1.0 { draw.top_p } else { 2.0 });
-    let needed = top_p.multiply(weights.sum_axis(-1, true)?)?;
-    let is_kept = is_candidate.logical_and(running_sum(&weights, -1, Terms::Earlier)?.lt(needed)?)?;
-    let scores = sorted.divide(temperatures)?.add(gumbel(&keys, &tokens)?)?;
-    let scores = select(is_kept, scores, Array::from_f32(f32::NEG_INFINITY))?;
-    tokens.take_along_axis(argmax_axis(scores, -1, true)?, -1)?.reshape(&[rows])
+pub(crate) fn sample(logits: &Array, draws: &[Draw], backend: &Backend) -> Result<Array, Exception> {
+    sample_among(logits, None, draws, backend)
 }
 
-/// Gumbel noise of tokens, for `[rows, 1]` keys to which `GAMMA` is added already.
-fn gumbel(keys: &Array, tokens: &Array) -> Result<Array, Exception> {
-    let number = |number: u64| Array::from_slice(&[number], &[1]);
-    let fold =
-        |bits: &Array, shift: u32| ops::bitwise_xor(bits, &ops::right_shift(bits, &number(shift.into()))?);
-    let mut bits = tokens.as_dtype(Dtype::Uint64)?.multiply(number(GAMMA))?.add(keys)?;
-    for (shift, factor) in MIX_ROUNDS {
-        bits = fold(&bits, shift)?.multiply(number(factor))?;
+/// As [`sample`], for logits that may be those of only some tokens. `ids` names them in ascending order.
+pub(crate) fn sample_among(
+    logits: &Array,
+    ids: Option<&Array>,
+    draws: &[Draw],
+    backend: &Backend,
+) -> Result<Array, Exception> {
+    let mut rows_by_method: BTreeMap<Method, Vec<u32>> = BTreeMap::new();
+    for (draw, row) in draws.iter().zip(0..) {
+        rows_by_method.entry(draw.method(logits.dim(1) as u32)).or_default().push(row);
     }
-    // One minus the uniform number: f32 resolves it where the noise is large.
-    let inverted = ops::bitwise_xor(&fold(&bits, MIX_SHIFT)?, &number(u64::MAX))?;
-    let rest = inverted.as_dtype(Dtype::Float32)?.multiply(Array::from_f32(0.5f32.powi(64)))?;
-    let rest = minimum(rest, Array::from_f32(1.0 - f32::EPSILON))?;
-    rest.negative()?.log1p()?.negative()?.log()?.negative()
+    if let Some((method, _)) = rows_by_method.first_key_value().filter(|_| rows_by_method.len() == 1) {
+        return Rows { logits, ids, draws, backend }.sample(*method);
+    }
+
+    let indices = |rows: &[u32]| Array::from_slice(rows, &[rows.len() as i32]);
+    let mut tokens = Vec::with_capacity(rows_by_method.len());
+    for (method, rows) in &rows_by_method {
+        let logits = &logits.take_axis(indices(rows), 0)?;
+        let draws = &Vec::from_iter(rows.iter().map(|row| draws[*row as usize]));
+        tokens.push(Rows { logits, ids, draws, backend }.sample(*method)?);
+    }
+
+    let mut positions = vec![0; draws.len()];
+    for (row, position) in rows_by_method.values().flatten().zip(0..) {
+        positions[*row as usize] = position;
+    }
+    concatenate(&tokens, 0)?.take_axis(indices(&positions), 0)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Rows that are drawn together.
+struct Rows<'a> {
+    logits: &'a Array,
+    ids: Option<&'a Array>,
+    draws: &'a [Draw],
+    backend: &'a Backend,
+}
 
-    #[test]
-    fn device_sampling_matches_host() {
-        crate::runtime::device::select_for_test();
-        let settings = [
-            (0.0, 1.0, 0, 0.0),
-            (1.0, 1.0, 0, 0.0),
-            (0.7, 0.8, 20, 0.0),
-            (1.5, 0.95, 0, 0.0),
-            (3.0, 1.0, 5000, 0.05),
-            (1.0, 0.0, 0, 0.0),
-            (1e-30, 1.0, 0, 0.0),
-        ];
-        let mut drawn = std::collections::BTreeSet::new();
-        for position in 0..210u32 {
-            // Alone, and beside a row with other settings. Logits repeat, as they do in bf16.
-            let rows = [position % 7, position / 7 % 7];
-            let rows = &rows[..1 + position as usize % 2];
-            let (mut all, mut draws, mut expected) = (Vec::new(), Vec::new(), Vec::new());
-            for row in rows {
-                let (temperature, top_p, top_k, min_p) = settings[*row as usize];
-                let sampling =
-                    Sampling { seed: (*row).into(), temperature, top_p, top_k, min_p, ..Sampling::default() };
-                let logit = |token: u32| ((token * token + 31 * position + row) % 499) as f32 / 60.0;
-                let mut logits: Vec<f32> = (0..700).map(logit).collect();
-                if temperature < 1e-6 {
-                    logits[position as usize] = 9.0;
-                }
-                expected.push(crate::sampler::sample(&logits, &sampling, position).0);
-                draws.push(Draw::new(&sampling, position));
-                all.extend(logits);
+impl Rows<'_> {
+    fn sample(&self, method: Method) -> Result<Array, Exception> {
+        match method {
+            Method::Greedy => self.tokens_at(argmax_axis(self.logits, -1, false)?),
+            Method::Unfiltered => self.sample_unfiltered(),
+            Method::BestBlocks | Method::WholeSort => {
+                self.sample_filtered(top_k::likeliest_columns(self.logits, self.most_candidates())?)
             }
-            let tokens = sample(&Array::from_slice(&all, &[rows.len() as i32, 700]), &draws).unwrap();
-            assert_eq!(tokens.as_slice::<u32>(), expected, "{rows:?} at {position}");
-            drawn.extend(expected);
         }
-        assert!(drawn.len() > 100, "{}", drawn.len());
+    }
+
+    fn sample_unfiltered(&self) -> Result<Array, Exception> {
+        let tokens = match self.ids {
+            Some(ids) => ids.clone(),
+            None => Array::arange::<_, u32>(0, self.logits.dim(1), None)?,
+        };
+        let scores = self.scores(&self.logits.subtract(self.logits.max_axis(-1, true)?)?, &tokens)?;
+        self.tokens_at(argmax_axis(scores, -1, false)?)
+    }
+
+    /// Draws among the `columns` of each row's largest logits, which have the largest first.
+    fn sample_filtered(&self, columns: Array) -> Result<Array, Exception> {
+        let (rows, most) = (columns.dim(0), columns.dim(1));
+        let sorted = self.logits.take_along_axis(&columns, -1)?;
+        let sorted = sorted.subtract(ops::slice(&sorted, &[0, 0], &[rows, 1])?)?;
+
+        let weights = sorted.exp()?;
+        let top_k = Array::from_iter(self.draws.iter().map(|draw| draw.top_k), &[rows, 1]);
+        let is_in_top_k = Array::arange::<_, u32>(0, most, None)?.lt(top_k)?;
+        let is_candidate = is_in_top_k.logical_and(weights.ge(self.by_row(|draw| draw.min_p))?)?;
+        let weights = weights.multiply(&is_candidate)?;
+
+        // Rounding must not cut the tail where `top_p` is off.
+        let top_p = self.by_row(|draw| if draw.top_p < 1.0 { draw.top_p } else { 2.0 });
+        let needed = top_p.multiply(weights.sum_axis(-1, true)?)?;
+        let is_kept = is_candidate.logical_and(running_sum(&weights, -1, Terms::Earlier)?.lt(needed)?)?;
+
+        let tokens = self.tokens_at(columns)?;
+        let scores = select(is_kept, self.scores(&sorted, &tokens)?, Array::from_f32(f32::NEG_INFINITY))?;
+        tokens.take_along_axis(argmax_axis(scores, -1, true)?, -1)?.reshape(&[rows])
+    }
+
+    /// Logits over the temperature, plus the noise of their tokens. The largest score is the draw.
+    fn scores(&self, logits: &Array, tokens: &Array) -> Result<Array, Exception> {
+        let keys = Vec::from_iter(self.draws.iter().map(|draw| draw.key));
+        let noise = noise::gumbel(&keys, tokens, self.backend)?;
+        logits.divide(self.by_row(|draw| draw.temperature))?.add(noise)
+    }
+
+    fn most_candidates(&self) -> i32 {
+        let most = self.draws.iter().map(|draw| draw.top_k).fold(1, u32::max);
+        most.min(self.logits.dim(1) as u32) as i32
+    }
+
+    fn tokens_at(&self, columns: Array) -> Result<Array, Exception> {
+        match self.ids {
+            Some(ids) => ids.take_axis(columns, 0),
+            None => Ok(columns),
+        }
+    }
+
+    fn by_row(&self, of: fn(&Draw) -> f32) -> Array {
+        Array::from_iter(self.draws.iter().map(of), &[self.draws.len() as i32, 1])
     }
 }

@@ -61,19 +61,33 @@ impl Penalties {
     /// Changes logits `[positions, vocab]`: first the biases, then repetition, then presence and frequency. The last
     /// position follows the answer and all `pending` tokens, and each earlier one a token less.
     pub(crate) fn apply(&self, logits: &Array, pending: Option<&Array>) -> Result<Array, Exception> {
+        self.apply_among(logits, None, pending)
+    }
+
+    /// As [`Penalties::apply`], for logits that may be those of only the tokens `ids`.
+    pub(crate) fn apply_among(
+        &self,
+        logits: &Array,
+        ids: Option<&Array>,
+        pending: Option<&Array>,
+    ) -> Result<Array, Exception> {
         let (number, zero) = (Array::from_f32, Array::from_f32(0.0));
+        let at_ids = |by_token: &Array| match ids {
+            Some(ids) => by_token.take_axis(ids, 1),
+            None => Ok(by_token.clone()),
+        };
         let counts = match pending {
-            Some(pending) => self.counts_with(pending, logits.dim(0))?,
-            None => self.counts.clone(),
+            Some(pending) => at_ids(&self.counts_with(pending, logits.dim(0))?)?,
+            None => at_ids(&self.counts)?,
         };
         let in_answer = counts.gt(&zero)?;
 
         let mut logits = match &self.biases {
-            Some(biases) => logits.add(biases)?,
+            Some(biases) => logits.add(at_ids(biases)?)?,
             None => logits.clone(),
         };
         if self.has_repetition() {
-            let is_repeated = in_answer.logical_or(&self.in_prompt)?;
+            let is_repeated = in_answer.logical_or(at_ids(&self.in_prompt)?)?;
             let factors = select(is_repeated, number(self.repetition), number(1.0))?;
             logits = select(logits.gt(&zero)?, logits.divide(&factors)?, logits.multiply(&factors)?)?;
         }
@@ -130,6 +144,31 @@ mod tests {
         ] {
             assert_eq!(penalized(&sampling, &[1, IMAGE_ID_BIT], &[2, 2]), expected, "{sampling:?}");
         }
+    }
+
+    #[test]
+    fn logits_of_some_tokens_get_the_penalties_of_their_ids() {
+        crate::runtime::device::select_for_test();
+        let sampling = Sampling {
+            repetition_penalty: 1.25,
+            presence_penalty: 1.5,
+            frequency_penalty: 0.25,
+            logit_bias: vec![(1, 3.0), (6, -2.0)],
+            ..Sampling::default()
+        };
+        let mut penalties = Penalties::new(&sampling, &[0, 5], 8);
+        penalties.follow(&[2, 3, 3]).unwrap();
+        let mut want = LOGITS;
+        apply_penalties(&mut want, &sampling, &[0, 5], &[2, 3, 3, 7]);
+
+        let ids = [3_u32, 4, 5, 6, 7];
+        let logits = Array::from_slice(&LOGITS[3..], &[1, 5]);
+        let pending = Array::from_slice(&[7_u32], &[1]);
+        let got =
+            penalties.apply_among(&logits, Some(&Array::from_slice(&ids, &[5])), Some(&pending)).unwrap();
+
+        let is_near = |(got, want): (&f32, &f32)| (got - want).abs() < 1e-6;
+        assert!(got.as_slice::<f32>().iter().zip(&want[3..]).all(is_near), "{got}");
     }
 
     #[test]

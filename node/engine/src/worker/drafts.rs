@@ -3,11 +3,13 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
+
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::concatenate;
 use pomona_common::{ModelName, Sampling};
-use pomona_sched::{Scheduler, Step};
+use pomona_sched::{DraftVocabulary, Scheduler, Step};
 
 use super::lane::Drafter;
 use crate::models::draft_model::Text;
@@ -42,7 +44,6 @@ pub(crate) fn add(
             continue;
         };
         let penalties = sequence.penalties(lane.vocab)?;
-        let sample = draft_sampler(sequence, penalties, lane.vocab, backend);
         let drafts = match &mut lane.drafter {
             None => continue,
             Some(Drafter::MtpHead) => {
@@ -55,6 +56,8 @@ pub(crate) fn add(
                 let rope_lag = sequence.images.layout.rope_lag(row.start);
                 let decoder = &lane.decoder;
                 let vocabulary = decoder.draft_vocabulary(&sequence.request.prompt, &sequence.answer);
+                let sample =
+                    draft_sampler(sequence, penalties, vocabulary.as_ref(), lane.vocab, &decoder.backend);
                 decoder.draft(&feed, rope_lag, depth, vocabulary.as_ref(), &mut lane.kv, sample)?
             }
             Some(Drafter::Model(model)) => {
@@ -62,7 +65,11 @@ pub(crate) fn add(
                 let began = timeline::now();
                 model.catch_up(text, depth)?;
                 step.drafting.catch_up += timeline::now() - began;
-                model.draft(text, depth, sample)?
+                model.draft(
+                    text,
+                    depth,
+                    draft_sampler(sequence, penalties, None, lane.vocab, &lane.decoder.backend),
+                )?
             }
         };
         unread.insert(row.id, &drafts)?;
@@ -110,34 +117,55 @@ pub(crate) fn drop_mtp_head(model: &ModelName, models: &mut Models, scheduler: &
     scheduler.set_drafter(model, false);
 }
 
-/// Picks the token after some drafts from a drafter's logits `[1, vocab]`. It is drawn with the noise of the real
-/// token at that position, so the two agree far more often than independent draws.
+/// Picks the token after some drafts from a drafter's row of logits, which are those of the `kept` tokens or of all. The
+/// draw has the noise of the real token at that position, so the two agree far more often than independent draws.
 fn draft_sampler(
     sequence: &Sequence,
     penalties: Option<Penalties>,
+    kept: Option<&DraftVocabulary>,
     vocab: u32,
     backend: &Backend,
 ) -> impl FnMut(&Array, &[Array]) -> Result<Array, Exception> {
     let sampling = &sequence.request.sampling;
+    let ids = kept.map(|kept| Vec::from_iter(kept.tokens()));
+    let ids = ids.map(|ids| Array::from_slice(&ids, &[ids.len() as i32]));
+
     move |logits, drafts| {
-        let mut logits = with_width(logits, vocab as i32)?;
+        let mut logits = match ids {
+            Some(_) => logits.clone(),
+            None => with_width(logits, vocab as i32)?,
+        };
         if let Some(penalties) = &penalties {
             let pending = (!drafts.is_empty()).then(|| ops::joined(drafts, 0)).transpose()?;
-            logits = penalties.apply(&logits, pending.as_ref())?;
+            logits = penalties.apply_among(&logits, ids.as_ref(), pending.as_ref())?;
         }
 
         let position = (sequence.answer.len() + drafts.len()) as u32;
         if !backend.draws_on_device(sampling) {
             timeline::wait([&logits])?;
             let sampling = Sampling { top_logprobs: None, ..sampling.clone() };
-            let (token, _) = sampler::sample(logits.as_slice::<f32>(), &sampling, position);
+            let (token, _) = sampler::sample(&by_token(logits.as_slice(), kept, vocab), &sampling, position);
             return Ok(Array::from_slice(&[token], &[1]));
         }
 
-        let token = device::sample(&logits, &[device::Draw::new(sampling, position)])?;
+        let token =
+            device::sample_among(&logits, ids.as_ref(), &[device::Draw::new(sampling, position)], backend)?;
         timeline::submit([&token])?;
         Ok(token)
     }
+}
+
+/// Puts each logit at its token's id, by which the host's draw takes its noise.
+fn by_token<'a>(logits: &'a [f32], kept: Option<&DraftVocabulary>, vocab: u32) -> Cow<'a, [f32]> {
+    let Some(kept) = kept else {
+        return Cow::Borrowed(logits);
+    };
+
+    let mut all = vec![f32::NEG_INFINITY; vocab as usize];
+    for (token, logit) in kept.tokens().zip(logits) {
+        all[token as usize] = *logit;
+    }
+    Cow::Owned(all)
 }
 
 /// A drafter's logits `[1, width]` for the model's vocabulary. A draft model may have a few tokens more or fewer.

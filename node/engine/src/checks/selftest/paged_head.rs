@@ -30,14 +30,17 @@ fn logits(format: Format, backend: &Backend) -> Result<f64, Exception> {
     let (weight, values) = matrix(&mut random, format, SHAPE, backend)?;
     let (layer, x) = (Linear { weight, bias: None }, random.tensor(&[1, SHAPE[1]]));
     let input = x.array(backend.dtype)?;
-    let logits = match backend.uses(FastPath::LeanDrafts) {
-        true => PagedHead::new(&layer, &PAGES)?.logits(&input, backend)?,
-        false => layer.apply(&input, backend)?,
-    };
     let is_kept = |token: &u32| PAGES.contains(&(token / DraftVocabulary::PAGE_TOKENS));
     let tokens: Vec<u32> = (0..SHAPE[0] as u32).filter(is_kept).collect();
+
+    let logits = match backend.uses(FastPath::LeanDrafts) {
+        true => PagedHead::new(&layer, &PAGES)?.logits(&input, backend)?,
+        false => {
+            layer.apply(&input, backend)?.take_axis(Array::from_slice(&tokens, &[tokens.len() as i32]), 1)?
+        }
+    };
+
     let logit = |token: &u32| dot(x.row(0), values.row(*token as usize));
     let expected: Vec<f64> = tokens.iter().map(logit).collect();
-    let kept = logits.take_axis(Array::from_slice(&tokens, &[tokens.len() as i32]), 1)?;
-    worst_row(&kept, &[1, tokens.len()], &expected)
+    worst_row(&logits, &[1, tokens.len()], &expected)
 }

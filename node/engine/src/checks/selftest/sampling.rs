@@ -29,7 +29,8 @@ pub(super) fn cases(backend: &Backend) -> Vec<Case> {
             if backend.draws_on_device(&sampling) {
                 let name = format!("sampling/{name}, {vocab} tokens");
                 let measure = move |backend: &Backend| measure(&sampling, vocab, backend);
-                cases.push(Case::new(name, size, &[FastPath::DeviceSampling], measure));
+                let paths = &[FastPath::CompiledActivations, FastPath::DeviceSampling];
+                cases.push(Case::new(name, size, paths, measure));
             }
         }
     }
@@ -47,7 +48,7 @@ fn measure(sampling: &Sampling, vocab: usize, backend: &Backend) -> Result<f64, 
     let logits: Vec<f32> = (0..ROWS * vocab).map(logit).collect();
     let draw = |position: u32| device::Draw::new(sampling, position);
     let draws: Vec<device::Draw> = (0..ROWS as u32).map(draw).collect();
-    let tokens = device::sample(&Array::from_slice(&logits, &dims(&[ROWS, vocab])), &draws)?;
+    let tokens = device::sample(&Array::from_slice(&logits, &dims(&[ROWS, vocab])), &draws, backend)?;
     let tokens = read(&tokens, &[ROWS])?;
     let mut wrong = 0.0;
     for (row, logits) in logits.chunks_exact(vocab).enumerate() {

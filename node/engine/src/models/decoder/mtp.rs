@@ -107,7 +107,8 @@ impl Decoder {
     }
 
     /// Drafts `depth` tokens after the one token of `feed`, whose row has all before it and stays unchanged. `sample`
-    /// picks a token `[1]` from logits `[1, vocab]` and the earlier drafts. There are none after an image id.
+    /// picks a token `[1]` from the earlier drafts and a row of logits: those of `vocabulary`, or else of all tokens.
+    /// An image id gets no drafts.
     pub(crate) fn draft(
         &self,
         feed: &Feed,

@@ -83,7 +83,8 @@ impl QueuedStep {
             return Ok(None);
         };
         let unread = |index: usize| ops::slice(&fed, &[index as i32], &[index as i32 + 1]).map(Some);
-        let tokens = device::sample(&sampling::penalize(&logits, &rows, unread, sequences)?, &draws)?;
+        let penalized = sampling::penalize(&logits, &rows, unread, sequences)?;
+        let tokens = device::sample(&penalized, &draws, &decoder.backend)?;
         let check = FiniteCheck::new(&pass, Some(&logits), false)?;
         timeline::submit(pass.written_in(kv, half..usize::MAX).chain([&tokens]).chain(check.arrays()))?;
         Ok(Some(Self {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use pomona_sched::{Scheduler, SequenceId, Step};
 
@@ -9,7 +10,7 @@ use super::{Head, Steps, emitting_rows, pieces};
 use crate::checks::finite::FiniteCheck;
 use crate::pass::Pass;
 use crate::runtime::timeline;
-use crate::sampler::device;
+use crate::sampler::device::{self, Draw};
 use crate::worker::failure::StepError;
 use crate::worker::lane::Lane;
 use crate::worker::models::Models;
@@ -106,7 +107,9 @@ impl Steps {
         let logits =
             logits.map(|logits| sampling::penalize(&logits, &rows, drafts, sequences)).transpose()?;
         let on_device = logits.as_ref().zip(sampling::draws(&rows, 0, sequences, &self.backend));
-        let drawn = on_device.map(|(logits, draws)| device::sample(logits, &draws)).transpose()?;
+        let sample =
+            |(logits, draws): (&Array, Vec<Draw>)| device::sample(logits, &draws, &lane.decoder.backend);
+        let drawn = on_device.map(sample).transpose()?;
 
         // Without logits, the last layer only has to write its KV.
         let results = needs_states.then(|| pass.x()).into_iter().chain(drawn.as_ref().or(logits.as_ref()));

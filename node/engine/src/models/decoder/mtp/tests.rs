@@ -174,13 +174,16 @@ fn lean_drafts_have_the_logits_of_the_whole_layer_at_the_kept_ids() {
         let lean = after_one_pass(&decoder);
         decoder.backend = decoder.backend.clone().without([FastPath::LeanDrafts]);
         let whole = after_one_pass(&decoder);
-        assert_eq!(lean.len(), whole.len(), "{tiny}");
-        for (token, (lean, whole)) in (0..LARGE_VOCAB).cycle().zip(lean.into_iter().zip(whole)) {
-            let is_right = match vocabulary.contains(token) {
-                true => (lean - whole).abs() < 2e-3,
-                false => lean == f32::NEG_INFINITY && whole.is_finite(),
-            };
-            assert!(is_right, "{tiny}: logit {token} is {lean}, and {whole} in the whole layer");
+
+        let by_draft = whole.chunks(LARGE_VOCAB as usize);
+        let kept = by_draft.flat_map(|whole| vocabulary.tokens().map(|token| (token, whole[token as usize])));
+        let kept = Vec::from_iter(kept);
+        assert_eq!(lean.len(), kept.len(), "{tiny}");
+        for (lean, (token, whole)) in lean.into_iter().zip(kept) {
+            assert!(
+                (lean - whole).abs() < 2e-3,
+                "{tiny}: logit {token} is {lean}, and {whole} in the whole layer"
+            );
         }
     }
 }

@@ -39,8 +39,9 @@ fn lean_drafts_rotate_as_the_whole_head_does() {
     let lean = PagedHead::new(&head, &[1]).unwrap().logits(&x, &model.backend);
     let [lean, whole] =
         [lean, head.apply(&x, &model.backend)].map(|logits| logits.unwrap().to_vec_cast::<f32>().unwrap());
-    for token in page..2 * page {
-        assert!((lean[token] - whole[token]).abs() < 1e-4, "{token}: {} and {}", lean[token], whole[token]);
+    assert_eq!(lean.len(), page);
+    for (lean, whole) in lean.iter().zip(&whole[page..]) {
+        assert!((lean - whole).abs() < 1e-4, "{lean} and {whole}");
     }
 }
 
