@@ -2,7 +2,7 @@
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::ops::concatenate;
+use mlx_rs::ops::{concatenate, conv1d};
 
 use crate::blocks::Linear;
 use crate::kv::state_write::StateInputs;
@@ -36,7 +36,7 @@ impl ShortConv {
         let mixed = part(0)?.multiply(part(2)?)?;
         let output = by_group(pass, |group| {
             let all = after_past(&columns_of(&mixed, group, 0..hidden)?, group, states)?;
-            convolve(&self.weights, &all)
+            convolve(&self.weights, &all, backend)
         })?;
         self.out.apply(&part(1)?.multiply(output)?, backend)
     }
@@ -62,8 +62,14 @@ pub(crate) fn past_after(all: &Array, tokens: i32, past: i32) -> Result<Array, E
 }
 
 /// A weighted sum of each channel's last numbers, for the result of [`after_past`].
-pub(crate) fn convolve(weights: &Array, all: &Array) -> Result<Array, Exception> {
+pub(crate) fn convolve(weights: &Array, all: &Array, backend: &Backend) -> Result<Array, Exception> {
     let (rows, channels, kernel) = (all.dim(0), all.dim(2), weights.dim(0));
+    if backend.is_gpu() {
+        // Metal's depthwise kernel takes one pass over memory, and adds in f32.
+        let by_channel = backend.widen(weights)?.t().expand_dims(-1)?;
+        return conv1d(backend.widen(all)?, by_channel, 1, 0, 1, channels)?.as_dtype(all.dtype());
+    }
+
     let len = all.dim(1) + 1 - kernel;
     if len == 1 {
         return all.multiply(weights)?.sum_axis(1, true);

@@ -141,7 +141,7 @@ impl GatedDelta {
         let all = self.input.apply(x, backend)?;
         let output = by_group(pass, |group| {
             let mixed = after_past(&columns_of(&all, group, 0..channels)?, group, states)?;
-            let mixed = silu(&convolve(&self.conv, &mixed)?, backend)?;
+            let mixed = silu(&convolve(&self.conv, &mixed, backend)?, backend)?;
             let rates = columns_of(&all, group, gate_end..gate_end + 2 * heads)?;
             let (output, state) = self.recurrence.apply(&mixed, &rates, &states.read(group, 1)?, backend)?;
             states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;

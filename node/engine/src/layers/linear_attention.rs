@@ -52,13 +52,14 @@ impl LinearAttention {
         mixed: &Array,
         rates: &Array,
         state: &Array,
+        backend: &Backend,
     ) -> Result<Array, Exception> {
         let first = |array: &Array| ops::slice(array, &[0, 0, 0], &[1, tokens, array.dim(2)]);
         let (mixed, rates) = (first(mixed)?, first(rates)?);
         let (_, state) = match self {
             Self::ChannelDelta(layer) => layer.run(&mixed, &rates, state)?,
-            Self::Mamba(layer) => layer.run(&mixed, &rates, state)?,
-            Self::Lightning(layer) => layer.run(&mixed, &rates, state)?,
+            Self::Mamba(layer) => layer.run(&mixed, &rates, state, backend)?,
+            Self::Lightning(layer) => layer.run(&mixed, &rates, state, backend)?,
         };
         Ok(state)
     }

@@ -367,7 +367,8 @@ impl Decoder {
                     delta.recurrence.state_after(kept as i32, &mixed, &rates, &before, &self.backend)?
                 }
                 (StateInputs::Recurrence { mixed, rates }, Some(Mixer::Linear(linear))) => {
-                    linear.state_after(kept as i32, &mixed, &rates, &write.before(kv, span.slot)?)?
+                    let before = write.before(kv, span.slot)?;
+                    linear.state_after(kept as i32, &mixed, &rates, &before, &self.backend)?
                 }
                 (StateInputs::Recurrence { .. }, _) => {
                     return Err(Exception::custom("a state without its layer"));

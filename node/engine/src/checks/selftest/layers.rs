@@ -113,7 +113,7 @@ fn activation((block, reference): Gated, backend: &Backend) -> Result<f64, Excep
 fn convolution(len: usize, backend: &Backend) -> Result<f64, Exception> {
     let (mut random, channels) = (Random::default(), 96);
     let (weights, x) = (random.tensor(&[4, channels]), random.tensor(&[2, 3 + len, channels]));
-    let y = convolve(&weights.array(backend.dtype)?, &x.array(backend.dtype)?)?;
+    let y = convolve(&weights.array(backend.dtype)?, &x.array(backend.dtype)?, backend)?;
     let expected = Tensor::from_fn(&[2, len, channels], |at| {
         let (token, channel) = (at / channels, at % channels);
         let first = token / len * (3 + len) + token % len;

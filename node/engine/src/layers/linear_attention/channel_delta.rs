@@ -64,7 +64,7 @@ impl ChannelDelta {
         let all = self.input.apply(x, backend)?;
         let output = by_group(pass, |group| {
             let mixed = after_past(&columns_of(&all, group, 0..channels)?, group, states)?;
-            let mixed = silu(&convolve(&self.conv, &mixed)?, backend)?;
+            let mixed = silu(&convolve(&self.conv, &mixed, backend)?, backend)?;
             let rates = columns_of(&all, group, gate_end..all.dim(1))?;
             let (output, state) = self.run(&mixed, &rates, &states.read(group, 1)?)?;
             states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;

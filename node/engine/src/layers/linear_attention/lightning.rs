@@ -66,7 +66,7 @@ impl Lightning {
         let output = by_group(pass, |group| {
             let mixed = columns_of(&all, group, 0..3 * width)?;
             let rates = broadcast_to(&self.log_decay, &[group.rows, group.len, heads])?;
-            let (output, state) = self.run(&mixed, &rates, &states.read(group, 0)?)?;
+            let (output, state) = self.run(&mixed, &rates, &states.read(group, 0)?, backend)?;
             states.write(group, 0, state, StateInputs::Recurrence { mixed, rates })?;
             Ok(output)
         })?;
@@ -93,6 +93,7 @@ impl Lightning {
         mixed: &Array,
         rates: &Array,
         state: &Array,
+        backend: &Backend,
     ) -> Result<(Array, Array), Exception> {
         let (rows, len, heads) = (mixed.dim(0), mixed.dim(1), self.config.heads as i32);
         let wide = mixed.as_dtype(Dtype::Float32)?.reshape(&[rows, len, 3 * heads, -1])?;
@@ -104,7 +105,7 @@ impl Lightning {
             values,
             log_decay: rates.expand_dims(-1)?,
         };
-        let (output, state) = scan.run(state)?;
+        let (output, state) = scan.run(state, backend)?;
         Ok((output.as_dtype(mixed.dtype())?, state))
     }
 

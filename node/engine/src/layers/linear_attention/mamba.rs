@@ -14,7 +14,18 @@ use crate::layers::conv::{after_past, convolve};
 use crate::layers::states::States;
 use crate::pass::{Pass, by_group, columns_of};
 use crate::runtime::backend::Backend;
+use crate::runtime::compiled::CompiledGraph;
 use crate::runtime::ops;
+
+thread_local! {
+    static TIME_STEPS: CompiledGraph<4> = CompiledGraph::new(|[rates, bias, least, most]| {
+        let steps = logaddexp(rates.as_dtype(Dtype::Float32)?.add(bias)?, Array::from_f32(0.0))?;
+        minimum(maximum(steps, least)?, most)
+    });
+    static WITH_SKIP: CompiledGraph<3> = CompiledGraph::new(|[output, values, skip]| {
+        output.add(values.as_dtype(Dtype::Float32)?.multiply(skip)?)?.as_dtype(values.dtype())
+    });
+}
 
 #[derive(Debug)]
 pub(crate) struct Mamba {
@@ -48,13 +59,13 @@ impl Mamba {
         let all = self.input.apply(x, backend)?;
         let output = by_group(pass, |group| {
             let mixed = after_past(&columns_of(&all, group, width..mixed_end)?, group, states)?;
-            let mut mixed = convolve(&self.conv, &mixed)?;
+            let mut mixed = convolve(&self.conv, &mixed, backend)?;
             if let Some(bias) = &self.conv_bias {
                 mixed = mixed.add(bias)?;
             }
             let mixed = silu(&mixed, backend)?;
             let rates = columns_of(&all, group, mixed_end..all.dim(1))?;
-            let (output, state) = self.run(&mixed, &rates, &states.read(group, 1)?)?;
+            let (output, state) = self.run(&mixed, &rates, &states.read(group, 1)?, backend)?;
             states.write(group, 1, state, StateInputs::Recurrence { mixed, rates })?;
             Ok(output)
         })?;
@@ -72,6 +83,7 @@ impl Mamba {
         mixed: &Array,
         rates: &Array,
         state: &Array,
+        backend: &Backend,
     ) -> Result<(Array, Array), Exception> {
         let config = &self.config;
         let (rows, len) = (mixed.dim(0), mixed.dim(1));
@@ -79,29 +91,22 @@ impl Mamba {
         let [values, others] = ops::split(&mixed.as_dtype(Dtype::Float32)?, 2, config.width() as i32)?;
         let [keys, queries] = ops::split(&others, 2, others.dim(2) / 2)?;
         let values = by_head(&values, config.heads)?;
-        let time_steps = self.time_steps(&by_head(rates, config.heads)?)?;
+
+        let [least, most] = config.time_step_limits.map(Array::from_f32);
+        let inputs = [&by_head(rates, config.heads)?, &self.time_step_bias, &least, &most];
+        let time_steps = TIME_STEPS.with(|graph| graph.apply(inputs, backend))?;
+
         let scan = Scan {
             queries: by_head(&queries, config.groups)?,
             keys: by_head(&keys, config.groups)?,
             values: values.multiply(&time_steps)?,
             log_decay: time_steps.multiply(&self.decay)?,
         };
-        let (output, state) = scan.run(state)?;
-        let output = output.add(values.multiply(&self.skip)?)?;
-        Ok((output.as_dtype(mixed.dtype())?, state))
-    }
+        let (output, state) = scan.run(state, backend)?;
 
-    fn time_steps(&self, rates: &Array) -> Result<Array, Exception> {
-        let raw = rates.as_dtype(Dtype::Float32)?.add(&self.time_step_bias)?;
-        let mut steps = logaddexp(raw, Array::from_f32(0.0))?;
-        let [least, most] = self.config.time_step_limits;
-        if least > 0.0 {
-            steps = maximum(steps, Array::from_f32(least))?;
-        }
-        if most.is_finite() {
-            steps = minimum(steps, Array::from_f32(most))?;
-        }
-        Ok(steps)
+        let [skipping, _] = ops::split(mixed, 2, config.width() as i32)?;
+        let inputs = [&output, &by_head(&skipping, config.heads)?, &self.skip];
+        Ok((WITH_SKIP.with(|graph| graph.apply(inputs, backend))?, state))
     }
 
     pub(super) fn arrays(&self) -> Vec<&Array> {

@@ -4,12 +4,21 @@
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::ops::{addmm, concatenate};
+use pomona_common::machine::selftest::FastPath;
 
 use super::chunks::{cut, join, mask};
+use crate::runtime::backend::Backend;
+use crate::runtime::compiled::CompiledGraph;
 use crate::runtime::running_sum::{Terms, running_sum};
 
 /// Tokens that are computed together. Each chunk holds a state, and for each head a square of this size.
 const CHUNK_TOKENS: i32 = 64;
+
+thread_local! {
+    static DECAY_AND_UPDATE: CompiledGraph<4> = CompiledGraph::new(|[state, log_decay, key, value]| {
+        state.multiply(log_decay.exp()?)?.add(key.multiply(value)?)
+    });
+}
 
 /// What the tokens of some rows write and read, in f32. Consecutive heads share the queries and keys of a group.
 pub(super) struct Scan {
@@ -24,22 +33,29 @@ pub(super) struct Scan {
 
 impl Scan {
     /// What is read from the state after each token, in the shape of the values, and the state at the end.
-    pub(super) fn run(&self, state: &Array) -> Result<(Array, Array), Exception> {
+    pub(super) fn run(&self, state: &Array, backend: &Backend) -> Result<(Array, Array), Exception> {
         let (output, next) = match self.keys.dim(1) {
-            1 => self.step(state)?,
+            1 => self.step(state, backend)?,
             len => self.chunks(len.min(CHUNK_TOKENS), state)?,
         };
         Ok((output, next.reshape(state.shape())?))
     }
 
-    fn step(&self, state: &Array) -> Result<(Array, Array), Exception> {
+    fn step(&self, state: &Array, backend: &Backend) -> Result<(Array, Array), Exception> {
         let (rows, groups) = (self.keys.dim(0), self.keys.dim(2));
         let (key_dim, value_dim) = (state.dim(2), state.dim(3));
         let matrices = |array: &Array, height, width| array.reshape(&[rows, groups, -1, height, width]);
-        let decayed =
-            matrices(state, key_dim, value_dim)?.multiply(matrices(&self.log_decay, 1, 1)?.exp()?)?;
-        let key = matrices(&self.keys, key_dim, 1)?;
-        let state = addmm(decayed, key, matrices(&self.values, 1, value_dim)?, 1.0, 1.0)?;
+        let (state, log_decay) = (matrices(state, key_dim, value_dim)?, matrices(&self.log_decay, 1, 1)?);
+        let (key, value) = (matrices(&self.keys, key_dim, 1)?, matrices(&self.values, 1, value_dim)?);
+
+        // Without a compiler, a product saves one of three passes over the state.
+        let state = match backend.uses(FastPath::CompiledActivations) {
+            true => {
+                DECAY_AND_UPDATE.with(|graph| graph.apply([&state, &log_decay, &key, &value], backend))?
+            }
+            false => addmm(state.multiply(log_decay.exp()?)?, key, value, 1.0, 1.0)?,
+        };
+
         let output = matrices(&self.queries, 1, key_dim)?.matmul(&state)?;
         Ok((output.reshape(self.values.shape())?, state))
     }

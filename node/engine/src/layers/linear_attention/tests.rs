@@ -47,7 +47,7 @@ impl Case {
     }
 
     /// Outputs and last state from `state`, by the engine's code.
-    fn run(&self, min_log_decay: f32, state: &Array) -> (Array, Array) {
+    fn run(&self, min_log_decay: f32, state: &Array, backend: &Backend) -> (Array, Array) {
         let values = self.array(HEADS, VALUE_DIM, value);
         let result = match self.beta {
             Some(beta) => DeltaRule {
@@ -64,7 +64,7 @@ impl Case {
                 values,
                 log_decay: self.array(HEADS, 1, self.log_decay),
             }
-            .run(state),
+            .run(state, backend),
         };
         result.unwrap()
     }
@@ -97,14 +97,14 @@ impl Case {
         outputs
     }
 
-    /// Feeds the tokens twice, so that the second time begins with a state.
+    /// Feeds the tokens twice, so that the second time begins with a state. A single token is compiled then.
     fn assert_matches_steps(&self, min_log_decay: f32, what: &str) {
         crate::runtime::device::select_for_test();
         let shape = [ROWS, HEADS, KEY_DIM, VALUE_DIM].map(|dim| dim as i32);
         let mut state = zeros_dtype(&shape, Dtype::Float32).unwrap();
         let mut exact = vec![0.0; state.size()];
-        for _ in 0..2 {
-            let (output, next) = self.run(min_log_decay, &state);
+        for backend in [Backend::detect(), Backend::metal()] {
+            let (output, next) = self.run(min_log_decay, &state, &backend);
             let expected = self.expected(&mut exact);
             for (got, want) in [(&output, &expected), (&next, &exact)] {
                 let got = got.contiguous().unwrap();

@@ -98,8 +98,10 @@ impl Source {
         if weights.size() as i32 != channels * kernel || weights.dim(0) != channels {
             return Err(shape_error(name, weights.shape(), &[channels, kernel, 1]));
         }
-        let weights = weights.reshape(&[channels, kernel])?.t().contiguous()?;
-        Ok(weights.as_dtype(self.backend.dtype)?)
+
+        // A GPU's kernel reads them by channel, and the plain operations of a CPU by token.
+        let weights = weights.reshape(&[channels, kernel])?.as_dtype(self.backend.dtype)?.t();
+        Ok(if self.backend.is_gpu() { weights } else { weights.contiguous()? })
     }
 }
 
