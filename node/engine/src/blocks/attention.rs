@@ -91,12 +91,17 @@ impl Operand for Array {
 /// # Errors
 /// MLX refuses the shapes.
 pub fn attend(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Array, Exception> {
-    let [rows, _, seen, dim] = input.keys.dims();
+    let [rows, kv_heads, seen, dim] = input.keys.dims();
     let (heads, len) = (input.queries.dim(1), input.len);
     let is_short_prompt =
         len > 1 && len * seen <= backend.small_attention && matches!(input.mask, Mask::Scores(_));
     if !backend.fuses_attention(len) || is_short_prompt {
         return attend_unfused(input, scale, backend);
+    }
+    // Sinks would take further copies of the scores, in f32.
+    if heads > kv_heads && input.sinks.is_none() && backend.leaves_tiles_unfilled(dim as u32, len as u32) {
+        let mask = &input.mask.explicit(len, seen, backend)?;
+        return attend_unfused(&Attend { mask, ..*input }, scale, backend);
     }
     if backend.emulation.is_some() && len * seen > MAX_FUSED_PAIRS {
         return long_attention(input, scale, backend);

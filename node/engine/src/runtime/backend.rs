@@ -86,10 +86,13 @@ const FORCED_GENERATION: u32 = 5;
 const MAX_PLANTED_DRAFT_TOKENS: i32 = 16;
 /// Tokens from which a product in f16 saves more than converting its scales costs.
 const MIN_F16_TOKENS: usize = 64;
-/// Most tokens of a row that Metal's decode attention takes, and most queries for one key head. Its kernel for prompts
-/// is far slower for so few tokens on a long context.
+/// Most tokens of a row that Metal's decode attention takes. Its kernel for prompts is far slower for so few tokens on
+/// a long context.
 pub(crate) const METAL_DECODE_TOKENS: u32 = 8;
-const METAL_DECODE_QUERIES: u32 = 32;
+/// Rows of a tile in Metal's dense products (`GEMM_TPARAM_MACRO` in `backend/metal/matmul.cpp`).
+const METAL_TILE_ROWS: u32 = 64;
+/// Tokens from which Metal may fuse wide heads unasked. The last tile then wastes an eighth at most.
+const MIN_SELF_FUSED_TOKENS: u32 = 512;
 
 impl Backend {
     /// The back end that MLX finds here.
@@ -234,6 +237,15 @@ impl Backend {
     /// The same for a step of `len` tokens. Drafts never do: the trial checks and times only prompts.
     pub(crate) fn forces_step(&self, dim: u32, len: u32) -> bool {
         len >= MIN_FORCED_TOKENS && self.forces_attention(dim)
+    }
+
+    /// Whether MLX's own attention for `len` tokens would compute partly empty tiles. Without a kernel for heads of this
+    /// width, it makes one product for each query head, whose rows are the tokens.
+    pub(crate) fn leaves_tiles_unfilled(&self, dim: u32, len: u32) -> bool {
+        let is_unfused = dim > MAX_FUSED_HEAD
+            && (METAL_DECODE_TOKENS + 1..MIN_SELF_FUSED_TOKENS).contains(&len)
+            && !self.forces_step(dim, len);
+        self.name == "metal" && is_unfused && !len.is_multiple_of(METAL_TILE_ROWS)
     }
 
     /// Whether a step of `len` tokens takes a fused attention kernel.

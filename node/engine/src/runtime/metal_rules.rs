@@ -10,7 +10,8 @@ use pomona_common::machine::capacity::{GpuLimit, MemoryBudget};
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::{Class, EngineKnobs, ModelName};
 use pomona_sched::{Caching, Decision, KvOp, KvSlot, NewSequence, Scheduler};
-use pomona_store::DecoderConfig;
+use pomona_store::config::SlidingWindow;
+use pomona_store::{DecoderConfig, LayerKind};
 
 use crate::blocks::mask::Mask;
 use crate::kv::KvSlabs;
@@ -100,16 +101,42 @@ fn prefill_uses_the_causal_mask_of_the_kernel() {
     assert!(matches!(mask, Mask::Causal) && views.iter().all(|view| view.strides()[3] == 1));
 }
 
-/// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head. The kernel for up to 128 takes no mask
-/// array, which ragged rows and rings need.
+/// `sdpa_vector` takes up to 8 tokens of a row, and 32 queries for each key head. The kernel for up to 128 needs two key
+/// heads of at most 256, and takes neither sinks nor a mask array, which rings need.
 #[test]
 fn short_drafts_stay_within_decode_attention() {
-    let depth = |(heads, kv_heads)| Backend::metal().draft_cost(&config(heads, kv_heads, 64)).short_depth;
-    let depths = [(8, 8), (24, 4), (16, 2), (64, 1)].map(depth);
-    assert_eq!(depths, [7, 4, 3, 0]);
+    let depth = |config: &DecoderConfig| Backend::metal().draft_cost(config).short_depth;
+    let shapes = [(8, 8, 64), (24, 4, 256), (16, 2, 256), (64, 2, 128), (8, 1, 64), (32, 4, 512)];
+    assert_eq!(shapes.map(|(heads, kv_heads, dim)| depth(&config(heads, kv_heads, dim))), [7, 7, 7, 3, 3, 3]);
+
+    let mut with_sinks = config(16, 2, 64);
+    with_sinks.has_sinks = true;
+    let mut with_window = config(16, 2, 64);
+    let window = SlidingWindow { tokens: 128, room: 1024, rope_theta: None };
+    with_window.layer_kinds = vec![LayerKind::WindowAttention(window)];
+    assert_eq!([&with_sinks, &with_window].map(depth), [3, 3]);
 }
 
-/// Longer drafts take that kernel or MLX's two products, and `check_transpose` (`backend/metal/matmul.cpp`) copies no dense matrices.
+#[test]
+fn steps_of_6_to_8_tokens_have_no_mask_array() {
+    for len in 6..=8 {
+        let (_, mask) = attention_inputs(&config(24, 4, 256), &[4000], len);
+        assert!(matches!(mask, Mask::Causal), "{len}");
+    }
+}
+
+#[test]
+fn query_heads_are_joined_only_where_metal_would_leave_tiles_unfilled() {
+    let joins = |generation, dim| {
+        [8, 9, 32, 33, 64, 100, 128, 1000]
+            .map(|len| Backend::metal_on(Some(generation)).leaves_tiles_unfilled(dim, len))
+    };
+    assert_eq!(joins(1, 256), [false, true, true, true, false, true, false, false]);
+    assert_eq!(joins(5, 256), [false, true, true, false, false, false, false, false]);
+    assert_eq!(joins(1, 128), [false; 8]);
+}
+
+/// Longer drafts take that kernel or two products, and `check_transpose` (`backend/metal/matmul.cpp`) copies no dense matrices.
 #[test]
 fn long_drafts_copy_neither_keys_nor_values() {
     for len in [6, 16, 32] {
@@ -131,7 +158,7 @@ fn a_27b_drafts_31_tokens_at_100_000_within_the_scratch_memory_of_32_gb() {
     let depth = |context, scratch| cost.within_memory(backend.prefill_cost(&config), state, context, scratch);
     assert_eq!(depth(100_000, scratch_of_27b()), 31);
     assert!((15..31).contains(&depth(260_000, scratch_of_27b())));
-    assert_eq!(depth(100_000, 128 << 20), 4);
+    assert_eq!(depth(100_000, 128 << 20), 7);
 }
 
 /// `use_fallback` builds whole score matrices for chunks of heads of 192 and more.

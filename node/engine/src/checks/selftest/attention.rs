@@ -72,7 +72,7 @@ const AT_EACH_WIDTH: [(&str, Size, Shape); 9] = [
 const OTHERS: [(&str, Size, Shape); 15] = [
     ("4 drafts at 6:1", Size::Short, shape(&[4200], 5).heads(6, 1, 256)),
     ("3 drafts at 8:1", Size::Short, shape(&[4200], 4).heads(8, 1, 256)),
-    ("7 drafts at 6:1", Size::Medium, shape(&[4200], 8).heads(12, 2, 256)),
+    ("7 drafts at 6:1", Size::Short, shape(&[4200], 8).heads(12, 2, 256)),
     ("7 drafts at 8:1", Size::Medium, shape(&[4200], 8).heads(16, 2, 128)),
     ("one row of 1,101 keys at 8:1", Size::Medium, shape(&[1100], 1).heads(8, 1, 512)),
     ("two rows of 8,192 keys at 12:1", Size::Medium, shape(&[8191, 8191], 1).heads(12, 1, 128)),

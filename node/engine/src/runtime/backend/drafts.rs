@@ -3,8 +3,13 @@
 use pomona_sched::{DraftCost, DraftDepth};
 use pomona_store::{DecoderConfig, LayerKind};
 
-use super::{Backend, METAL_DECODE_QUERIES, METAL_DECODE_TOKENS};
+use super::{Backend, METAL_DECODE_TOKENS};
 
+/// Most queries for one key head in Metal's decode attention, and in its kernel that splits the keys.
+const METAL_DECODE_QUERIES: u32 = 32;
+const METAL_SPLIT_QUERIES: u32 = 128;
+/// Widths of the heads that the latter takes.
+const METAL_SPLIT_WIDTHS: [u32; 7] = [64, 72, 80, 96, 128, 192, 256];
 /// Bytes for each logit of a draw on a GPU with `top_p` alone: the sort's buffers, weights, and noise in 64 bits.
 const DEVICE_DRAW_BYTES: u64 = 64;
 /// The same on a CPU: the product, and its copy in f32.
@@ -28,7 +33,7 @@ impl Backend {
         };
         DraftCost {
             short_depth: match self.name {
-                "metal" => metal_decode_tokens(config).saturating_sub(1),
+                "metal" => self.metal_decode_tokens(config).saturating_sub(1),
                 _ => DraftCost::default().short_depth,
             },
             // Also where prompts are fused: MLX's fallback for few tokens and folded attention have score matrices.
@@ -37,19 +42,28 @@ impl Backend {
             logit_bytes: u64::from(config.vocab_size) * draw_bytes,
         }
     }
-}
 
-/// Most tokens of a row that Metal's decode attention takes in all layers that use it.
-fn metal_decode_tokens(config: &DecoderConfig) -> u32 {
-    let tokens = |layer: u32| {
-        METAL_DECODE_QUERIES * config.keys_and_values(layer).heads / config.num_attention_heads.max(1)
-    };
-    let uses_it = |layer: &u32| {
-        let kind = config.layer_kind(*layer);
-        kind.attends() && kind.latent().is_none()
-    };
-    let layers = (0..config.num_hidden_layers).filter(uses_it);
-    layers.map(tokens).fold(METAL_DECODE_TOKENS, u32::min)
+    /// Most tokens of a row that Metal's decode attention takes in all layers that use it.
+    fn metal_decode_tokens(&self, config: &DecoderConfig) -> u32 {
+        let tokens = |layer: u32| {
+            let kept = config.keys_and_values(layer);
+            // The split kernel takes neither sinks nor the mask array of a window, and keys in 8 bits reach no kernel.
+            let is_plain =
+                config.layer_kind(layer).sees_all_tokens() && !config.has_sinks && !self.quantizes_kv;
+            let queries = match is_plain && kept.heads > 1 && METAL_SPLIT_WIDTHS.contains(&kept.dim) {
+                true => METAL_SPLIT_QUERIES,
+                false => METAL_DECODE_QUERIES,
+            };
+            queries * kept.heads / config.num_attention_heads.max(1)
+        };
+        let uses_it = |layer: &u32| {
+            let kind = config.layer_kind(*layer);
+            kind.attends() && kind.latent().is_none()
+        };
+
+        let layers = (0..config.num_hidden_layers).filter(uses_it);
+        layers.map(tokens).fold(METAL_DECODE_TOKENS, u32::min)
+    }
 }
 
 /// Numbers that a layer keeps for each token, to compute its state again for the accepted ones.
