@@ -11,17 +11,28 @@ import drafts
 import loads
 import manual
 import pipeline
+import work
 from node import Product
 from simulator import Mac
 
 # For the recommended models against mlx-lm, on chips from M4 on.
-MIN_PREFILL_RATIO = 0.9
+MIN_PREFILL_RATIO = 0.96
 MIN_DECODE_RATIO = 1
 REWRITE_HINT = "`POMONA_TEST_WRITE_MANUAL=1 cargo xtask test real-size` updates its table"
 # The short form loads these models on every Mac of the table of contexts, and the others on one.
 RECOMMENDED = ("Qwen3.5-9B", cases.DENSE, cases.EXPERTS)
 USUAL_MAC = Mac("M4 Pro", 32)
 SMALLEST_RECOMMENDATION = ("Qwen3.5-4B", Mac("M1", 8, 8))
+# The Macs before M5 that leave a recommended model the least scratch memory for its context.
+TIGHTEST_MACS = [
+    (cases.EXPERTS, Mac("M1 Pro", 32, 8)),
+    (cases.EXPERTS, Mac("M4", 32)),
+    (cases.DENSE, Mac("M2 Max", 32, 8)),
+    (cases.DENSE, Mac("M4 Max", 36)),
+    ("Qwen3.5-9B", Mac("M4", 16)),
+    ("Qwen3.5-9B", Mac("M4", 24)),
+    SMALLEST_RECOMMENDATION,
+]
 # These follow every change of the engine, so a difference from the manual is no failure.
 MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS)
 
@@ -55,7 +66,7 @@ class Plan:
                 table.write(rows)
 
     def _cases(self) -> list[Check]:
-        def case(name: str, function: Callable[..., str], *arguments: int | str) -> Check:
+        def case(name: str, function: Callable[..., str], *arguments: int | str | Mac) -> Check:
             return Check(name, partial(function, self._product, *arguments))
 
         return [
@@ -71,6 +82,13 @@ class Plan:
             case("chunks after two requests met", cases.only_an_editor_keeps_chunks_small),
             case("pipeline with a penalty", pipeline.a_penalty_keeps_the_pipeline),
             case("pipeline with drafts", pipeline.steps_are_built_while_the_head_drafts),
+            case("work: sorts of a round of drafts", work.no_draw_sorts_the_vocabulary),
+            case("work: passes of the convolution", work.the_convolution_takes_one_pass),
+            case("work: steps of 8 tokens", work.steps_of_8_tokens_need_no_slices),
+            *(
+                case(f"work: tiles of {title} on {mac}", work.attention_fills_its_tiles, title, mac)
+                for title, mac in (TIGHTEST_MACS if self._is_long else TIGHTEST_MACS[:1])
+            ),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),
             case("weights counted once on 32 GB", cases.weights_are_counted_once, 32, 100_000),
             case("EmbeddingGemma on M5", cases.embedding_gemma_embeds_on_m5),

@@ -106,7 +106,8 @@ def pomona(product: Product, title: str, mac: Mac, context: int) -> Side:
 
 
 def finish_canary(node: Node) -> None:
-    """Brings the next check of the weights forward, so that none falls into a measurement. A step after a rest starts it."""
+    """Brings the next check of the weights forward, so that none falls into a short measurement."""
+    # A step after a rest starts the check.
     node.idle(600)
     node.complete([3])
     node.idle(10)
