@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
-use jsonschema::paths::{LazyLocation, Location};
 use jsonschema::{Keyword, ValidationError};
 use serde_json::{Value, json};
 
@@ -21,7 +20,7 @@ const MAX_IN_PLACE: usize = 12;
 const MAX_NESTING: usize = 128;
 /// Subschemas that one validation may apply: alternatives that recurse take exponential time.
 const MAX_STEPS: isize = 1_000_000;
-/// Steps that compiling a subschema counts for. References are compiled again on each new path.
+/// Steps that compiling a subschema counts for.
 const COMPILE_STEPS: isize = 50;
 const FUEL_KEYWORD: &str = "x-pomona-fuel";
 
@@ -61,8 +60,8 @@ pub fn validate(schema: &Value, answer: &str) -> Result<(), GrammarError> {
     let error = validator.validate(&answer).err().filter(|_| !fuel.is_spent());
     Err(match error {
         Some(error) => {
-            let keyword = error.schema_path.as_str().rsplit('/').next().unwrap_or_default();
-            refused(&format!("`#{}` violates `{keyword}`", error.instance_path))
+            let keyword = error.schema_path().as_str().rsplit('/').next().unwrap_or_default();
+            refused(&format!("`#{}` violates `{keyword}`", error.instance_path()))
         }
         None => refused(&"it violates the schema"),
     })
@@ -72,15 +71,15 @@ fn refused(why: &impl ToString) -> GrammarError {
     GrammarError::Grammar(why.to_string().chars().take(300).collect())
 }
 
-#[expect(clippy::result_large_err, reason = "the library's signature")]
 fn compile(schema: &Value, fuel: &Fuel) -> Result<jsonschema::Validator, GrammarError> {
     Chains::check(schema)?;
     let metered = metered(schema);
     let fuel = fuel.clone();
     let options = jsonschema::options().should_validate_formats(false);
-    let options = options.with_keyword(FUEL_KEYWORD, move |_: &Fields, _: &Value, _| {
+    let options = options.with_keyword(FUEL_KEYWORD, move |_: &Fields, steps: &Value, _| {
         fuel.0.fetch_sub(COMPILE_STEPS, Ordering::Relaxed);
-        Ok(Box::new(fuel.clone()) as Box<dyn Keyword>)
+        let steps = steps.as_u64().unwrap_or(1).clamp(1, MAX_STEPS as u64) as isize;
+        Ok(Box::new(Meter { fuel: fuel.clone(), steps }) as Box<dyn for<'i> Keyword<'i>>)
     });
     let built = options.build(&metered);
     built.map_err(|error| refused(&format!("it is not a valid schema: {error}")))
@@ -101,7 +100,7 @@ fn metered(schema: &Value) -> Value {
                 fields.insert(flag.to_owned(), bound);
             }
         }
-        fields.shift_insert(0, FUEL_KEYWORD.to_owned(), true.into());
+        add_meter(fields);
         if let Some(Value::String(reference)) = fields.get_mut("$ref") {
             *reference = reference.replacen('#', "#/x-schema", 1);
         }
@@ -109,7 +108,22 @@ fn metered(schema: &Value) -> Value {
     json!({ "$ref": "#/x-schema", "x-schema": inner })
 }
 
-/// A keyword of each subschema that fails once the steps are used up.
+/// The library runs a custom keyword last, but `allOf` before references and alternatives. An alternative may fail before
+/// its own meter, so each is charged here.
+fn add_meter(fields: &mut Fields) {
+    let is_meter = fields.len() == 1 && fields.contains_key(FUEL_KEYWORD);
+    if is_meter {
+        return;
+    }
+
+    let alternatives = ["anyOf", "oneOf"].into_iter().filter_map(|keyword| fields.get(keyword)?.as_array());
+    let steps = 1 + alternatives.map(Vec::len).sum::<usize>();
+    if let Value::Array(all) = fields.entry("allOf").or_insert(json!([])) {
+        all.push(json!({ FUEL_KEYWORD: steps }));
+    }
+}
+
+/// The steps that are left to one validation.
 #[derive(Clone)]
 struct Fuel(Arc<AtomicIsize>);
 
@@ -118,29 +132,27 @@ impl Fuel {
         Self(Arc::new(AtomicIsize::new(MAX_STEPS)))
     }
 
-    fn burn(&self) -> bool {
-        self.0.fetch_sub(1, Ordering::Relaxed) > 0
-    }
-
     fn is_spent(&self) -> bool {
         self.0.load(Ordering::Relaxed) < 0
     }
 }
 
-impl Keyword for Fuel {
-    fn validate<'i>(
-        &self,
-        instance: &'i Value,
-        at: &LazyLocation<'_, '_>,
-    ) -> Result<(), ValidationError<'i>> {
-        match self.burn() {
+/// A keyword of each subschema that fails once the fuel is used up.
+struct Meter {
+    fuel: Fuel,
+    steps: isize,
+}
+
+impl<'i> Keyword<'i> for Meter {
+    fn validate(&self, instance: &'i Value) -> Result<(), ValidationError<'i>> {
+        match self.is_valid(instance) {
             true => Ok(()),
-            false => Err(ValidationError::custom(Location::new(), at.into(), instance, "")),
+            false => Err(ValidationError::custom("")),
         }
     }
 
-    fn is_valid(&self, _: &Value) -> bool {
-        self.burn()
+    fn is_valid(&self, _: &'i Value) -> bool {
+        self.fuel.0.fetch_sub(self.steps, Ordering::Relaxed) >= self.steps
     }
 }
 

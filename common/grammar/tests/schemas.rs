@@ -354,8 +354,12 @@ fn validation_is_bounded_in_stack_and_time() {
     let list = json!({ "type": "array", "items": { "$ref": "#" } });
     let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
     let doubling = json!({ "allOf": [list, list], "uniqueItems": true });
-    assert_eq!(validate(&doubling, &nested(5)), Ok(()));
-    let refused = validate(&doubling, &nested(120)).unwrap_err().to_string();
+    assert_eq!(validate(&doubling, &nested(120)), Ok(()));
+
+    let alternatives = Vec::from_iter((0..1000).map(|number| json!({ "const": number })));
+    let wide = json!({ "items": { "oneOf": alternatives } });
+    assert_eq!(validate(&wide, "[1, 999]"), Ok(()));
+    let refused = validate(&wide, &json!(vec![999; 2000]).to_string()).unwrap_err().to_string();
     assert!(refused.contains("too long"), "{refused}");
 }
 
@@ -388,4 +392,25 @@ fn maximally_nested_schemas_compile() {
     }
     assert_eq!(check(&lenient(&schema)), Ok(()));
     assert_eq!(check_validation(&schema), Ok(()));
+}
+
+#[test]
+fn every_price_in_cents_is_a_multiple_of_a_cent() {
+    let price = json!({ "type": "number", "multipleOf": 0.01 });
+    let schema = json!({ "type": "array", "items": price, "uniqueItems": true });
+    let prices = Vec::from_iter((1..=10_000).map(|cents| format!("{}.{:02}", cents / 100, cents % 100)));
+    validate(&schema, &format!("[{}]", prices.join(", "))).unwrap();
+
+    let error = validate(&schema, "[19.99, 19.995]").unwrap_err().to_string();
+    assert!(error.contains("`#/1` violates `multipleOf`"), "{error}");
+}
+
+#[test]
+fn alternatives_that_fail_at_once_use_up_the_steps_too() {
+    let alternatives = Vec::from_iter((0..2000).map(|nth| json!({ "const": nth, "maxProperties": 1 })));
+    let schema = json!({ "type": "array", "items": { "anyOf": alternatives } });
+    let answer = |items: usize| json!(vec![1999; items]).to_string();
+
+    validate(&schema, &answer(100)).unwrap();
+    assert!(validate(&schema, &answer(1000)).unwrap_err().to_string().contains("too long"));
 }
