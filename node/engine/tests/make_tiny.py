@@ -7,7 +7,7 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx.utils import tree_flatten, tree_map, tree_map_with_path
 from mlx_lm.models import gemma3_text, gemma4_text, glm4_moe, gpt_oss, granite, granitemoehybrid, lfm2, llama, minimax, ministral3
-from mlx_lm.models import qwen2, qwen3, qwen3_5, qwen3_5_moe, qwen3_moe, qwen3_next
+from mlx_lm.models import qwen2, qwen3, qwen3_5, qwen3_5_moe, qwen3_moe, qwen3_next, smollm3
 
 BASE = dict(model_type="llama", hidden_size=64, num_hidden_layers=2, intermediate_size=96, num_attention_heads=4,
             num_key_value_heads=2, rms_norm_eps=1e-5, vocab_size=96, rope_theta=10000.0, max_position_embeddings=512,
@@ -111,6 +111,7 @@ GRANITE4 = dict(GRANITE, model_type="granitemoehybrid", layer_types=["attention"
                 mamba_expand=2, mamba_n_groups=1, mamba_n_heads=8, mamba_proj_bias=False, normalization_function="rmsnorm")
 VARIANTS["granite4_joined"] = (dict(GRANITE4, position_embedding_type="rope"), None, mx.bfloat16)
 VARIANTS["granite4_nope_q4"] = (dict(GRANITE4, position_embedding_type="nope"), Q4, mx.float32)
+VARIANTS["smollm3_q4"] = (dict(model_type="smollm3", num_hidden_layers=3, no_rope_layers=[1, 0, 1]), Q4, mx.float32)
 PROMPT = [(7 * i * i + 3 * i) % 96 for i in range(150)]
 
 def summing_in_f32(product: Callable[..., mx.array]) -> Callable[..., mx.array]:
@@ -125,7 +126,8 @@ mx.quantized_matmul, mx.gather_qmm, mx.gather_mm = map(summing_in_f32, (mx.quant
 
 FAMILIES = {"qwen2": qwen2, "qwen3": qwen3, "qwen3_moe": qwen3_moe, "gemma3_text": gemma3_text, "gpt_oss": gpt_oss, "gemma4_text": gemma4_text,
             "glm4_moe": glm4_moe, "minimax": minimax, "ministral3": ministral3, "lfm2": lfm2, "granite": granite,
-            "granitemoehybrid": granitemoehybrid, "qwen3_5": qwen3_5, "qwen3_5_moe": qwen3_5_moe, "qwen3_next": qwen3_next}
+            "granitemoehybrid": granitemoehybrid, "qwen3_5": qwen3_5, "qwen3_5_moe": qwen3_5_moe, "qwen3_next": qwen3_next,
+            "smollm3": smollm3}
 
 def as_openai_saves(weights):
     """Rows of both first products in turns, and packed numbers byte by byte."""

@@ -25,6 +25,7 @@ mod qwen3_5;
 mod qwen3_5_moe;
 mod qwen3_moe;
 mod qwen3_next;
+mod smollm3;
 
 use serde_json::Value;
 
@@ -60,6 +61,7 @@ pub(super) const FAMILIES: &[Family] = &[
     qwen3::FAMILY,
     qwen3_moe::FAMILY,
     qwen2::FAMILY,
+    smollm3::FAMILY,
 ];
 
 /// Models that share an architecture.
