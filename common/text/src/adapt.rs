@@ -46,6 +46,8 @@ pub(crate) struct Adapter {
     calls: CallFormat,
     /// Whether it reads the calls of a message. Otherwise it expects them in the message's text.
     reads_calls: bool,
+    /// Whether it shows the results of tools. Otherwise they become a user's messages.
+    reads_results: bool,
     /// Whether absent tools may be `none`, as in transformers. Otherwise they are undefined.
     takes_none: bool,
     bos_token: String,
@@ -87,6 +89,7 @@ impl Adapter {
             knows_tools,
             calls,
             reads_calls: bundle.chat_template.contains("tool_calls"),
+            reads_results: true,
             takes_none: true,
             bos_token: bundle.bos_token.clone(),
             eos_token: bundle.eos_token.clone(),
@@ -95,6 +98,11 @@ impl Adapter {
         if !adapter.shows_question() {
             adapter.needs_parts = true;
             adapter.needs_parts = adapter.shows_question();
+        }
+        if knows_tools {
+            // Some show only the calls and results after the last question.
+            let loses = |position| ["ucr", "ucrau"].into_iter().any(|turns| adapter.loses(turns, position));
+            (adapter.reads_calls, adapter.reads_results) = (adapter.reads_calls && !loses(1), !loses(2));
         }
         adapter.rules = Rules::find(knows_tools, |messages, tools| adapter.probe(messages, tools));
         adapter.images = ImageRules::find(&adapter.rules, |messages, tools| adapter.probe(messages, tools));
@@ -110,6 +118,12 @@ impl Adapter {
     fn shows_question(&self) -> bool {
         let prompt = self.probe(&rules::conversation("u"), &[]);
         prompt.is_some_and(|prompt| prompt.contains(&rules::marker(0)))
+    }
+
+    /// Whether a conversation renders, but without its message at this position.
+    fn loses(&self, turns: &str, position: usize) -> bool {
+        let prompt = self.probe(&rules::conversation(turns), &[rules::tool()]);
+        prompt.is_some_and(|prompt| !prompt.contains(&rules::marker(position)))
     }
 
     /// Whether `enable_thinking` changes a prompt before its last message has ended.
@@ -144,6 +158,9 @@ impl Adapter {
         }
         if !self.reads_calls {
             messages.iter_mut().for_each(|turn| as_text::inline_calls(turn, self.calls));
+        }
+        if !self.reads_results {
+            messages = as_text::with_results(messages);
         }
         let messages = turns::adapt(self.images.move_to_user_turns(messages), &self.rules);
         let render = |messages: &[Message], tools: &[Value]| {

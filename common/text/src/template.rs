@@ -93,8 +93,12 @@ impl Template {
         {
             text.extend([tags.open, tags.close]);
         }
+
+        // A template that opens the reasoning although it is off belongs to a model that cannot stop.
+        let has_closed = tags.is_some_and(|tags| text.trim_end().ends_with(tags.close));
+        let is_off = !is_reasoning && (has_closed || is_thinking_off(conversation));
         let grammar = match (grammar, tags) {
-            (Some(grammar), Some(tags)) if can_reason => {
+            (Some(grammar), Some(tags)) if can_reason && !is_off => {
                 Some(after_reasoning(&grammar, [tags.open, tags.close], is_reasoning))
             }
             (grammar, _) => grammar,

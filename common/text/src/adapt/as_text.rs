@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::call_format::CallFormat;
 use crate::calls::envelope::GRANITE_LIST;
+use crate::calls::mistral::{ARGUMENTS, CALLS};
 use crate::calls::{CLOSE, Call, OPEN, python};
 use crate::conversation::Message;
 use crate::python_json::python_json;
@@ -27,13 +28,24 @@ pub(super) fn with_definitions(messages: &[Message], tools: &[Value]) -> Vec<Mes
     texts
 }
 
-/// Calls and results as text. Results share a turn with the user messages beside them.
+/// Calls and results as text.
 pub(super) fn history(messages: &[Message]) -> Vec<Message> {
+    joined(messages.iter().map(|turn| (turn.role == "tool", message(turn))))
+}
+
+/// Only the results as text.
+pub(super) fn with_results(messages: Vec<Message>) -> Vec<Message> {
+    joined(messages.into_iter().map(|turn| match turn.role == "tool" {
+        true => (true, message(&turn)),
+        false => (false, turn),
+    }))
+}
+
+/// Lets results share a turn with the user messages beside them. Each message comes with whether it was a result.
+fn joined(messages: impl Iterator<Item = (bool, Message)>) -> Vec<Message> {
     let mut texts: Vec<Message> = Vec::new();
     let mut follows_result = false;
-    for turn in messages {
-        let is_result = turn.role == "tool";
-        let text = message(turn);
+    for (is_result, text) in messages {
         match texts.last_mut() {
             Some(last) if text.role == "user" && last.role == "user" && (is_result || follows_result) => {
                 last.content.extend(["\n\n", &text.content]);
@@ -45,23 +57,43 @@ pub(super) fn history(messages: &[Message]) -> Vec<Message> {
     texts
 }
 
-/// Moves a message's calls into its text, as LFM2 and Granite 3 write them.
+/// Moves a message's calls into its text, as the model writes them. Formats that need a template's help become JSON in
+/// tags, which Pomona reads from any model.
 pub(super) fn inline_calls(turn: &mut Message, format: CallFormat) {
-    let calls = turn.tool_calls.iter().map(|call| &call.function);
+    let calls: Vec<&Call> = turn.tool_calls.iter().map(|call| &call.function).collect();
+    let each = |write: fn(&Call) -> String| Vec::from_iter(calls.iter().copied().map(write));
+    let line_break = if turn.content.is_empty() { "" } else { "\n" };
     let text = match format {
-        _ if turn.tool_calls.is_empty() => return,
-        CallFormat::Python => {
-            let calls: Vec<String> = calls.map(python_call).collect();
-            format!("{}[{}]{}", python::OPEN, calls.join(", "), python::CLOSE)
-        }
-        CallFormat::Listed(GRANITE_LIST) => {
-            let calls: Vec<&Call> = calls.collect();
-            format!("{GRANITE_LIST}{}", python_json(&json!(calls)))
-        }
-        _ => return,
+        _ if calls.is_empty() => return,
+        CallFormat::Python => format!("{}[{}]{}", python::OPEN, each(python_call).join(", "), python::CLOSE),
+        CallFormat::Listed(GRANITE_LIST) => format!("{GRANITE_LIST}{}", python_json(&json!(calls))),
+        CallFormat::Marked => each(marked_call).concat(),
+        CallFormat::Functions => format!("{line_break}{}", each(function_call).join("\n")),
+        CallFormat::Bare => format!("{line_break}{}", each(bare_call).join("\n")),
+        _ => format!("{line_break}{}", each(tagged_call).join("\n")),
     };
     turn.content.push_str(&text);
     turn.tool_calls.clear();
+}
+
+fn tagged_call(call: &Call) -> String {
+    format!("{OPEN}\n{}\n{CLOSE}", python_json(&json!({ "name": call.name, "arguments": call.arguments })))
+}
+
+fn bare_call(call: &Call) -> String {
+    python_json(&json!({ "name": call.name, "parameters": call.arguments }))
+}
+
+fn marked_call(call: &Call) -> String {
+    format!("{CALLS}{}{ARGUMENTS}{}", call.name, python_json(&call.arguments))
+}
+
+fn function_call(call: &Call) -> String {
+    let parameters = call.arguments.as_object().into_iter().flatten().map(|(key, value)| {
+        let value = value.as_str().map_or_else(|| python_json(value), str::to_owned);
+        format!("<parameter={key}>\n{value}\n</parameter>\n")
+    });
+    format!("{OPEN}\n<function={}>\n{}</function>\n{CLOSE}", call.name, String::from_iter(parameters))
 }
 
 fn python_call(call: &Call) -> String {
@@ -83,8 +115,7 @@ pub(super) fn message(turn: &Message) -> Message {
     let mut text = turn.content.clone();
     for call in &turn.tool_calls {
         let separator = if text.is_empty() { "" } else { "\n" };
-        let call = python_json(&json!({ "name": call.function.name, "arguments": call.function.arguments }));
-        text.push_str(&format!("{separator}{OPEN}\n{call}\n{CLOSE}"));
+        text.extend([separator, &tagged_call(&call.function)]);
     }
     Message { reasoning_content: turn.reasoning_content.clone(), ..Message::new(&turn.role, text) }
 }

@@ -163,8 +163,10 @@ fn only_tools_that_break_the_template_are_simplified() {
 fn channel_format_renders_text_beside_a_call_as_reasoning() {
     let mut turns = messages("u:1 c:x t:x");
     (turns[1].reasoning_content, turns[1].content) = ("Hm.".into(), "Look.".into());
-    let adapter = adapter("{# tools #}{{ messages[1].thinking }}|{{ messages[1].content }}", true);
-    assert_eq!(render(&adapter, &turns, &[], &json!({})), "Hm.\n\nLook.|");
+    let source = "{# tools #}{{ messages[1].thinking }}|{{ messages[1].content }}|\
+        {{ messages[1].tool_calls[0].function.arguments | tojson }}";
+    let rendered = render(&adapter(source, true), &turns, &[], &json!({}));
+    assert_eq!(rendered, "Hm.\n\nLook.||{\"path\": \"x\"}");
 }
 
 #[test]

@@ -56,8 +56,9 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     let asked = Message { tool_calls: vec![call], ..Message::new("assistant", "") };
     let messages =
         [Message::new("user", "hi"), asked, Message::new("tool", "text of a"), Message::new("user", "and?")];
-    let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}{% for c in m.tool_calls %} {{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
-    assert_eq!(render(knows, &messages, &tools)?, "read|user|assistant {\"path\": \"a\"}|tool|user");
+    let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}:{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
+    let expected = "read|user:hi|assistant:{\"path\": \"a\"}|tool:text of a|user:and?";
+    assert_eq!(render(knows, &messages, &tools)?, expected);
     let plain = "{% for m in messages %}|{{ m.role }}: {{ m.content }}{% endfor %}";
     let rendered = render(plain, &messages, &tools)?;
     let mut turns = rendered.split('|').skip(1);
@@ -69,12 +70,12 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     assert_eq!(turns.next(), Some("user: hi"));
     assert!(turns.next().is_some_and(|turn| turn.contains("<tool_call>\n{")));
     assert!(turns.next().is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?")));
-    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}{{ m.tool_calls | length }}{% endfor %}{{ tools | length }}";
+    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}|{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments.path }}{% endfor %}{% endfor %}|{{ tools | length }}";
     let twice = Message {
         tool_calls: [&messages[1].tool_calls[..], &messages[1].tool_calls[..]].concat(),
         ..Message::new("assistant", "")
     };
-    assert_eq!(render(strict, &[twice], &tools)?, "111");
+    assert_eq!(render(strict, &[twice], &tools)?, "|a|a|1");
     Ok(())
 }
 
@@ -231,4 +232,63 @@ fn a_template_that_raises_refuses_the_conversation() {
 fn an_endless_template_runs_out_of_fuel() {
     let source = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}x{% endfor %}{% endfor %}{% endfor %}";
     assert!(matches!(render(source, &hello(), &[]), Err(TemplateError::OutOfFuel(_))));
+}
+
+/// Whether the grammar of a typed answer, and that of strict tools, have a place for reasoning.
+fn grammars_allow_reasoning(generation_prompt: &str, variables: &serde_json::Value) -> [bool; 2] {
+    let source =
+        format!("{{# tools <tool_call> <think> </think> #}}{{{{ messages[0].content }}}}{generation_prompt}");
+    let (template, messages) = (template(&source, &[]).unwrap(), hello());
+    let strict = [serde_json::json!({ "type": "function", "function": { "name": "read", "strict": true } })];
+
+    [(&[][..], Some("start: \"a\"")), (&strict[..], None)].map(|(tools, grammar)| {
+        let variables = variables.as_object().unwrap();
+        let rendered =
+            template.render(&Conversation { grammar, variables, ..conversation(&messages, tools) });
+        rendered.unwrap().grammar.unwrap().starts_with("start: reasoning")
+    })
+}
+
+#[test]
+fn with_thinking_off_no_grammar_allows_reasoning_unless_the_model_cannot_stop() {
+    let (off, usual) = (serde_json::json!({ "enable_thinking": false }), serde_json::json!({}));
+    let opens_or_closes = "<think>{% if enable_thinking is false %}</think>\n{% endif %}";
+    let only_closes = "{% if enable_thinking is false %}<think></think>\n{% endif %}";
+    for switching in [opens_or_closes, only_closes, ""] {
+        assert_eq!(grammars_allow_reasoning(switching, &off), [false; 2], "{switching}");
+        assert_eq!(grammars_allow_reasoning(switching, &usual), [true; 2], "{switching}");
+    }
+
+    assert_eq!(grammars_allow_reasoning("<think>\n", &off), [true; 2], "a model that cannot stop");
+    assert_eq!(grammars_allow_reasoning("<think></think>", &usual), [false; 2], "as after `/no_think`");
+}
+
+#[test]
+fn calls_and_results_that_a_template_drops_are_written_as_text() -> Result<(), TemplateError> {
+    let call = ToolCall {
+        id: "1".into(),
+        kind: "function",
+        function: Call { name: "read".into(), arguments: serde_json::json!({ "path": "a" }) },
+    };
+    let asked = Message { tool_calls: vec![call], ..Message::new("assistant", "") };
+    let messages =
+        [Message::new("user", "hi"), asked, Message::new("tool", "pears"), Message::new("user", "and?")];
+
+    let all = "{% for m in messages %}|{{ m.content }}{% endfor %}";
+    let only_last_calls =
+        "{% for m in messages %}|{{ m.content }}{{ m.tool_calls if loop.revindex < 3 }}{% endfor %}";
+    let no_results = "{% for m in messages if m.role != 'tool' %}|{{ m.content }}{% endfor %}";
+    let tagged = "|<tool_call>\n{\"name\": \"read\", \"arguments\": {\"path\": \"a\"}}\n</tool_call>|";
+    for (marks, turns, expected) in [
+        ("<tool_call>", all, tagged),
+        ("<tool_call>", only_last_calls, tagged),
+        ("<tool_call>", no_results, "</tool_call>|<tool_response>\npears\n</tool_response>\n\nand?"),
+        ("<tool_call><function=", all, "<function=read>\n<parameter=path>\na\n</parameter>\n</function>"),
+        ("[TOOL_CALLS][ARGS]", all, "|[TOOL_CALLS]read[ARGS]{\"path\": \"a\"}|"),
+        ("", all, "|{\"name\": \"read\", \"parameters\": {\"path\": \"a\"}}|"),
+    ] {
+        let prompt = render(&format!("{{# tools {marks} #}}{turns}"), &messages, &[read_tool()])?;
+        assert!(prompt.contains(expected) && prompt.contains("pears"), "{marks} {turns}: {prompt}");
+    }
+    Ok(())
 }
