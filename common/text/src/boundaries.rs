@@ -11,7 +11,8 @@ use crate::{ModelText, TextError};
 const MIN_PROMPT_TOKENS: usize = 256;
 /// Shorter prefixes, such as a template's header, are not worth a checkpoint.
 const MIN_PREFIX_TOKENS: usize = 64;
-/// Factor by which a first system message has to be longer than the further ones to get the first boundary.
+/// Factor by which the prompt up to the end of its first system message has to be longer than the further ones, to get
+/// the first boundary.
 const MIN_LASTING_FACTOR: usize = 3;
 /// Content of a probe's own messages: a noncharacter, which differs from every real message at once.
 const PROBE_TEXT: &str = "\u{fdd1}";
@@ -103,10 +104,20 @@ impl Probes<'_> {
         let is_question = |message: &Message| matches!(message.role.as_str(), "user" | "system");
         let question = turns.iter().rposition(is_question);
         [
-            self.end_of_system(lasting(system)),
+            self.end_of_lasting_system(system),
             question.and_then(|at| self.end_of_question(&messages[..=system.len() + at])),
             self.shared(messages, false),
         ]
+    }
+
+    /// Leaves out short system messages behind long instructions or tools. Codex's second one changes with the project,
+    /// and after a compaction: prefilling it again costs less than losing the checkpoint of the first.
+    fn end_of_lasting_system(&self, system: &[Message]) -> Option<usize> {
+        let further_bytes: usize = system.iter().skip(1).map(|message| message.content.len()).sum();
+        let end_of_first = if further_bytes > 0 { self.end_of_system(&system[..1]) } else { None };
+
+        let lasting = end_of_first.filter(|end| MIN_LASTING_FACTOR * further_bytes <= *end);
+        lasting.or_else(|| self.end_of_system(system))
     }
 
     fn end_of_system(&self, system: &[Message]) -> Option<usize> {
@@ -127,16 +138,6 @@ impl Probes<'_> {
         let probe = probe.ok()?;
         let pairs = probe.bytes().zip(self.text.bytes());
         Some(pairs.take_while(|(probe, prompt)| probe == prompt).count())
-    }
-}
-
-/// Leaves out short system messages behind a long one. Codex's second one changes with the project, and after a
-/// compaction: prefilling it again costs less than losing the checkpoint of the first.
-fn lasting(system: &[Message]) -> &[Message] {
-    let bytes = |messages: &[Message]| messages.iter().map(|message| message.content.len()).sum::<usize>();
-    match system.split_at_checked(1) {
-        Some((first, rest)) if MIN_LASTING_FACTOR * bytes(rest) <= bytes(first) => first,
-        _ => system,
     }
 }
 
@@ -229,6 +230,13 @@ mod tests {
             let turns = [("system", &*long), ("system", second), ("user", "a")];
             assert_eq!(suffixes(&template, &turns)[0].contains(second), is_behind);
         }
+    }
+
+    #[test]
+    fn tools_before_a_short_first_system_message_count_towards_its_length() {
+        let template = format!("{}{TURNS}{GENERATION_PROMPT}", "tool ".repeat(60));
+        let turns = [("system", "Be brief."), ("system", "Project x"), ("user", "a")];
+        assert!(suffixes(&template, &turns)[0].contains("Project x"));
     }
 
     #[test]
