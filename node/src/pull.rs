@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
+use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::gguf::Gguf;
@@ -34,6 +35,7 @@ use pomona_store::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
     normalize_encoder,
 };
+use pomona_text::ModelText;
 use tokio_util::sync::CancellationToken;
 
 pub use self::download::RANGE_BYTES;
@@ -92,6 +94,10 @@ pub enum PullError {
     /// Both numbers are bytes.
     #[error("the model needs {} MB of disk, and {} MB are free: `pomona model list` shows what `pomona model remove` can free", need.div_ceil(1_000_000), free / 1_000_000)]
     NoDisk { need: u64, free: u64 },
+    #[error(
+        "{0}. Pull another conversion of the model, or a folder with the original model's tokenizer.json"
+    )]
+    Tokenizer(String),
     /// The engine says why it cannot load it.
     #[error("the engine cannot load this model: {0}")]
     Unloadable(String),
@@ -275,6 +281,9 @@ impl Puller {
         pomona_store::normalize(path)?;
         let folder = ModelFolder::open(path)?;
         folder.vet()?;
+        if folder.encoder.is_none() {
+            check_tokenizer(folder.text()?)?;
+        }
         self.ask_engine(path)?;
         Ok(folder)
     }
@@ -349,6 +358,11 @@ impl Puller {
         }
         Ok(pulled.record)
     }
+}
+
+fn check_tokenizer(bundle: TextBundle) -> Result<(), PullError> {
+    let checked = ModelText::new(bundle).and_then(|text| text.check_round_trip());
+    checked.map_err(|error| PullError::Tokenizer(error.to_string()))
 }
 
 /// Reports the bytes that a digest has read.
@@ -430,7 +444,8 @@ mod tests {
             for file in ["config.json", "model.safetensors"] {
                 fs::copy(tiny.join(file), staging.path.join(file)).unwrap();
             }
-            fs::write(staging.path.join("tokenizer.json"), r#"{"model":{"vocab":{}}}"#).unwrap();
+            let tokenizer = r#"{"model":{"type":"BPE","vocab":{},"merges":[]}}"#;
+            fs::write(staging.path.join("tokenizer.json"), tokenizer).unwrap();
             puller.settle(&name, staging, Some(&cancel), &mut |_| cancel.cancel())
         });
         assert!(matches!(outcome, Err(PullError::Cancelled)), "{outcome:?}");

@@ -264,7 +264,7 @@ fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, found: T) {
 }
 
 /// The name of a next version means the current one once it is promoted, so that copies from here go on.
-pub(crate) fn folder_of_name(models: &Path, name: &ModelName) -> PathBuf {
+pub fn folder_of_name(models: &Path, name: &ModelName) -> PathBuf {
     let folder = models.join(name.as_folder());
     match name.next_version_of() {
         Some(model) if !folder.exists() => models.join(model.as_folder()),

@@ -21,6 +21,7 @@ mod parser;
 mod pieces;
 mod python_json;
 mod reasoning;
+mod round_trip;
 mod stops;
 mod template;
 mod token_bytes;

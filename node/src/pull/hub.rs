@@ -83,6 +83,10 @@ pub(super) struct Entry {
 }
 
 impl Snapshot {
+    pub fn repository(&self) -> &ModelName {
+        &self.repository
+    }
+
     /// Size of all files, if the hub gives it.
     pub fn bytes(&self) -> Option<u64> {
         let mut sizes = self.all_files().map(|file| file.remote.size);

@@ -84,6 +84,7 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
         PullError::Store(_)
         | PullError::Collision(_)
         | PullError::NeedsOperator(_)
+        | PullError::Tokenizer(_)
         | PullError::Unloadable(_)
         | PullError::Unsupported(_) => false,
         _ => true,

@@ -5,7 +5,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use pomona_common::{ModelName, ModelRecord};
-use pomona_store::{ModelFolder, Provenance, digest, import, mtp, normalize_encoder, preflight};
+use pomona_store::{
+    DecoderConfig, ModelFolder, Provenance, digest, import, mtp, normalize_encoder, preflight, text_bundle,
+};
 
 use super::checksum::Checksum;
 use super::download::length;
@@ -94,6 +96,7 @@ impl Transfer<'_> {
             check_disk(&staging.path, self.missing_bytes(&weights).saturating_add(converted))?;
         } else if missing.iter().any(|file| file.remote.size > Some(HEAD_BYTES)) {
             self.check_safetensors_headers(&small, &weights)?;
+            self.check_tokenizer_early()?;
         }
         for file in missing {
             snapshot.downloads.fetch(&file.remote, &staging.path, self.progress)?;
@@ -117,6 +120,18 @@ impl Transfer<'_> {
             let _ = fs::write(place.join(ORIGIN), stamp(&origin, &record));
         }
         Ok(record)
+    }
+
+    /// Spares the download of the weights. Whatever is unclear before them is left to the check of the whole model.
+    fn check_tokenizer_early(&self) -> Result<(), PullError> {
+        let folder = &self.staging.path;
+        let is_encoder = folder.join("modules.json").exists();
+        let config =
+            fs::read(folder.join("config.json")).ok().and_then(|json| DecoderConfig::parse(&json).ok());
+        match config.filter(|_| !is_encoder).and_then(|config| text_bundle(folder, &config).ok()) {
+            Some(bundle) => super::check_tokenizer(bundle),
+            None => Ok(()),
+        }
     }
 
     fn path(&self, file: &HubFile) -> PathBuf {

@@ -66,12 +66,25 @@ fn read_json(path: &Path) -> Result<Value, StoreError> {
     }
 }
 
+/// The optional files of a stored model that are no JSON, each with its fault. Their contents are ignored.
+pub fn ignored_files(folder: &Path) -> Vec<(&'static str, String)> {
+    let fault = |name: &'static str| {
+        let bytes = read_config(&folder.join(name), FILE_LIMIT).ok()?;
+        Some((name, try_parse(&bytes).err()?.to_string()))
+    };
+    [FILE].into_iter().chain(crate::TEMPLATE_SIDECARS).filter_map(fault).collect()
+}
+
 fn parse(bytes: &[u8]) -> Value {
+    try_parse(bytes).unwrap_or_default()
+}
+
+fn try_parse(bytes: &[u8]) -> serde_json::Result<Value> {
     // Python writes these words for numbers, and editors a byte order mark.
     let words = ["-Infinity", "Infinity", "NaN"];
     let text = String::from_utf8_lossy(bytes).into_owned();
     let text = words.iter().fold(text, |text, word| text.replace(word, "null"));
-    serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default()
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
 }
 
 fn defaults_of(config: &Value) -> SamplingDefaults {

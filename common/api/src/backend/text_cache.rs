@@ -75,7 +75,13 @@ impl TextCache {
             let built = tokio::task::spawn_blocking(build)
                 .await
                 .map_err(|error| Failure::internal(error.to_string()))?;
-            built.map(Arc::new).map_err(|error| Failure::internal(error.to_string()))
+            let built = built.map_err(|error| Failure::internal(error.to_string()))?;
+            // A pull refuses such a tokenizer, but an earlier version may have stored it.
+            if let Err(error) = built.check_round_trip() {
+                let remedy = "pull another conversion of the model";
+                tracing::warn!(model = %model.name, %error, remedy, "the model's answers may be garbled");
+            }
+            Ok(Arc::new(built))
         });
         text.await.cloned()
     }
