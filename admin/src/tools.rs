@@ -1,13 +1,21 @@
 //! The variables and arguments that point each coding agent at an endpoint: for `pomona launch`, invitations and
 //! the manual.
 
+mod claude;
+pub mod codex;
+pub mod opencode;
+mod recipe;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use pomona_common::ModelTask;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::Map;
 
+pub use self::recipe::Recipe;
 use crate::shell_word;
 
 /// In the environment and not among the settings, which services are installed with.
@@ -22,34 +30,6 @@ pub const NO_KEY: &str = "none";
 const MAX_OUTPUT_TOKENS: u32 = 32_000;
 /// At Claude Code's `high`, or a template's own default, a first turn can think for minutes.
 const REASONING_EFFORT: &str = "medium";
-/// Claude Code drops a stream after ten minutes of pings, and a cold prefill can take longer.
-const CLAUDE_STREAM_IDLE_TIMEOUT_MS: u32 = 3_600_000;
-/// Makes Claude Code ignore the address, keys and models in files of settings.
-pub const CLAUDE_MANAGED: &str = "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST";
-pub const OPENCODE_SETTINGS: &str = "OPENCODE_CONFIG_CONTENT";
-
-/// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
-const CLAUDE_MODELS: [&str; 7] = [
-    "ANTHROPIC_MODEL",
-    "ANTHROPIC_DEFAULT_FABLE_MODEL",
-    "ANTHROPIC_DEFAULT_OPUS_MODEL",
-    "ANTHROPIC_DEFAULT_SONNET_MODEL",
-    "ANTHROPIC_DEFAULT_HAIKU_MODEL",
-    "ANTHROPIC_SMALL_FAST_MODEL",
-    "CLAUDE_CODE_SUBAGENT_MODEL",
-];
-/// The user's credentials, and switches that send requests elsewhere.
-const CLAUDE_UNSET: &[&str] = &[
-    "ANTHROPIC_API_KEY",
-    "ANTHROPIC_CUSTOM_HEADERS",
-    "ANTHROPIC_UNIX_SOCKET",
-    "CLAUDE_CODE_OAUTH_TOKEN",
-    "CLAUDE_CODE_USE_ANTHROPIC_AWS",
-    "CLAUDE_CODE_USE_BEDROCK",
-    "CLAUDE_CODE_USE_FOUNDRY",
-    "CLAUDE_CODE_USE_GATEWAY",
-    "CLAUDE_CODE_USE_VERTEX",
-];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tool {
@@ -165,10 +145,11 @@ impl Tool {
     pub fn invocation(self, target: &Target, shell: Variables<'_>) -> serde_json::Result<Invocation> {
         let mut invocation = self.default_invocation(target);
         invocation.variables.extend(proxy_exceptions(host_of(&target.origin), shell));
-        let own = shell(OPENCODE_SETTINGS).filter(|text| self == Self::OpenCode && !text.trim().is_empty());
+        let own = shell(opencode::SETTINGS_VARIABLE)
+            .filter(|text| self == Self::OpenCode && !text.trim().is_empty());
         if let Some(own) = own {
-            let settings = opencode_settings(target, serde_json::from_str(&own)?);
-            invocation.variables.insert(OPENCODE_SETTINGS, settings);
+            let settings = opencode::settings(target, serde_json::from_str(&own)?);
+            invocation.variables.insert(opencode::SETTINGS_VARIABLE, settings);
         }
         Ok(invocation)
     }
@@ -183,13 +164,25 @@ impl Tool {
             key_variable: API_KEY_VARIABLE,
         };
         match self {
-            Self::Claude => configure_claude(&mut invocation, target),
-            Self::Codex => invocation.arguments = codex_arguments(target),
+            Self::Claude => claude::configure(&mut invocation, target),
+            Self::Codex => invocation.arguments = codex::arguments(target),
             Self::OpenCode => {
-                invocation.variables.insert(OPENCODE_SETTINGS, opencode_settings(target, Map::new()));
+                invocation
+                    .variables
+                    .insert(opencode::SETTINGS_VARIABLE, opencode::settings(target, Map::new()));
+                invocation.unset = opencode::UNSET;
             }
         }
         invocation
+    }
+
+    /// The same settings as a file, for the manual.
+    pub fn recipe(self, target: &Target) -> Recipe {
+        match self {
+            Self::Claude => claude::recipe(target),
+            Self::Codex => codex::recipe(target),
+            Self::OpenCode => opencode::recipe(target),
+        }
     }
 }
 
@@ -238,198 +231,14 @@ pub(crate) fn host_of(url: &str) -> &str {
     .unwrap_or_default()
 }
 
-fn configure_claude(invocation: &mut Invocation, target: &Target) {
-    let variables = &mut invocation.variables;
-    variables.extend(CLAUDE_MODELS.map(|name| (name, target.model.clone())));
-    variables.insert("ANTHROPIC_BASE_URL", target.origin.clone());
-    variables.insert(CLAUDE_MANAGED, "1".into());
-    variables.insert("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".into());
-    invocation.arguments = vec!["--settings".into(), claude_settings(target).to_string()];
-    invocation.unset = CLAUDE_UNSET;
-    invocation.key_variable = "ANTHROPIC_AUTH_TOKEN";
-}
-
-/// The settings that have to override the user's settings.json, which variables do not.
-fn claude_settings(target: &Target) -> Value {
-    json!({
-        "env": {
-            "CLAUDE_CODE_MAX_CONTEXT_TOKENS": target.context.to_string(),
-            "CLAUDE_CODE_MAX_OUTPUT_TOKENS": target.output_tokens().to_string(),
-            "CLAUDE_STREAM_IDLE_TIMEOUT_MS": CLAUDE_STREAM_IDLE_TIMEOUT_MS.to_string(),
-            // The request for a title ignores `effortLevel`, and would think at `high` beside the first turn.
-            "CLAUDE_CODE_DISABLE_TERMINAL_TITLE": "1",
-        },
-        "effortLevel": REASONING_EFFORT,
-        "permissions": {
-            // Auto mode has the model judge each command in a prompt of 31,000 tokens, and waits 60 s for that.
-            "disableAutoMode": "disable",
-            // Only Anthropic's servers search.
-            "deny": ["WebSearch"],
-        },
-    })
-}
-
-/// The provider is not called `pomona`: Codex would merge it with one of that name in config.toml, and send its key.
-fn codex_arguments(target: &Target) -> Vec<String> {
-    // JSON's strings are valid TOML.
-    let (model, url) = (json!(target.model), json!(format!("{}/v1", target.origin)));
-    let provider =
-        format!(r#"{{name="Pomona",base_url={url},wire_api="responses",env_key="{API_KEY_VARIABLE}"}}"#);
-    let longest_prompt = target.context.saturating_sub(target.output_tokens());
-    let overrides = [
-        format!("model={model}"),
-        r#"model_provider="pomona-launch""#.to_owned(),
-        format!("model_providers.pomona-launch={provider}"),
-        format!("model_reasoning_effort={}", json!(REASONING_EFFORT)),
-        // Only OpenAI's servers search.
-        r#"web_search="disabled""#.to_owned(),
-        format!("model_context_window={}", target.context),
-        format!("model_auto_compact_token_limit={longest_prompt}"),
-    ];
-    overrides.into_iter().flat_map(|setting| ["-c".to_owned(), setting]).collect()
-}
-
-/// Keeps the user's other inline settings, which may restrict permissions.
-fn opencode_settings(target: &Target, mut settings: Map<String, Value>) -> String {
-    let limit = json!({ "context": target.context, "output": target.output_tokens() });
-    let mut model = json!({ "limit": limit, "options": { "reasoningEffort": REASONING_EFFORT } });
-    // Otherwise it replaces images with an error text. The other tools send them to any model.
-    if target.has_vision {
-        model["attachment"] = json!(true);
-        model["modalities"] = json!({ "input": ["text", "image"], "output": ["text"] });
-    }
-    let provider = json!({
-        "npm": "@ai-sdk/openai-compatible",
-        "name": "Pomona",
-        "options": { "baseURL": format!("{}/v1", target.origin), "apiKey": format!("{{env:{API_KEY_VARIABLE}}}") },
-        "models": { (target.model.as_str()): model },
-    });
-    settings.insert("provider".into(), json!({ "pomona": provider }));
-    for field in ["model", "small_model"] {
-        settings.insert(field.into(), json!(format!("pomona/{}", target.model)));
-    }
-    Value::Object(settings).to_string()
-}
-
-/// A proxy would see the prompts, and reaches neither this machine's loopback nor its LAN.
+/// A proxy would see the prompts, and reaches neither this machine's loopback nor its LAN. An agent's own files
+/// may name a proxy that the shell does not have.
 fn proxy_exceptions(host: &str, shell: Variables<'_>) -> BTreeMap<&'static str, String> {
     let set = |name: &str| shell(name).filter(|value| !value.is_empty());
-    let proxies = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
-    if !proxies.into_iter().any(|name| set(name).or_else(|| set(&name.to_lowercase())).is_some()) {
-        return BTreeMap::new();
-    }
     let hosts = match set("no_proxy").or_else(|| set("NO_PROXY")) {
         Some(hosts) if hosts == "*" => hosts,
         Some(hosts) => format!("{hosts},{host}"),
         None => host.to_owned(),
     };
     BTreeMap::from([("NO_PROXY", hosts.clone()), ("no_proxy", hosts)])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn target() -> Target {
-        Target {
-            origin: "http://127.0.0.1:7710".into(),
-            model: "org/coder".into(),
-            context: 40_000,
-            has_vision: false,
-        }
-    }
-
-    fn invocation(tool: Tool, shell: &[(&str, &str)]) -> serde_json::Result<Invocation> {
-        tool.invocation(&target(), &|name| {
-            let found = shell.iter().find(|(own, _)| *own == name);
-            found.map(|(_, value)| (*value).to_owned())
-        })
-    }
-
-    #[test]
-    fn claude_and_codex_get_the_context_with_room_for_an_answer() {
-        let claude = invocation(Tool::Claude, &[]).unwrap();
-        let settings: Value = serde_json::from_str(&claude.arguments[1]).unwrap();
-        assert_eq!(settings["env"]["CLAUDE_CODE_MAX_CONTEXT_TOKENS"], "40000");
-        assert_eq!(settings["env"]["CLAUDE_CODE_MAX_OUTPUT_TOKENS"], "5000");
-        let codex = invocation(Tool::Codex, &[]).unwrap().arguments.join(" ");
-        assert!(codex.starts_with(r#"-c model="org/coder" -c"#), "{codex}");
-        assert!(codex.ends_with("window=40000 -c model_auto_compact_token_limit=35000"), "{codex}");
-    }
-
-    #[test]
-    fn claude_asks_before_commands_searches_nothing_and_waits_for_a_long_prefill() {
-        let claude = invocation(Tool::Claude, &[]).unwrap();
-        let settings: Value = serde_json::from_str(&claude.arguments[1]).unwrap();
-        assert_eq!(settings["permissions"], json!({ "disableAutoMode": "disable", "deny": ["WebSearch"] }));
-        assert_eq!(settings["env"]["CLAUDE_STREAM_IDLE_TIMEOUT_MS"], "3600000");
-    }
-
-    #[test]
-    fn every_tool_asks_for_a_medium_effort() {
-        for (tool, setting) in [
-            (Tool::Claude, r#""effortLevel":"medium""#),
-            (Tool::Codex, r#"model_reasoning_effort="medium""#),
-            (Tool::OpenCode, r#""options":{"reasoningEffort":"medium"}"#),
-        ] {
-            let line = invocation(tool, &[]).unwrap().shell_line();
-            assert!(line.contains(setting), "{line}");
-        }
-    }
-
-    #[test]
-    fn opencode_keeps_other_inline_settings() {
-        let own = r#"{"model":"theirs","permission":{"bash":"deny"}}"#;
-        let made = invocation(Tool::OpenCode, &[(OPENCODE_SETTINGS, own)]).unwrap();
-        let settings: Value = serde_json::from_str(&made.variables[OPENCODE_SETTINGS]).unwrap();
-        assert_eq!(settings["model"], "pomona/org/coder");
-        assert_eq!(settings["permission"]["bash"], "deny");
-        let limit = &settings["provider"]["pomona"]["models"]["org/coder"]["limit"];
-        assert_eq!(*limit, json!({ "context": 40_000, "output": 5000 }));
-        assert!(invocation(Tool::OpenCode, &[(OPENCODE_SETTINGS, "[")]).is_err());
-    }
-
-    #[test]
-    fn the_endpoint_bypasses_a_proxy() {
-        let shell = [("https_proxy", "http://proxy.example"), ("NO_PROXY", "a.example")];
-        let variables = invocation(Tool::Codex, &shell).unwrap().variables;
-        assert_eq!(variables["no_proxy"], "a.example,127.0.0.1");
-        assert!(invocation(Tool::Codex, &[]).unwrap().variables.is_empty());
-        assert_eq!(
-            ["https://[fd00::1]:7711", "https://a.example/b:c"].map(host_of),
-            ["fd00::1", "a.example"]
-        );
-    }
-
-    #[test]
-    fn opencode_is_offered_images_only_for_a_model_that_sees() {
-        for (has_vision, inputs) in [(true, json!(["text", "image"])), (false, Value::Null)] {
-            let made = opencode_settings(&Target { has_vision, ..target() }, Map::new());
-            let settings: Value = serde_json::from_str(&made).unwrap();
-            let model = &settings["provider"]["pomona"]["models"]["org/coder"];
-            assert_eq!(model["modalities"]["input"], inputs);
-        }
-    }
-
-    #[test]
-    fn only_opencode_needs_a_name_in_the_url() {
-        let warns = |origin| Tool::ALL.map(|tool| tool.address_warning(origin).is_some());
-        assert_eq!(warns("https://[fd00::1]:7711"), [false, false, true]);
-        assert_eq!(warns("https://desk.local:7711"), [false; 3]);
-    }
-
-    #[test]
-    fn no_agent_fits_the_first_model() {
-        for tool in Tool::ALL {
-            assert!(tool.context_warning("m", 8192).unwrap().contains("refused"), "{tool:?}");
-        }
-    }
-
-    #[test]
-    fn short_contexts_get_a_warning() {
-        let warning = |context| Tool::Claude.context_warning("m", context);
-        assert!(warning(8192).unwrap().contains("refused"));
-        assert!(warning(32_768).unwrap().contains("shortened"));
-        assert_eq!(warning(65_536), None);
-    }
 }

@@ -34,7 +34,9 @@ pub(crate) use upkeep::{Uninstall, Update};
 
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
+use pomona_common::Effort;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
 /// Turns a team's Macs into one inference service.
@@ -365,6 +367,11 @@ pub(crate) struct Run {
     pub(crate) options: ChatOptions,
 }
 
+/// Lists the efforts in the help, and in completions.
+fn effort_parser() -> impl TypedValueParser<Value = Effort> {
+    PossibleValuesParser::new(Effort::ALL.map(Effort::as_str)).try_map(|word| word.parse::<Effort>())
+}
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ChatOptions {
     /// Message; without one, the chat continues until /bye or the end of input.
@@ -381,6 +388,12 @@ pub(crate) struct ChatOptions {
     /// Longest answer in tokens, with its reasoning. By default it may fill the model's context.
     #[arg(long)]
     pub(crate) max_tokens: Option<u32>,
+    /// How much a model that reasons thinks before its answer; `none` turns that off. By default the model's own.
+    #[arg(long, value_parser = effort_parser())]
+    pub(crate) effort: Option<Effort>,
+    /// Print the model's reasoning as it arrives, on standard error.
+    #[arg(long)]
+    pub(crate) show_thinking: bool,
     /// Read standard input to its end, however long it is silent, and send it as one prompt, before any message.
     #[arg(long)]
     pub(crate) stdin: bool,

@@ -34,6 +34,7 @@ pub(crate) fn default() -> Config {
         proxies_need_keys: true,
         metrics_keys: None,
         origins: Vec::new(),
+        schema_in_prompt: true,
         tls: TlsConfig::default(),
         literal_swap: false,
         copy_on_demand: true,

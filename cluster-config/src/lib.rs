@@ -70,6 +70,8 @@ pub struct Config {
     pub metrics_keys: Option<Vec<String>>,
     /// Web pages and browser extensions that may use the endpoints, by their origins.
     pub origins: Vec<String>,
+    /// Whether the endpoints show a model the schema of its answer.
+    pub schema_in_prompt: bool,
     pub tls: TlsConfig,
     /// Whether the swap gate counts all swap in use, whenever it came.
     pub literal_swap: bool,

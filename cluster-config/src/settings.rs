@@ -42,6 +42,8 @@ pub(crate) const SETTINGS: &[Row] = &[
         "address of this machine's own endpoint"),
     row("http.origins", &["POMONA_ORIGINS"], |c| Field::Origins(&mut c.origins),
         "web pages that may use the API, like `http://localhost:3000`"),
+    row("http.schema_in_prompt", &["POMONA_SCHEMA_IN_PROMPT"], |c| Field::Bool(&mut c.schema_in_prompt),
+        "shows a model the schema of its answer"),
     row("tls.issuer", &["POMONA_TLS_ISSUER"], |c| Field::Issuer(&mut c.tls.issuer),
         "`cluster` serves HTTPS with the cluster's certificates"),
     row("tls.certificate", &["POMONA_TLS_CERTIFICATE"], |c| Field::OptionalPath(&mut c.tls.certificate),

@@ -5,6 +5,7 @@
 mod batch;
 mod blob;
 pub mod catalogue;
+pub mod codex;
 pub mod durable;
 mod encoder_spec;
 pub mod failure;
@@ -67,3 +68,6 @@ pub use state_folder::StateFolder;
 pub use store_key::StoreKey;
 pub use turnover::Turnover;
 pub use unit::{Bytes, Millis, Percent, Tokens, Watts};
+
+/// The header with the model that answers a request whose own model the cluster does not know.
+pub const FALLBACK_MODEL_HEADER: &str = "x-pomona-fallback-model";

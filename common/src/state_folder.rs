@@ -251,6 +251,11 @@ impl StateFolder {
     pub fn node_usage(&self) -> PathBuf {
         self.node().join("usage")
     }
+
+    /// Files that `pomona launch` writes anew for an agent at each start.
+    pub fn agents(&self) -> PathBuf {
+        self.root.join("agents")
+    }
 }
 
 /// What commands stage or move aside. It lies in the state folder, so that renames can move it, and so that only the

@@ -428,6 +428,7 @@ fn open_keys(
     let address = config.node_http;
     let access = Access::new(config.needs_keys(address), instance)
         .with_origins(&config.origins)
+        .with_shown_schemas(config.schema_in_prompt)
         .with_proxies_need_keys(config.proxies_need_keys)
         .with_metrics_keys(config.metrics_keys.as_deref());
     let keys = Keys::open(folder, access, cluster).map_err(state_error(folder))?;

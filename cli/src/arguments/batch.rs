@@ -77,6 +77,9 @@ pub(crate) struct BatchRun {
     /// Sampling temperature; 0 is deterministic. The model's own by default.
     #[arg(long, requires = "prompt")]
     pub(crate) temperature: Option<f64>,
+    /// How much a model that reasons thinks before each answer; `none` turns that off. By default the model's own.
+    #[arg(long, requires = "prompt", value_parser = super::effort_parser())]
+    pub(crate) effort: Option<pomona_common::Effort>,
     /// JSON Schema that every answer follows. Its top-level properties become columns of a CSV file.
     #[arg(long, requires = "prompt", value_name = "FILE")]
     pub(crate) schema: Option<PathBuf>,

@@ -52,6 +52,7 @@ fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
     let changed = [
         ("tls.certificate, tls.key", matches!(tls, Some(TlsSource::Files { .. }))),
         ("http.origins", config.origins != default.origins),
+        ("http.schema_in_prompt", config.schema_in_prompt != default.schema_in_prompt),
         ("security.approve", config.approve_manually != default.approve_manually),
         ("security.require_keys", config.require_keys != default.require_keys),
         ("security.proxies_need_keys", config.proxies_need_keys != default.proxies_need_keys),

@@ -194,6 +194,7 @@ impl JobFiles {
             system: options.system.clone(),
             max_tokens: options.max_tokens,
             temperature: options.temperature,
+            effort: options.effort,
         };
         let rows = temporary()?;
         let converted =

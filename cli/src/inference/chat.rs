@@ -10,6 +10,7 @@ mod stream;
 
 use anyhow::Context;
 use pomona_cluster_config::Config;
+use pomona_common::Effort;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -57,7 +58,11 @@ struct ChatRequest {
     temperature: Option<f32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_tokens: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning_effort: Option<Effort>,
     stream_options: Value,
+    #[serde(skip)]
+    shows_thinking: bool,
 }
 
 #[derive(Clone, Serialize)]
@@ -75,6 +80,8 @@ impl ChatRequest {
             stream: true,
             temperature: options.temperature,
             max_tokens: options.max_tokens,
+            reasoning_effort: options.effort,
+            shows_thinking: options.show_thinking,
             // The usage counts the images that the model has not seen, and tells why an answer was cut.
             stream_options: json!({ "include_usage": true }),
         }
@@ -185,6 +192,17 @@ mod tests {
     struct Line {
         #[command(flatten)]
         options: ChatOptions,
+    }
+
+    #[test]
+    fn an_effort_is_sent_only_if_it_was_given() {
+        let sent = |arguments: &[&str]| {
+            let Line { options } = Line::try_parse_from(arguments).ok()?;
+            Some(json!(ChatRequest::new("m".into(), &options)).get("reasoning_effort").cloned())
+        };
+        assert_eq!(sent(&["chat", "--effort", "none", "--show-thinking"]), Some(Some(json!("none"))));
+        assert_eq!(sent(&["chat"]), Some(None));
+        assert_eq!(sent(&["chat", "--effort", "huge"]), None);
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! `pomona launch`: becomes a coding agent that uses this machine's endpoint, or that of `--url`.
 
+mod local_settings;
 #[cfg(test)]
 mod recipes;
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use pomona_admin::tools::{API_KEY_VARIABLE, NO_KEY, OPENCODE_SETTINGS, Target, Tool};
+use pomona_admin::tools::{API_KEY_VARIABLE, Invocation, NO_KEY, Target, Tool, opencode};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
@@ -45,15 +46,22 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
     if let Some(warning) = tool.context_warning(&target.model, target.context) {
         tables::inform(&format!("warning: {warning}"));
     }
-    let mut invocation = tool
-        .invocation(&target, &|name| std::env::var(name).ok())
-        .with_context(|| format!("{OPENCODE_SETTINGS} is not a JSON object: correct or unset it"))?;
+    let mut invocation = tool.invocation(&target, &|name| std::env::var(name).ok()).with_context(|| {
+        format!("{} is not a JSON object: correct or unset it", opencode::SETTINGS_VARIABLE)
+    })?;
     if let Some(root) = options.remote.cacert.as_ref().filter(|_| endpoint.is_remote()) {
         let root = std::path::absolute(root)?.to_string_lossy().into_owned();
         invocation.variables.insert(tool.root_variable(), root);
         if let Some(warning) = tool.address_warning(&target.origin) {
             tables::inform(&format!("warning: {warning}"));
         }
+    }
+    match (tool, &program) {
+        (Tool::Codex, Some(_)) => local_settings::prepare_codex(config, &target, &mut invocation)?,
+        (Tool::OpenCode, Some(program)) => {
+            local_settings::prepare_opencode(command(program, &invocation), &mut invocation)?;
+        }
+        (Tool::Claude, Some(_)) | (_, None) => {}
     }
     invocation.arguments.extend(options.arguments.iter().cloned());
     let Some(program) = program else {
@@ -73,15 +81,19 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         target.context,
         target.origin
     ));
+    let error = command(&program, &invocation).args(&invocation.arguments).exec();
+    bail!("cannot start {}: {error}", program.display())
+}
+
+/// The program with the invocation's variables and Pomona's key.
+fn command(program: &Path, invocation: &Invocation) -> Command {
     let key = std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty());
-    let mut command = Command::new(&program);
-    command.args(&invocation.arguments).envs(&invocation.variables);
-    command.env(invocation.key_variable, key.as_deref().unwrap_or(NO_KEY));
+    let mut command = Command::new(program);
+    command.envs(&invocation.variables).env(invocation.key_variable, key.as_deref().unwrap_or(NO_KEY));
     for name in invocation.unset {
         command.env_remove(name);
     }
-    let error = command.exec();
-    bail!("cannot start {}: {error}", program.display())
+    command
 }
 
 fn find_program(tool: Tool) -> anyhow::Result<PathBuf> {

@@ -23,4 +23,5 @@ pub(crate) mod resolve;
 pub(crate) mod respond;
 mod restart;
 pub(crate) mod running;
+mod shown_schema;
 mod start;

@@ -5,6 +5,7 @@
 
 mod attribution;
 pub(crate) mod body;
+pub(crate) mod client;
 pub(crate) mod completion;
 pub(crate) mod conversation;
 pub mod fields;
@@ -15,3 +16,4 @@ pub(crate) mod output;
 pub(crate) mod reasoning;
 pub(crate) mod size;
 pub(crate) mod tools;
+pub(crate) mod unknown_parts;

@@ -16,6 +16,7 @@ mod protocols;
 mod reasoning;
 mod reciter;
 mod reuse;
+mod shown_schema;
 mod spoiled;
 mod timing;
 
@@ -192,7 +193,7 @@ async fn requests_time_out_only_without_progress() {
 #[test]
 fn models_show_the_usable_and_the_trained_context() {
     let backend = scripted(Ok(Vec::new()));
-    let listed = crate::endpoint::router::model_json(&*backend, "m", &backend.models()[0], false, None);
+    let listed = crate::endpoint::model_list::model_json(&*backend, "m", &backend.models()[0], false, None);
     assert_eq!(listed["context_window"], 512);
     assert_eq!(listed["trained_context_window"], 2048);
 }

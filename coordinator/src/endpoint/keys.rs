@@ -24,6 +24,7 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn access(config: &Config, instance: u64) -> Access {
     let access = Access::new(config.needs_keys(config.coordinator_http), instance)
         .with_origins(&config.origins)
+        .with_shown_schemas(config.schema_in_prompt)
         .with_proxies_need_keys(config.proxies_need_keys)
         .with_metrics_keys(config.metrics_keys.as_deref());
     if config.state_folder().had_key_marker().exists() {

@@ -176,7 +176,7 @@ fn editor_overtakes_an_agent_waiting_for_memory() {
         let editor = world.submit(Class::Interactive, &[4; 100], &[], 1).unwrap();
         assert_eq!(world.finish(editor), 1);
         assert!(world.scheduler.kv_slot(second).is_none() && world.scheduler.is_served(second));
-        assert_eq!(world.scheduler.expire(world.now + Duration::from_secs(1000)), []);
+        assert_eq!(world.scheduler.expire(world.now + Duration::from_secs(1000)), [0; 0]);
         world.end(first);
         world.finish(second);
     }

@@ -751,7 +751,7 @@ fn queue_admission_follows_the_slo() {
     assert_eq!(refused, full(5));
     submit(&mut scheduler, 5, Class::Interactive).unwrap();
     assert_eq!(admit(&mut scheduler, Duration::from_secs(1)), [5, 1]);
-    assert_eq!(scheduler.expire(Duration::from_secs(6)), []);
+    assert_eq!(scheduler.expire(Duration::from_secs(6)), [0; 0]);
     assert_eq!(scheduler.expire(Duration::from_secs(8)), [2, 3]);
     // A place came free a second after the last one did, and nothing since.
     assert_eq!(scheduler.slot_comes_in(Class::Batch, Duration::from_secs(8)), 7);
@@ -763,7 +763,7 @@ fn queue_admission_follows_the_slo() {
         scheduler.sequence_counts(Some(Class::Batch), None),
         SequenceCounts { waiting: 1, running: 0 }
     );
-    assert_eq!(scheduler.expire(Duration::from_secs(60)), []);
+    assert_eq!(scheduler.expire(Duration::from_secs(60)), [0; 0]);
     // A class that stands still has no slots to enter.
     let mut knobs = EngineKnobs::default();
     knobs.batch.step_share = 0;

@@ -120,7 +120,7 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
     page.route("**/admin/status", lambda route: route.fulfill(json={"nodes": [], "team": {"url": f"{team}/v1"}}))
     page.goto(ORIGIN)
     settings = page.get_by_role("region", name="Settings")
-    tool, code = settings.get_by_role("combobox", name="Tool"), settings.locator("pre").last
+    tool = settings.get_by_role("combobox", name="Tool")
     expect(settings).to_contain_text("usable context")
     printed = subprocess.check_output(
         [SETUP["pomona"], "launch", "codex", "--print"], env=os.environ | SETUP["coordinator"], text=True
@@ -128,7 +128,7 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
     limits = re.findall(r"(model_context_window|model_auto_compact_token_limit)=(\d+)", printed)
     assert len(limits) == 2, printed
     tool.select_option("Codex")
-    expect(code).to_contain_text(" ".join(f"{name} = {tokens}" for name, tokens in limits))
+    expect(settings).to_contain_text(" ".join(f"{name} = {tokens}" for name, tokens in limits))
 
     for context, output in ((8191, 1023), (32_000, 4000), (1_048_576, 32_000)):
         page.evaluate(WITH_CONTEXT, context)
@@ -140,13 +140,14 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
             "VS Code": f'"maxInputTokens": {context - output}, "maxOutputTokens": {output} }}',
         }.items():
             tool.select_option(name)
-            expect(code).to_contain_text(expected)
+            expect(settings).to_contain_text(expected)
             expect(settings).not_to_contain_text(re.compile("Replace|Elsewhere"))
 
     settings.get_by_role("combobox", name="Runs on").select_option("Another machine")
     for name, texts in {
         "Xcode": [f"URL: {team}"],
         "aider": [f"{team}/v1 OPENAI_API_KEY=YOUR_KEY"],
+        "Codex": [f'base_url = "{team}/v1"', "no_proxy=192.0.2.1,", "codex --profile pomona"],
         "Claude Code": [f"--url '{team}'", "Elsewhere", f'"ANTHROPIC_BASE_URL": "{team}"', 'TOKEN": "YOUR_KEY"'],
     }.items():
         tool.select_option(name)

@@ -7,6 +7,7 @@ use std::io::{Read, Seek, Write};
 use anyhow::{Context, bail, ensure};
 use encoding_rs::UTF_8;
 use pomona_common::BatchEndpoint;
+use pomona_common::Effort;
 use pomona_common::limits::{JOB_INPUT_BYTES, JOB_LINES};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -28,6 +29,7 @@ pub(super) struct Prompt {
     pub(super) system: Option<String>,
     pub(super) max_tokens: Option<u32>,
     pub(super) temperature: Option<f64>,
+    pub(super) effort: Option<Effort>,
     pub(super) schema: Option<Value>,
 }
 
@@ -39,6 +41,9 @@ impl Prompt {
         let mut body = json!({ "model": self.model, "messages": messages, "max_tokens": max_tokens });
         if let Some(temperature) = self.temperature {
             body["temperature"] = temperature.into();
+        }
+        if let Some(effort) = self.effort {
+            body[Effort::FIELD] = effort.as_str().into();
         }
         if let Some(schema) = &self.schema {
             let named = json!({ "name": "answer", "schema": schema });

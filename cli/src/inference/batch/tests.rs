@@ -14,6 +14,7 @@ fn prompt(template: &str, schema: Option<Value>) -> Prompt {
         system: Some("Be brief.".into()),
         max_tokens: None,
         temperature: None,
+        effort: None,
         schema,
     }
 }

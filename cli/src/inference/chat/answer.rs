@@ -106,7 +106,7 @@ pub(super) fn stream(
             drop(sender.send(Event::Checked(check_health(&config, &endpoint, &model))))
         });
     };
-    let answer = follow(&events, check, tables::put);
+    let answer = follow(&events, StatusLine::new(request.shows_thinking), check, tables::put);
     // Also during a silent prefill, which would otherwise go on.
     connection.disconnect();
     tables::say("");
@@ -126,10 +126,11 @@ pub(super) fn stream(
 /// Collects the text. A failed check ends the answer only if nothing arrived while it ran.
 fn follow(
     events: &Receiver<Event>,
+    mut status: StatusLine,
     mut check: impl FnMut(),
     mut print: impl FnMut(&str) -> bool,
 ) -> anyhow::Result<(String, Ending)> {
-    let (mut text, mut status) = (String::new(), StatusLine::new());
+    let mut text = String::new();
     let (mut is_checking, mut is_silent, mut has_begun) = (false, false, false);
     loop {
         match events.recv_timeout(SILENCE) {
@@ -139,6 +140,12 @@ fn follow(
                 text.push_str(&piece);
                 if !print(&piece) {
                     return Ok((text, Ending::default()));
+                }
+            }
+            Ok(Event::Streamed(StreamEvent::Reasoning(piece))) => {
+                (is_silent, has_begun) = (false, true);
+                if text.is_empty() {
+                    status.think(&piece);
                 }
             }
             Ok(Event::Streamed(StreamEvent::Progress(phase))) => {
@@ -238,8 +245,13 @@ mod tests {
     fn after_silence(script: Vec<Event>) -> anyhow::Result<String> {
         let (sender, events) = sync_channel(EVENT_QUEUE_CAPACITY);
         let mut script = script.into_iter();
-        follow(&events, || script.by_ref().for_each(|event| sender.send(event).unwrap()), |_| true)
-            .map(|(text, _)| text)
+        follow(
+            &events,
+            StatusLine::new(false),
+            || script.by_ref().for_each(|event| sender.send(event).unwrap()),
+            |_| true,
+        )
+        .map(|(text, _)| text)
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Shows on standard error what happens before an answer's text: the wait, the prefill and the reasoning.
 
+use std::io::Write;
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
@@ -28,11 +29,34 @@ pub(super) struct StatusLine {
     /// The present phase, and when it began.
     phase: Option<(Phase, Instant)>,
     last_line: Instant,
+    /// Whether the reasoning itself is printed, in place of its time.
+    shows_thinking: bool,
+    has_open_thoughts: bool,
 }
 
 impl StatusLine {
-    pub(super) fn new() -> Self {
-        Self { spinner: Progress::default().spinner(), phase: None, last_line: Instant::now() }
+    pub(super) fn new(shows_thinking: bool) -> Self {
+        Self {
+            spinner: Progress::default().spinner(),
+            phase: None,
+            last_line: Instant::now(),
+            shows_thinking,
+            has_open_thoughts: false,
+        }
+    }
+
+    /// Takes the next piece of the reasoning.
+    pub(super) fn think(&mut self, piece: &str) {
+        if !self.shows_thinking {
+            return self.show(Phase::Thinking);
+        }
+
+        if !self.has_open_thoughts {
+            self.clear();
+            tables::inform("Thinking:");
+            self.has_open_thoughts = true;
+        }
+        let _ = write!(std::io::stderr(), "{piece}");
     }
 
     pub(super) fn show(&mut self, phase: Phase) {
@@ -63,6 +87,9 @@ impl StatusLine {
     pub(super) fn clear(&mut self) {
         if self.phase.take().is_some() {
             self.spinner.finish_and_clear();
+        }
+        if std::mem::take(&mut self.has_open_thoughts) {
+            tables::inform("\nDone thinking.\n");
         }
     }
 }

@@ -13,7 +13,8 @@ use crate::terminal::format::counted;
 #[derive(Debug, PartialEq)]
 pub(super) enum StreamEvent {
     Text(String),
-    /// The prefill or the reasoning goes on.
+    Reasoning(String),
+    /// The prefill goes on.
     Progress(Phase),
     /// Any other sign of life.
     KeepAlive,
@@ -124,8 +125,7 @@ fn read_chunk(chunk: Chunk, ending: &mut Ending) -> anyhow::Result<StreamEvent> 
     ending.has_reasoned |= delta.reasoning_content.is_some();
     Ok(match delta.content.filter(|text| !text.is_empty()) {
         Some(text) => StreamEvent::Text(text),
-        None if delta.reasoning_content.is_some() => StreamEvent::Progress(Phase::Thinking),
-        None => StreamEvent::KeepAlive,
+        None => delta.reasoning_content.map_or(StreamEvent::KeepAlive, StreamEvent::Reasoning),
     })
 }
 
@@ -154,7 +154,7 @@ mod tests {
         let expected = [
             StreamEvent::Progress(Phase::Prefill(PrefillProgress { done: 1, tokens: 4, left_ms: None })),
             StreamEvent::KeepAlive,
-            StreamEvent::Progress(Phase::Thinking),
+            StreamEvent::Reasoning("hm".into()),
             StreamEvent::Text("hi".into()),
         ];
         assert_eq!(events, expected);

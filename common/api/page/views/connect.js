@@ -10,6 +10,8 @@ import { needsRoot, ROOT_FILE, rootCard } from "./connect/root.js";
 
 const manual = await (await fetch("page/files/clients.md")).text();
 const MANUAL_ADDRESS = "http://127.0.0.1:7710";
+/** The manual's address where it is no URL: among the exceptions of a proxy. */
+const MANUAL_HOST = /\b127\.0\.0\.1(?=[,"])/g;
 const MANUAL_PORT = "Port: 7710";
 /** The sentence of a note that `withContext` carries out. */
 const CONTEXT_ADVICE = /Replace 64000 [^.]*\./;
@@ -25,6 +27,7 @@ const SECTIONS = manual.split("\n## ").map((section) => ({
   note: section.match(/^> (.*)$/m)?.[1],
   file: section.match(/^`(~.*)`:$/m)?.[1],
   code: section.match(/```\w*\n(.*?)\n```/s)?.[1] ?? "",
+  start: section.match(/^Start it with:\n\n```sh\n(.*?)\n```/ms)?.[1],
   agent: section.match(/pomona launch (\w+)/)?.[1],
 }));
 const TRUST_LINES = SECTIONS.find(({ code }) => code.includes(ROOT_FILE))?.code ?? "";
@@ -72,11 +75,13 @@ function settings({ models, declined, contexts }, own, teamUrl) {
   const [longest] = models.filter((name) => !declined.includes(name)).sort((a, b) => contexts[b] - contexts[a]);
   const model = models.includes(chosen.model) ? chosen.model : longest ?? "my-model";
   const context = contexts[model] ?? 0;
-  const { name, note, file, code, agent } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
+  const { name, note, file, code, start, agent } = TOOLS.find((tool) => tool.name === chosen.tool) ?? TOOLS[0];
 
   const forOthers = own.isLocal && teamUrl && { origin: teamUrl.replace(/\/v1$/, ""), needsKey: true, isLocal: false };
   const target = (chosen.machine === OTHER_MACHINE && forOthers) || own;
-  const filled = withTarget(withContext(code, context), target).replaceAll("my-model", () => model);
+  /** @param {string} text */
+  const fill = (text) => withTarget(withContext(text, context), target).replaceAll("my-model", () => model);
+  const filled = fill(code);
 
   return h(
     "section",
@@ -92,7 +97,7 @@ function settings({ models, declined, contexts }, own, teamUrl) {
     agent && [
       hint(target.isLocal ? "This starts it in a terminal:" : "Where Pomona is installed, this starts it:"),
       copyable(launchLine(agent, model, target), `the command that starts ${name}`),
-      hint(`${target.isLocal ? "If an editor on this Mac starts it" : "Elsewhere"}, save the settings below.`),
+      hint(`${target.isLocal ? "Without that command" : "Elsewhere"}, save the settings below.`),
     ],
     hint(
       needsRoot(target.origin) && filled.includes(target.origin) &&
@@ -101,6 +106,7 @@ function settings({ models, declined, contexts }, own, teamUrl) {
     hint(context > 0 ? note?.replace(CONTEXT_ADVICE, "").trim() || false : note),
     hint(file),
     copyable(filled, `settings for ${name}`),
+    start && [hint("Start it with:"), copyable(fill(start), `the command for the settings of ${name}`)],
   );
 }
 
@@ -121,6 +127,7 @@ function withContext(code, context) {
 function withTarget(code, { origin, needsKey, isLocal }) {
   const port = new URL(origin).port || (origin.startsWith("https:") ? "443" : "80");
   return code.replace(/\bnone\b/g, needsKey ? "YOUR_KEY" : "none")
+    .replace(MANUAL_HOST, new URL(origin).hostname.replace(/[[\]]/g, ""))
     .replaceAll(MANUAL_ADDRESS, origin)
     .replace(MANUAL_PORT, isLocal ? `Port: ${port}` : `URL: ${origin}`);
 }

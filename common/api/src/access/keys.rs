@@ -30,6 +30,7 @@ pub struct Access {
     /// Whether the cluster has or had a key. It is never cleared: revoking the last key must not open a tunnel to all.
     has_known_key: Arc<AtomicBool>,
     proxies_need_keys: bool,
+    shows_schemas: bool,
     tenancy: Arc<Mutex<Tenancy>>,
     /// Web pages that may ask.
     origins: Arc<[String]>,
@@ -75,6 +76,7 @@ impl Access {
             required: Arc::new(required.into()),
             has_known_key: Arc::default(),
             proxies_need_keys: true,
+            shows_schemas: true,
             tenancy: Arc::default(),
             origins: Arc::new([]),
             metrics_keys: None,
@@ -103,6 +105,17 @@ impl Access {
     pub fn with_proxies_need_keys(mut self, need_keys: bool) -> Self {
         self.proxies_need_keys = need_keys;
         self
+    }
+
+    /// With `false`, the schema of an answer only restricts its tokens, and stays out of the prompt.
+    #[must_use]
+    pub fn with_shown_schemas(mut self, shows_schemas: bool) -> Self {
+        self.shows_schemas = shows_schemas;
+        self
+    }
+
+    pub(crate) fn shows_schemas(&self) -> bool {
+        self.shows_schemas
     }
 
     /// Checks that metrics may be read: they name all machines.

@@ -4,24 +4,21 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Extension, Path, Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
-use pomona_common::{Class, ModelRecord, NodeId, limits};
-use serde_json::{Value, json};
+use pomona_common::{Class, limits};
+use serde_json::json;
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
 use crate::access::proxy_marks::is_direct;
-use crate::backend::context_limit::usable_context;
-use crate::backend::naming::{find_model, listed};
-use crate::backend::vision_lookup::{each_sees, sees};
 use crate::backend::{Backend, origin_of};
 use crate::batch;
 use crate::batch::routes::base_url;
-use crate::endpoint::{ollama_routes, page};
+use crate::endpoint::{model_list, ollama_routes, page};
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::http::routes::{METRICS, is_open};
 use crate::http::server::OverTls;
@@ -83,8 +80,8 @@ fn cors(origins: &[String]) -> Option<CorsLayer> {
 /// programs that can set an address but no headers or tier.
 fn answering<B: Backend>() -> Router<Arc<B>> {
     Router::new()
-        .route("/models", get(models::<B>))
-        .route("/models/{*id}", get(model::<B>))
+        .route("/models", get(model_list::list::<B>))
+        .route("/models/{*id}", get(model_list::one::<B>))
         .route("/chat/completions", generating::<B>(Protocol::Chat))
         .route("/completions", generating::<B>(Protocol::Text))
         .route("/embeddings", crate::vectors::embeddings_route::<B>())
@@ -110,7 +107,7 @@ fn generating<B: Backend>(protocol: Protocol) -> MethodRouter<Arc<B>> {
 }
 
 async fn count<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body> {
-    count_tokens(&posted.backend, &posted.caller, body).await
+    count_tokens(&posted.backend, &posted.caller, &posted.headers, body).await
 }
 
 async fn not_found(headers: HeaderMap, uri: Uri, tls: Option<Extension<OverTls>>) -> Response<Body> {
@@ -235,64 +232,6 @@ async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next
         );
     }
     next.run(request).await
-}
-
-/// The models that the caller may ask for.
-async fn models<B: Backend>(
-    State(backend): State<Arc<B>>,
-    Extension(caller): Extension<Caller>,
-) -> Response<Body> {
-    let mut models = listed(backend.models(), &backend.aliases());
-    models.retain(|(_, model)| caller.may_ask(&model.name).is_ok());
-    let visions = each_sees(&*backend, &models).await;
-    let origin = origin_of(&*backend, &caller);
-    let data: Vec<Value> = models
-        .iter()
-        .zip(visions)
-        .map(|((id, model), vision)| model_json(&*backend, id, model, vision, origin))
-        .collect();
-    json_response(StatusCode::OK, &json!({ "object": "list", "data": data }))
-}
-
-async fn model<B: Backend>(
-    State(backend): State<Arc<B>>,
-    Extension(caller): Extension<Caller>,
-    Path(id): Path<String>,
-) -> Response<Body> {
-    match find_model(&*backend, &id) {
-        Ok((record, _)) => match caller.may_ask(&record.name) {
-            Ok(()) => {
-                let vision = sees(&*backend, &record).await;
-                let origin = origin_of(&*backend, &caller);
-                json_response(StatusCode::OK, &model_json(&*backend, &id, &record, vision, origin))
-            }
-            Err(denied) => ErrorReply::from(&denied).respond(Dialect::OpenAi),
-        },
-        Err(failure) => ErrorReply::from(&failure).respond(Dialect::OpenAi),
-    }
-}
-
-pub(crate) fn model_json<B: Backend>(
-    backend: &B,
-    id: &str,
-    record: &ModelRecord,
-    vision: bool,
-    origin: Option<NodeId>,
-) -> Value {
-    let mut listed = json!({
-        "id": id,
-        "object": "model",
-        "created": record.created_s,
-        "owned_by": "pomona",
-        "context_window": usable_context(backend, record, origin),
-        "trained_context_window": record.context,
-        "task": record.known_task(),
-        "vision": vision,
-    });
-    if backend.is_declined(&record.name, origin) {
-        listed["declined"] = true.into();
-    }
-    listed
 }
 
 async fn ready<B: Backend>(

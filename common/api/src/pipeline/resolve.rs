@@ -16,7 +16,7 @@ use crate::pipeline::image_files::{self, ImageFiles};
 use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
 use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
-use crate::pipeline::reasoning;
+use crate::pipeline::{reasoning, shown_schema};
 use crate::request::completion::{CompletionRequest, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
@@ -69,6 +69,7 @@ struct Target<'a> {
     model: &'a ModelRecord,
     usable_context: u32,
     default_effort: Option<Effort>,
+    shows_schemas: bool,
     /// Of the caller.
     cache_salt: u64,
 }
@@ -100,10 +101,18 @@ pub(crate) async fn resolve<B: Backend>(
         None => (request, None),
     };
     let default_effort = backend.default_effort(&model.name);
+    let shows_schemas = backend.access().shows_schemas();
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        let target = Target { text: &reader, model: &model, usable_context, default_effort, cache_salt };
+        let target = Target {
+            text: &reader,
+            model: &model,
+            usable_context,
+            default_effort,
+            shows_schemas,
+            cache_salt,
+        };
         let prompts = match files {
             Some(files) => with_images(target, &mut request, &files)?,
             None => with_notes(target, &mut request)?,
@@ -265,11 +274,31 @@ fn after_context(text: &ModelText, context: &[u32], mut ids: Vec<u32>) -> Result
     Ok(ids)
 }
 
-/// Applies the chat template and tokenises.
+/// Applies the chat template and tokenises, with the answer's schema where that fits.
 fn encode_chat(
-    Target { text, default_effort, cache_salt, .. }: Target<'_>,
+    target: Target<'_>,
     request: &CompletionRequest,
     messages: &[Message],
+    size: PromptSize,
+    files: Option<&ImageFiles>,
+) -> Result<(Rendered, EncodedChat), Refusal> {
+    let messages = request.tools.define_deferred(messages)?;
+    let with_schema =
+        target.shows_schemas.then(|| shown_schema::append(request, &messages, target.usable_context));
+    if let Some(shown) = with_schema.flatten()
+        && let Ok((rendered, encoded)) = encode_messages(target, request, [&messages, &shown], size, files)
+        && shown_schema::fits(encoded.ids.len(), request, target.usable_context)
+    {
+        return Ok((rendered, encoded));
+    }
+    encode_messages(target, request, [&messages; 2], size, files)
+}
+
+/// The prompt has the `shown` messages. Its boundaries are those of the client's own, which its next turn repeats.
+fn encode_messages(
+    Target { text, default_effort, cache_salt, .. }: Target<'_>,
+    request: &CompletionRequest,
+    [messages, shown]: [&[Message]; 2],
     size: PromptSize,
     files: Option<&ImageFiles>,
 ) -> Result<(Rendered, EncodedChat), Refusal> {
@@ -277,7 +306,7 @@ fn encode_chat(
     let required = request.tools.required.as_ref();
     let variables = reasoning::variables(request, default_effort);
     let conversation = Conversation {
-        messages: &request.tools.define_deferred(messages)?,
+        messages,
         tools: &request.tools.listed(),
         callable: Some(&request.tools.definitions),
         required,
@@ -290,7 +319,7 @@ fn encode_chat(
         None => text.render_chat(conversation),
     };
     let rendered = match is_whole {
-        true => render(&conversation),
+        true => render(&Conversation { messages: shown, ..conversation }),
         false => next_turn::render(&render, &conversation),
     };
     let rendered = rendered.map_err(|error| invalid(error.to_string()))?;

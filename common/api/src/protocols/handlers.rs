@@ -24,6 +24,7 @@ use crate::protocols::chat::{ChatFormat, parse_chat, parse_text};
 use crate::protocols::messages::{self, MessagesFormat};
 use crate::protocols::{infill, ollama, responses};
 use crate::request::body::RequestBody;
+use crate::request::client;
 use crate::request::completion::{CompletionRequest, Endpoint, Protocol};
 use crate::telemetry::outcome::PendingOutcome;
 
@@ -58,6 +59,8 @@ async fn complete_request<B: Backend>(
     let begun = match parsed {
         Ok((lease, mut request, format)) => {
             request.stream &= !caller.is_line();
+            client::use_fallback_model(&**backend, &mut request, headers);
+            client::read_omitted_thinking(&mut request, headers);
             let asked = (labels.id, endpoint, request, body_bytes, lease);
             let begun = begin(backend, asked, caller, headers, &mut labels.class).await;
             begun.map(|running| (running, format))
@@ -118,11 +121,13 @@ pub(crate) fn parse(
 pub(crate) async fn count_tokens<B: Backend>(
     backend: &Arc<B>,
     caller: &Caller,
+    headers: &HeaderMap,
     body: RequestBody,
 ) -> Response<Body> {
     let count = async {
         let lane = (Class::Background, body.len());
-        let (request, mut lease) = body.parse(messages::parse).await?;
+        let (mut request, mut lease) = body.parse(messages::parse).await?;
+        client::use_fallback_model(&**backend, &mut request, headers);
         lease.shrink_to(&request);
         let (model, _) = find_model(&**backend, &request.model)?;
         caller.may_ask(&model.name)?;

@@ -54,6 +54,8 @@ pub(crate) struct CompletionRequest {
     pub(crate) output: Option<Output>,
     /// Whether a switch of the client has turned reasoning on.
     pub(crate) is_switched_on: bool,
+    /// Whether it is a request of Anthropic's protocol without the field `thinking`.
+    pub(crate) omits_thinking: bool,
     /// Reasoning effort: `none`, or a word that templates and servers know.
     pub(crate) effort: Option<String>,
     /// Tokens after which reasoning is ended.
@@ -95,6 +97,7 @@ impl CompletionRequest {
             tools: Tools::default(),
             output: None,
             is_switched_on: false,
+            omits_thinking: false,
             effort: None,
             thinking_budget: None,
             variables: Map::new(),

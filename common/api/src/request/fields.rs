@@ -153,7 +153,7 @@ pub fn unsupported(name: &str, message: &str) -> Failure {
     Failure::invalid(name, InvalidCode::Unsupported, message)
 }
 
-/// Refuses a part, block, item or tool whose `type` is not offered, or is missing.
+/// Refuses a tool whose `type` is not offered, or is missing.
 pub(crate) fn unknown_type(name: &str, what: &str, kind: Option<&str>) -> Failure {
     match kind {
         Some(kind) => unsupported(name, &format!("{what} of type `{}` are not supported", shown(kind))),

@@ -16,11 +16,23 @@ pub(crate) struct Output {
     pub(crate) format: Option<Value>,
     /// Field that asked for it.
     pub(crate) field: String,
+    /// What the client has said about the format, beside its schema.
+    pub(crate) description: Option<String>,
 }
 
+/// The fields of OpenAI and Anthropic, whose models see the schema. vLLM, llama-server and Ollama only mask tokens, so
+/// their clients write it into the prompt themselves.
+const SHOWN_FIELDS: [&str; 3] = ["response_format", "text.format", "output_config.format"];
+
 impl Output {
+    /// The schema, if the client expects the model to see it.
+    pub(crate) fn shown_schema(&self) -> Option<&Value> {
+        let schema = &self.format.as_ref()?["json_schema"]["schema"];
+        (schema.is_object() && SHOWN_FIELDS.contains(&self.field.as_str())).then_some(schema)
+    }
+
     fn of_grammar(field: &str, grammar: String) -> Self {
-        Self { grammar, format: None, field: field.to_owned() }
+        Self { grammar, format: None, field: field.to_owned(), description: None }
     }
 
     fn of_schema(field: &str, schema: &Value) -> Result<Self, Failure> {
@@ -32,6 +44,7 @@ impl Output {
             grammar: grammar(schema),
             format: Some(json!({ "type": "json_schema", "json_schema": json_schema })),
             field: field.to_owned(),
+            description: None,
         })
     }
 }
@@ -75,10 +88,13 @@ pub(crate) fn of_format(at: &str, format: &Value) -> Result<Option<Output>, Fail
             grammar: grammar(&Value::Null),
             format: Some(json!({ "type": "json_object" })),
             field: at.to_owned(),
+            description: None,
         })),
         (_, Some("json_object" | "json_schema")) => {
             let schema = schema.ok_or_else(|| missing(&format!("{at}.schema")))?;
-            Output::of_schema(at, schema).map(Some)
+            let description =
+                format["json_schema"]["description"].as_str().or(format["description"].as_str());
+            Ok(Some(Output { description: description.map(str::to_owned), ..Output::of_schema(at, schema)? }))
         }
         _ => Err(out_of_range(at, "of type text, json_object or json_schema")),
     }

@@ -128,7 +128,7 @@ async fn custom_tools_are_answered_as_functions_with_raw_text() {
 async fn bad_shapes_are_refused_with_their_field() {
     for (mut fields, param) in [
         (json!({ "input": 5 }), "input"),
-        (json!({ "input": [{ "type": "pear" }] }), "input[0]"),
+        (json!({ "input": [{ "type": "function_call_output", "call_id": "c" }] }), "input[0]"),
         (json!({ "input": "Hi", "conversation": "c" }), "conversation"),
         (json!({ "input": "Hi", "previous_response_id": "r" }), "previous_response_id"),
         (json!({ "input": "Hi", "tools": [7, { "type": "custom", "name": "a" }] }), "tools[0].type"),

@@ -121,3 +121,34 @@ async fn a_switch_of_the_wrong_type_is_refused_by_name() {
         assert!(response["error"]["message"].as_str().is_some_and(|text| text.contains(name)), "{response}");
     }
 }
+
+#[tokio::test]
+async fn only_claude_code_switches_reasoning_off_by_leaving_thinking_out() {
+    let claude_code = "claude-cli/2.1.358 (external, cli)";
+    for (agent, mut fields, is_off) in [
+        (claude_code, json!({}), true),
+        (claude_code, json!({ "thinking": null }), true),
+        (claude_code, json!({ "thinking": { "type": "adaptive" } }), false),
+        (claude_code, json!({ "chat_template_kwargs": { "enable_thinking": true } }), false),
+        (claude_code, json!({ "think": true }), false),
+        ("Anthropic/Python 2.25.0", json!({}), false),
+    ] {
+        fields["output_config"] = json!({ "effort": "high" });
+        let (model, mut headers) = (Reciter::new("Hello."), axum::http::HeaderMap::new());
+        headers.insert("user-agent", agent.parse().unwrap());
+
+        model.send_with(Protocol::Messages, &fields, &headers).await;
+        assert_eq!(model.last_prompt().ends_with("(off)"), is_off, "{agent}: {fields}");
+    }
+}
+
+#[tokio::test]
+async fn a_seed_of_minus_one_is_random() {
+    let model = Reciter::new("Hello.");
+    for seed in [-1, -1, -2, -2] {
+        model.ask(Protocol::Chat, &json!({ "seed": seed })).await;
+    }
+
+    let seeds = Vec::from_iter(model.requests.lock().unwrap().iter().map(|request| request.sampling.seed));
+    assert!(seeds[0] != seeds[1] && seeds[2] == seeds[3], "{seeds:?}");
+}

@@ -54,6 +54,12 @@ impl Reciter {
         Arc::new(Self { resumed: "", ..Self::with_added(say, &[]) })
     }
 
+    pub(super) fn without_shown_schemas(say: &str) -> Arc<Self> {
+        let mut reciter = Self::with_added(say, &[]);
+        reciter.base.access = reciter.base.access.clone().with_shown_schemas(false);
+        Arc::new(reciter)
+    }
+
     /// One that can fill in the middle.
     pub(super) fn with_marks(say: &str) -> Arc<Self> {
         Arc::new(Self::with_added(say, MARKS))
@@ -82,6 +88,15 @@ impl Reciter {
 
     /// Sends a greeting with these fields.
     pub(super) async fn send(self: &Arc<Self>, protocol: Protocol, fields: &Value) -> Response<Body> {
+        self.send_with(protocol, fields, &HeaderMap::new()).await
+    }
+
+    pub(super) async fn send_with(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        fields: &Value,
+        headers: &HeaderMap,
+    ) -> Response<Body> {
         let field = match protocol {
             Protocol::Responses => "input",
             _ => "messages",
@@ -91,8 +106,7 @@ impl Reciter {
             body[name] = value.clone();
         }
         let endpoint = Endpoint { protocol, class: None };
-        let (caller, headers) = (Caller::default(), HeaderMap::new());
-        Box::pin(complete(self, endpoint, &caller, &headers, body.to_string().into())).await
+        Box::pin(complete(self, endpoint, &Caller::default(), headers, body.to_string().into())).await
     }
 
     /// The data of a stream's events, or the one body.

@@ -12,12 +12,12 @@ use crate::request::completion::{
 };
 use crate::request::conversation::{Builder, Content, arguments};
 use crate::request::fields::{
-    asks, boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unknown_type,
-    unsupported, wrong_type,
+    asks, boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unsupported, wrong_type,
 };
 use crate::request::images;
 use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
+use crate::request::unknown_parts;
 
 /// Fields that would change the answer and are not offered.
 const REFUSED: [&str; 13] = [
@@ -98,7 +98,8 @@ fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<Completio
     }
 
     let model = text(fields, "model")?.ok_or_else(|| missing("model"))?;
-    let seed = integer(fields, "seed", i64::MIN, i64::MAX)?;
+    // As in vLLM and llama-server, -1 asks for a random seed.
+    let seed = integer(fields, "seed", i64::MIN, i64::MAX)?.filter(|seed| *seed != -1);
     let mut sampling = completion::sampling(fields)?;
     sampling.seed = seed.unwrap_or(0) as u64;
     let stream = boolean(fields, "stream")?.unwrap_or(false);
@@ -223,7 +224,7 @@ fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
             Some("file") => content.push_note("A document", &part["file"]["filename"]),
             Some("input_audio" | "audio_url" | "video_url") => content.push_note("A recording", &Value::Null),
             Some("thinking" | "redacted_thinking" | "reasoning") => {}
-            kind => return Err(unknown_type(at, "parts", kind)),
+            _ => content.append(unknown_parts::read(at, "parts", part)?),
         }
     }
     Ok(content)

@@ -17,8 +17,8 @@ use crate::request::fields::{
 };
 use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
-use crate::request::reasoning;
 use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
+use crate::request::{reasoning, unknown_parts};
 
 /// Fields of OpenAI's chats that have other names here.
 const OF_CHATS: [&str; 7] =
@@ -41,6 +41,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
         max_tokens: max_tokens(&fields, &["max_tokens"])?,
         stops: stops(&fields, "stop_sequences")?,
         stream: boolean(&fields, "stream")?.unwrap_or(false),
+        omits_thinking: fields.get("thinking").is_none_or(Value::is_null),
         ..CompletionRequest::new(model, vec![Prompt::Chat(messages(&fields)?)])
     };
     reasoning::read_and_pass_on(&fields, &mut request)?;
@@ -106,22 +107,22 @@ fn turn(builder: &mut Builder, at: &str, message: &Value) -> Result<(), Failure>
 fn answer(builder: &mut Builder, at: &str, blocks: &[Value]) -> Result<(), Failure> {
     let thoughts = blocks.iter().filter_map(|block| block["thinking"].as_str());
     builder.begin_answer(&thoughts.collect::<String>());
-    let is_text = |block: &&Value| block["type"] == "text" && block["text"] != "";
+
+    let is_text = |block: &&Value| match block["type"].as_str() {
+        Some("text") => block["text"] != "",
+        Some("tool_use" | "thinking" | "redacted_thinking") => false,
+        // Tools that Anthropic's servers ran; the text beside them has their outcome.
+        Some(kind) if kind.ends_with("_tool_use") || kind.ends_with("_tool_result") => false,
+        _ => true,
+    };
     let texts: Vec<Value> = blocks.iter().filter(is_text).cloned().collect();
     builder.answer(content(at, &Value::Array(texts))?);
-    for block in blocks {
-        match block["type"].as_str() {
-            Some("tool_use") => {
-                let (id, name) = (block["id"].as_str(), block["name"].as_str());
-                let name = name.ok_or_else(|| missing(&format!("{at}.name")))?;
-                let id = id.ok_or_else(|| missing(&format!("{at}.id")))?;
-                builder.call(id, name, block["input"].clone());
-            }
-            Some("text" | "thinking" | "redacted_thinking") => {}
-            // Tools that Anthropic's servers ran; the text beside them has their outcome.
-            Some(kind) if kind.ends_with("_tool_use") || kind.ends_with("_tool_result") => {}
-            kind => return Err(unknown_type(at, "blocks", kind)),
-        }
+
+    for block in blocks.iter().filter(|block| block["type"] == "tool_use") {
+        let (id, name) = (block["id"].as_str(), block["name"].as_str());
+        let name = name.ok_or_else(|| missing(&format!("{at}.name")))?;
+        let id = id.ok_or_else(|| missing(&format!("{at}.id")))?;
+        builder.call(id, name, block["input"].clone());
     }
     Ok(())
 }
@@ -177,7 +178,7 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 content.text.push_str(&format!("The tool {name} can be used."));
                 content.tool_references.push(name.to_owned());
             }
-            kind => return Err(unknown_type(at, "blocks", kind)),
+            _ => content.append(unknown_parts::read(at, "blocks", block)?),
         }
     }
     Ok(content)

@@ -113,7 +113,7 @@ pub(super) fn finished(answers: &Answers, repeated: &Value, output: &[Value], en
     let total = total(1, &answers.accountings());
     response["usage"] = answers.running.with_unseen_images(json!({
         "input_tokens": total.prompt,
-        "input_tokens_details": { "cached_tokens": total.cached },
+        "input_tokens_details": { "cached_tokens": total.cached, "cache_write_tokens": 0 },
         "output_tokens": total.answer,
         "output_tokens_details": { "reasoning_tokens": answers.reasoning_tokens() },
         "total_tokens": total.prompt + total.answer,

@@ -3,7 +3,7 @@
 use pomona_common::Failure;
 use pomona_common::failure::InvalidCode;
 use pomona_text::Message;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::answer::ResponsesFormat;
 use super::history::{InputItem, Recorder, resolve};
@@ -11,14 +11,15 @@ use super::tools::{ClientTool, full_name, tools};
 use crate::access::response_store::CallerStore;
 use crate::request::completion::{CompletionRequest, Prompt, max_tokens, said, sampling, template_variables};
 use crate::request::conversation::{Builder, Content, arguments};
-use crate::request::fields::{
-    boolean, missing, object, refuse, shown, text, unknown_type, unsupported, wrong_type,
-};
-use crate::request::images;
+use crate::request::fields::{boolean, missing, object, refuse, shown, text, unsupported, wrong_type};
 use crate::request::output::of_format;
+use crate::request::{images, unknown_parts};
 
 /// Fields that need more state than recent responses.
 const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
+
+/// The first characters of every text that OpenAI has encrypted: a Fernet token.
+const ENCRYPTED_START: &str = "gAAAAA";
 
 /// Fields of chats that have other names here.
 const OF_CHATS: [&str; 8] = [
@@ -138,7 +139,38 @@ fn item(builder: &mut Builder, at: &str, item: &Value) -> Result<(), Failure> {
             | "mcp_call"
             | "mcp_list_tools",
         ) => {}
-        kind => return Err(unknown_type(at, "items", kind)),
+        // The task of a subagent of Codex, or its report.
+        Some("agent_message") => builder.push("user", agent_message(at, &item["content"])?),
+        Some(kind) => unknown_item(builder, at, kind, item)?,
+    }
+    Ok(())
+}
+
+/// Despite its name, Codex's part `encrypted_content` has plain text, unless OpenAI's servers wrote the message.
+fn agent_message(at: &str, value: &Value) -> Result<Content, Failure> {
+    let readable = |part: &Value| match part["encrypted_content"].as_str() {
+        Some(text) if !text.starts_with(ENCRYPTED_START) => json!({ "type": "text", "text": text }),
+        _ => part.clone(),
+    };
+    match value {
+        Value::Array(parts) => content(at, &parts.iter().map(readable).collect()),
+        other => content(at, other),
+    }
+}
+
+/// An item with a `call_id` is a call or its result, as those of OpenAI's shell and patch tools are. Codex answers some
+/// such calls with a `function_call_output`.
+fn unknown_item(builder: &mut Builder, at: &str, kind: &str, item: &Value) -> Result<(), Failure> {
+    let read = || unknown_parts::read(at, "items", item);
+    match item["call_id"].as_str() {
+        Some(id) if kind.ends_with("_output") => builder.result(at, Some(id), read()?)?,
+        Some(id) => {
+            let name = item["name"].as_str().unwrap_or(kind.trim_end_matches("_call"));
+            let input =
+                ["arguments", "action", "operation", "input"].into_iter().find_map(|field| item.get(field));
+            builder.call(id, name, input.map_or(Value::Null, arguments));
+        }
+        None => builder.push("user", read()?),
     }
     Ok(())
 }
@@ -167,7 +199,12 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url`"))?;
                 content.push_image(url.to_owned(), images::detail(&part["detail"]));
             }
-            kind => return Err(unknown_type(at, "parts", kind)),
+            _ => {
+                if !content.text.is_empty() {
+                    content.text.push_str("\n\n");
+                }
+                content.append(unknown_parts::read(at, "parts", part)?);
+            }
         }
     }
     Ok(content)

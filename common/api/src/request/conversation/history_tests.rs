@@ -164,3 +164,56 @@ fn tool_image_in_next_user_message_becomes_a_placeholder() {
     images::replace_all(&mut history);
     assert_eq!(history[2].content, images::NOTE);
 }
+
+#[test]
+fn unknown_parts_give_their_text_or_a_note_in_every_protocol() {
+    for (part, expected) in [
+        (json!({ "type": "quote", "text": "Pears." }), "Pears."),
+        (json!({ "type": "digest", "content": [{ "type": "line", "text": "A" }, "B"] }), "A\n\nB"),
+        (json!({ "type": "hologram", "data": "AAAA" }), "[An item (hologram), which this model cannot read]"),
+    ] {
+        for role in ["user", "assistant"] {
+            let turn = json!([{ "role": role, "content": [part] }]);
+            for history in [chat(&turn), anthropic(&turn), responses(&turn)] {
+                assert_eq!(texts(&history), [expected], "{role}");
+            }
+        }
+        assert_eq!(texts(&responses(&json!([part]))), [expected]);
+    }
+
+    let untyped = json!([{ "role": "user", "content": [{ "text": "Pears." }] }]);
+    assert!(crate::protocols::chat::parse_chat(&body("messages", &untyped)).is_err());
+}
+
+#[test]
+fn a_subagent_of_codex_sees_its_task_but_no_encrypted_text() {
+    let message = |text: &str| {
+        let parts = json!([{ "type": "input_text", "text": "Task:" }, { "type": "encrypted_content", "encrypted_content": text }]);
+        responses(&json!([{ "type": "agent_message", "author": "/root", "content": parts }]))
+            .remove(0)
+            .content
+    };
+    assert_eq!(message("Count the pears."), "Task:\n\nCount the pears.");
+    assert_eq!(message("gAAAAABxyz"), "Task:\n\n[An item (encrypted_content), which this model cannot read]");
+}
+
+#[test]
+fn unknown_calls_keep_their_results_and_a_result_still_needs_its_call() {
+    let call = json!({ "type": "local_shell_call", "call_id": "c", "action": { "command": ["ls"] } });
+    for result in [
+        json!({ "type": "function_call_output", "call_id": "c", "output": "pears.txt" }),
+        json!({ "type": "shell_call_output", "call_id": "c", "output": [{ "stdout": "pears.txt", "stderr": "" }] }),
+    ] {
+        let history =
+            responses(&json!([call, { "type": "compaction", "encrypted_content": "gAAAAAB" }, result]));
+        let made = &history[0].tool_calls[0].function;
+        assert_eq!((&*made.name, &made.arguments), ("local_shell", &call["action"]));
+        assert_eq!(
+            texts(&history)[1..],
+            ["pears.txt", "[An item (compaction), which this model cannot read]"]
+        );
+
+        let store = CallerStore { store: Arc::default(), key: None };
+        assert!(crate::protocols::responses::parse(&body("input", &json!([result])), &store).is_err());
+    }
+}

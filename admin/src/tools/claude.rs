@@ -1,0 +1,105 @@
+//! The settings of Claude Code.
+
+use pomona_common::FALLBACK_MODEL_HEADER;
+use serde_json::{Value, json};
+
+use super::recipe::{Recipe, json_file};
+use super::{Invocation, NO_KEY, REASONING_EFFORT, Target, host_of};
+
+/// Claude Code drops a stream after ten minutes of pings, and a cold prefill can take longer.
+const STREAM_IDLE_TIMEOUT_MS: u32 = 3_600_000;
+/// Makes Claude Code ignore the address, keys and models in files of settings, managed ones included.
+const MANAGED_BY_HOST: &str = "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST";
+const KEY_VARIABLE: &str = "ANTHROPIC_AUTH_TOKEN";
+/// No file of settings can clear this variable.
+const SOCKET_VARIABLE: &str = "ANTHROPIC_UNIX_SOCKET";
+const RECIPE_FILE: &str = "~/.claude/pomona.json";
+
+/// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
+const MODELS: [&str; 7] = [
+    "ANTHROPIC_MODEL",
+    "ANTHROPIC_DEFAULT_FABLE_MODEL",
+    "ANTHROPIC_DEFAULT_OPUS_MODEL",
+    "ANTHROPIC_DEFAULT_SONNET_MODEL",
+    "ANTHROPIC_DEFAULT_HAIKU_MODEL",
+    "ANTHROPIC_SMALL_FAST_MODEL",
+    "CLAUDE_CODE_SUBAGENT_MODEL",
+];
+/// The user's credentials, and switches that send requests elsewhere. `tests/agent_day/switches.py` compares the
+/// switches with those of the installed program.
+const UNSET: &[&str] = &[
+    "ANTHROPIC_API_KEY",
+    SOCKET_VARIABLE,
+    "CLAUDE_CODE_OAUTH_TOKEN",
+    "CLAUDE_CODE_USE_ANTHROPIC_AWS",
+    "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
+    "CLAUDE_CODE_USE_BEDROCK",
+    "CLAUDE_CODE_USE_FOUNDRY",
+    "CLAUDE_CODE_USE_GATEWAY",
+    "CLAUDE_CODE_USE_GATEWAY_AUTH",
+    "CLAUDE_CODE_USE_MANTLE",
+    "CLAUDE_CODE_USE_VERTEX",
+];
+
+pub(super) fn configure(invocation: &mut Invocation, target: &Target) {
+    invocation.variables.extend(variables(target));
+    invocation.variables.insert(MANAGED_BY_HOST, "1".into());
+    invocation.arguments = vec!["--settings".into(), settings(target).to_string()];
+    invocation.unset = UNSET;
+    invocation.key_variable = KEY_VARIABLE;
+}
+
+/// An empty value in this file overrides the shell and the user's other files.
+pub(super) fn recipe(target: &Target) -> Recipe {
+    let mut settings = settings(target);
+    let cleared = UNSET.iter().map(|name| (*name, String::new()));
+    let proxy_exceptions = ["NO_PROXY", "no_proxy"].map(|name| (name, host_of(&target.origin).to_owned()));
+    let key = [(KEY_VARIABLE, NO_KEY.to_owned())];
+    for (name, value) in variables(target).into_iter().chain(key).chain(proxy_exceptions).chain(cleared) {
+        settings["env"][name] = value.into();
+    }
+    settings["apiKeyHelper"] = "".into();
+
+    Recipe {
+        file: RECIPE_FILE,
+        content: json_file(&settings),
+        command: format!("env -u {SOCKET_VARIABLE} claude --settings {RECIPE_FILE}"),
+    }
+}
+
+fn variables(target: &Target) -> Vec<(&'static str, String)> {
+    let mut variables = vec![("ANTHROPIC_BASE_URL", target.origin.clone())];
+    variables.extend(MODELS.map(|name| (name, target.model.clone())));
+    variables.extend([
+        // A subagent's file would outrank the model above.
+        ("CLAUDE_CODE_SUBAGENT_MODEL_FORCE", "1".to_owned()),
+        // Skills and hooks may still name a vendor's model. This also replaces the user's own headers.
+        ("ANTHROPIC_CUSTOM_HEADERS", format!("{FALLBACK_MODEL_HEADER}: {}", target.model)),
+        ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".to_owned()),
+    ]);
+    variables
+}
+
+/// The settings that have to override the user's settings.json, which variables do not.
+fn settings(target: &Target) -> Value {
+    json!({
+        "env": {
+            "CLAUDE_CODE_MAX_CONTEXT_TOKENS": target.context.to_string(),
+            "CLAUDE_CODE_MAX_OUTPUT_TOKENS": target.output_tokens().to_string(),
+            // A vendor's name for a model would bring that model's window of a million tokens.
+            "CLAUDE_CODE_DISABLE_1M_CONTEXT": "1",
+            "CLAUDE_STREAM_IDLE_TIMEOUT_MS": STREAM_IDLE_TIMEOUT_MS.to_string(),
+            // The request for a title would run beside the first turn.
+            "CLAUDE_CODE_DISABLE_TERMINAL_TITLE": "1",
+            // Only Anthropic's servers run the advisor.
+            "CLAUDE_CODE_DISABLE_ADVISOR_TOOL": "1",
+        },
+        "effortLevel": REASONING_EFFORT,
+        "permissions": {
+            // Auto mode has the model judge each command in a prompt of 31,000 tokens, and waits 60 s for that.
+            "disableAutoMode": "disable",
+            // Only Anthropic's servers search.
+            "deny": ["WebSearch"],
+        },
+    })
+}

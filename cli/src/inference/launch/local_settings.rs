@@ -1,0 +1,114 @@
+//! The part of a launch that needs this machine's files: it completes the agent's settings, or refuses to start it.
+
+use std::fs;
+use std::io::Seek;
+use std::os::unix::fs::DirBuilderExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use pomona_admin::tools::{Invocation, Target, codex, opencode};
+use pomona_cluster_config::Config;
+use pomona_common::durable;
+use serde_json::Value;
+
+use crate::host::wait::try_wait_for;
+use crate::terminal::tables;
+
+/// OpenCode takes a few seconds, and far longer if it installs a user's plugins first.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) fn prepare_codex(
+    config: &Config,
+    target: &Target,
+    invocation: &mut Invocation,
+) -> anyhow::Result<()> {
+    for file in codex::MANAGED_FILES {
+        ensure!(
+            !fs::read_to_string(file).is_ok_and(|settings| names_a_provider(&settings)),
+            "Codex was not started: {file} sets `model_provider`, so your prompts would go there and not to Pomona. \
+             Ask this machine's administrator to remove that setting"
+        );
+    }
+
+    // Agents on other models may run at the same time.
+    let name = target.model.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let folder = config.state_folder().agents();
+    let file = std::path::absolute(folder.join(format!("codex-{name}.json")))?;
+    let written = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&folder)
+        .and_then(|()| durable::write_unsynced(&file, codex::catalogue(target)));
+    match written {
+        Ok(()) => invocation.arguments.extend(codex::catalogue_arguments(&file.to_string_lossy())),
+        Err(error) => {
+            let file = file.display();
+            tables::inform(&format!(
+                "warning: cannot write {file} ({error}), so Codex asks the endpoint for its catalogue"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn names_a_provider(settings: &str) -> bool {
+    settings.parse::<toml::Table>().is_ok_and(|settings| settings.contains_key("model_provider"))
+}
+
+/// `command` starts OpenCode with the invocation's variables, and no arguments.
+pub(super) fn prepare_opencode(command: Command, invocation: &mut Invocation) -> anyhow::Result<()> {
+    let resolved = match resolved_settings(command) {
+        Ok(resolved) => resolved,
+        // The list of providers still keeps every request with Pomona, unless it is managed.
+        Err(error) => {
+            tables::inform(&format!(
+                "warning: `opencode debug config` failed ({error:#}), so your agents that name a model may fail, and \
+                 managed settings were not checked"
+            ));
+            return Ok(());
+        }
+    };
+
+    let settings = invocation.variables.entry(opencode::SETTINGS_VARIABLE).or_default();
+    *settings = opencode::with_users_agents(settings, &resolved).map_err(|setting| {
+        anyhow!(
+            "OpenCode was not started: this machine's or your organisation's managed settings replace `{setting}`, so \
+             your prompts could go elsewhere than to Pomona. `opencode debug config` shows them; ask their \
+             administrator to remove that setting"
+        )
+    })?;
+    Ok(())
+}
+
+fn resolved_settings(mut command: Command) -> anyhow::Result<Value> {
+    // OpenCode ends before a pipe has taken all of a long output.
+    let mut output = tempfile::tempfile()?;
+    command.args(["debug", "config"]).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(Stdio::null());
+    let mut child = command.spawn()?;
+
+    let Some(status) = try_wait_for(RESOLVE_TIMEOUT, || child.try_wait())? else {
+        child.kill()?;
+        child.wait()?;
+        bail!("it took over {} s", RESOLVE_TIMEOUT.as_secs());
+    };
+    ensure!(status.success(), "{status}");
+
+    output.rewind()?;
+    serde_json::from_reader(std::io::BufReader::new(output)).context("it printed no JSON")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_managed_provider_stops_codex() {
+        assert!(names_a_provider("# Ours\nmodel_provider = 'corp'\n[model_providers.corp]\nname = 'Corp'"));
+        for harmless in
+            ["", "sandbox_mode = 'read-only'", "# model_provider = 'a'", "[model_providers.a]\nname = 'A'"]
+        {
+            assert!(!names_a_provider(harmless), "{harmless}");
+        }
+    }
+}

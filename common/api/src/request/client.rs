@@ -1,0 +1,37 @@
+//! Applies what a request's headers say about its client to the request.
+
+use axum::http::{HeaderMap, header};
+use pomona_common::{FALLBACK_MODEL_HEADER, Failure};
+
+use crate::backend::Backend;
+use crate::backend::naming::find_model;
+use crate::request::completion::CompletionRequest;
+use crate::request::reasoning::{NO_EFFORT, THINKING};
+
+/// Also sent by Claude Code's SDK and its editors' extensions.
+const CLAUDE_CODE_AGENT: &str = "claude-cli/";
+
+/// Replaces a name that the cluster does not know, such as a vendor's in a subagent's file, by the client's fallback.
+pub(crate) fn use_fallback_model<B: Backend>(
+    backend: &B,
+    request: &mut CompletionRequest,
+    headers: &HeaderMap,
+) {
+    let fallback = headers.get(FALLBACK_MODEL_HEADER).and_then(|value| value.to_str().ok());
+    if let Some(fallback) = fallback
+        && matches!(find_model(backend, &request.model), Err(Failure::UnknownModel { .. }))
+    {
+        fallback.clone_into(&mut request.model);
+    }
+}
+
+/// Claude Code switches reasoning off by leaving `thinking` out, and still sends its effort.
+pub(crate) fn read_omitted_thinking(request: &mut CompletionRequest, headers: &HeaderMap) {
+    let agent = headers.get(header::USER_AGENT).map_or(&[][..], |value| value.as_bytes());
+    if agent.starts_with(CLAUDE_CODE_AGENT.as_bytes())
+        && request.omits_thinking
+        && !request.variables.contains_key(THINKING)
+    {
+        request.effort = Some(NO_EFFORT.to_owned());
+    }
+}
