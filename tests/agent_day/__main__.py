@@ -1,6 +1,6 @@
 """A scripted day of each coding agent on the real engine, in which every request's cached tokens are checked.
 
-Without `--agents`, the recorded requests are replayed. Needs the packages of `xtask/mlx/scale.txt`.
+With `--agents`, each also runs beside a stand-in cloud. Without it, the recorded requests are replayed. Needs the packages of `xtask/mlx/scale.txt`.
 """
 
 import argparse
@@ -14,13 +14,17 @@ ROOT = Path(__file__).resolve().parents[2]
 # They have `scale_models` and `ports`.
 sys.path += [str(ROOT / "xtask/mlx"), str(ROOT / "tests/real_size")]
 
+from ports import LOOPBACK
+
 import agents
 import director
 import endpoint
+import privacy
 import reciter
 import recording
+import switches
 import verdict
-from days import DAYS
+from days import DAYS, Step
 
 # A file has 2,000 tokens, so a conversation has some 45,000 when it is compacted.
 FULL_FILE_LINES = 150
@@ -28,20 +32,28 @@ FULL_FILE_LINES = 150
 RECORDED_FILE_LINES = 10
 # Its requests have reasoning, which the other template ignores.
 RECORDED_MODEL = "qwen3.6"
+BIN = "node_modules/.bin"
 
 
 @contextlib.contextmanager
-def serve(agent: str, model_name: str, options: argparse.Namespace) -> Iterator[endpoint.Endpoint]:
+def serve(steps: list[Step], model_name: str, options: argparse.Namespace) -> Iterator[endpoint.Endpoint]:
     with tempfile.TemporaryDirectory() as folder:
-        model = reciter.write(model_name, DAYS[agent], options.vocabulary, Path(folder) / "model")
+        model = reciter.write(model_name, steps, options.vocabulary, Path(folder) / "model")
         with endpoint.serve(options.programs.resolve(), model, Path(folder)) as pomona:
             yield pomona
 
 
 def run_agent(agent: str, pomona: endpoint.Endpoint, packages: Path, file_lines: int) -> list[endpoint.Exchange]:
     with tempfile.TemporaryDirectory() as home, director.direct(pomona, DAYS[agent]) as proxy:
-        agents.AGENTS[agent](agents.Desk(packages.resolve() / "node_modules/.bin", Path(home), proxy.url, file_lines))
+        agents.AGENTS[agent](agents.Desk(packages.resolve() / BIN, Path(home), proxy.url, pomona.model.name, file_lines))
     return proxy.exchanges
+
+
+def check_privacy(agent: str, options: argparse.Namespace) -> list[str]:
+    programs, packages = options.programs.resolve(), options.agents.resolve() / BIN
+    with serve([privacy.ANSWER, privacy.DELEGATIONS[agent]], RECORDED_MODEL, options) as pomona:
+        failures = switches.changes(agent, programs / "pomona", f"http://{LOOPBACK}:{pomona.port}", packages)
+        return failures + privacy.check_all_ways(agent, pomona, programs, packages)
 
 
 def main() -> None:
@@ -50,16 +62,19 @@ def main() -> None:
     parser.add_argument("--agents", type=Path, help="folder in which tests/clients/package.json is installed")
     parser.add_argument("--vocabulary", type=Path, help="a real model's tokenizer.json, for realistic counts")
     parser.add_argument("--record", action="store_true", help="first replace the recordings")
+    parser.add_argument("--only", choices=DAYS, help="run one agent")
     options = parser.parse_args()
     if options.record and not options.agents:
         parser.error("--record needs --agents")
     failures = []
-    for agent in DAYS:
+    for agent in [options.only] if options.only else DAYS:
+        if options.agents:
+            failures += check_privacy(agent, options)
         if options.record:
-            with serve(agent, RECORDED_MODEL, options) as pomona:
+            with serve(DAYS[agent], RECORDED_MODEL, options) as pomona:
                 recording.write(agent, run_agent(agent, pomona, options.agents, RECORDED_FILE_LINES))
         for model_name in reciter.MODELS:
-            with serve(agent, model_name, options) as pomona:
+            with serve(DAYS[agent], model_name, options) as pomona:
                 if options.agents:
                     exchanges = run_agent(agent, pomona, options.agents, FULL_FILE_LINES)
                 else:

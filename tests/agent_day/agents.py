@@ -48,30 +48,40 @@ class Desk:
     programs: Path
     home: Path
     url: str
+    model: str
     file_lines: int
 
-    def follow_manual(self, title: str) -> Path:
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            (self.home / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.home / name).write_text(text)
+
+    def follow_manual(self, title: str) -> str:
+        """Saves an agent's recipe, and returns the shell line that starts it."""
         section = MANUAL.read_text().split(f"\n## {title}\n")[1]
+        for old, new in (LARGER_CONTEXT | {"http://127.0.0.1:7710": self.url, "my-model": self.model}).items():
+            section = section.replace(old, new)
+
         name, rest = section.split("\n`~/", 1)[1].split("`", 1)
-        code = rest.split("```")[1].split("\n", 1)[1]
-        for old, new in (LARGER_CONTEXT | {"http://127.0.0.1:7710": self.url}).items():
-            code = code.replace(old, new)
-        file = self.home / name
-        file.parent.mkdir(parents=True)
-        file.write_text(code)
-        return file
+        code, line = (block.split("\n", 1)[1] for block in rest.split("```")[1:4:2])
+        self.write({name: code})
+        return line.strip()
 
     @contextlib.contextmanager
-    def start(self, program: str, *arguments: str) -> Iterator[Session]:
+    def start(self, line: str, *arguments: str) -> Iterator[Session]:
+        """Fails unless the agent has changed the plan when the session ends."""
         project = self.home / "project"
         project.mkdir()
         for name in days.FILES:
             lines = (" ".join(random.Random(f"{name}{nth}").choices(WORDS, k=12)) for nth in range(self.file_lines))
             (project / f"{name}.txt").write_text("\n".join([*lines, name.upper()]))
+        (project / days.PLAN_FILE).write_text(f"{days.OLD_PLAN}\n")
+
+        path = os.pathsep.join([str(self.programs), os.environ["PATH"]])
         process = subprocess.Popen(
-            [self.programs / program, *arguments],
+            ["sh", "-c", f'{line} "$@"', "sh", *arguments],
             cwd=project,
-            env={"PATH": os.environ["PATH"], "HOME": str(self.home), "PWD": str(project)},
+            env={"PATH": path, "HOME": str(self.home), "PWD": str(project)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -92,12 +102,15 @@ class Desk:
                 watchdog.cancel()
                 kill()
 
+        plan = (project / days.PLAN_FILE).read_text()
+        assert plan == f"{days.NEW_PLAN}\n", f"the agent has not changed {days.PLAN_FILE}: {plan!r}"
+
 
 def claude(desk: Desk) -> None:
     servers = {"mcpServers": {"orchard": {"command": MCP_SERVER[0], "args": MCP_SERVER[1:]}}}
-    arguments = ["--settings", str(desk.follow_manual("Claude Code")), "--mcp-config", json.dumps(servers)]
-    arguments += ["--allowedTools=Bash,mcp__orchard", "--input-format=stream-json", "--output-format=stream-json"]
-    with desk.start("claude", *arguments, "--verbose", "-p") as session:
+    arguments = ["--mcp-config", json.dumps(servers), "--allowedTools=Bash,Edit,mcp__orchard"]
+    arguments += ["--input-format=stream-json", "--output-format=stream-json"]
+    with desk.start(desk.follow_manual("Claude Code"), *arguments, "--verbose", "-p") as session:
 
         def ask(text: str) -> None:
             session.send({"type": "user", "message": {"role": "user", "content": text}})
@@ -115,9 +128,11 @@ def claude(desk: Desk) -> None:
 
 
 def codex(desk: Desk) -> None:
-    with desk.follow_manual("Codex").open("a") as file:
-        file.write(f"[mcp_servers.orchard]\ncommand = {json.dumps(MCP_SERVER[0])}\n")
-        file.write(f"args = {json.dumps(MCP_SERVER[1:])}\nrequired = true\n")
+    server = f"command = {json.dumps(MCP_SERVER[0])}\nargs = {json.dumps(MCP_SERVER[1:])}\nrequired = true\n"
+    desk.follow_manual("Codex")
+    # The server behind the editors' extensions takes no profile.
+    profile = (desk.home / ".codex/pomona.config.toml").read_text()
+    desk.write({".codex/config.toml": f"{profile}\n[mcp_servers.orchard]\n{server}"})
     with desk.start("codex", "app-server") as session:
 
         def call(method: str, **parameters: object) -> Json:
@@ -128,7 +143,7 @@ def codex(desk: Desk) -> None:
             session.read_until('"method":"turn/completed"')
 
         def ask(text: str, mode: str = "default") -> None:
-            settings = {"mode": mode, "settings": {"model": "my-model", "reasoning_effort": "medium"}}
+            settings = {"mode": mode, "settings": {"model": desk.model, "reasoning_effort": "medium"}}
             call("turn/start", threadId=thread, input=[{"type": "text", "text": text}], collaborationMode=settings)
             finish_turn()
 
@@ -147,10 +162,9 @@ def codex(desk: Desk) -> None:
 
 
 def opencode(desk: Desk) -> None:
-    file = desk.follow_manual("OpenCode")
     servers = {"mcp": {"orchard": {"type": "local", "command": MCP_SERVER}}}
-    file.write_text(json.dumps(json.loads(file.read_text()) | servers))
-    with reserved_ports(1) as (port,), desk.start("opencode", "serve", f"--port={port}") as session:
+    desk.write({".config/opencode/opencode.json": json.dumps(servers)})
+    with reserved_ports(1) as (port,), desk.start(desk.follow_manual("OpenCode"), "serve", f"--port={port}") as session:
 
         def post(path: str, **body: object) -> Json:
             headers = {"content-type": "application/json"}
@@ -167,7 +181,7 @@ def opencode(desk: Desk) -> None:
             ask(question)
         ask(days.PLANNING, "plan")
         ask(days.AFTER_PLAN)
-        post(f"{conversation}/summarize", providerID="pomona", modelID="my-model")
+        post(f"{conversation}/summarize", providerID="pomona", modelID=desk.model)
         ask(days.AFTER_COMPACTION)
 
 

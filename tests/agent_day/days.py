@@ -12,6 +12,8 @@ AFTER_COMPACTION = "What remains to do?"
 LOOP_FILES = 14
 # Each file ends with its name in capitals, which shows that a tool has read it.
 FILES = (*(f"row{nth:02}" for nth in range(1, LOOP_FILES + 1)), "shed", "ladders", "barn")
+# Each agent changes this file, with the tool that its instructions name.
+PLAN_FILE, OLD_PLAN, NEW_PLAN = "plan.txt", "Pick the APPLES first.", "Pick the pears first."
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,9 @@ class Step:
         return f"<summary>{text}</summary>" if self.name == "compaction" else text
 
 
-def day(shell: str, parameter: str, mcp: list[Step], delegation: list[Step], subagent_end: list[Step]) -> list[Step]:
+def day(
+    shell: str, parameter: str, mcp: list[Step], delegation: list[Step], subagent_end: list[Step], edit: list[Step]
+) -> list[Step]:
     """Takes the agent's tool for commands with its parameter, and the steps in which agents differ."""
 
     def read(name: str, cue: str, file: str) -> Step:
@@ -53,7 +57,7 @@ def day(shell: str, parameter: str, mcp: list[Step], delegation: list[Step], sub
         *subagent_end,
         read("question in plan mode", PLANNING, "ladders"),
         Step("file in plan mode", "LADDERS"),
-        Step("question after plan mode", AFTER_PLAN),
+        *edit,
         Step("compaction", "summar"),
         read("question after compaction", AFTER_COMPACTION, "barn"),
         Step("file after compaction", "BARN"),
@@ -63,6 +67,14 @@ def day(shell: str, parameter: str, mcp: list[Step], delegation: list[Step], sub
 ROW: dict[str, object] = {"row": 7}
 TASK: dict[str, object] = {"description": "Shed", "prompt": SUBAGENT_TASK}
 SUBAGENT_RESULT = Step("subagent's result", "reply to the subagent's file")
+PATCH = f"*** Begin Patch\n*** Update File: {PLAN_FILE}\n@@\n-{OLD_PLAN}\n+{NEW_PLAN}\n*** End Patch"
+
+
+def edit(read: tuple[str, dict[str, object]], change: tuple[str, dict[str, object]], success: str) -> list[Step]:
+    """Takes two calls, and a part of the second one's result."""
+    return [Step("question after plan mode", AFTER_PLAN, *read), Step("plan", "APPLES", *change), Step("edit", success)]
+
+
 # With the manual's settings only Claude Code searches for tools. The others send all of an MCP server's at once.
 DAYS = {
     "claude": day(
@@ -74,6 +86,11 @@ DAYS = {
         ],
         [Step("delegation", DELEGATION, "Agent", TASK | {"run_in_background": False})],
         [SUBAGENT_RESULT],
+        edit(
+            ("Read", {"file_path": PLAN_FILE}),
+            ("Edit", {"file_path": PLAN_FILE, "old_string": OLD_PLAN, "new_string": NEW_PLAN}),
+            "has been updated",
+        ),
     ),
     "codex": day(
         "exec_command",
@@ -84,6 +101,7 @@ DAYS = {
             Step("subagent's start", "agent_id"),
         ],
         [],
+        edit(("exec_command", {"cmd": f"cat {PLAN_FILE}"}), ("apply_patch", {"input": PATCH}), "Updated the following"),
     ),
     "opencode": [
         Step("title", "a title for"),
@@ -93,6 +111,11 @@ DAYS = {
             [Step("second question", SECOND_QUESTION, "orchard_count_pears", ROW)],
             [Step("delegation", DELEGATION, "task", TASK | {"subagent_type": "general"})],
             [SUBAGENT_RESULT],
+            edit(
+                ("read", {"filePath": PLAN_FILE}),
+                ("edit", {"filePath": PLAN_FILE, "oldString": OLD_PLAN, "newString": NEW_PLAN}),
+                "applied successfully",
+            ),
         ),
     ],
 }

@@ -12,6 +12,7 @@ from days import Step
 from endpoint import PATIENCE_S, Endpoint, Exchange, Json
 
 TRANSPORT_HEADERS = ("host", "content-length", "content-type", "accept-encoding", "connection")
+CALLS = ("function_call", "custom_tool_call")
 
 
 class Director(http.server.ThreadingHTTPServer):
@@ -41,6 +42,10 @@ class Director(http.server.ThreadingHTTPServer):
 class Handler(http.server.BaseHTTPRequestHandler):
     server: Director
 
+    def do_GET(self) -> None:
+        """Codex asks for its catalogue of models."""
+        self.reply(*self.server.endpoint.get(self.path), "application/json")
+
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         headers = {name: value for name, value in self.headers.items() if name.lower() not in TRANSPORT_HEADERS}
@@ -50,11 +55,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.server.failures.append(str(failure))
             self.send_error(http.HTTPStatus.BAD_REQUEST)
             return
-        self.send_response(http.HTTPStatus.OK)
-        self.send_header("content-type", "text/event-stream")
-        self.send_header("content-length", str(len(stream)))
+        self.reply(http.HTTPStatus.OK, stream, "text/event-stream")
+
+    def reply(self, status: int, data: bytes, kind: str) -> None:
+        self.send_response(status)
+        self.send_header("content-type", kind)
+        self.send_header("content-length", str(len(data)))
         self.end_headers()
-        self.wfile.write(stream)
+        self.wfile.write(data)
 
     def log_message(self, format: str, *arguments: object) -> None:
         pass
@@ -62,7 +70,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 def since_last_answer(body: Json) -> list[Json]:
     items = body.get("messages") or body.get("input", [])
-    answers = [nth for nth, item in enumerate(items) if item.get("role") == "assistant" or "arguments" in item]
+    answers = [nth for nth, item in enumerate(items) if item.get("role") == "assistant" or item.get("type") in CALLS]
     return items[max(answers, default=-1) + 1 :]
 
 

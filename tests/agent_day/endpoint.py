@@ -55,8 +55,14 @@ class Endpoint:
         return Exchange(step, path, body, stream)
 
     def post(self, path: str, body: Json, headers: dict[str, str]) -> tuple[int, bytes]:
+        return self._send("POST", path, json.dumps(body), headers | {"content-type": "application/json"})
+
+    def get(self, path: str) -> tuple[int, bytes]:
+        return self._send("GET", path, None, {})
+
+    def _send(self, method: str, path: str, body: str | None, headers: dict[str, str]) -> tuple[int, bytes]:
         with contextlib.closing(http.client.HTTPConnection(LOOPBACK, self.port, timeout=PATIENCE_S)) as connection:
-            connection.request("POST", path, json.dumps(body), headers | {"content-type": "application/json"})
+            connection.request(method, path, body, headers)
             response = connection.getresponse()
             return response.status, response.read()
 

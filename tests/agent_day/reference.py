@@ -14,6 +14,8 @@ from endpoint import Json
 from reciter import Reciter
 
 BILLING_LINE = "x-anthropic-billing-header:"
+# The parameters of a custom tool, which takes plain text.
+CUSTOM = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 Chat = tuple[list[Json], list[Json]]
 
 
@@ -100,19 +102,19 @@ def from_responses(body: Json) -> Chat:
     for entry in body["tools"]:
         namespace = entry["name"] if entry["type"] == "namespace" else None
         for tool in entry.get("tools", [entry]):
-            tools.append(function(full_name(namespace, tool["name"]), tool["description"], tool["parameters"]))
-    messages: list[Json] = []
+            tools.append(function(full_name(namespace, tool["name"]), tool["description"], tool.get("parameters", CUSTOM)))
+    messages: list[Json] = [{"role": "system", "content": body["instructions"]}] if body.get("instructions") else []
     for item in body["input"]:
-        if item["type"] == "function_call_output":
+        if item["type"].endswith("_call_output"):
             messages.append({"role": "tool", "content": text(item["output"])})
         elif item.get("role", "assistant") != "assistant":
             messages.append({"role": item["role"], "content": text(item["content"])})
         else:
             if messages[-1]["role"] != "assistant":
                 messages.append({"role": "assistant", "content": "", "tool_calls": []})
-            if item["type"] == "function_call":
-                name = full_name(item.get("namespace"), item["name"])
-                messages[-1]["tool_calls"].append(call(name, json.loads(item["arguments"])))
+            if item["type"].endswith("_call"):
+                arguments = json.loads(item["arguments"]) if "arguments" in item else {"input": item["input"]}
+                messages[-1]["tool_calls"].append(call(full_name(item.get("namespace"), item["name"]), arguments))
             else:
                 messages[-1]["reasoning_content" if item["type"] == "reasoning" else "content"] = text(item["content"])
     return messages, tools

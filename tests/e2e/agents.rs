@@ -88,18 +88,20 @@ impl Scripted {
         fs::write(file, text).unwrap();
     }
 
-    /// Saves the manual's recipe for an agent, filled in as the dashboard does it. Returns the file.
-    fn follow_manual(&self, title: &str) -> PathBuf {
+    /// Saves the manual's recipe for an agent, filled in as the dashboard does it, and lets the agent work with it.
+    fn changes_the_file_by_the_manual(&self, title: &str, arguments: &[&str]) {
         let manual = fs::read_to_string(root().join("docs/guides/clients.md")).unwrap();
+        let manual = manual.replace("http://127.0.0.1:7710", &self.base()).replace("my-model", "agent");
         let (_, section) = manual.split_once(&format!("\n## {title}\n")).unwrap();
-        let (_, rest) = section.split_once("\n`~/").unwrap();
-        let (name, _) = rest.split_once('`').unwrap();
-        let (_, code) = rest.split("```").nth(1).unwrap().split_once('\n').unwrap();
-        self.configure(
-            name,
-            &code.replace("http://127.0.0.1:7710", &self.base()).replace("my-model", "agent"),
-        );
-        self.home.path().join(name)
+        let (name, rest) = section.split_once("\n`~/").unwrap().1.split_once('`').unwrap();
+        let block = |nth: usize| rest.split("```").nth(nth).unwrap().split_once('\n').unwrap().1;
+        self.configure(name, block(1));
+
+        let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
+        let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
+        let line = format!("{} \"$@\"", block(3).trim_end());
+        let arguments = [&["-c", &line, "sh"], arguments, &["Change hello.txt"]].concat();
+        self.changes_the_file(Path::new("sh"), &arguments, &[("PATH", &path)]);
     }
 
     /// Lets an agent work, and looks at the file.
@@ -152,33 +154,22 @@ fn with_shell(tool: &str, field: &str) -> Value {
 #[test]
 #[ignore = "large: `cargo xtask test clients`"]
 fn claude_code_changes_a_file() {
-    let packages = installed("POMONA_TEST_AGENTS");
     let agent = Scripted::start(|_| with_shell("Bash", "command"));
-    let program = packages.join("node_modules/.bin/claude");
-    let settings = agent.follow_manual("Claude Code");
-    let arguments =
-        ["--settings", &settings.to_string_lossy(), "-p", "Change hello.txt", "--allowedTools", "Bash"];
-    agent.changes_the_file(&program, &arguments, &[]);
+    agent.changes_the_file_by_the_manual("Claude Code", &["--allowedTools=Bash", "-p"]);
     agent.prompts_go_on();
 }
 
 #[test]
 #[ignore = "large: `cargo xtask test clients`"]
 fn codex_changes_a_file() {
-    let packages = installed("POMONA_TEST_AGENTS");
     let agent = Scripted::start(|_| with_shell("exec_command", "cmd"));
-    agent.follow_manual("Codex");
-    let program = packages.join("node_modules/.bin/codex");
-    let arguments =
-        ["exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox", "Change hello.txt"];
-    agent.changes_the_file(&program, &arguments, &[]);
+    agent.changes_the_file_by_the_manual("Codex", CODEX_EXEC);
     agent.prompts_go_on();
 }
 
 #[test]
 #[ignore = "large: `cargo xtask test clients`"]
 fn opencode_changes_a_file() {
-    let packages = installed("POMONA_TEST_AGENTS");
     let agent = Scripted::start(|file| {
         json!([
             call("Change hello.txt", "read", json!({ "filePath": file })),
@@ -186,9 +177,7 @@ fn opencode_changes_a_file() {
             { "after": "applied successfully", "say": "The file is changed." },
         ])
     });
-    agent.follow_manual("OpenCode");
-    let program = packages.join("node_modules/.bin/opencode");
-    agent.changes_the_file(&program, &["run", "Change hello.txt"], &[]);
+    agent.changes_the_file_by_the_manual("OpenCode", &["run"]);
 }
 
 #[test]
