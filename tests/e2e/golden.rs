@@ -45,7 +45,7 @@ fn compare_twenty_prompts(oracle: Option<&Path>) {
     compare("the goldens", &goldens, &answers, count, tie);
     if let Some(oracle) = oracle {
         let model = cluster.state.path().join("node/models").join(MODEL);
-        compare("mlx-lm, live", &live(oracle, &model, 20), &answers, count, tie);
+        compare("mlx-lm, live", &live(oracle, &model, 20, count), &answers, count, tie);
     }
 }
 
@@ -65,10 +65,15 @@ fn real_models_of_other_families_match_mlx_lm_tokens() {
             loaded.any(|loaded| loaded == name)
         });
         let model = cluster.state.path().join("node/models").join(name);
-        let goldens = live(Path::new(&oracle), &model, 10);
-        let answers = ask_all(&cluster, name, goldens.as_array().unwrap(), 256);
-        compare(&format!("mlx-lm, live, {name}"), &goldens, &answers, 256, F32_TIE);
+        let goldens = live(Path::new(&oracle), &model, 10, 256);
+        assert_same_tokens(&cluster, name, &goldens, 256);
     }
+}
+
+/// Holds a model in f32 to the first `count` tokens of each answer of [`live`].
+pub(crate) fn assert_same_tokens(cluster: &Cluster, model: &str, goldens: &Value, count: usize) {
+    let answers = ask_all(cluster, model, goldens.as_array().unwrap(), count);
+    compare(&format!("mlx-lm, live, {model}"), goldens, &answers, count, F32_TIE);
 }
 
 /// All prompts at once, every other one as batch: those run in slices, between which the
@@ -130,7 +135,7 @@ fn compare(what: &str, goldens: &Value, answers: &[Answer], count: usize, tie: f
 }
 
 /// What mlx-lm says now, on the stored model in 32-bit floats.
-fn live(oracle: &Path, model: &Path, prompts: usize) -> Value {
+pub(crate) fn live(oracle: &Path, model: &Path, prompts: usize, tokens: usize) -> Value {
     let folder = tempfile::tempdir().unwrap();
     let weights = folder.path().join("f32");
     let python = |script: &str| {
@@ -140,8 +145,11 @@ fn live(oracle: &Path, model: &Path, prompts: usize) -> Value {
     };
     let status = python("xtask/mlx/dequantize.py").arg(model).arg(&weights).status();
     assert!(status.unwrap().success(), "dequantize.py");
-    let output =
-        python("tests/golden/make_greedy.py").arg(&weights).arg(prompts.to_string()).output().unwrap();
+    let output = python("tests/golden/make_greedy.py")
+        .arg(&weights)
+        .args([prompts, tokens].map(|count| count.to_string()))
+        .output()
+        .unwrap();
     assert!(output.status.success(), "make_greedy.py");
     serde_json::from_slice(&output.stdout).unwrap()
 }

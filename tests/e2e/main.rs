@@ -68,6 +68,7 @@ mod power_cut;
 mod protocols;
 mod pulls;
 mod qwen3_reranker;
+mod real_models;
 mod remedies;
 mod rendezvous;
 mod rented;

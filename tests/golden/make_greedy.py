@@ -1,5 +1,5 @@
 """Goldens of greedy decoding: mlx-lm's text for 20 prompts of 256 tokens each.
-usage: PYTHONPATH=target/py/oracle python3 tests/golden/make_greedy.py MODEL_FOLDER_F32 [PROMPTS] > tests/golden/greedy.json
+usage: PYTHONPATH=target/py/oracle python3 tests/golden/make_greedy.py MODEL_FOLDER_F32 [PROMPTS [TOKENS]] > tests/golden/greedy.json
 MODEL_FOLDER_F32 comes from xtask/mlx/dequantize.py; mlx, mlx-cpu and mlx-lm 0.32.2."""
 import json, sys
 from mlx_lm import load
@@ -14,7 +14,7 @@ PROMPTS = [
     "Name five fruits and their colours.", "Write a limerick about a server rack.", "What does HTTP stand for?",
     "Describe the sea in two sentences.", "SELECT name FROM users WHERE", "Finish this: once upon a time",
 ]
-COUNT = 256
+COUNT = int(sys.argv[3]) if len(sys.argv) > 3 else 256
 
 model, tokenizer = load(sys.argv[1])
 out = []

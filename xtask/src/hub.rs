@@ -78,6 +78,24 @@ pub(crate) const SMOLLM2: HubModel = HubModel {
     ],
 };
 
+/// Reasons and calls tools. The hash is that of the smaller shard, which is read whole.
+pub(crate) const SMOLLM3: HubModel = HubModel {
+    repository: "HuggingFaceTB/SmolLM3-3B",
+    folder: "smollm3-3b",
+    weights_sha256: "6c3ad90646457295723e4da5ee8afac47006e20407b122df5174693dd8d68a43",
+    files: &[
+        "model-00002-of-00002.safetensors",
+        "model-00001-of-00002.safetensors",
+        "model.safetensors.index.json",
+        "chat_template.jinja",
+        "config.json",
+        "generation_config.json",
+        "special_tokens_map.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ],
+};
+
 pub(crate) const QWEN_CODER: HubModel = HubModel {
     repository: "Qwen/Qwen2.5-Coder-0.5B-Instruct-GGUF",
     folder: "qwen2.5-coder-0.5b",

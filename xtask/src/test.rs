@@ -232,6 +232,8 @@ fn models(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
     command
         .env("POMONA_TEST_SENTENCE_TRANSFORMERS", with_torch.join("python"))
         .env("POMONA_TEST_ORACLE", python::oracle()?)
+        .env("POMONA_TEST_THINKING_MODEL", hub::SMOLLM3.download()?)
+        .env("POMONA_TEST_TOOL_MODEL", hub::GRANITE.download()?)
         .env("POMONA_TEST_FAMILIES", families);
     Ok(command)
 }

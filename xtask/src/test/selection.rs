@@ -39,7 +39,7 @@ pub(super) const INSTALL: Group = Group {
 };
 pub(super) const MODELS: Group = Group {
     name: "real models of other families",
-    filterset: "binary(=e2e) and test(/real_models_of_other_families|^vectors::/)",
+    filterset: "binary(=e2e) and test(/real_models_of_other_families|^real_models::|^vectors::/)",
 };
 pub(super) const RACK: Group = Group {
     name: "shared prefills of every family and under every fault, and standby copies after the idle minute",
