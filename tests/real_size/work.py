@@ -3,7 +3,7 @@
 import agent
 import drafts
 import models
-from cases import DENSE, EXPERTS
+from cases import DENSE
 from node import WITHOUT_DISK_CACHE, Product, new_node
 from simulator import Mac, sorted_values
 
