@@ -66,13 +66,10 @@ fn read_json(path: &Path) -> Result<Value, StoreError> {
     }
 }
 
-/// The optional files of a stored model that are no JSON, each with its fault. Their contents are ignored.
-pub fn ignored_files(folder: &Path) -> Vec<(&'static str, String)> {
-    let fault = |name: &'static str| {
-        let bytes = read_config(&folder.join(name), FILE_LIMIT).ok()?;
-        Some((name, try_parse(&bytes).err()?.to_string()))
-    };
-    [FILE].into_iter().chain(crate::TEMPLATE_SIDECARS).filter_map(fault).collect()
+/// Why an optional file is no JSON. `None` also for a file that is missing.
+pub(crate) fn json_fault(path: &Path) -> Option<String> {
+    let bytes = read_config(path, FILE_LIMIT).ok()?;
+    Some(try_parse(&bytes).err()?.to_string())
 }
 
 fn parse(bytes: &[u8]) -> Value {

@@ -42,9 +42,11 @@ pub use error::StoreError;
 pub use folder::leftovers::leftover_shards;
 pub use folder::shards::INDEX as SHARD_INDEX;
 pub use folder::{ModelFolder, TensorFile};
-pub use generation_config::{ignored_files, sampling_defaults};
+pub use generation_config::sampling_defaults;
 pub use latent::LatentConfig;
-pub use normalize::{ENCODER_SIDECARS, ENCODER_SUBFILES, TEMPLATE_SIDECARS, normalize, normalize_encoder};
+pub use normalize::{
+    ENCODER_SIDECARS, ENCODER_SUBFILES, TEMPLATE_SIDECARS, ignored_files, normalize, normalize_encoder,
+};
 pub use provenance::Provenance;
 pub use quantization::{Packing, Quantization};
 pub use text::text_bundle;

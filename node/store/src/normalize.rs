@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::encoder::modules::{self, Sidecars};
 use crate::encoder::qwen3::{self, Candidate, Recognized};
 use crate::folder::{self, JSON_LIMIT, ModelFolder, shards};
-use crate::{Provenance, StoreError, limited, template, text, with_working_encoders};
+use crate::{Provenance, StoreError, generation_config, limited, template, text, with_working_encoders};
 
 /// Files of multimodal processors that may hold the only chat template, the preferred one first.
 pub const TEMPLATE_SIDECARS: [&str; 2] = ["chat_template.json", "processor_config.json"];
@@ -37,6 +37,12 @@ pub const ENCODER_SUBFILES: [(&str, &str); 7] = [
 ];
 /// The weights of a `Dense` module are read into memory. EmbeddingGemma's have 9 MB.
 const DENSE_LIMIT: u64 = 1 << 30;
+
+/// The optional files of a stored model that are no JSON, each with its fault. Their contents are ignored.
+pub fn ignored_files(folder: &Path) -> Vec<(&'static str, String)> {
+    let fault = |name: &'static str| Some((name, generation_config::json_fault(&folder.join(name))?));
+    [generation_config::FILE].into_iter().chain(TEMPLATE_SIDECARS).filter_map(fault).collect()
+}
 
 impl ModelFolder {
     /// Opens a folder as its makers publish it, with an encoder's settings and without leftover shards. Writes nothing.
