@@ -28,6 +28,8 @@ struct Agent {
     search_tool: &'static str,
     /// What the model reads after it has called a tool that was not offered.
     no_such_tool: &'static str,
+    /// Text on its screen once an image's path is pasted. Codex attaches none where its catalogue says text only.
+    pasted_image: &'static str,
     /// Text on its screen after an image for a model that reads text only.
     image_outcome: &'static str,
 }
@@ -38,6 +40,7 @@ const CLAUDE: Agent = Agent {
     shell: ("Bash", "command"),
     search_tool: "WebSearch",
     no_such_tool: "No such tool available",
+    pasted_image: "[Image",
     image_outcome: "could not be processed and was removed",
 };
 const CODEX: Agent = Agent {
@@ -46,7 +49,8 @@ const CODEX: Agent = Agent {
     shell: ("exec_command", "cmd"),
     search_tool: "web_search",
     no_such_tool: "unsupported call",
-    image_outcome: "this model reads text only",
+    pasted_image: ".png",
+    image_outcome: "I see no picture.",
 };
 const OPENCODE: Agent = Agent {
     name: "opencode",
@@ -54,6 +58,7 @@ const OPENCODE: Agent = Agent {
     shell: ("bash", "command"),
     search_tool: "websearch",
     no_such_tool: "unavailable tool",
+    pasted_image: "[Image",
     image_outcome: "I see no picture.",
 };
 
@@ -158,7 +163,7 @@ fn runs_a_command_searches_nothing_and_survives_an_image(agent: &Agent) {
     terminal.ask("Change hello.txt", "The file is changed. Effort: medium", STEP_TIMEOUT);
     assert_eq!(fs::read_to_string(terminal.node.file()).unwrap(), AFTER);
     terminal.ask("Search the web", "I cannot search.", STEP_TIMEOUT);
-    terminal.paste(images::pictures()[0].to_str().unwrap(), "[Image");
+    terminal.paste(images::pictures()[0].to_str().unwrap(), agent.pasted_image);
     terminal.ask("What is this?", agent.image_outcome, STEP_TIMEOUT);
     terminal.ask("Never mind", "The talk goes on.", STEP_TIMEOUT);
     let longest = terminal.longest_prompt_tokens();
