@@ -46,7 +46,7 @@ pub(crate) struct Adapter {
     calls: CallFormat,
     /// Whether it reads the calls of a message. Otherwise it expects them in the message's text.
     reads_calls: bool,
-    /// Whether it shows the results of tools. Otherwise they become a user's messages.
+    /// Whether the template shows the results of tools. Otherwise they become a user's messages.
     reads_results: bool,
     /// Whether absent tools may be `none`, as in transformers. Otherwise they are undefined.
     takes_none: bool,

@@ -54,7 +54,7 @@ pub(crate) struct CompletionRequest {
     pub(crate) output: Option<Output>,
     /// Whether a switch of the client has turned reasoning on.
     pub(crate) is_switched_on: bool,
-    /// Whether it is a request of Anthropic's protocol without the field `thinking`.
+    /// Whether the request is of Anthropic's protocol, and lacks the field `thinking`.
     pub(crate) omits_thinking: bool,
     /// Reasoning effort: `none`, or a word that templates and servers know.
     pub(crate) effort: Option<String>,

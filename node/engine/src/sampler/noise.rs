@@ -37,7 +37,7 @@ fn graph(
         bits = fold(&bits, shift)?.multiply(factor)?;
     }
 
-    // One minus the uniform number: f32 resolves it where the noise is large.
+    // The uniform number's distance from 1, which f32 resolves where the noise is large.
     let inverted = ops::bitwise_xor(&fold(&bits, MIX_SHIFT)?, ones)?;
     let rest = minimum(inverted.as_dtype(Dtype::Float32)?.multiply(unit)?, below_one)?;
     rest.negative()?.log1p()?.negative()?.log()?.negative()
