@@ -13,6 +13,7 @@ use crate::report::{Report, TestTime};
 
 /// Tests and the programs that they start; no documentation has examples that run.
 const TARGETS: [&str; 4] = ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine"];
+const SHOWN_FAILURES: usize = 3;
 
 /// The built programs and tests of one profile.
 pub(super) struct Built {
@@ -112,13 +113,22 @@ pub(super) fn run(step: &str, command: &mut Command, report: &mut Report) -> any
     let result = report.step(step, || commands::run("nextest", command));
 
     let core_seconds = core_seconds::read(&core_seconds_folder());
-    let times = junit::test_seconds(&fs::read_to_string(junit).unwrap_or_default());
+    let junit = fs::read_to_string(junit).unwrap_or_default();
+    let times = junit::test_seconds(&junit);
     report.add_tests(times.into_iter().map(|(name, seconds)| TestTime {
         seconds,
         core_seconds: core_seconds.get(&name).copied(),
         name: format!("{name} ({step})"),
     }));
-    result
+
+    // The error is printed last. A test's own output may be hundreds of lines, far above the end of a log.
+    let failures = junit::failures(&junit);
+    result.map_err(|error| {
+        anyhow::anyhow!(
+            "{error:#}\n\n{}",
+            failures.iter().take(SHOWN_FAILURES).cloned().collect::<Vec<_>>().join("\n\n")
+        )
+    })
 }
 
 /// The folder in which `run-test.sh` leaves its records.
