@@ -74,8 +74,7 @@ impl Attention {
     pub fn of(facts: Facts<'_>) -> Self {
         let Facts { status, now_s, .. } = facts;
         let mut items = Vec::from_iter(facts.denial.map(|denial| machines::of_denial(denial, status)));
-        items.extend(cluster::raft(status));
-        items.extend(cluster::missing_coordinators(&status.coordinators));
+        items.extend(cluster::coordinators(status));
         items.extend(cluster::not_ready(status));
         items.extend(cluster::last_copies(status));
         items.extend(clocks::wrong(status));

@@ -191,6 +191,9 @@ pub struct LastCopy {
     /// Whether a node could keep it for the team if its owner did not decline other people's requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_owner: bool,
+    /// Bytes that have arrived at the node that is copying it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied_bytes: Option<u64>,
 }
 
 impl fmt::Display for LastCopy {

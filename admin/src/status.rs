@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::Speeds;
+use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::report::{EngineReport, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
@@ -58,6 +59,9 @@ pub struct Status {
     pub length_refusals: LengthRefusals,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub wrong_clocks: Vec<WrongClock>,
+    /// Addresses of removed coordinators that still dial the one that answers, by their numbers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_but_running: BTreeMap<u64, SocketAddr>,
 }
 
 /// A clock that is off by more than the cluster tolerates. `by_s` is negative for one that is behind.
@@ -91,6 +95,9 @@ pub struct RaftStatus {
     pub member: bool,
     /// Why it has stopped writing, if it has.
     pub stopped: Option<String>,
+    /// The coordinator that has told it of its removal, while an operator has not confirmed that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removed_by: Option<u64>,
 }
 
 /// A node. Fields from its session are `None` while it is not connected.
@@ -145,6 +152,9 @@ pub struct NodeStatus {
     /// Numbers of the requests that wait there for models which are not loaded.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parked: BTreeMap<ModelName, u32>,
+    /// The limits that it keeps for some time after failures of its GPU.
+    #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
+    pub gpu_limits: GpuLimits,
     /// Its power budget.
     pub comfort_watts: Option<Watts>,
     /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
@@ -171,6 +181,12 @@ impl Status {
 
     pub fn model(&self, name: &str) -> Option<&ModelStatus> {
         self.models.iter().find(|model| model.record.name.as_str() == name)
+    }
+
+    /// Whether the coordinator that answers is no longer part of the cluster, so that the rest is out of date.
+    pub fn is_of_removed_coordinator(&self) -> bool {
+        // A node's own status has the number 0.
+        self.raft.number > 0 && !self.raft.member
     }
 
     /// Whether the cluster lacks nothing but its first model.
@@ -216,6 +232,7 @@ impl Status {
             team: None,
             length_refusals: LengthRefusals::default(),
             wrong_clocks,
+            removed_but_running: BTreeMap::new(),
         }
     }
 }
@@ -257,6 +274,7 @@ impl NodeStatus {
             model_speeds: ModelSpeeds::new(),
             prefills: Vec::new(),
             parked: BTreeMap::new(),
+            gpu_limits: GpuLimits::default(),
             comfort_watts: None,
             state: None,
             state_reason: None,

@@ -1,6 +1,8 @@
 //! This machine as a host of Pomona: its identity, settings, processes, services and log files.
 
 pub(crate) mod awake;
+pub(crate) mod installation;
+pub(crate) mod interrupt;
 pub(crate) mod log_rotation;
 pub(crate) mod machine;
 pub(crate) mod network_check;

@@ -85,6 +85,17 @@ pub enum Failure {
     /// As [`Self::Unreachable`], because another process has this node's identity. Never sent to a peer.
     #[error("the model `{model}` is on the cluster, which refuses this machine, as {detail}")]
     DuplicateNode { model: String, detail: String },
+    /// The GPU failed at this request, and the engine ended. The router that gets this counts the node, and passes on
+    /// [`Failure::for_clients`].
+    #[error("the engine could not compute the answer: {detail}")]
+    DeviceFailed {
+        detail: String,
+        /// The request's tokens and the most that the node takes for now, if the length is the cause.
+        too_long: Option<(u32, u32)>,
+    },
+    /// The client has fallen so far behind its stream that the endpoint's buffer is full.
+    #[error("the client reads the answer too slowly: read faster, or send the request without streaming")]
+    SlowReader,
 }
 
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
@@ -201,6 +212,18 @@ impl Failure {
         }
     }
 
+    /// Replaces a failure of the GPU by the error on which clients act: agents compact at an exceeded context.
+    #[must_use]
+    pub fn for_clients(self) -> Self {
+        match self {
+            Failure::DeviceFailed { too_long: Some((tokens, context)), .. } => {
+                Failure::ContextExceeded { tokens, context }
+            }
+            Failure::DeviceFailed { detail, too_long: None } => Failure::StepFailed { detail },
+            other => other,
+        }
+    }
+
     /// Whether a cloud may answer instead.
     pub fn may_spill(&self) -> bool {
         match self {
@@ -218,6 +241,8 @@ impl Failure {
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
             | Failure::DuplicateNode { .. }
+            | Failure::DeviceFailed { .. }
+            | Failure::SlowReader
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,
         }
@@ -259,6 +284,8 @@ impl Failure {
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
             | Failure::DuplicateNode { .. }
+            | Failure::DeviceFailed { .. }
+            | Failure::SlowReader
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,

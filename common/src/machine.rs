@@ -6,6 +6,7 @@ pub mod chip;
 pub mod conditions;
 pub mod device_failure;
 pub mod gate_counters;
+pub mod gpu_limits;
 pub mod launch_limits;
 pub mod line;
 pub mod plausible;

@@ -13,7 +13,7 @@
 //! | 0.5.1 | 5daa619f | 28 | 21 |
 
 /// The version that this program speaks.
-pub const PROTOCOL: u16 = 28;
+pub const PROTOCOL: u16 = 29;
 /// The version of 0.1.0. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 
@@ -122,3 +122,7 @@ pub const PREFILLS_SINCE: u16 = 28;
 pub const FACTS_SINCE: u16 = 28;
 /// Requests that wait for their model on a node (`GenerationEvent::Parked`, `Hints::awaits_place`).
 pub const PARKING_SINCE: u16 = 28;
+
+// 29
+/// The failures `Failure::DeviceFailed` and `Failure::SlowReader`.
+pub const DEVICE_FAILURES_SINCE: u16 = 29;

@@ -168,6 +168,12 @@ pub struct Hints {
     /// A more urgent class uses the models in its way. The node parks it, although no plan has its model there yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_place: bool,
+    /// The request is a line of a batch job, which runs a refused line again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_job_line: bool,
+    /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
+    #[serde(skip_serializing_if = "is_zero")]
+    pub failed_devices: u32,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -208,6 +214,11 @@ impl Request {
     /// Whether nothing chose its class, as for most agents' requests.
     pub fn has_default_class(&self) -> bool {
         self.class_reason == ClassReason::Default
+    }
+
+    /// Tokens of the prompt and of the answer so far.
+    pub fn length(&self) -> u32 {
+        u32::try_from(self.prompt.len() + self.resume.len()).unwrap_or(u32::MAX)
     }
 
     /// Whether its KV is worth copying to another node.

@@ -248,6 +248,11 @@ impl StateFolder {
         self.node().join(node_entry::TLS_RECORD)
     }
 
+    /// The coordinators that the node refuses, because another one has said that they were removed.
+    pub fn removed_coordinators(&self) -> PathBuf {
+        self.node().join("removed-coordinators.json")
+    }
+
     pub fn node_usage(&self) -> PathBuf {
         self.node().join("usage")
     }
@@ -266,6 +271,11 @@ impl StateFolder {
 
     pub fn unpacked_backup(&self) -> PathBuf {
         self.root.join("restore.partial")
+    }
+
+    /// Where a new backup is unpacked for its check.
+    pub fn checked_backup(&self) -> PathBuf {
+        self.root.join("backup.check")
     }
 
     /// The state folder in which `join --replace` joins while the old cluster still runs.

@@ -139,11 +139,24 @@ pub(crate) fn serve(
 
 /// State that includes everything acknowledged anywhere, for responses that decide something.
 async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
+    require_member(admin)?;
     admin.backend.replica.read().await.map_err(no_quorum)
+}
+
+/// Coordinators that were given up together may still have a quorum among themselves.
+fn require_member(admin: &Admin) -> Result<(), AdminError> {
+    match admin.backend.is_removed() {
+        true => Err(no_quorum(
+            "this coordinator was removed from the cluster, so nothing was changed: see `pomona status`",
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Commits a command with its audit record, and returns the outcome.
 async fn write(caller: &AdminCaller, command: Command) -> Result<Changed, AdminError> {
+    require_member(caller)?;
+
     let replica = &caller.backend.replica;
     let state = replica.known();
     let command = caller.origin.permit(&state, command)?;

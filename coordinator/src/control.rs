@@ -16,12 +16,15 @@ use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol_versions::FACTS_SINCE;
 use pomona_common::{Audience, KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
-use pomona_link::{Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join};
+use pomona_link::{
+    Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join, referral,
+};
 use pomona_raft::Replica;
 use tokio::task::JoinSet;
 
 use self::requests::Requests;
 use self::sent_state::SentState;
+use crate::coordinators::peers::Peers;
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::membership::certificate::{certify, trust_again};
 use crate::membership::unknown_node;
@@ -35,9 +38,17 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_GRACE: Duration = Duration::from_millis(200);
 /// Interval at which nodes' certificates are checked.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time in which calls may end after this coordinator's removal, such as the command that has removed it.
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const REMOVED: &str = "the coordinator serves nobody since its removal";
 
 /// Serves a node until its session ends.
-pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, authority: &Authority) {
+pub(crate) async fn serve(
+    session: Session,
+    backend: &Arc<CoordinatorBackend>,
+    authority: &Authority,
+    peers: &Peers,
+) {
     let Role::Node(id) = session.peer().role else {
         return;
     };
@@ -46,7 +57,10 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
     let hello = tokio::select! {
         hello = tokio::time::timeout(HELLO_TIMEOUT, accept_hello(&session)) => match hello {
             Ok(Ok(hello)) => Ok(hello),
-            Ok(Err(error)) => return tracing::debug!(node = %id, %error, "no hello"),
+            Ok(Err(error)) => {
+                follow_referral(&session, id, &backend.replica, peers);
+                return tracing::debug!(node = %id, %error, "no hello");
+            }
             Err(_) => return session.close("no hello"),
         },
         why = async { tokio::time::sleep(HELLO_GRACE).await; refused().await } => Err(why),
@@ -56,10 +70,15 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
             // Runs beside the conversation, so that a revoked node cannot stay by reading nothing.
             biased;
             why = refused() => Err(LinkError::refusal(why.to_owned())),
+            () = async { backend.removal.known().await; tokio::time::sleep(REMOVAL_GRACE).await } => {
+                Err(LinkError::Refused(REMOVED.into()))
+            }
             outcome = exchange_messages(id, session.clone(), hello, backend, authority) => outcome,
         },
         Err(why) => Err(LinkError::refusal(why.to_owned())),
     };
+    follow_referral(&session, id, &backend.replica, peers);
+
     // Running answers still hold handles of the session, so it has to be closed.
     match &outcome {
         Err(LinkError::Revoked) => {
@@ -71,6 +90,15 @@ pub(crate) async fn serve(session: Session, backend: &Arc<CoordinatorBackend>, a
     match outcome {
         Ok(()) => tracing::info!(node = %id, "node left"),
         Err(error) => tracing::info!(node = %id, %error, "node lost"),
+    }
+}
+
+/// Dials the coordinators that a node follows instead of this one. Only their word ends this one's service.
+fn follow_referral(session: &Session, node: NodeId, replica: &Replica, peers: &Peers) {
+    if !is_rented(&replica.known(), node) {
+        for (number, address) in referral::named_in(session) {
+            peers.hint(number, address);
+        }
     }
 }
 
@@ -183,7 +211,7 @@ fn unsent(
     updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
-    updates.extend(sent.facts(state, id, &backend.sessions));
+    updates.extend(sent.facts(state, id, backend));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
     let version = connected.session.version();
@@ -247,8 +275,8 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
                 let facts = facts_of_older_node(&backend.replica.known(), id, &report);
                 connected.snapshot_mut().set_facts(facts);
             }
-            let is_first = connected.snapshot_mut().set_report(*report);
-            if is_first {
+            let has_news = connected.snapshot_mut().set_report(*report);
+            if has_news {
                 sessions.update_offer();
                 sessions.changed.notify_one();
             }

@@ -5,4 +5,6 @@ pub(crate) mod duplicate;
 pub(crate) mod members;
 pub(crate) mod peers;
 pub(crate) mod raft_link;
+pub(crate) mod removal;
+mod removed_peers;
 pub(crate) mod stopped_writing;

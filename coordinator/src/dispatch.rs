@@ -217,7 +217,7 @@ impl Dispatcher {
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight.load(Ordering::Relaxed),
                     just_ended: connected.just_ended(),
-                    context: reported.capacity.as_ref().and_then(|capacity| capacity.context(model)),
+                    context: reported.admitted_context(model),
                     speed: reported.model_speeds.get(model).copied(),
                     protocol: connected.protocol(),
                     is_outdated: needs_version && reported.lacks_version(model, &request.digests),

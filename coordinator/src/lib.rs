@@ -46,6 +46,7 @@ use activity::recent::start_shed_history;
 use batches::blobs::Blobs;
 use coordinators::members::{self, Announcement};
 use coordinators::peers::Peers;
+use coordinators::removal::OwnRemoval;
 use coordinators::{duplicate, stopped_writing};
 use dispatch::clouds::Clouds;
 use endpoint::backend::CoordinatorBackend;
@@ -70,9 +71,9 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub use error::{COPY_REMEDY, CoordinatorError};
 pub use membership::authority::{authority_folder, open_authority};
-pub use pomona_raft::{LogPosition, STORED};
+pub use pomona_raft::{LogPosition, STORED, check_databases};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
-pub use recover::{recover, stored_state};
+pub use recover::{find_successor, recover, stored_state};
 
 pub struct Coordinator {
     replica: Replica,
@@ -175,7 +176,8 @@ impl Coordinator {
         let known = coordinator_credentials::read_coordinators(&cluster_folder)?;
         let ledger = Ledger::new(id, state.ledger(), state.coordinator_usage());
         let admin = pomona_admin::Client::new(state.admin_socket(), "handover");
-        let peers = Peers::new(id, endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
+        let removal = OwnRemoval::open(cluster_folder.clone());
+        let peers = Peers::new((id, removal), endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
         let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
         let original = duplicate::find_original(&endpoint, &replica).await;
         // A service's error reaches only its log, so commands read the cause from the folder.
@@ -232,7 +234,7 @@ impl Coordinator {
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
         Ok(Arc::new(CoordinatorBackend::new(
-            replica.clone(),
+            (replica.clone(), peers.own_removal().clone()),
             Arc::new(Sessions::new(config.copy_on_demand, peers.flows().clone())),
             (access, usage),
             clouds,
@@ -250,9 +252,12 @@ impl Coordinator {
             tasks.spawn(until_stop(stop, catch_up(replica.clone())));
         }
         tasks.spawn(stopped_writing::run(replica.clone(), stop.clone()));
-        tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
+        // A new epoch would make nodes that missed the removal prefer this coordinator's word.
+        if !peers.own_removal().is_known() {
+            tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
+        }
         tasks.spawn(members::announce(replica.clone(), announcement, peers.clone(), stop.clone()));
-        tasks.spawn(members::record_removal(replica.clone(), authority_folder(config), stop.clone()));
+        tasks.spawn(until_stop(stop, peers.own_removal().clone().run(replica.clone())));
         tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
     }
 
@@ -300,6 +305,7 @@ impl Coordinator {
             admission: Admission {
                 replica: replica.clone(),
                 authority: authority.clone(),
+                removal: peers.own_removal().clone(),
                 approve_manually: config.approve_manually,
             },
         };

@@ -12,10 +12,13 @@ use std::sync::Arc;
 use pomona_link::Authority;
 use pomona_raft::Replica;
 
+use crate::coordinators::removal::OwnRemoval;
+
 /// Decides on joins and late renewals, and issues their certificates.
 pub(crate) struct Admission {
     pub(crate) replica: Replica,
     pub(crate) authority: Arc<Authority>,
+    pub(crate) removal: OwnRemoval,
     /// Whether an operator has to approve new nodes, and those whose certificate has expired.
     pub(crate) approve_manually: bool,
 }

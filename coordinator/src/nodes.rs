@@ -6,6 +6,7 @@ pub(crate) mod copy_orders;
 pub(crate) mod health;
 pub(crate) mod inventory;
 pub(crate) mod model_updates;
+pub(crate) mod readiness;
 pub(crate) mod rented;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;

@@ -10,6 +10,7 @@ use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role, Session};
 use pomona_raft::{Replica, ReplicaConfig};
 
 use crate::coordinators::peers::Peers;
+use crate::coordinators::removal::OwnRemoval;
 use crate::nodes::connected::{Connected, Hello};
 
 fn loopback() -> SocketAddr {
@@ -55,8 +56,9 @@ impl Port {
         let folder = self.folder.path().to_owned();
         let ledger = Ledger::new(1, folder.join("ledger"), folder.join("usage"));
         let blobs = BlobFolder::open(&folder.join("blobs"), |_| None).unwrap();
+        let own = (1, OwnRemoval::open(folder.clone()));
         let peers =
-            Peers::new(1, self.endpoint.clone(), &[], ledger, blobs, pomona_admin::Client::new("", ""));
+            Peers::new(own, self.endpoint.clone(), &[], ledger, blobs, pomona_admin::Client::new("", ""));
         let replica = Replica::start(ReplicaConfig { id: 1, folder }, peers.clone()).await;
         (peers, replica.unwrap())
     }

@@ -6,3 +6,4 @@ pub(crate) mod credentials;
 pub(crate) mod instructions;
 pub(crate) mod keys;
 pub(crate) mod neighbours;
+pub(crate) mod removals;

@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use cluster::coordinators::Coordinators;
+pub use cluster::removals::forget_removals;
 use machine::share::ShareGate;
 use membership::lease::Lease;
 use session::requests::Drain;
@@ -226,6 +227,7 @@ pub use kv::disk_cache;
 pub use machine::{offload, share};
 pub use membership::dial_back::{dial_back_address, join_when_dialled};
 pub use membership::joining::{issue_own_membership, join_cluster, leave_cluster};
+pub use membership::lease::is_rented;
 pub use membership::reach;
 pub use pomona_probe::{disk_free, listener, process_memory, sleep_minutes};
 pub use session::saved_instructions::saved_catalogue;

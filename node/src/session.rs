@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use self::requests::Requests;
 use self::saved_instructions::SavedInstructions;
-use crate::cluster::coordinators::Coordinators;
+use crate::cluster::coordinators::{Coordinators, SessionGuard};
 use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
 use crate::cluster::keys::Keys;
@@ -46,6 +46,9 @@ const MIN_DISK_CHANGE_BYTES: u64 = 256 * 1024 * 1024;
 const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a coordinator's answer to a hello.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time in which calls to a coordinator may end after its removal, such as the command that has removed it.
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
+const REMOVED: &str = "the coordinator was removed from the cluster";
 
 /// State that all sessions of this node share.
 pub(crate) struct SessionContext {
@@ -80,6 +83,14 @@ struct ControlStream {
     models: watch::Receiver<Arc<Vec<ModelRecord>>>,
     receive: FrameReceiver,
     send: FrameSender,
+}
+
+async fn leave_removed(session: &Session, live: &mut SessionGuard, coordinators: &Coordinators) -> LinkError {
+    live.withdraw();
+    let _ = tokio::time::timeout(REMOVAL_GRACE, session.ended()).await;
+
+    coordinators.refuse(session);
+    LinkError::Closed(REMOVED.into())
 }
 
 /// Lets the coordinator show this node as stopped, and not as lost.
@@ -130,6 +141,11 @@ impl SessionContext {
         identity: Identity,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
+        if session.peer().role.coordinator().is_some_and(|number| coordinators.is_removed(number)) {
+            coordinators.refuse(&session);
+            return Err(LinkError::Closed(REMOVED.into()));
+        }
+
         // Per session: its coordinator does not know of renewals by others.
         let renewed = self.credentials.are_fresh().then(pomona_clocks::wall);
         let Some(mut live) = coordinators.began(&session) else {
@@ -146,7 +162,7 @@ impl SessionContext {
         live.mark_accepted(&session);
         self.send_initial_state(&mut control.send, coordinators).await?;
         tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
-        self.serve(&session, &mut control, &identity, renewed, coordinators).await
+        self.serve((&session, &mut live), &mut control, &identity, renewed, coordinators).await
     }
 
     /// Opens the control stream and introduces this node with its models.
@@ -181,7 +197,7 @@ impl SessionContext {
     /// Handles the coordinator's messages and streams, and keeps it up to date, until the session ends.
     async fn serve(
         &self,
-        session: &Session,
+        (session, live): (&Session, &mut SessionGuard),
         control: &mut ControlStream,
         identity: &Identity,
         mut renewed: Option<SystemTime>,
@@ -200,8 +216,10 @@ impl SessionContext {
         let mut epoch = 0;
         let mut gone = self.lease.gone();
         gone.mark_changed();
+        let mut removal = std::pin::pin!(coordinators.removal_of(session.peer().role));
         loop {
             tokio::select! {
+                () = &mut removal => return Err(leave_removed(session, live, coordinators).await),
                 // The first tick comes at once: a machine that slept may have little time left.
                 _ = renewals.tick() => if is_due(renewed) {
                     let public_key = identity.public_key()?;

@@ -12,7 +12,7 @@ use pomona_common::machine::awake::Duties;
 use pomona_common::{ClusterId, KnobSet, MachineRole, NodeId};
 use pomona_discovery::{Announcement, Discovery, PeerId, Sighting};
 use pomona_link::blobs::BlobFolder;
-use pomona_link::{Authority, Dialler, GivenAddresses, LinkError};
+use pomona_link::{Authority, Dialler, GivenAddresses};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +22,7 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
 use crate::cluster::keys::Keys;
 use crate::cluster::neighbours::Neighbours;
+use crate::cluster::removals::Removals;
 use crate::endpoint::admin_proxy;
 use crate::endpoint::backend::{ModelCaches, NodeBackend};
 use crate::endpoint::batch_proxy::BatchProxy;
@@ -93,14 +94,15 @@ impl LocalState {
     }
 
     /// The coordinators as known before the first session, without the addresses that the user gave.
-    fn coordinators(&self, config: &Config) -> Result<Coordinators, LinkError> {
+    fn coordinators(&self, config: &Config) -> Result<Coordinators, NodeError> {
         let Some(credentials) = &self.credentials else {
-            return Ok(Coordinators::new(&[]));
+            return Ok(Coordinators::new(&[], Removals::default()));
         };
         let stored = credentials.coordinators()?;
         let has_none = stored.is_empty() && config.coordinators.is_empty();
         let own = (has_none || self.on_coordinator).then(|| config.own_coordinator());
-        let coordinators = Coordinators::new(own.as_slice());
+        let removals = Removals::open(&config.state_folder(), credentials.cluster());
+        let coordinators = Coordinators::new(own.as_slice(), removals.map_err(state_error(&self.folder))?);
         coordinators.learn_stored(&stored);
         Ok(coordinators)
     }

@@ -97,6 +97,37 @@ fn a_restore_keeps_the_name_role_and_pins_of_the_machine() {
 }
 
 #[test]
+fn a_surviving_member_restores_the_cluster_and_keeps_its_models() {
+    let mut desk = founder();
+    let mut mini = Machine::empty();
+    mini.pull_model();
+    mini.join(&desk, &["token", "create", "--role", "rack", "--name", "mini"]);
+    mini.start_node("echo");
+    let answers = |port| post_to(port, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200;
+    eventually("the cluster answers", SOON, || answers(desk.coordinator));
+
+    // Two schedules may begin together.
+    let files = ["hourly", "nightly"].map(|name| desk.path(name).to_str().unwrap().to_owned());
+    std::thread::scope(|scope| {
+        for file in &files {
+            scope.spawn(|| desk.json(&["backup", file]));
+        }
+    });
+    desk.kill();
+    mini.stop();
+
+    let id = mini.node_id();
+    std::fs::create_dir(mini.path("restore.partial")).unwrap();
+    assert!(mini.pomona(&["--json", "doctor"]).1.contains("a restore is unfinished"));
+    mini.json(&["restore", &files[1]]);
+    assert!(!mini.pomona(&["--json", "doctor"]).1.contains("unfinished"));
+
+    mini.start_up("echo");
+    eventually("the restored cluster answers", SOON, || answers(mini.coordinator));
+    assert_eq!(seen(&mini, "mini")["id"], id);
+}
+
+#[test]
 fn nodes_follow_a_restore_whether_they_ran_or_restarted() {
     let mut first = founder();
     let mut nodes = [Machine::empty(), Machine::empty()];
@@ -256,6 +287,8 @@ fn last_of_three_coordinators_recovers_alone() {
     first.kill();
     second.kill();
     eventually("it says that it decides nothing", SOON, || third.pomona(&["status"]).1.contains("2 needed"));
+    let (ok, _, errors) = third.pomona(&["backup", third.path("old.backup").to_str().unwrap()]);
+    assert!(ok && errors.contains("has no quorum"), "{errors}");
     let recover = ["coordinator", "recover", "--yes"];
     let (ok, _, errors) = third.pomona(&recover);
     assert!(!ok && errors.contains("stop this machine's coordinator first"), "{errors}");
@@ -272,7 +305,7 @@ fn last_of_three_coordinators_recovers_alone() {
     assert!(audit.contains("coordinator.remove"), "{audit}");
     // A lost coordinator that comes back is refused.
     second.start_coordinator();
-    eventually("it is refused", SOON, || second.log().contains("coordinator lost peer=3"));
+    eventually("it is refused", SOON, || second.pomona(&["status"]).1.contains("was removed"));
     assert!(leads(&third));
 }
 

@@ -87,7 +87,7 @@ fn cluster_survives_losing_its_founding_coordinator() {
     eventually("the removed one can change nothing", SOON, || {
         let (ok, _, errors) = first.pomona(&["token", "create"]);
         assert!(!ok, "a removed coordinator made a token");
-        errors.contains("no quorum") || errors.contains("outcome is unknown")
+        errors.contains("was removed from the cluster")
     });
     first.stop();
     assert!(answers(&second) && answers(&third));

@@ -179,8 +179,11 @@ fn a_killed_update_is_finished_and_a_node_uninstalls_without_its_cluster() {
     let mut killed = home.command(&node, &["update", package.to_str().unwrap(), "--yes"]);
     assert_eq!(killed.stderr(Stdio::null()).status().unwrap().code(), None);
     assert!(listed(&cluster, &id)["availability"]["Draining"].is_object());
+    let is_named = || home.run(&node, &["--json", "doctor"]).1.contains("an update is unfinished");
+    assert!(is_named());
 
     let (ok, printed) = home.update(&node, &package);
+    assert!(!is_named());
     assert!(ok && printed.contains("It is finished now"), "{printed}");
     home.assert_has("v2");
     assert_eq!(listed(&cluster, &id)["availability"], "Open");
@@ -189,6 +192,31 @@ fn a_killed_update_is_finished_and_a_node_uninstalls_without_its_cluster() {
     let (ok, printed) = home.uninstall(&node);
     assert!(ok && printed.contains(&format!("pomona node remove {id}")), "{printed}");
     assert!(!home.path(".local/libexec/pomona").exists());
+}
+
+#[test]
+fn a_signal_during_an_update_leaves_no_drain() {
+    let (home, mut cluster) = (Home::new(), Machine::empty());
+    start_up(&mut cluster);
+    let mut node = joined_node(&cluster);
+    let id = node.node_id();
+    let source = node.path("source");
+    model_folder::write(&source, 0);
+    node.json(&["pull", source.to_str().unwrap(), "--name", "m"]);
+
+    // The test of the new programs sends the signal. A lost terminal does not end the update.
+    for (signal, version) in [("INT", "v1"), ("TERM", "v1"), ("HUP", "HUP")] {
+        let package = home.pack(signal, &format!("kill -{signal} $PPID"));
+        let (ok, printed) = home.update(&node, &package);
+        assert_eq!((ok, printed.contains("interrupted")), (version != "v1", version == "v1"), "{printed}");
+        home.assert_has(version);
+        assert_eq!(listed(&cluster, &id)["availability"], "Open", "{printed}");
+
+        node.start_node("echo");
+        eventually("it is connected", SOON, || {
+            node.path("running-node.json").exists() && listed(&node, &id)["connected"] == true
+        });
+    }
 }
 
 #[test]

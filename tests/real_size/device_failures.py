@@ -39,15 +39,16 @@ def the_watchdog_is_relaxed(product: Product) -> str:
 
 
 def short_requests_outlive_killed_ones(product: Product) -> str:
-    """On this Mac no long launch passes. Once that is known, a long request costs one engine."""
+    """On this Mac no long launch passes. Once that is known, repeats and longer requests cost no engine."""
     with serving(product, **WATCHDOG) as node:
-        for expected_engines in (ATTEMPTS, ATTEMPTS + 1):
-            error = refusal(node, LONG_PROMPT)
-            assert WATCHDOG_MESSAGE in error and "shorten the prompt" in error, error
-            assert node.log().count("engine ended") == expected_engines, node.log().count("engine ended")
+        for prompt in (LONG_PROMPT, LONG_PROMPT, [3, *LONG_PROMPT]):
+            error = refusal(node, prompt)
+            assert "context_length_exceeded" in error, error
+            assert node.log().count("engine ended") == ATTEMPTS, node.log().count("engine ended")
             assert "crashing" not in node.command("status")
 
         node.complete(SHORT_PROMPT)
+        node.wait_until("status names the limit", lambda: "failed at a long prompt" in node.command("status"))
         finding = gpu_finding(node)
         assert finding and finding["level"] == "warning" and WATCHDOG_MESSAGE in finding["found"], finding
 

@@ -159,7 +159,7 @@ fn each_heavy_library_lives_in_one_crate() {
         ("prometheus", vec!["pomona-api"]),
         ("macmon", vec!["pomona-probe"]),
         ("sysinfo", vec!["pomona-probe"]),
-        ("rustix", vec!["pomona-clocks", "pomona-probe", "pomona-store"]),
+        ("rustix", vec!["pomona", "pomona-clocks", "pomona-probe", "pomona-store"]),
     ] {
         let users: Vec<&str> =
             direct.iter().filter(|(_, deps)| deps.contains(library)).map(|(name, _)| name.as_str()).collect();

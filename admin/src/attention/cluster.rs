@@ -1,5 +1,7 @@
 //! Problems of the cluster as a whole: its coordinators, its models and its versions.
 
+use std::net::SocketAddr;
+
 use pomona_common::limits::COORDINATOR_ROUND_TRIP_MS;
 use pomona_common::{MachineRole, ModelName};
 
@@ -13,8 +15,40 @@ use crate::status::{NodeStatus, Status};
 /// The remedy for a coordinator that has stopped writing.
 pub const MEND_DISK: &str = "free space on its disk, or repair the disk: it then goes on by itself";
 
+/// The remedy for a coordinator that another one has told of its removal.
+pub const CONFIRM_REMOVAL: &str = "`pomona coordinator move` confirms that, and makes this machine a plain node. If the \
+    others are lost for good, run `pomona down` and `pomona coordinator recover` instead";
+
+/// The removal of the coordinator that answered, while an operator has not confirmed it.
+pub fn own_removal(status: &Status) -> Option<Item> {
+    let by = status.raft.removed_by?;
+    let problem = format!("coordinator {by} says that this coordinator was removed, so it serves nobody");
+    Some(Item::new(Bad, problem, CONFIRM_REMOVAL))
+}
+
+/// The removed coordinators that still run. Those of an older version go on admitting revoked keys.
+pub fn removed_but_running(status: &Status) -> Vec<Item> {
+    let item = |(number, address): (&u64, &SocketAddr)| {
+        Item::new(
+            Warn,
+            format!("coordinator {number} was removed, but still runs at {}", address.ip().to_canonical()),
+            "`pomona status` on that machine says what to do; if it names no removal, run `pomona down` there",
+        )
+    };
+    status.removed_but_running.iter().map(item).collect()
+}
+
+/// Coordinators that were removed, cannot write, are too far or missing, and the lack of a leader.
+pub fn coordinators(status: &Status) -> Vec<Item> {
+    // Advice to start the others would lead to a second cluster.
+    if status.is_of_removed_coordinator() {
+        return Vec::from_iter(own_removal(status));
+    }
+    [raft(status), missing_coordinators(&status.coordinators), removed_but_running(status)].concat()
+}
+
 /// Coordinators that cannot write, distances beyond Raft's time limits, and the lack of a leader.
-pub fn raft(status: &Status) -> Vec<Item> {
+fn raft(status: &Status) -> Vec<Item> {
     let mut items = Vec::new();
     if let Some(why) = &status.raft.stopped {
         items.push(Item::new(
@@ -87,7 +121,7 @@ pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 
 /// Why the cluster is not ready. One that only lacks its first model has no problem.
 pub fn not_ready(status: &Status) -> Vec<Item> {
-    if status.is_fresh() {
+    if status.is_fresh() || status.is_of_removed_coordinator() {
         return Vec::new();
     }
     let item = |model: &UnavailableModel| {

@@ -35,7 +35,15 @@ pub fn low_disk(free_bytes: u64) -> Option<(Severity, &'static str)> {
 
 pub(super) fn of_node(node: &NodeStatus, now_s: u64) -> impl Iterator<Item = Item> {
     let items = [of_state(node), of_lease(node, now_s), of_disk(node)];
-    items.into_iter().flatten().map(move |item| item.on(node.id))
+    items.into_iter().flatten().chain(of_gpu(node)).map(move |item| item.on(node.id))
+}
+
+/// The limits that a node has set itself after failures of its GPU.
+pub fn of_gpu(node: &NodeStatus) -> impl Iterator<Item = Item> {
+    node.gpu_limits.clauses().map(|clause| {
+        let remedy = format!("`pomona doctor` on {} has the GPU's message", node.name);
+        Item::new(Warn, format!("{}: {clause}", node.name), remedy)
+    })
 }
 
 /// States that pass by themselves, or that an operator has chosen, are no problem.

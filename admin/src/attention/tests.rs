@@ -248,3 +248,13 @@ fn a_long_list_keeps_the_worst_and_counts_the_rest() {
     assert_eq!((items.len(), items[0].node), (MAX_ITEMS, Some(NodeId::from_bits(200))));
     assert_eq!(items[MAX_ITEMS - 1].problem, "161 more problems are not listed");
 }
+
+#[test]
+fn a_removed_coordinator_is_not_advised_to_start_the_others() {
+    let mut status = healthy();
+    status.raft = RaftStatus { number: 1, removed_by: Some(2), ..RaftStatus::default() };
+    status.coordinators.push(CoordinatorStatus { number: 2, votes: true, ..CoordinatorStatus::default() });
+
+    let items = cluster::coordinators(&status);
+    assert_eq!(Vec::from_iter(items.iter().map(|item| &*item.remedy)), [cluster::CONFIRM_REMOVAL]);
+}

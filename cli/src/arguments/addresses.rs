@@ -14,6 +14,9 @@ pub(crate) struct Connect {
     /// Remove an address that was given before.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_coordinator)]
     pub(crate) forget: Vec<HostPort>,
+    /// Accept removed coordinators again, after one of them has replaced the lost others.
+    #[arg(long)]
+    pub(crate) forget_removals: bool,
 }
 
 fn parse_coordinator(text: &str) -> Result<HostPort, InvalidHostPort> {

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use pomona_admin::attention::cluster::CONFIRM_REMOVAL;
 use pomona_admin::status::{OWN_STATUS, STATUS, Status};
 use pomona_admin::tools::URL_VARIABLE;
 use pomona_admin::{AdminError, BlockingClient, Client, ClientError, Endpoint, ErrorCode, Events, Reply};
@@ -180,6 +181,8 @@ fn not_running(config: &Config) -> String {
     let start = setup.start_command();
     if machine.has_removed_coordinator() {
         format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy())
+    } else if machine.has_removal_notice() {
+        format!("another coordinator has said that this machine's was removed: {CONFIRM_REMOVAL}")
     } else if let Some(address) = machine.original_coordinator() {
         format!(
             "this machine's coordinator did not start, as its state folder is a copy of the one at {address}: {}",

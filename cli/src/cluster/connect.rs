@@ -53,6 +53,9 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
     if given != before {
         file.write(&given)?;
     }
+    if options.forget_removals {
+        pomona_node::forget_removals(&config.state_folder())?;
+    }
     let own = prober.has_coordinator.then(|| config.own_coordinator());
     let seen = match config.mdns {
         true => lan::found_on_lan(prober.cluster)?,
@@ -78,7 +81,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
         return Ok(());
     }
     tables::table(&["address", "source", "answers"], rows.iter().map(cells).collect());
-    if !options.addresses.is_empty() || !options.forget.is_empty() {
+    if !options.addresses.is_empty() || !options.forget.is_empty() || options.forget_removals {
         tables::say("Saved. A running node follows within seconds.");
     }
     if let Some(address) = dial_back {
@@ -209,7 +212,7 @@ mod tests {
     }
 
     fn change(before: &[HostPort], add: &[&str], forget: &[&str]) -> anyhow::Result<Vec<HostPort>> {
-        let options = Connect { addresses: list(add), forget: list(forget) };
+        let options = Connect { addresses: list(add), forget: list(forget), forget_removals: false };
         changed(before, &options, &list(&["configured"]))
     }
 

@@ -11,6 +11,7 @@ use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
+use pomona_decide::ClusterState;
 use pomona_link::coordinator_credentials;
 
 use crate::arguments::CoordinatorCommand;
@@ -18,9 +19,9 @@ use crate::client::admin::{self, user};
 use crate::cluster::{handover, job_losses, membership};
 use crate::host::machine::Machine;
 use crate::host::part::Part;
-use crate::host::service;
 use crate::host::settings::running_config;
 use crate::host::wait::try_wait_until;
+use crate::host::{runtime, service};
 use crate::inspect::voters::warnings;
 use crate::terminal::format::or_dash;
 use crate::terminal::prompt::require_yes;
@@ -70,6 +71,13 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
     let own = listed.value.iter().find(|one| one.this);
     if let Some(why) = own.and_then(|own| own.stopped.as_ref()) {
         tables::say(&format!("warning: this coordinator has stopped writing: {why}; {MEND_DISK}"));
+    }
+    let machine = Machine::of(config);
+    if machine.has_removed_coordinator() || machine.has_removal_notice() {
+        tables::say(
+            "warning: this list is out of date, as this coordinator was removed: see `pomona status`",
+        );
+        return Ok(());
     }
     for warning in warnings(&listed.value) {
         tables::say(&warning);
@@ -126,6 +134,7 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
         bail!("stop this machine's coordinator first, and start it again afterwards");
     }
     if let Ok((own, state)) = pomona_coordinator::stored_state(config) {
+        refuse_second_cluster(config, own, &state)?;
         job_losses::announce(&BatchData::of(&state, |owner| {
             matches!(owner, BatchOwner::Keyless(IngressId::Coordinator(number))
                 if number != own && state.node_beside(number).is_none())
@@ -136,6 +145,7 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
         require_yes(question)?;
     }
     let lost = pomona_coordinator::recover(config, &user(config))?;
+    pomona_node::forget_removals(&config.state_folder())?;
     let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
     tables::say(&match lost.is_empty() {
         true => "This coordinator was the only one already. Start it again.".to_owned(),
@@ -150,6 +160,25 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A recovery of a removed coordinator would serve old keys beside the real cluster.
+fn refuse_second_cluster(config: &Config, own: u64, state: &ClusterState) -> anyhow::Result<()> {
+    if Machine::of(config).has_removed_coordinator() || state.has_removed_coordinator(own) {
+        bail!(
+            "this machine's coordinator was removed, so nothing was changed: recover another one, or restore a backup"
+        );
+    }
+
+    let successor =
+        runtime::current_thread()?.block_on(pomona_coordinator::find_successor(config, own, state));
+    if let Some(address) = successor {
+        bail!(
+            "the cluster runs at {address}, and has removed this coordinator, so nothing was changed: `pomona up`, and \
+             then `pomona status`, says how this machine becomes a plain node"
+        );
+    }
+    Ok(())
+}
+
 /// Removes this machine's coordinator, if another one can take over.
 fn hand_over(config: &Config) -> anyhow::Result<()> {
     // On a node's machine, `this` is a remote coordinator.
@@ -158,6 +187,13 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
             "this machine has no coordinator to move: run this on the machine that has one, or use `pomona coordinator remove`"
         );
     }
+    if Machine::of(config).has_removal_notice() {
+        return retire(
+            config,
+            coordinator_credentials::read_number(&config.state_folder().authority())?.unwrap_or(1),
+        );
+    }
+
     let coordinators = admin::get(config, &LIST)?;
     let Some(own) = coordinators.iter().find(|one| one.this) else {
         bail!("this machine's coordinator is not part of the cluster any more");
@@ -175,6 +211,11 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
     if !has_left {
         bail!("the others have not taken over within {HANDOVER_TIMEOUT:?}; see `pomona coordinator list`");
     }
+    retire(config, number)
+}
+
+/// Marks this machine's coordinator, so that the next start makes a plain node of the machine.
+fn retire(config: &Config, number: u64) -> anyhow::Result<()> {
     coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
     let is_service = service::is_installed(config, Part::Coordinator);
     let start = if is_service { "pomona up --service" } else { "pomona up" };

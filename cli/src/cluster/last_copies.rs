@@ -1,12 +1,13 @@
 //! Names the models that would be lost with a node, and waits until a drained node has none.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use pomona_admin::placement::{self as api, LastCopy, NodeHoldings};
 use pomona_admin::{ErrorCode, shell_word};
 use pomona_cluster_config::Config;
-use pomona_common::MachineRole;
+use pomona_common::{MachineRole, ModelName};
 use pomona_decide::planner::copy_duration_s;
 
 use crate::client::admin;
@@ -16,6 +17,8 @@ use crate::terminal::tables;
 
 /// Time after a drain's deadline in which a node unloads, and for which a copy may be blocked.
 const GRACE: Duration = Duration::from_secs(15);
+/// Longest pause of a copy that is late. A node waits as long for a silent source.
+const COPY_SILENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a node holds. The flag is false for coordinators before 0.3.0, which do not know last copies.
@@ -127,11 +130,21 @@ struct DrainWait {
     copying: Duration,
     /// When a last copy was last not blocked.
     unblocked: Duration,
+    /// The most bytes seen of each copy.
+    copied: BTreeMap<ModelName, u64>,
+    /// When a copy last had more bytes than ever before.
+    advanced: Option<Duration>,
 }
 
 impl DrainWait {
     fn new(within: Duration) -> Self {
-        Self { within, copying: Duration::ZERO, unblocked: Duration::ZERO }
+        Self {
+            within,
+            copying: Duration::ZERO,
+            unblocked: Duration::ZERO,
+            copied: BTreeMap::new(),
+            advanced: None,
+        }
     }
 
     fn is_over(&mut self, holdings: &NodeHoldings, elapsed: Duration) -> anyhow::Result<bool> {
@@ -147,7 +160,17 @@ impl DrainWait {
         if copies.is_empty() || copies.iter().any(|copy| copy.blocked.is_none()) {
             self.unblocked = elapsed;
         }
-        if elapsed <= self.unblocked + GRACE && elapsed <= self.within + self.copying + GRACE {
+        for copy in copies {
+            let most = self.copied.entry(copy.model.clone()).or_default();
+            if let Some(bytes) = copy.copied_bytes.filter(|bytes| bytes > most) {
+                (*most, self.advanced) = (bytes, Some(elapsed));
+            }
+        }
+
+        let is_advancing = self.advanced.is_some_and(|at| elapsed <= at + COPY_SILENCE);
+        if elapsed <= self.unblocked + GRACE
+            && (is_advancing || elapsed <= self.within + self.copying + GRACE)
+        {
             return Ok(false);
         }
         let left: Vec<String> = match copies.is_empty() {
@@ -175,6 +198,7 @@ mod tests {
             bytes: 20_000_000_000,
             nodes: vec!["mini-9".into()],
             awaits_owner: false,
+            copied_bytes: None,
             copying_to: None,
             blocked: blocked.map(str::to_owned),
         };
@@ -195,6 +219,21 @@ mod tests {
         assert!(wait.is_over(&holdings, Duration::from_secs(3600)).is_err());
         holdings.last_copies.clear();
         assert!(wait.is_over(&holdings, Duration::from_secs(601)).unwrap());
+    }
+
+    #[test]
+    fn drain_waits_for_a_late_copy_while_it_advances() {
+        let (mut wait, mut holdings) = (DrainWait::new(Duration::from_secs(5)), unloaded(None));
+        for (elapsed_s, bytes, goes_on) in
+            [(3600, 1, true), (7200, 2, true), (7250, 2, true), (7261, 2, false)]
+        {
+            holdings.last_copies[0].copied_bytes = Some(bytes);
+            assert_eq!(
+                wait.is_over(&holdings, Duration::from_secs(elapsed_s)).is_ok(),
+                goes_on,
+                "{elapsed_s}"
+            );
+        }
     }
 
     #[test]

@@ -3,7 +3,6 @@
 mod checks;
 mod denied;
 mod first_copy;
-mod interrupt;
 mod joining;
 mod package;
 mod remote;
@@ -27,6 +26,7 @@ use self::ssh::Ssh;
 use crate::arguments::{AddNode, DRAIN_MINUTES, parse_dial_address};
 use crate::client::admin;
 use crate::cluster::leases;
+use crate::host::interrupt;
 use crate::host::wait::try_wait_for;
 use crate::terminal::{format, tables};
 
@@ -93,7 +93,7 @@ impl<'a> NewMachine<'a> {
         let status = admin::status(config)?;
         // Fails unless this machine may operate the cluster.
         admin::get(config, &LIST_TOKENS)?;
-        interrupt::watch()?;
+        interrupt::watch(|| {})?;
 
         let (name, host) = (options.destination.as_str(), ssh.host()?);
         tables::inform(&format!("Checking {name}."));

@@ -47,9 +47,20 @@ impl<'a> Machine<'a> {
         coordinator_credentials::is_marked_removed(&self.config.state_folder().authority())
     }
 
+    /// Whether only another coordinator's word says that its coordinator was removed.
+    pub(crate) fn has_removal_notice(self) -> bool {
+        let notice = coordinator_credentials::read_removal_notice(&self.config.state_folder().authority());
+        notice.is_some() && !self.has_removed_coordinator()
+    }
+
     /// Where its coordinator's last start found the one that its state folder is a copy of.
     pub(crate) fn original_coordinator(self) -> Option<SocketAddr> {
         coordinator_credentials::read_original(&self.config.state_folder().authority())
+    }
+
+    pub(crate) fn has_unfinished_restore(self) -> bool {
+        let state = self.config.state_folder();
+        state.unpacked_backup().exists() && !state.coordinator().exists()
     }
 
     /// Whether its node has a membership, with or without a coordinator beside it.

@@ -42,3 +42,12 @@ pub(crate) fn on_each_ctrl_c(mut action: impl FnMut() + Send + 'static) -> anyho
     });
     Ok(())
 }
+
+/// Lets this process go on after the loss of its terminal.
+pub(crate) fn outlive_terminal() -> anyhow::Result<()> {
+    let runtime = current_thread()?;
+    let _context = runtime.enter();
+    // Tokio never removes a signal's handler.
+    drop(signal(SignalKind::hangup())?);
+    Ok(())
+}

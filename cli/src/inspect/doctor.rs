@@ -30,6 +30,7 @@ use pomona_store::links::DanglingLink;
 
 use crate::client::admin;
 use crate::host::awake;
+use crate::host::installation::Installation;
 use crate::host::machine::Machine;
 use crate::host::network_check;
 use crate::host::part::Part;
@@ -137,6 +138,10 @@ fn independent_facts(config: &Config) -> Facts {
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
         has_removed_coordinator: machine.has_removed_coordinator(),
+        has_removal_notice: machine.has_removal_notice(),
+        has_unfinished_update: Installation::usual()
+            .is_some_and(|installed| installed.has_unfinished_update()),
+        has_unfinished_restore: machine.has_unfinished_restore(),
         original_coordinator: machine.original_coordinator(),
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),

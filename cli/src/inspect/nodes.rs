@@ -6,6 +6,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use pomona_admin::attention::cluster::mixed_versions;
+use pomona_admin::attention::machines::of_gpu;
 use pomona_admin::history::{HISTORY, History, HistoryPoint};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{NodeStatus, STATUS, Status};
@@ -95,6 +96,7 @@ fn listed(status: &Status, power: Option<&History>, screen: Option<Screen>) -> S
     let nodes = if screen.is_some() { by_urgency(status) } else { Vec::from_iter(&status.nodes) };
     let rows: Vec<Vec<String>> = nodes.iter().copied().map(cells).collect();
     let mut notes = Vec::from_iter(nodes.iter().copied().filter_map(explanation));
+    notes.extend(nodes.iter().copied().flat_map(of_gpu).map(|item| item.problem));
     notes.extend(mixed_versions(status).map(|item| item.problem));
     let lines = match screen {
         Some(screen) => brief::lines(screen, &nodes, (&columns, &rows), &notes),

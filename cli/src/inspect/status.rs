@@ -4,8 +4,8 @@ mod brief;
 mod view;
 
 use pomona_admin::attention::clocks;
-use pomona_admin::attention::cluster::MEND_DISK;
-use pomona_admin::attention::machines::of_state;
+use pomona_admin::attention::cluster::{MEND_DISK, own_removal, removed_but_running};
+use pomona_admin::attention::machines::{of_gpu, of_state};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
@@ -40,9 +40,9 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let address = admin::endpoint(config);
     let url = node_url.unwrap_or_else(|| format!("{}://{address}/v1", config.scheme(address)));
     let status = &view.status;
-    let mut notes = Vec::from_iter(
-        clocks::wrong(status).map(|item| format!("warning: {}: {}", item.problem, item.remedy)),
-    );
+    let items =
+        own_removal(status).into_iter().chain(removed_but_running(status)).chain(clocks::wrong(status));
+    let mut notes = Vec::from_iter(items.map(|item| format!("warning: {}: {}", item.problem, item.remedy)));
     if Machine::of(config).has_removed_coordinator() {
         let remedy = Setup::of(config).removed_coordinator_remedy();
         notes.push(format!("warning: this machine's coordinator was removed: {remedy}"));
@@ -54,7 +54,7 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let endpoints = urls::endpoint_lines(config, of_cluster);
     let lines = match Screen::unless(all) {
         None => [summary, notes, vec![endpoints]].concat(),
-        Some(screen) if of_cluster.is_none() || status.restricted => {
+        Some(screen) if of_cluster.is_none() || status.restricted || status.is_of_removed_coordinator() => {
             brief::own_lines(screen, &[summary, notes].concat(), &endpoints)
         }
         Some(screen) => {
@@ -97,6 +97,11 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         lines.extend(status.nodes.iter().map(node_line));
         lines.push(loaded);
         lines.push("A rented machine sees only its own state.".to_owned());
+        return lines;
+    }
+    if status.is_of_removed_coordinator() {
+        lines.push(format!("raft      {}", raft(&status.raft)));
+        lines.push(format!("ready     {}", readiness(status, url)));
         return lines;
     }
     lines.extend(stopped_line(status));
@@ -142,17 +147,18 @@ fn is_troubled(node: &NodeStatus) -> bool {
     node.stopped || (of_state(node).is_some() && node.state() != NodeState::Stalled)
 }
 
-/// Paused batch work, and models that are about to lose their last copy.
+/// Paused batch work, limits after failures of a GPU, and models that are about to lose their last copy.
 pub(crate) fn alerts(status: &Status) -> impl Iterator<Item = String> {
     let stalled = status.nodes.iter().filter_map(NodeStatus::stalled_line);
-    stalled.chain(status.last_copies.iter().map(|copy| format!("warning: {copy}")))
+    let limited = status.nodes.iter().flat_map(of_gpu).map(|item| item.problem);
+    stalled.chain(limited).chain(status.last_copies.iter().map(|copy| format!("warning: {copy}")))
 }
 
 fn raft(raft: &RaftStatus) -> String {
     let role = match raft.leader {
         _ if raft.stopped.is_some() => "has stopped writing".to_owned(),
-        _ if raft.leads => "leads".to_owned(),
         _ if !raft.member => "is not part of the cluster".to_owned(),
+        _ if raft.leads => "leads".to_owned(),
         Some(leader) => format!("follows coordinator {leader}"),
         None => "knows no leader".to_owned(),
     };
@@ -175,7 +181,7 @@ pub(crate) fn models(config: &Config, remote: &Remote, json: bool) -> anyhow::Re
         return remote_models::list(&endpoint, json);
     }
 
-    let view = View::fetch_with_own_loads(config)?;
+    let view = View::fetch(config)?;
     if json {
         view.require_cluster()?;
         tables::print_json(&view.json.get("models"));
@@ -251,7 +257,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
 
 /// Lists the loaded models by machine.
 pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
-    let view = View::fetch_with_own_loads(config)?;
+    let view = View::fetch(config)?;
     let replicas = replicas(&view.status);
     let row = |replica: &Replica<'_>| {
         vec![

@@ -1,11 +1,12 @@
 //! A coordinator's state as one file, and back.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::{NodeId, StateFolder, durable};
@@ -15,9 +16,11 @@ use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
 use crate::client::admin::call;
+use crate::host::installation::or_absent;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::{Process, file_in_use};
+use crate::host::wait::wait_until;
 use crate::terminal::tables;
 
 /// File with a backup's metadata.
@@ -26,6 +29,8 @@ const MANIFEST: &str = "backup.json";
 const FORMAT_VERSION: u64 = 1;
 /// Far more than logs and journals of years.
 const MAX_UNPACKED_BYTES: u64 = 16 << 30;
+/// Longest wait for another backup.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -77,19 +82,29 @@ pub(crate) fn back_up(
     if !machine.has_coordinator() {
         bail!("no coordinator runs on this machine: back up one that `pomona coordinator list` shows");
     }
+    let _lock = exclude_other_backups(&state)?;
     if file.exists() {
         bail!("{} exists already: give another name", file.display());
     }
+
     let copies = state.database_copies();
-    let database_folder = if machine.serves_admin() {
-        call(config, &pomona_admin::backup::COPY, [], &())?;
-        copies.clone()
+    let (database_folder, may_be_old) = if machine.serves_admin() {
+        (copies.clone(), call(config, &pomona_admin::backup::COPY, [], &())?.may_be_old)
     } else {
-        state.coordinator()
+        let stored = pomona_coordinator::stored_state(config);
+        let has_peers = stored.is_ok_and(|(own, state)| state.coordinators.keys().any(|other| *other != own));
+        (state.coordinator(), has_peers)
     };
     let written = write(&config.state, &database_folder, file);
     let _ = fs::remove_dir_all(&copies);
     let manifest = written.with_context(|| format!("cannot write {}", file.display()))?;
+
+    if may_be_old {
+        tables::inform(
+            "warning: this coordinator has no quorum, so the backup may lack the latest changes, such as revoked keys: \
+             make another once `pomona status` is well, or on another coordinator's machine",
+        );
+    }
     if json {
         tables::print_json(&manifest);
     } else {
@@ -103,6 +118,26 @@ pub(crate) fn back_up(
         ));
     }
     Ok(())
+}
+
+/// Backups share the folder of the databases' copies. The lock ends when the file is dropped.
+fn exclude_other_backups(state: &StateFolder) -> anyhow::Result<File> {
+    let lock = File::open(state.authority())?;
+    // Some file systems have no locks.
+    let is_locked = wait_until(LOCK_TIMEOUT, || !matches!(lock.try_lock(), Err(TryLockError::WouldBlock)));
+
+    ensure!(is_locked, "another backup has been running for {LOCK_TIMEOUT:?}: end it, and run this again");
+    Ok(lock)
+}
+
+/// Reads a new backup as a restore would.
+fn verify(file: &Path, state: &StateFolder) -> anyhow::Result<()> {
+    let unpacked = state.checked_backup();
+    let _ = fs::remove_dir_all(&unpacked);
+
+    let verified = open(file).and_then(|(mut archive, _)| unpack(&mut archive, &unpacked));
+    let _ = fs::remove_dir_all(&unpacked);
+    verified
 }
 
 fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Manifest> {
@@ -144,6 +179,11 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
         }
     }
     archive.finish()?;
+
+    if let Err(error) = verify(&partial, &state) {
+        let _ = fs::remove_file(&partial);
+        return Err(error.context("the new backup failed its check, and was deleted"));
+    }
     durable::publish(&partial, file)?;
     Ok(manifest)
 }
@@ -179,20 +219,35 @@ pub(crate) fn restore(
     let (mut archive, manifest) = open(file)?;
     refuse_occupied(config, &manifest.cluster)?;
 
-    let unpacked = config.state_folder().unpacked_backup();
+    let state = config.state_folder();
+    let (unpacked, is_member) = (state.unpacked_backup(), state.has_joined());
     let _ = fs::remove_dir_all(&unpacked);
-    let prepared =
-        unpack(&mut archive, &unpacked).and_then(|()| renew_membership(&StateFolder::new(&unpacked)));
+    let prepared = unpack(&mut archive, &unpacked).and_then(|()| match is_member {
+        // A member's node keeps its identity, to which its name, role and pins belong.
+        true => Ok(or_absent(fs::remove_dir_all(StateFolder::new(&unpacked).node()))?),
+        false => renew_membership(&StateFolder::new(&unpacked)),
+    });
     if let Err(error) = prepared {
         let _ = fs::remove_dir_all(&unpacked);
         return Err(error.context(format!("{} is damaged; nothing was changed", file.display())));
     }
+    // The node may know the restored coordinator as removed.
+    pomona_node::forget_removals(&state)?;
     move_into_place(&unpacked, &config.state)?;
+    if is_member {
+        renew_membership(&state)?;
+    }
 
     if json {
         tables::print_json(&manifest);
     } else {
         report_restored(config, config_file, &manifest);
+        if is_member {
+            tables::say(
+                "This machine keeps its models and its name. Other machines find it over mDNS; where they do not, run \
+                 `pomona node connect HOST:PORT` on them.",
+            );
+        }
     }
     Ok(())
 }
@@ -229,24 +284,34 @@ fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manif
     }
 }
 
-/// A restore replaces nothing: the machine must be in no cluster, and run no node.
+/// A restore replaces nothing: the machine must be in no cluster or a plain member of the backup's, and run no node.
 fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
     let state = config.state_folder();
-    let memberships = [
-        (state.authority_cluster_id(), "has cluster"),
-        (state.membership_cluster_id(), "belongs to cluster"),
-    ];
-    for (path, what) in memberships {
-        if let Ok(own) = fs::read_to_string(path) {
-            let own = own.trim();
-            bail!(
-                "this machine {what} {own} already, and the backup is of {cluster}: move {} away first",
-                config.state.display()
-            );
+    let read = |path: PathBuf| Some(fs::read_to_string(path).ok()?.trim().to_owned());
+    let joined = read(state.membership_cluster_id());
+
+    let obstacle = match (read(state.authority_cluster_id()), joined) {
+        (Some(own), _) => Some(format!("has cluster {own} already, and the backup is of {cluster}")),
+        (_, Some(own)) if own != cluster => {
+            Some(format!("belongs to cluster {own} already, and the backup is of {cluster}"))
         }
+        _ => coordinator_folders(&state)
+            .iter()
+            .any(|folder| folder.exists())
+            .then(|| "already has partial cluster state".to_owned()),
+    };
+    if let Some(obstacle) = obstacle {
+        bail!(
+            "this machine {obstacle}: move {} away first. Its models are in {}: move that folder back after the restore",
+            config.state.display(),
+            state.models().display()
+        );
     }
-    if coordinator_folders(&state).iter().any(|folder| folder.exists()) {
-        bail!("this machine already has partial cluster state: move {} away first", config.state.display());
+
+    if state.has_joined() && pomona_node::is_rented(&state) {
+        bail!(
+            "this machine is rented, and must not get the cluster's private key: restore on one of the team's own"
+        );
     }
     if Machine::of(config).runs(Part::Node) {
         bail!("a node is running on this machine: stop it with `pomona down` first");
@@ -347,7 +412,7 @@ fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Result<()> {
             bail!("{} is missing", needed.display());
         }
     }
-    Ok(())
+    Ok(pomona_coordinator::check_databases(&to.join(names.coordinator()))?)
 }
 
 /// Whether an entry is one that a backup has. Other names could write anywhere, also outside the state folder.
@@ -383,17 +448,52 @@ mod tests {
         Ok(())
     }
 
-    /// Backs up a stopped coordinator with these further files, and restores it in another folder.
-    fn restored(folder: &Path, files: &[(&str, &str)]) -> anyhow::Result<Config> {
-        let mut config = Config::load("", &BTreeMap::new())?;
-        config.state = folder.join("old");
-        let needed = ["cluster/cluster", "cluster/number", "cluster/ca.key", "coordinator/log.redb"]
-            .map(|name| (name, "1"));
+    fn write_coordinator(config: &Config, files: &[(&str, &str)]) -> anyhow::Result<()> {
+        let needed = ["cluster/cluster", "cluster/number", "cluster/ca.key"].map(|name| (name, "1"));
         for (name, text) in needed.iter().chain(files) {
             let path = config.state.join(name);
             fs::create_dir_all(path.parent().context("no folder")?)?;
             fs::write(path, text)?;
         }
+
+        // A recovery creates the databases.
+        fs::create_dir_all(config.state_folder().coordinator())?;
+        pomona_coordinator::recover(config, "ann")?;
+        Ok(())
+    }
+
+    #[test]
+    fn a_damaged_database_is_neither_backed_up_nor_restored() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let (file, mut config) = (folder.path().join("backup"), Config::load("", &BTreeMap::new())?);
+        config.state = folder.path().join("old");
+        write_coordinator(&config, &[])?;
+        fs::write(config.state_folder().raft_log(), [0; 8192])?;
+
+        let refusal = format!("{:#}", back_up((&config, None), &file, true).unwrap_err());
+        assert!(refusal.contains("failed its check") && !file.exists(), "{refusal}");
+
+        // As versions up to 0.5.1 could write it.
+        let mut archive = ZipWriter::new(File::create(&file)?);
+        archive.start_file(MANIFEST, SimpleFileOptions::default())?;
+        archive.write_all(json!({ "format": FORMAT_VERSION }).to_string().as_bytes())?;
+        for path in files(&config.state)? {
+            archive.start_file_from_path(path.strip_prefix(&config.state)?, SimpleFileOptions::default())?;
+            archive.write_all(&fs::read(path)?)?;
+        }
+        archive.finish()?;
+
+        config.state = folder.path().join("new");
+        let refusal = restore((&config, None), &file, true).unwrap_err().to_string();
+        assert!(refusal.contains("is damaged") && files(&config.state)?.is_empty(), "{refusal}");
+        Ok(())
+    }
+
+    /// Backs up a stopped coordinator with these further files, and restores it in another folder.
+    fn restored(folder: &Path, files: &[(&str, &str)]) -> anyhow::Result<Config> {
+        let mut config = Config::load("", &BTreeMap::new())?;
+        config.state = folder.join("old");
+        write_coordinator(&config, files)?;
         back_up((&config, None), &folder.join("backup"), true)?;
         config.state = folder.join("new");
         restore((&config, None), &folder.join("backup"), true)?;

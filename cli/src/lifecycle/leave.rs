@@ -215,6 +215,7 @@ mod tests {
                 bytes: 20_000_000_000,
                 nodes: Vec::new(),
                 awaits_owner: false,
+                copied_bytes: None,
                 copying_to: None,
                 blocked: blocked.then(|| "no disk".to_owned()),
             };

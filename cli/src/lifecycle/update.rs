@@ -5,7 +5,6 @@
 mod answers;
 mod decide;
 mod drain;
-pub(crate) mod installation;
 mod journal;
 mod kept;
 mod package;
@@ -13,7 +12,7 @@ mod private_node;
 mod processes;
 pub(crate) mod saved_state;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pomona_admin::status::Status;
@@ -22,17 +21,16 @@ use pomona_common::durable;
 
 use crate::arguments::Update;
 use crate::client::admin;
+use crate::host::installation::Installation;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
-use crate::host::root;
-use crate::host::service;
 use crate::host::service::control::{self, Installed};
 use crate::host::settings::absolute;
+use crate::host::{interrupt, runtime, service};
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 use answers::AnswerTest;
 use drain::Drain;
-use installation::Installation;
 use journal::Journal;
 use processes::Processes;
 
@@ -64,6 +62,12 @@ pub(crate) fn run(
         updater.report(None, json);
         return Ok(());
     };
+
+    // From here on, an end of this process would leave the machine drained or stopped.
+    runtime::outlive_terminal()?;
+    interrupt::watch(|| {
+        tables::inform("Interrupted: the update ends as soon as this machine can serve again.")
+    })?;
     // Before the drain, which unloads the models. Kept programs have answered already.
     let test = AnswerTest::plan(config, file, &journal.processes).filter(|_| journal.kept.is_none());
     if let Err(error) = updater.replace(&mut journal, options.within, test.as_ref()) {
@@ -80,11 +84,8 @@ fn find(config: &Config, prefix: Option<&Path>, services: &[Installed]) -> anyho
         return Installation::given(prefix);
     }
     let mut own = services.iter().filter(|service| service.has_state(&config.state));
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local"));
     own.find_map(|service| Installation::of_program(&service.program))
-        .or_else(Installation::of_this_program)
-        .or_else(|| Installation::at(&home?))
-        .or_else(|| Installation::at(&root::join("usr/local")))
+        .or_else(Installation::usual)
         .context("found no Pomona that install.sh has installed: give --prefix, or update with apt or Homebrew if they installed it")
 }
 
@@ -137,6 +138,7 @@ impl Updater<'_> {
             control::authorize()?;
         }
         tables::inform(&format!("An update to {} was interrupted.", journal.to));
+        self.installation.settle()?;
         let outcome = match self.installation.is_replaced() {
             true => self.finish(&mut journal),
             false => Err(self.undo(&journal, "it is undone")),
@@ -252,19 +254,21 @@ impl Updater<'_> {
                 Ok(()) => {
                     let drain = drain.clone();
                     journal.write(self.installation)?;
-                    drain.wait(config, within_s);
+                    drain.wait(config, within_s)?;
                     // Another coordinator may have stopped meanwhile.
                     self.require_majority(admin::status(config).ok().as_ref())?;
                 }
                 Err(error) => tables::inform(&format!("This machine is not drained first: {error:#}.")),
             }
         }
+        interrupt::check()?;
         tables::inform(&format!("Installing {}.", journal.to));
         journal.processes.stop(config)?;
         if let Some(test) = test {
             test.run(self.installation, &journal.to)?;
         }
         saved_state::save(&config.state).context("cannot save the state")?;
+        interrupt::check()?;
         self.installation.replace().context("cannot replace the programs")
     }
 

@@ -37,7 +37,7 @@ use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
-use crate::host::wait::wait_until;
+use crate::host::wait::wait_for;
 use crate::host::{start, store_node};
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
@@ -123,7 +123,7 @@ pub(crate) fn pull(
         return Ok(());
     }
     let record = store(config, &arguments.source, arguments.name.as_deref(), progress)?;
-    if let Some(taken) = local::await_verdict(config, &record.name) {
+    if let Some(taken) = await_listing(config, &record.name) {
         let (problem, remedy) = local::explain(&record.name, &taken);
         tables::inform(&format!("warning: {problem}: {remedy}"));
         if json {
@@ -131,15 +131,16 @@ pub(crate) fn pull(
         }
         return Ok(());
     }
-    await_listing(config, &record.name);
     report(config, &record, json)
 }
 
-/// Gives a running node time to find a new model, so that a script's next request gets no 404 or 503.
-fn await_listing(config: &Config, name: &ModelName) {
+/// Gives a running node time to find a new model, so that a script's next request gets no 404 or 503. Returns the
+/// team's name that keeps the model on this machine, if there is one.
+fn await_listing(config: &Config, name: &ModelName) -> Option<String> {
     if !Machine::of(config).runs_in_any_version(Part::Node) {
-        return;
+        return None;
     }
+
     // The node's endpoint, and the coordinator's where one runs beside it.
     let endpoints = [Endpoint::for_tools(config), Endpoint::new(config)];
     // Not `has_model`, which an alias with a pattern satisfies.
@@ -147,15 +148,19 @@ fn await_listing(config: &Config, name: &ModelName) {
         let listed = endpoint.models();
         listed.is_ok_and(|listed| !listed.contains(&name.to_string()))
     };
-    wait_until(LISTING_TIMEOUT, || !endpoints.iter().any(lacks_it) && !is_unreported(config, name));
-}
 
-/// Whether a coordinator has yet to hear of this machine's copy. Endpoints also list a model that no connected node
-/// stores, as after a restore.
-fn is_unreported(config: &Config, name: &ModelName) -> bool {
-    let node = config.state_folder().node_id();
-    let stored = node.and_then(|node| admin::call_within(config, STATUS_TIMEOUT, &STORED, [&node]));
-    stored.is_some_and(|stored| stored.iter().all(|own| own.model != *name))
+    let verdict = wait_for(LISTING_TIMEOUT, || {
+        let node = config.state_folder().node_id();
+        let stored = node.and_then(|node| admin::call_within(config, STATUS_TIMEOUT, &STORED, [&node]));
+        // Endpoints also list a model that no connected node stores, as after a restore.
+        let taken_name = match stored {
+            Some(stored) => stored.into_iter().find(|own| own.model == *name)?.taken_name,
+            None => None,
+        };
+        let taken_name = taken_name.filter(|_| Machine::of(config).is_member());
+        (taken_name.is_some() || !endpoints.iter().any(lacks_it)).then_some(taken_name)
+    });
+    verdict.flatten()
 }
 
 /// Pulls a model to this machine.

@@ -151,6 +151,11 @@ pub trait Backend: Send + Sync + 'static {
 
     fn ingress_stats(&self) -> &Arc<IngressStats>;
 
+    /// Whether this endpoint belongs to a removed coordinator, whose keys and models may be out of date.
+    fn is_removed(&self) -> bool {
+        false
+    }
+
     /// Reasons why this endpoint is not ready for a client on the machine of the node `origin`, if any.
     fn not_ready(&self, origin: Option<NodeId>) -> Vec<String>;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pomona_api::{GenerationStream, StopSignal, stop_pair};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{AnswerSource, Class, ClassReason, Failure, Request, Seek, limits};
+use pomona_common::{AnswerSource, Class, Failure, Request, Seek, limits};
 use pomona_routing::{FailoverStream, Handover, Next};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use crate::unplanned::is_unplanned;
 
 /// Longest wait for a model that is about to be loaded.
 const MODEL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest search for another target after one is lost. The client gets keep-alives meanwhile.
+/// Longest search for another target after one is lost, before or after the grant.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(12);
 /// The same for batch. It is longer than a node has to be calm before the ladder lets it take batch again: that may be
 /// the only one with the model.
@@ -45,14 +45,7 @@ pub(crate) async fn start<T: Targets>(
 ) -> Result<GenerationStream, Refused> {
     let (target, stream) = match targets.select(request, &[]).await {
         Ok(grant) => grant,
-        Err(failure) => {
-            let deadline = began + MODEL_TIMEOUT;
-            let is_worth_waiting = may_be_loaded_soon(request, &failure) && Instant::now() < deadline;
-            if is_worth_waiting && targets.expects_model(request).await {
-                return Err(Refused::RetryUntil(deadline));
-            }
-            return Err(Refused::Final(failure));
-        }
+        Err(failure) => return Err(wait_or_refuse(targets, request, failure, began).await),
     };
     let node = stream.node;
     let (client, events) = mpsc::channel(limits::STREAM_EVENTS);
@@ -68,9 +61,27 @@ pub(crate) async fn start<T: Targets>(
     Ok(GenerationStream { source: AnswerSource::Node(node), events, stop_handle })
 }
 
-/// Whether a new request was refused only for a model that a plan could still load.
-fn may_be_loaded_soon(request: &Request, failure: &Failure) -> bool {
-    matches!(failure, Failure::ModelNotLoaded { .. }) && !is_unplanned(failure) && request.seek == Seek::Any
+/// Lets a new request wait for a target that may only have stalled, or for a model that a plan could still load.
+async fn wait_or_refuse<T: Targets>(
+    targets: &T,
+    request: &Request,
+    failure: Failure,
+    began: Instant,
+) -> Refused {
+    if request.seek != Seek::Any {
+        return Refused::Final(failure);
+    }
+
+    let lacks_model = matches!(failure, Failure::ModelNotLoaded { .. }) && !is_unplanned(&failure);
+    if failure == Failure::NodeLost || (lacks_model && targets.awaits_silent_target()) {
+        return Refused::until(failure, began + FAILOVER_TIMEOUT);
+    }
+
+    let deadline = began + MODEL_TIMEOUT;
+    if lacks_model && Instant::now() < deadline && targets.expects_model(request).await {
+        return Refused::RetryUntil(deadline);
+    }
+    Refused::Final(failure)
 }
 
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
@@ -128,7 +139,11 @@ impl<T: Targets> Forwarder<T> {
                     if migration == Migration::Late {
                         search = None;
                     }
-                    // A reader that lets the buffer fill up counts as gone.
+                    // The last free slot is kept for the end.
+                    if self.client.capacity() <= 1 {
+                        let _ = self.client.try_send(GenerationEvent::Failed(Failure::SlowReader));
+                        return;
+                    }
                     if self.client.try_send(event).is_err() {
                         return;
                     }
@@ -206,7 +221,7 @@ impl<T: Targets> Forwarder<T> {
             ) if T::tries_others(self.failover.target()) => Next::Last(event),
             // It has a slot, but may still move before its first token.
             Some(event @ GenerationEvent::Granted) => {
-                let _ = self.client.try_send(event);
+                self.notify(event);
                 Next::Wait
             }
             // Unread events signal progress as well, and the buffer is kept for tokens.
@@ -231,9 +246,15 @@ impl<T: Targets> Forwarder<T> {
         self.failover.failed_over(target, stream.node);
         let handover = std::mem::take(&mut self.handover);
         self.failover.warmed_up(handover.reuse_at(stream.node));
-        // A full buffer is noticed at the next token.
-        let _ = self.client.try_send(GenerationEvent::GrantedBy(stream.node));
+        self.notify(GenerationEvent::GrantedBy(stream.node));
         self.stream = stream;
+    }
+
+    /// Sends an event that the client can do without, unless it would take the slot of the last one.
+    fn notify(&self, event: GenerationEvent) {
+        if self.client.capacity() > 1 {
+            let _ = self.client.try_send(event);
+        }
     }
 
     /// Tells the targets and the client that the answer has ended.
@@ -253,10 +274,7 @@ impl<T: Targets> Forwarder<T> {
             self.failover.energy().map(GenerationEvent::Energy),
         ];
         for event in details.into_iter().flatten() {
-            // The last event gets the last free slot.
-            if self.client.capacity() > 1 {
-                let _ = self.client.try_send(event);
-            }
+            self.notify(event);
         }
         // Fails when the client is gone as well.
         let _ = self.client.try_send(last);
@@ -283,9 +301,9 @@ async fn find_replacement<T: Targets>(
     };
     let deadline = Instant::now() + timeout;
     // A job sets such a line aside itself. Here it would keep the job's other lines from the smaller nodes.
-    let room_deadline = match failover.rest().class_reason {
-        ClassReason::Endpoint => Instant::now() + FAILOVER_TIMEOUT,
-        _ => deadline,
+    let room_deadline = match failover.rest().hints.is_job_line {
+        true => Instant::now() + FAILOVER_TIMEOUT,
+        false => deadline,
     };
     let attempt = || async {
         let selected = targets.select(failover.rest(), failover.failed()).await;
@@ -315,7 +333,7 @@ mod step_failure_tests;
 mod tests {
     use std::sync::Arc;
 
-    use pomona_common::{NodeId, ShedLevel};
+    use pomona_common::{ClassReason, NodeId, ShedLevel};
     use tokio::sync::Semaphore;
 
     use super::*;
@@ -377,10 +395,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_line_that_fits_no_remaining_node_soon_returns_to_its_job() {
-        for (class_reason, timeout) in
-            [(ClassReason::Endpoint, FAILOVER_TIMEOUT), (ClassReason::Header, BATCH_FAILOVER_TIMEOUT)]
-        {
-            let request = Request { class: Class::Batch, class_reason, ..Request::new("m".parse().unwrap()) };
+        for (class_reason, is_job_line, timeout) in [
+            (ClassReason::Endpoint, true, FAILOVER_TIMEOUT),
+            (ClassReason::Endpoint, false, BATCH_FAILOVER_TIMEOUT),
+            (ClassReason::Header, false, BATCH_FAILOVER_TIMEOUT),
+        ] {
+            let mut request =
+                Request { class: Class::Batch, class_reason, ..Request::new("m".parse().unwrap()) };
+            request.hints.is_job_line = is_job_line;
             let found = search_for(request, &[Failure::NodeLost]).await;
             assert_eq!(found, (Some(Failure::NodeLost), timeout));
         }

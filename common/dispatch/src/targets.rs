@@ -27,6 +27,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
         std::future::ready(false)
     }
 
+    /// Whether the way to other machines has fallen silent a moment ago, and may return.
+    fn awaits_silent_target(&self) -> bool {
+        false
+    }
+
     /// Whether a target tries others itself before it fails an answer.
     fn tries_others(target: Self::Target) -> bool;
 

@@ -10,6 +10,8 @@ pub enum CloseCode {
     DuplicateCoordinator = 3,
     /// The node was told to stop. Versions up to 0.4.0 treat it as any other close.
     Stopped = 4,
+    /// The peer is a coordinator that was removed or given up. Coordinators up to 0.5.1 send only the phrase.
+    RemovedCoordinator = 5,
 }
 
 impl CloseCode {
@@ -19,13 +21,14 @@ impl CloseCode {
             Self::Revoked => REVOKED,
             Self::DuplicateCoordinator => "duplicate coordinator",
             Self::Stopped => "the node has stopped",
+            Self::RemovedCoordinator => "this coordinator was removed from the cluster",
         }
     }
 
     pub(crate) fn decode(code: u64, reason: &[u8]) -> Option<Self> {
-        [Self::Revoked, Self::DuplicateCoordinator, Self::Stopped].into_iter().find(|known| {
-            code == *known as u64 || (code == 0 && reason.starts_with(known.phrase().as_bytes()))
-        })
+        [Self::Revoked, Self::DuplicateCoordinator, Self::Stopped, Self::RemovedCoordinator].into_iter().find(
+            |known| code == *known as u64 || (code == 0 && reason.starts_with(known.phrase().as_bytes())),
+        )
     }
 }
 
@@ -43,7 +46,9 @@ mod tests {
             (0, "the name `this node was revoked` is taken", None),
             (1, "this node was revoked", None),
             (4, "", Some(CloseCode::Stopped)),
-            (5, "", None),
+            (5, "", Some(CloseCode::RemovedCoordinator)),
+            (0, "this coordinator was removed from the cluster", Some(CloseCode::RemovedCoordinator)),
+            (6, "", None),
         ] {
             assert_eq!(CloseCode::decode(code, reason.as_bytes()), decoded, "{code} {reason}");
         }

@@ -11,6 +11,7 @@ use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, write_addresses, write_private};
 
 const REMOVED_MARKER: &str = "removed";
+const REMOVAL_NOTICE: &str = "removed-by";
 const ORIGINAL_ADDRESS: &str = "original";
 
 /// Credentials that a coordinator receives when it joins.
@@ -91,6 +92,25 @@ pub fn mark_removed(folder: &Path) -> Result<(), LinkError> {
 /// Whether that was recorded.
 pub fn is_marked_removed(folder: &Path) -> bool {
     folder.join(REMOVED_MARKER).exists()
+}
+
+/// Records the coordinator that says that the one in `folder` was removed, or that none does. Unlike
+/// [`mark_removed`], this leads to no deletion.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn write_removal_notice(folder: &Path, by: Option<u64>) -> Result<(), LinkError> {
+    let path = folder.join(REMOVAL_NOTICE);
+    match by {
+        Some(number) => write_private(&path, &number.to_string()),
+        None if path.exists() => fs::remove_file(&path).map_err(file_error(&path)),
+        None => Ok(()),
+    }
+}
+
+/// The coordinator that [`write_removal_notice`] recorded last.
+pub fn read_removal_notice(folder: &Path) -> Option<u64> {
+    fs::read_to_string(folder.join(REMOVAL_NOTICE)).ok()?.trim().parse().ok()
 }
 
 /// Records where a start found the coordinator that `folder` is a copy of, or that it found none.

@@ -47,6 +47,7 @@ mod pace;
 mod paths;
 mod public_key;
 mod purpose;
+pub mod referral;
 pub mod renew;
 mod reply_address;
 mod reset;

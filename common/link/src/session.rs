@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_BYTES: usize = 64 * 1024;
 /// Number of checks within the time that a peer may be silent.
 const SILENCE_CHECKS: u32 = 10;
+/// The reason for which a session with a silent peer is closed.
+const SILENT_PEER: &[u8] = b"the peer stopped responding";
 /// The code of a stream that was given up.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 
@@ -36,34 +39,41 @@ pub struct Session {
     peer: Peer,
     purpose: Purpose,
     version: u16,
-    _watch: Arc<SilenceWatchdog>,
+    watchdog: Arc<SilenceWatchdog>,
 }
 
 /// Ends a session when its peer is silent for longer than the line allows; the transport's own limit is that of the
 /// longest line. Stops with the last handle.
 #[derive(Debug)]
 struct SilenceWatchdog {
+    has_fired: Arc<AtomicBool>,
     _task: JoinSet<()>,
 }
 
 impl SilenceWatchdog {
     fn start(connection: quinn::Connection) -> Self {
+        let has_fired = Arc::new(AtomicBool::new(false));
+        let fired = has_fired.clone();
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             tokio::select! {
-                // The peer is told: it may still hear this side, on a line cut in one direction.
-                () = silence(&connection) => farewell::close(&connection, 0, b"the peer stopped responding"),
+                () = silence(&connection) => {
+                    fired.store(true, Ordering::Release);
+                    // The peer is told: it may still hear this side, on a line cut in one direction.
+                    farewell::close(&connection, 0, SILENT_PEER);
+                }
                 _ = connection.closed() => {}
             }
         });
-        Self { _task: task }
+        Self { has_fired, _task: task }
     }
 }
 
 impl Session {
     pub(crate) fn new(connection: quinn::Connection, peer: Peer, purpose: Purpose, version: u16) -> Self {
-        let watch = Arc::new(SilenceWatchdog::start(connection.clone()));
-        Self { connection, peer, purpose, version, _watch: watch }
+        let watchdog = Arc::new(SilenceWatchdog::start(connection.clone()));
+        Self { connection, peer, purpose, version, watchdog }
     }
 
     pub fn peer(&self) -> Peer {
@@ -156,6 +166,25 @@ impl Session {
 
     pub fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    /// Whether this session has ended because one of its ends was silent, which may have been only a stall.
+    pub fn has_ended_in_silence(&self) -> bool {
+        match self.connection.close_reason() {
+            Some(quinn::ConnectionError::ApplicationClosed(close)) => close.reason == SILENT_PEER,
+            Some(quinn::ConnectionError::TimedOut) => true,
+            Some(_) => self.watchdog.has_fired.load(Ordering::Acquire),
+            None => false,
+        }
+    }
+
+    /// The detail of the peer's [`Session::close_with`], if it has closed this session with this code.
+    pub fn close_detail(&self, code: crate::CloseCode) -> Option<String> {
+        let quinn::ConnectionError::ApplicationClosed(close) = self.connection.close_reason()? else {
+            return None;
+        };
+        let detail = close.reason.strip_prefix(code.phrase().as_bytes())?.strip_prefix(b": ")?;
+        Some(String::from_utf8_lossy(detail).into_owned())
     }
 
     /// The code with which the peer has closed this session, if it is one to act on.
@@ -370,6 +399,23 @@ impl FrameReceiver {
     /// The stream ended before, the peer gave up, or the session ended.
     pub async fn fill(&mut self, buffer: &mut [u8]) -> Result<(), LinkError> {
         self.inner.read_exact(buffer).await.map_err(closed)
+    }
+
+    /// As [`Self::fill`], but a slow line gets the time that it needs: `silence` begins again while bytes keep arriving.
+    ///
+    /// # Errors
+    /// As [`Self::fill`], or too little came in time.
+    pub async fn fill_while_arriving(
+        &mut self,
+        buffer: &mut [u8],
+        silence: Duration,
+    ) -> Result<(), LinkError> {
+        for piece in buffer.chunks_mut(PROGRESS_BYTES) {
+            tokio::time::timeout(silence, self.fill(piece))
+                .await
+                .map_err(|_| LinkError::Deadline(silence))??;
+        }
+        Ok(())
     }
 
     /// All bytes up to the end of the stream, at most `limit`.

@@ -17,8 +17,10 @@ use pomona_common::{
 
 use crate::handover::with_restored;
 
-/// Limit on failovers of one answer. More of them mean that something is wrong with the request itself.
+/// Limit on the failovers of one answer without a new token between them, and on all that the request may have caused.
 pub const MAX_FAILOVERS: u32 = 3;
+/// Nodes whose GPU one request may fail on. Each such failure interrupts everybody's answers there.
+const MAX_FAILED_DEVICES: u32 = 2;
 
 /// What the caller does next.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,7 +46,10 @@ pub struct FailoverStream<P> {
     latest_node: NodeId,
     /// Targets that failed it; asked again when no others are left.
     failed: Vec<P>,
+    /// Failovers that count against the limit.
     failovers: u32,
+    /// Of those, the ones after an engine's failure, which a new token does not take back.
+    engine_failures: u32,
     /// Whether the last target left because the request exceeds its context.
     was_too_small: bool,
     /// The latest failed step, which is the client's error if no other target answers.
@@ -89,6 +94,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             latest_node: node,
             failed: Vec::new(),
             failovers: moves,
+            engine_failures: moves,
             was_too_small: false,
             step_failure: None,
             has_begun: false,
@@ -122,7 +128,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.was_too_small
     }
 
-    /// The latest [`Failure::StepFailed`] of any target.
+    /// The latest failure of a step or of the GPU at any target.
     pub fn step_failure(&self) -> Option<&Failure> {
         self.step_failure.as_ref()
     }
@@ -264,6 +270,9 @@ impl<P: Copy + Eq> FailoverStream<P> {
                 Next::Last(GenerationEvent::Failed(Failure::EngineLost))
             }
             GenerationEvent::Failed(failure @ Failure::StepFailed { .. }) => self.on_step_failure(failure),
+            GenerationEvent::Failed(failure @ Failure::DeviceFailed { .. }) => {
+                self.on_device_failure(failure.for_clients())
+            }
             GenerationEvent::Failed(failure) if failure.is_retryable() => self.leave(failure),
             // A node that was still loading the model granted it without knowing its context.
             GenerationEvent::Failed(failure @ Failure::ContextExceeded { .. }) => self.leave(failure),
@@ -282,6 +291,15 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.request.hints.kv_source = None;
         self.step_failure = Some(failure.clone());
         self.leave(failure)
+    }
+
+    fn on_device_failure(&mut self, failure: Failure) -> Next {
+        let hints = &mut self.request.hints;
+        hints.failed_devices = hints.failed_devices.saturating_add(1);
+        if hints.failed_devices >= MAX_FAILED_DEVICES {
+            return Next::Last(GenerationEvent::Failed(failure));
+        }
+        self.on_step_failure(failure)
     }
 
     fn on_chunk(&mut self, mut chunk: Chunk) -> Next {
@@ -308,6 +326,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
             logprob.top.truncate(limits::TOP_LOGPROBS as usize);
         }
         self.request.resume.extend(&chunk.tokens);
+        self.failovers = self.engine_failures;
         if self.request.has_long_context() {
             self.request.hints.kv_source = Some(self.latest_node);
         }
@@ -379,6 +398,8 @@ impl<P: Copy + Eq> FailoverStream<P> {
             return Next::Last(GenerationEvent::Failed(failure));
         }
         self.failovers += 1;
+        let is_of_engine = !matches!(failure, Failure::NodeLost | Failure::ModelNotLoaded { .. });
+        self.engine_failures += u32::from(is_of_engine);
         self.avoid_target()
     }
 

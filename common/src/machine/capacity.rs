@@ -103,6 +103,11 @@ impl MemoryBudget {
     }
 }
 
+/// The machine's memory at which an automatic budget lets an engine take `bytes`.
+pub fn memory_for_engine(bytes: u64) -> u64 {
+    (bytes / ENGINE_MEMORY_PERCENT).saturating_mul(100)
+}
+
 /// Bytes of KV cache that placement keeps free under an automatic budget, on a machine with this `memory`.
 pub fn kv_floor(memory: u64) -> u64 {
     KV_FLOOR_BYTES.min(memory / 4)

@@ -50,6 +50,12 @@ pub fn is_lost_compiler(message: &str) -> bool {
     DeviceFault::of(message) == Some(DeviceFault::LostCompiler)
 }
 
+/// Whether an error of the GPU means that memory is lacking. The node reads that from the message, because engines
+/// report it as [`DeviceFault::Other`]: a node of 0.5.1 could not decode a further kind.
+pub fn is_out_of_memory(message: &str) -> bool {
+    ["Insufficient Memory", "ErrorOutOfMemory", "out of memory"].iter().any(|mark| message.contains(mark))
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceFailure {
     pub fault: DeviceFault,
@@ -115,6 +121,19 @@ mod tests {
             ("[reshape] Cannot reshape array of size 6 into shape (4)".to_owned(), None),
         ] {
             assert_eq!(DeviceFault::of(&message), expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn a_lack_of_memory_is_recognised_in_the_words_of_metal_and_cuda() {
+        for (message, expected) in [
+            ("[METAL] Command buffer execution failed: Insufficient Memory (IOAF code 8)", true),
+            ("[METAL] failed (00000008:kIOGPUCommandBufferCallbackErrorOutOfMemory)", true),
+            ("cudaMallocAsync(&data, size, stream) failed: out of memory", true),
+            ("[METAL] Command buffer execution failed: Internal Error", false),
+        ] {
+            assert_eq!(DeviceFault::of(message), Some(DeviceFault::Other));
+            assert_eq!(is_out_of_memory(message), expected, "{message}");
         }
     }
 

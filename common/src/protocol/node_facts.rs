@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
+use crate::machine::gpu_limits::GpuLimits;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
@@ -32,4 +33,6 @@ pub struct NodeFacts {
     /// Requests at the node's own endpoint.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub request_outcomes: RequestOutcomes,
+    #[serde(skip_serializing_if = "GpuLimits::is_empty")]
+    pub gpu_limits: GpuLimits,
 }

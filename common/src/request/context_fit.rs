@@ -31,9 +31,9 @@ impl ContextFit {
                 _ => Self::Whole,
             };
         }
-        let count = |tokens: usize| u32::try_from(tokens).unwrap_or(u32::MAX);
-        let tokens = count(request.prompt.len() + request.resume.len());
-        let remaining = request.max_tokens.saturating_sub(count(request.resume.len()));
+        let tokens = request.length();
+        let resumed = u32::try_from(request.resume.len()).unwrap_or(u32::MAX);
+        let remaining = request.max_tokens.saturating_sub(resumed);
         match context.saturating_sub(tokens) {
             0 => Self::Exceeded { tokens, context },
             room if room >= remaining => Self::Whole,

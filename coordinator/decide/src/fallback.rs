@@ -2,11 +2,43 @@
 
 use std::borrow::Cow;
 
-use pomona_common::{Class, Fallback, MachineRole, ModelName, NodeId, Pools};
+use pomona_common::{Audience, Class, Fallback, MachineRole, ModelName, NodeId, Pools, Request};
 
 use crate::state::ClusterState;
 
+/// The parts of a request that decide which nodes may answer it.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestScope<'a> {
+    pub class: Class,
+    pub model: &'a ModelName,
+    pub pools: &'a Pools,
+    /// The node on the client's machine.
+    pub origin: Option<NodeId>,
+    pub excluded: &'a [NodeId],
+}
+
+impl<'a> RequestScope<'a> {
+    pub fn of(request: &'a Request) -> Self {
+        let Request { class, model, pools, hints, .. } = request;
+        Self { class: *class, model, pools, origin: hints.origin, excluded: &hints.excluded }
+    }
+
+    /// Of batch work that has not failed anywhere.
+    pub fn of_batch(model: &'a ModelName, pools: &'a Pools, origin: Option<NodeId>) -> Self {
+        Self { class: Class::Batch, model, pools, origin, excluded: &[] }
+    }
+}
+
 impl ClusterState {
+    /// A node's position in the request's fallback list; `None` if the node must not answer the request. Every rule
+    /// asks this one. A rule that explains an owner's refusal passes [`Audience::Team`], to learn what would be without it.
+    pub fn rank_for(&self, scope: RequestScope<'_>, node: NodeId, audience: Audience) -> Option<usize> {
+        if !audience.includes(scope.origin) || scope.excluded.contains(&node) {
+            return None;
+        }
+        self.rank(&self.fallback(scope.class), (scope.model, scope.pools), node)
+    }
+
     /// The list of a class that is in force.
     pub fn fallback(&self, class: Class) -> Cow<'_, Fallback> {
         Fallback::in_force(self.fallbacks.current(), class)
@@ -24,7 +56,7 @@ impl ClusterState {
 
     /// A node's position in a list; `None` where it must not be asked. Nodes not known here yet come last, if the list
     /// names every kind of machine.
-    pub fn rank(&self, list: &Fallback, (model, pools): (&ModelName, &Pools), node: NodeId) -> Option<usize> {
+    fn rank(&self, list: &Fallback, (model, pools): (&ModelName, &Pools), node: NodeId) -> Option<usize> {
         if !self.reaches(model, pools, node) {
             return None;
         }
@@ -72,6 +104,24 @@ mod tests {
         state.fallbacks.add(&made);
         assert_eq!(ranks(&state, &any), [None, Some(1), Some(0), None]);
         assert_eq!(ranks(&state, &private), [None, Some(1), None, None]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_node_answers_neither_against_its_owner_nor_after_its_exclusion()
+    -> Result<(), pomona_common::id::IdError> {
+        let (state, node) = (ClusterState::default(), NodeId::from_bits(1));
+        let mut request = Request { class: Class::Batch, ..Request::new("m".parse()?) };
+        let may_answer = |request: &Request| {
+            [Audience::Team, Audience::Owner(node)]
+                .map(|audience| state.rank_for(RequestScope::of(request), node, audience).is_some())
+        };
+
+        assert_eq!(may_answer(&request), [true, false]);
+        request.hints.origin = Some(node);
+        assert_eq!(may_answer(&request), [true, true]);
+        request.hints.excluded.push(node);
+        assert_eq!(may_answer(&request), [false, false]);
         Ok(())
     }
 }

@@ -20,12 +20,13 @@ mod stress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{Class, MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
+use pomona_common::{MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
 
 pub use signals::NodeSignals;
 pub use standing::{StalledBatch, standing};
 
 use crate::command::Command;
+use crate::fallback::RequestScope;
 use crate::records::offload::ShedRecord;
 use crate::smoothing::{Ewma, Sustained};
 use crate::state::ClusterState;
@@ -423,10 +424,8 @@ fn room(
 /// Whether a node that has a model loaded may run batch on it, by its owner, the fallback list and the gates. Limits of
 /// API keys are unknown here: they are checked for each request when it moves.
 fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterState, now_s: u64) -> bool {
-    let list = state.fallback(Class::Batch);
     node.loaded.contains(model)
-        && node.audience.is_team()
-        && state.rank(&list, (model, &Pools::default()), id).is_some()
+        && state.rank_for(RequestScope::of_batch(model, &Pools::default(), None), id, node.audience).is_some()
         && !state.gates.relocates(id, model, now_s)
 }
 

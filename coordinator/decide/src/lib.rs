@@ -36,6 +36,7 @@ pub use apply::apply;
 pub use batch_command::{BatchCommand, JobEnd, JobOutcome, LostSegments, NewFile, NewJob, NewSegment};
 pub use command::{Audited, Command};
 pub use coordinators::{MemberChange, Members, next_member_change};
+pub use fallback::RequestScope;
 pub use gates::{GateBook, GateWatch, Transition};
 pub use kv_transfer::{KvRefusal, KvTransfer};
 pub use ladder::{Ladder, NodeSignals, STALLED_REASON, StalledBatch, standing};

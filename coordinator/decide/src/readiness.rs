@@ -18,12 +18,6 @@ pub enum Readiness {
     NothingLoaded,
 }
 
-impl Readiness {
-    pub fn is_ready(self) -> bool {
-        matches!(self, Self::Loaded | Self::LoadsOnRequest)
-    }
-}
-
 /// For a client on the machine of the node `origin`; `None` stands for any other client.
 pub fn readiness(state: &ClusterState, inventory: &Inventory, origin: Option<NodeId>) -> Readiness {
     let mut serving = inventory.iter().filter(|(_, node)| node.audience.includes(origin));

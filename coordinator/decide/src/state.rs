@@ -268,6 +268,10 @@ impl ClusterState {
         number <= self.last_coordinator && !self.coordinators.contains_key(&number)
     }
 
+    pub fn removed_coordinators(&self) -> impl Iterator<Item = u64> {
+        (1..=self.last_coordinator).filter(|number| self.has_removed_coordinator(*number))
+    }
+
     /// The number that a machine got when it joined as a coordinator.
     pub fn coordinator_joined_as(&self, joined_as: (NodeId, KeyPrint)) -> Option<u64> {
         let mut records = self.coordinators.iter();

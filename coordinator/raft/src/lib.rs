@@ -14,6 +14,7 @@
 //! - A replica whose disk fails keeps the leader's state in memory, and reopens its databases later (`stopped`).
 #![forbid(unsafe_code)]
 
+mod check;
 mod file_identity;
 mod journal;
 mod log_store;
@@ -36,6 +37,7 @@ use std::io::Cursor;
 /// Newest supported version of stored values.
 pub use pomona_wire::stored::VERSION as STORED;
 
+pub use check::check_databases;
 pub use network::{CallError, RpcKind, Transport};
 pub use position::LogPosition;
 pub use recover::{recover, stored_state};

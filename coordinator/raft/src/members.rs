@@ -33,6 +33,14 @@ impl Replica {
         Members { voters, learners, changing_to }
     }
 
+    /// Whether a leader is known, and could commit. A leader does not step down when it loses its voters.
+    pub fn has_working_leader(&self) -> bool {
+        let (voters, connected) = (self.members().voters, self.caller.peers());
+        let reached = voters.iter().filter(|voter| **voter == self.config.id || connected.contains(voter));
+
+        self.leader().is_some() && 2 * reached.count() > voters.len()
+    }
+
     /// Whether this replica belongs to the cluster. A removed leader belongs to it until the others have committed the
     /// change. A follower learns of its removal from the state, and receives nothing after it.
     pub async fn belongs(&self) -> bool {

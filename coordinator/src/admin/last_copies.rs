@@ -23,7 +23,7 @@ pub(super) fn routes() -> Routes {
 pub(super) fn at_risk(admin: &Admin) -> Vec<LastCopy> {
     let state = admin.backend.replica.known();
     let copies = last_copies(&state, &inventory(&admin.backend.sessions), wall_s());
-    copies.into_iter().map(|copy| with_names(&state, copy)).collect()
+    copies.into_iter().map(|copy| with_names(admin, &state, copy)).collect()
 }
 
 /// The models that would be lost if a node left now.
@@ -37,12 +37,14 @@ pub(super) fn lost_with(admin: &Admin, node: NodeId) -> Vec<LastCopy> {
         let order = ordered.iter().find(|order| order.model == copy.model);
         copy.destinations = order.map(|order| order.destinations.clone()).unwrap_or_default();
     }
-    copies.into_iter().map(|copy| with_names(&state, copy)).collect()
+    copies.into_iter().map(|copy| with_names(admin, &state, copy)).collect()
 }
 
-fn with_names(state: &ClusterState, copy: pomona_decide::LastCopy) -> LastCopy {
+fn with_names(admin: &Admin, state: &ClusterState, copy: pomona_decide::LastCopy) -> LastCopy {
     let destination = copy.destinations.last().filter(|_| copy.blocked.is_none());
+    let copying = destination.and_then(|node| admin.backend.sessions.get(*node));
     LastCopy {
+        copied_bytes: copying.and_then(|node| Some(node.snapshot().progress_of(&copy.model)?.done)),
         awaits_owner: copy.awaits_owner,
         copying_to: destination.map(|id| name_of(state, *id)),
         nodes: copy.sources.iter().map(|id| name_of(state, *id)).collect(),

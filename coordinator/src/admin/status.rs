@@ -43,7 +43,8 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         applied: summary.applied,
         leader: summary.leader,
         leads: replica.is_leader(),
-        member: replica.belongs().await,
+        member: replica.belongs().await && !backend.is_removed(),
+        removed_by: backend.removal.told_by(),
         stopped: replica.stopped(),
     };
     let (state, now_s) = (replica.known(), wall_s());
@@ -52,7 +53,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
     let unavailable =
         unavailable(&nodes, &state, sessions, now_s, |model| backend.is_declined(model, origin));
     let mut not_ready = backend.not_ready(origin);
-    not_ready.extend(unavailable.iter().map(ToString::to_string));
+    not_ready.extend(unavailable.iter().filter(|_| !backend.is_removed()).map(ToString::to_string));
     let models = state.catalogue.values().map(|model| ModelStatus {
         record: model.clone(),
         task: model.known_task(),
@@ -76,6 +77,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         restricted: false,
         team: Some(team_endpoint(admin.listening.http())),
         length_refusals: backend.length_refusals(),
+        removed_but_running: admin.peers.removed_but_running(),
     }
 }
 

@@ -7,8 +7,8 @@ use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{Class, KeyId, ModelName, NodeId};
-use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals};
+use pomona_common::{Audience, KeyId, ModelName, NodeId};
+use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope};
 
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::inventory::signals;
@@ -60,8 +60,9 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     }
     let record = key.and_then(|key| state.keys.keys.get(&key));
     let pools = record.map(|record| record.terms.reach()).unwrap_or_default();
-    let list = state.fallback(Class::Batch);
-    holders.retain(|holder| state.rank(&list, (model, &pools), holder.node).is_some());
+    let scope = RequestScope::of_batch(model, &pools, None);
+    // An owner's refusal is named below.
+    holders.retain(|holder| state.rank_for(scope, holder.node, Audience::Team).is_some());
     if holders.is_empty() {
         return Some(format!(
             "no machine that has `{model}` may take this batch: see the key's pools and `pomona fallback show`"

@@ -7,15 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
-use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::updates::VersionCopy;
-use pomona_decide::{ClusterState, Lease, readiness};
+use pomona_decide::{ClusterState, Lease};
 
+use crate::coordinators::peers::is_removed;
+use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
+use crate::nodes::readiness::is_team_ready;
 use crate::nodes::rented::{is_of_team, is_rented, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
 use crate::settings::agreed_names;
@@ -231,17 +235,22 @@ impl SentState {
         &mut self,
         state: &ClusterState,
         node: NodeId,
-        sessions: &Sessions,
+        backend: &CoordinatorBackend,
     ) -> Option<CoordinatorMessage> {
-        let offer = sessions.offer();
-        let mut withheld = offer.withheld.clone();
+        let mut withheld = backend.sessions.offer().withheld.clone();
         withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
 
-        // Only loaded models have a context, so a cluster at work is spared the inventory.
-        let is_ready = !offer.contexts.is_empty() || readiness(state, &inventory(sessions), None).is_ready();
+        let sent = &self.facts.removed.numbers;
+        let has_left = |number: &u64| sent.contains(number) || is_removed(&backend.replica, *number);
+        let numbers = state.removed_coordinators().filter(has_left).collect();
 
-        let has_keys = !state.keys.keys.is_empty();
-        let facts = CoordinatorFacts { withheld, lacks_models: !is_ready, has_keys };
+        let facts = CoordinatorFacts {
+            withheld,
+            lacks_models: !is_team_ready(state, &backend.sessions),
+            // A restored machine's node has no record of keys that were all revoked before the backup.
+            has_keys: !state.keys.keys.is_empty() || backend.access().has_known_key(),
+            removed: RemovedCoordinators { epoch: state.epoch, numbers },
+        };
         if facts == self.facts {
             return None;
         }

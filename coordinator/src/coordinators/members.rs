@@ -2,11 +2,9 @@
 //! date.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_decide::{Command, Reply, next_member_change};
-use pomona_link::coordinator_credentials;
 use pomona_raft::Replica;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -55,25 +53,6 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
     }
 }
 
-/// Records this coordinator's removal in its authority's `folder`, once the others no longer need its vote.
-pub(crate) async fn record_removal(replica: Replica, folder: PathBuf, stop: CancellationToken) {
-    let number = replica.number();
-    loop {
-        let is_removed =
-            replica.known().has_removed_coordinator(number) && !replica.members().voters.contains(&number);
-        if is_removed && !replica.belongs().await {
-            break;
-        }
-        tokio::select! {
-            () = tokio::time::sleep(MEMBER_CHECK_INTERVAL) => {}
-            () = stop.cancelled() => return,
-        }
-    }
-    if let Err(error) = coordinator_credentials::mark_removed(&folder) {
-        tracing::error!(%error, "failed to record this coordinator's removal: check the disk");
-    }
-}
-
 /// Keeps this coordinator's record up to date: its address may change at any time.
 pub(crate) async fn announce(replica: Replica, own: Announcement, peers: Peers, stop: CancellationToken) {
     loop {
@@ -102,7 +81,7 @@ pub(crate) async fn announce_once(replica: &Replica, own: &Announcement, peers: 
             .coordinators
             .get(&number)
             .is_some_and(|record| record.address == Some(address) && record.laptop == own.laptop);
-        if is_said || state.has_removed_coordinator(number) {
+        if is_said || state.has_removed_coordinator(number) || peers.own_removal().is_known() {
             return None;
         }
         Command::AnnounceCoordinator { number, name: own.name.clone(), laptop: own.laptop, address }

@@ -23,6 +23,8 @@ use crate::activity::ledger::AsyncLedger;
 use crate::coordinators::duplicate;
 use crate::coordinators::raft_link;
 use crate::coordinators::raft_link::Served;
+use crate::coordinators::removal::OwnRemoval;
+use crate::coordinators::removed_peers::RemovedPeers;
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,6 +38,7 @@ struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
     served: Served,
+    own_removal: OwnRemoval,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -51,12 +54,13 @@ struct PeerTable {
     is_duplicate: bool,
     /// Whether a possible Local Network denial was logged; dials repeat for as long as it lasts.
     has_logged_denial: bool,
+    removed: RemovedPeers,
 }
 
 impl Peers {
     /// `known` are addresses at which other coordinators may be.
     pub(crate) fn new(
-        number: u64,
+        (number, own_removal): (u64, OwnRemoval),
         endpoint: Arc<Endpoint>,
         known: &[SocketAddr],
         ledger: Ledger,
@@ -80,6 +84,7 @@ impl Peers {
                 flows: Flows::default(),
                 admin,
             },
+            own_removal,
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -88,6 +93,15 @@ impl Peers {
 
     pub(crate) fn number(&self) -> u64 {
         self.0.number
+    }
+
+    pub(crate) fn own_removal(&self) -> &OwnRemoval {
+        &self.0.own_removal
+    }
+
+    /// The addresses of the removed coordinators that keep dialling this one.
+    pub(crate) fn removed_but_running(&self) -> BTreeMap<u64, SocketAddr> {
+        self.table().removed.running(self.now())
     }
 
     pub(crate) fn served(&self) -> &Served {
@@ -120,7 +134,7 @@ impl Peers {
         table.sessions.values().flatten().for_each(|session| session.close(why));
     }
 
-    /// Adds a coordinator's address that was announced on the LAN.
+    /// Adds a coordinator's address that was announced on the LAN, or that a node has named.
     pub(crate) fn hint(&self, number: u64, address: SocketAddr) {
         let now = self.now();
         let hint = Source::Hint;
@@ -216,8 +230,8 @@ impl Peers {
             return session.close(STAYS_OUT);
         }
         if is_removed(replica, peer) {
-            session.close("this coordinator was removed from the cluster");
-            return;
+            self.table().removed.note(peer, session.remote_address(), self.now());
+            return refuse_removed(&session);
         }
         if let Some(current) = self.session(peer)
             && duplicate::are_different_processes(&current, &session).await
@@ -233,16 +247,19 @@ impl Peers {
             table.versions.insert(peer, session.version());
             table.contacts.began(peer)
         };
-        if first {
+        // A removed coordinator is refused every few seconds.
+        let is_logged = !self.own_removal().is_known();
+        if first && is_logged {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
         tokio::select! {
             () = raft_link::serve(&session, replica, self.served()) => {}
-            () = removed(replica, peer) => {
-                session.close("this coordinator was removed from the cluster");
-            }
+            () = removed(replica, peer) => refuse_removed(&session),
         }
         let reason = session.ended().await;
+        if session.close_code() == Some(CloseCode::RemovedCoordinator) {
+            self.own_removal().on_notice(peer, replica);
+        }
         if session.close_code() == Some(CloseCode::DuplicateCoordinator) {
             tracing::error!(peer, reason, "this coordinator is refused");
             if replica.is_restored() {
@@ -261,7 +278,7 @@ impl Peers {
             }
             last
         };
-        if last {
+        if last && is_logged {
             tracing::info!(peer, "coordinator lost");
         }
         self.0.wake_dialer.notify_one();
@@ -302,8 +319,12 @@ impl Transport for Peers {
 
 /// Whether a coordinator was removed and is no member any more: one that was removed while it led still has to hand
 /// over.
-fn is_removed(replica: &Replica, peer: u64) -> bool {
+pub(crate) fn is_removed(replica: &Replica, peer: u64) -> bool {
     replica.known().has_removed_coordinator(peer) && !replica.members().contains(peer)
+}
+
+fn refuse_removed(session: &Session) {
+    session.close_with(CloseCode::RemovedCoordinator, "see `pomona status` on its machine");
 }
 
 async fn removed(replica: &Replica, peer: u64) {

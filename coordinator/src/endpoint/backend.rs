@@ -22,20 +22,19 @@ use pomona_common::{
     Aliases, Class, Effort, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Slo, TextRequest, Truncation,
 };
-use pomona_decide::{Readiness, readiness};
 use pomona_dispatch::VisionAnswer;
 use pomona_raft::Replica;
 use pomona_text::ModelText;
 use tracing::Instrument;
 
 use crate::activity::job_waits::JobWaits;
+use crate::coordinators::removal::OwnRemoval;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::clouds::Clouds;
 use crate::endpoint::router_slot::{AdminService, RouterSlot};
 use crate::nodes::connected::Connected;
-use crate::nodes::inventory::inventory;
 use crate::nodes::sessions::Sessions;
-use crate::nodes::{health, rented, status};
+use crate::nodes::{health, readiness, rented, status};
 
 /// Longest wait for a node's report that it has promoted a model's next version.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +46,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) batch_routes: RouterSlot,
     pub(crate) job_waits: JobWaits,
     pub(crate) replica: Replica,
+    pub(crate) removal: OwnRemoval,
     pub(crate) sessions: Arc<Sessions>,
     /// Clouds in this coordinator's configuration.
     pub(crate) clouds: Arc<Clouds>,
@@ -62,7 +62,7 @@ pub(crate) struct CoordinatorBackend {
 
 impl CoordinatorBackend {
     pub(crate) fn new(
-        replica: Replica,
+        (replica, removal): (Replica, OwnRemoval),
         sessions: Arc<Sessions>,
         (access, usage): (Access, UsageLog),
         clouds: Arc<Clouds>,
@@ -82,6 +82,7 @@ impl CoordinatorBackend {
             ),
             clouds,
             replica,
+            removal,
             sessions,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
@@ -366,7 +367,7 @@ impl Backend for CoordinatorBackend {
         Some(ClusterHealth {
             members: nodes.iter().map(health::member).collect(),
             unavailable: unavailable.into_iter().map(|one| one.model).collect(),
-            has_leader: self.replica.summary().leader.is_some(),
+            has_leader: self.replica.has_working_leader(),
         })
     }
 
@@ -374,23 +375,15 @@ impl Backend for CoordinatorBackend {
         &self.ingress_stats
     }
 
-    fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
-        let (state, nodes) = (self.replica.known(), self.sessions.all());
-        if nodes.is_empty() {
-            return vec!["no node is connected".to_owned()];
-        }
+    fn is_removed(&self) -> bool {
+        self.removal.is_known()
+    }
 
-        let blocked = || nodes.values().find_map(|node| node.snapshot().report.as_ref()?.blocked.clone());
-        Vec::from_iter(match readiness(&state, &inventory(&self.sessions), origin) {
-            Readiness::Loaded => None,
-            Readiness::LoadsOnRequest => blocked(),
-            Readiness::Declined(node) => Some(format!(
-                "only {} has a model loaded, and its owner declined other people's requests (`node.share`); pull \
-                 one on another machine",
-                state.node_name(node)
-            )),
-            Readiness::NothingLoaded => blocked().or_else(|| Some("no model is loaded yet".to_owned())),
-        })
+    fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
+        if self.is_removed() {
+            return vec!["this coordinator was removed".to_owned()];
+        }
+        Vec::from_iter(readiness::obstacle(&self.replica.known(), &self.sessions, origin))
     }
 
     fn loaded(&self, origin: Option<NodeId>) -> Vec<ModelName> {

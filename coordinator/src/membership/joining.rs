@@ -44,6 +44,11 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
     if request.name.len() > 4 * limits::NODE_NAME_CHARS {
         return refused("the name is too long: give a shorter one with --name");
     }
+    if admission.removal.is_known() {
+        return refused(
+            "the coordinator at this address was removed from the cluster: give another with --coordinator",
+        );
+    }
     // The token may have been made, used or revoked at another coordinator a moment ago.
     let state = match replica.read().await {
         Ok(state) => state,

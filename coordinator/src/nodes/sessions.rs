@@ -23,6 +23,8 @@ pub(crate) struct Sessions {
     stopped: Mutex<BTreeSet<NodeId>>,
     /// Cached, because every session reads it after each message.
     offer: Mutex<Arc<TeamOffer>>,
+    /// The latest verdict and its log index, until the offer changes.
+    pub(super) team_readiness: Mutex<Option<(u64, bool)>>,
     /// History of the nodes' reports.
     pub(crate) collector: Collector,
     /// The answers that this coordinator has dispatched.
@@ -69,7 +71,7 @@ impl Sessions {
         self.offer.lock().clone()
     }
 
-    /// Recomputes the offer after a change of a node's store, contexts or audience, or of the nodes.
+    /// Recomputes the offer after a change of a node's store, loaded models, contexts or audience, or of the nodes.
     pub(crate) fn update_offer(&self) {
         // Held throughout, so that an older result cannot replace a newer one.
         let mut known = self.offer.lock();
@@ -80,6 +82,7 @@ impl Sessions {
             offer.add(node.audience, &node.stored, engine.into_iter().flat_map(|engine| &engine.contexts));
         }
         *known = Arc::new(offer);
+        *self.team_readiness.lock() = None;
     }
 
     /// Whether an answer of any node passes through here.

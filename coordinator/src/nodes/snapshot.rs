@@ -97,6 +97,12 @@ impl Snapshot {
         self.stored_as(model).is_some() && !has_version
     }
 
+    /// The length from which it refuses a model's prompts now.
+    pub(crate) fn admitted_context(&self, model: &ModelName) -> Option<u32> {
+        let usable = self.capacity.as_ref().and_then(|capacity| capacity.context(model));
+        self.facts.gpu_limits.bounded(model, usable)
+    }
+
     /// Its running copy or load of a model.
     pub(crate) fn progress_of(&self, model: &ModelName) -> Option<&ModelProgress> {
         self.progress.iter().find(|progress| progress.model == *model)
@@ -127,14 +133,20 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether it is the first report of this session.
+    /// Returns whether the report is the first of this session, or has other loaded models or another obstacle.
     pub(crate) fn set_report(&mut self, report: NodeReport) -> bool {
         let now = Instant::now();
         let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
         self.stands_since = stands.then(|| self.stands_since.unwrap_or(now));
         self.progress.clear();
         self.reported_at = Some(now);
-        self.report.replace(Arc::new(report)).is_none()
+
+        let has_news = self
+            .report
+            .as_ref()
+            .is_none_or(|before| before.blocked != report.blocked || !loaded(before).eq(loaded(&report)));
+        self.report = Some(Arc::new(report));
+        has_news
     }
 
     /// Returns whether a usable context has changed.
@@ -158,6 +170,7 @@ impl Snapshot {
 
     pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
+        facts.gpu_limits.lengths.retain(|model, _| self.stored_as(model).is_some());
         self.facts = Arc::new(facts);
     }
 
@@ -175,4 +188,8 @@ impl Snapshot {
         batch.spent.truncate(limits::BATCH_ENTRIES);
         self.spent = Some((Instant::now(), batch));
     }
+}
+
+fn loaded(report: &NodeReport) -> impl Iterator<Item = &ModelName> {
+    report.engine.iter().flat_map(|engine| engine.models.keys())
 }

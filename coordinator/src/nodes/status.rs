@@ -67,6 +67,7 @@ fn node(
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
         prefills: snapshot.facts.prefills.clone(),
         parked: snapshot.facts.parked.clone(),
+        gpu_limits: snapshot.facts.gpu_limits.clone(),
         comfort_watts,
         state: None,
         state_reason: None,

@@ -44,6 +44,8 @@ impl Reception {
                     Ok(Accepted::Joining(joining)) => {
                         joining::serve(joining, &this.admission, &joins).await;
                     }
+                    // Its state may lack a revocation. The node asks another coordinator.
+                    Ok(Accepted::Renewing(_)) if this.admission.removal.is_known() => {}
                     Ok(Accepted::Renewing(renewing)) => {
                         certificate::renew(renewing, &this.admission, &joins).await;
                     }
@@ -54,8 +56,14 @@ impl Reception {
     }
 
     async fn serve(&self, session: Session) {
+        if self.admission.removal.is_known() && session.purpose() != Purpose::Raft {
+            return session.close(control::REMOVED);
+        }
+
         match session.purpose() {
-            Purpose::Control => control::serve(session, &self.backend, &self.admission.authority).await,
+            Purpose::Control => {
+                control::serve(session, &self.backend, &self.admission.authority, &self.peers).await;
+            }
             Purpose::Raft => self.peers.serve(session, &self.backend.replica).await,
             Purpose::RelayedWeights => self.weights.serve(session).await,
             Purpose::Give => self.weights.take(session).await,

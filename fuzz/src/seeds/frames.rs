@@ -12,7 +12,7 @@ use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
-use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
@@ -374,12 +374,21 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
         failed_loads: [model().name].into(),
         ..NodeFacts::default()
     };
-    let withheld = CoordinatorFacts { withheld: [model().name].into(), lacks_models: true, has_keys: false };
+    let withheld = CoordinatorFacts {
+        withheld: [model().name].into(),
+        lacks_models: true,
+        has_keys: false,
+        removed: RemovedCoordinators { epoch: 1, numbers: [2].into() },
+    };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Facts(Box::new(facts))),
         framed(1, &CoordinatorMessage::Facts(Box::new(withheld))),
         framed(3, &GenerationEvent::Parked { behind: Some(model().name) }),
+        framed(
+            3,
+            &GenerationEvent::Failed(Failure::DeviceFailed { detail: "d".into(), too_long: Some((9, 8)) }),
+        ),
     ]
 }
 

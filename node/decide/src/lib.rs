@@ -1,11 +1,13 @@
 //! The pure decisions of a node: which targets its ingress asks, which requests leave a laptop, how much time batch
 //! work gets, which KV may be on disk, when its engine may tune itself, whether it is wedged, whether a spoiled
-//! model is loaded again, when models change places, and how energy is divided. Time and readings are parameters.
+//! model is loaded again, what a failure of the GPU rules out, when models change places, and how energy is divided.
+//! Time and readings are parameters.
 #![forbid(unsafe_code)]
 
 pub mod alone;
 pub mod disk_cache;
 pub mod energy;
+pub mod gpu_backoff;
 pub mod ingress;
 pub mod offload;
 pub mod pace;

@@ -11,13 +11,18 @@ use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal};
 use pomona_link::dial_back::Caller;
-use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source};
+use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source, referral};
 use pomona_node_decide::Reachable;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+
+use crate::cluster::removals::Removals;
 
 /// New sessions follow a wake within this time.
 const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
+/// Time for which requests wait for the last coordinator after it fell silent. It may only have stalled.
+const STALL_GRACE: Duration = Duration::from_secs(8);
+const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -43,6 +48,11 @@ struct Inner {
     wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
     /// Addresses whose last dial was refused because another process has this node's identity.
     duplicate_refusals: Mutex<BTreeSet<SocketAddr>>,
+    removals: watch::Sender<Removals>,
+    /// Where this node has refused a removed coordinator since it last had a session.
+    refused_at: Mutex<Option<SocketAddr>>,
+    /// When the last open session ended in silence, and the catalogue until then.
+    fell_silent: Mutex<Option<(Instant, Arc<Vec<ModelRecord>>)>>,
 }
 
 /// Index of a coordinator's log, and the models that it knew of then.
@@ -58,7 +68,7 @@ pub(crate) struct SessionGuard {
 
 impl Coordinators {
     /// Starts with addresses where coordinators may be.
-    pub(crate) fn new(known: &[SocketAddr]) -> Self {
+    pub(crate) fn new(known: &[SocketAddr], removals: Removals) -> Self {
         let mut contacts = Contacts::default();
         for address in known {
             contacts.learn(*address, Source::Configured, None, Duration::ZERO);
@@ -76,6 +86,9 @@ impl Coordinators {
             is_revoked: AtomicBool::new(false),
             wrong_clocks: Mutex::default(),
             duplicate_refusals: Mutex::default(),
+            removals: watch::Sender::new(removals),
+            refused_at: Mutex::default(),
+            fell_silent: Mutex::default(),
         }))
     }
 
@@ -91,6 +104,62 @@ impl Coordinators {
         // If it is not the first, dropping it reverts the count.
         let live = SessionGuard { coordinators: self.clone(), peer, accepted: None };
         first.then_some(live)
+    }
+
+    /// Whether another coordinator has said that this one was removed.
+    pub(crate) fn is_removed(&self, number: u64) -> bool {
+        let facts = self.0.facts.lock();
+        self.0.removals.send_if_modified(|removals| {
+            let has_forgotten = removals.contains(number) && removals.follow_operator();
+            // An operator cannot overrule the coordinators that still run.
+            for (from, facts) in facts.iter().filter(|_| has_forgotten) {
+                removals.learn(*from, &facts.removed);
+            }
+            has_forgotten
+        });
+
+        self.0.removals.borrow().contains(number)
+    }
+
+    /// Waits until a coordinator is known as removed. Cancel-safe.
+    pub(crate) async fn removal_of(&self, peer: Role) {
+        let number = peer.coordinator().unwrap_or_default();
+        // The sender lives as long as `self`.
+        let _ = self.0.removals.subscribe().wait_for(|removals| removals.contains(number)).await;
+    }
+
+    /// Closes a session with a removed coordinator, and tells it where the others are.
+    pub(crate) fn refuse(&self, session: &Session) {
+        let sessions = self.0.sessions.lock();
+        let followed = Vec::from_iter(sessions.iter().map(|(number, open)| (*number, open.remote_address())));
+        referral::refuse(session, &followed);
+
+        *self.0.refused_at.lock() = followed.is_empty().then(|| session.remote_address());
+    }
+
+    /// The address of a removed coordinator that this node refuses while it has no other one.
+    pub(crate) fn only_removed(&self) -> Option<SocketAddr> {
+        let refused_at = *self.0.refused_at.lock();
+        refused_at.filter(|_| !self.any())
+    }
+
+    /// Whether the last coordinator has fallen silent a moment ago, and none has sent its catalogue since.
+    pub(crate) fn may_have_stalled(&self) -> bool {
+        // A request notices the end of a session before that is recorded.
+        let is_just_ended = self.0.sessions.lock().values().any(Session::has_ended_in_silence);
+        (is_just_ended && !self.any()) || self.catalogue_of_silent().is_some()
+    }
+
+    /// Waits for a coordinator that [may have stalled](Self::may_have_stalled).
+    pub(crate) async fn await_stalled(&self) {
+        while self.may_have_stalled() {
+            tokio::time::sleep(RETURN_POLL_INTERVAL).await;
+        }
+    }
+
+    fn catalogue_of_silent(&self) -> Option<Arc<Vec<ModelRecord>>> {
+        let (at, catalogue) = self.0.fell_silent.lock().clone()?;
+        (at.elapsed() < STALL_GRACE).then_some(catalogue)
     }
 
     /// Handles a wake from sleep. The coordinators have given up this node's sessions, so nothing more is accepted from
@@ -199,14 +268,15 @@ impl Coordinators {
     pub(crate) fn learn_catalogue(&self, peer: Role, applied: u64, models: Vec<ModelRecord>) {
         if let Some(number) = peer.coordinator() {
             self.0.catalogues.lock().insert(number, (applied, Arc::new(models)));
+            *self.0.fell_silent.lock() = None;
         }
     }
 
-    /// The cluster's models, from the most up-to-date coordinator in reach; empty without any.
+    /// The cluster's models, from the most up-to-date coordinator in reach, or one that may have stalled; else empty.
     pub(crate) fn catalogue(&self) -> Arc<Vec<ModelRecord>> {
         let catalogues = self.0.catalogues.lock();
         let newest = catalogues.values().max_by_key(|(applied, _)| *applied);
-        newest.map(|(_, models)| models.clone()).unwrap_or_default()
+        newest.map(|(_, models)| models.clone()).or_else(|| self.catalogue_of_silent()).unwrap_or_default()
     }
 
     /// Records the largest usable contexts that a coordinator sees.
@@ -224,6 +294,7 @@ impl Coordinators {
 
     pub(crate) fn learn_facts(&self, peer: Role, facts: CoordinatorFacts) {
         if let Some(number) = peer.coordinator() {
+            self.0.removals.send_modify(|removals| removals.learn(number, &facts.removed));
             self.0.facts.lock().insert(number, facts);
         }
     }
@@ -349,18 +420,31 @@ impl SessionGuard {
         }
         self.coordinators.0.sessions.lock().insert(self.peer, session.clone());
         self.coordinators.0.duplicate_refusals.lock().clear();
+        *self.coordinators.0.refused_at.lock() = None;
         self.accepted = Some(session.clone());
+    }
+
+    /// Makes the session unavailable for new requests, and returns it if it was available.
+    pub(crate) fn withdraw(&mut self) -> Option<Session> {
+        let session = self.accepted.take()?;
+        let shared = &self.coordinators.0;
+        let catalogue = shared.catalogues.lock().get(&self.peer).map(|(_, models)| models.clone());
+        if session.has_ended_in_silence() && !self.coordinators.any() {
+            *shared.fell_silent.lock() = catalogue.map(|catalogue| (Instant::now(), catalogue));
+        }
+
+        shared.sessions.lock().remove(&self.peer);
+        shared.catalogues.lock().remove(&self.peer);
+        shared.contexts.lock().remove(&self.peer);
+        shared.facts.lock().remove(&self.peer);
+        shared.paths.lock().ended(self.peer);
+        Some(session)
     }
 }
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
-        if let Some(session) = self.accepted.take() {
-            self.coordinators.0.sessions.lock().remove(&self.peer);
-            self.coordinators.0.catalogues.lock().remove(&self.peer);
-            self.coordinators.0.contexts.lock().remove(&self.peer);
-            self.coordinators.0.facts.lock().remove(&self.peer);
-            self.coordinators.0.paths.lock().ended(self.peer);
+        if let Some(session) = self.withdraw() {
             // Answers that come through the session hold handles of it.
             session.close("the node closed the session");
         }

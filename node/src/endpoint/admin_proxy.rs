@@ -47,7 +47,10 @@ pub(crate) async fn serve(
         }
     };
     stop.run_until_cancelled(socket.serve(router(coordinators, own))).await;
-    let _ = std::fs::remove_file(&path);
+    // A coordinator that has started here since has its own socket under this name.
+    if std::os::unix::net::UnixStream::connect(&path).is_err() {
+        let _ = std::fs::remove_file(&path);
+    }
 }
 
 /// The admin API with this node's permissions.
@@ -134,6 +137,13 @@ async fn forward(
     }
     if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {
         let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");
+        return Err(AdminError::new(ErrorCode::Unreachable, why));
+    }
+    if let Some(address) = coordinators.only_removed().filter(|_| misses.is_empty()) {
+        let why = format!(
+            "no coordinator responds but the one at {address}, which was removed from the cluster: start the others. \
+             If they are lost for good, and that one replaces them, run `pomona node connect --forget-removals` here"
+        );
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
     if let Some(why) = own.network_denial().filter(|_| misses.is_empty()) {

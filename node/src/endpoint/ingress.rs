@@ -288,6 +288,10 @@ impl Targets for Ingress {
         selection::select(self, request, avoid).await
     }
 
+    fn awaits_silent_target(&self) -> bool {
+        self.coordinators.may_have_stalled()
+    }
+
     fn tries_others(target: IngressTarget) -> bool {
         matches!(target, IngressTarget::Coordinator(_))
     }

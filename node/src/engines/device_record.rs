@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
+use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault, is_out_of_memory};
 use pomona_common::machine::launch_limits::LaunchLimits;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,11 @@ impl DeviceRecord {
             limits.tighten(launch);
         }
         Self { fault: failure.fault, message: failure.message.clone(), at_s: now_s, engines, limits }
+    }
+
+    /// What has happened, as a clause.
+    pub fn summary(&self) -> &'static str {
+        if is_out_of_memory(&self.message) { "the GPU ran out of memory" } else { self.fault.summary() }
     }
 
     /// Reads the record in a node's folder; `None` if it is missing, damaged or no longer of interest.

@@ -1,4 +1,4 @@
-//! The node's report, once a second.
+//! The node's report: once a second, and at once when a model is loaded or a limit is set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use pomona_common::{LengthRefusals, ModelName};
 use pomona_probe::{Probe, ProcessScope};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::supervisor::{EngineView, ProcessTree, Supervisor};
@@ -49,37 +50,23 @@ impl Reporter {
         tasks: &mut JoinSet<()>,
         stopped: CancellationToken,
     ) -> Self {
-        let mut probe = Probe::new(config.probe_power, config.probe_script.clone());
+        let probe = Probe::new(config.probe_power, config.probe_script.clone());
         let interval = config.probe_interval;
-        let (supervisor, engine) = (supervisor.clone(), supervisor.view());
+        let (supervisor, mut engine) = (supervisor.clone(), supervisor.view());
         let first = report(0, MachineReport::default(), &engine, &ingress_stats);
         let (publish, latest) =
             watch::channel(Arc::new(Reported { report: Arc::new(first), ..Reported::default() }));
         let reporter = Self { latest, ingress_stats: ingress_stats.clone() };
         tasks.spawn(async move {
-            let (mut sequence, mut absurd) = (0, 0);
-            let mut failed_tools = BTreeSet::new();
-            loop {
-                sequence += 1;
-                let (serves, pid) = {
-                    let view = engine.borrow();
-                    (view.serves, view.pid)
-                };
-                let served = serves.map(ProcessScope::WithChildren);
-                let mut machine = probe.sample(served.or(pid.map(ProcessScope::Alone)));
-                // A sensor that is stuck at ten kilowatts would idle this node for good, for no visible reason.
-                let dropped = keep_plausible_readings(&mut machine);
-                if dropped > std::mem::replace(&mut absurd, dropped) {
-                    tracing::warn!(readings = dropped, "ignoring implausible sensor readings");
-                }
-                warn_of_tools(&probe, &mut failed_tools);
-                let family = serves.map(|server| ProcessTree { server, started: probe.started() });
-                supervisor.note_machine(&machine, family.unwrap_or_default());
-                let mut report = report(sequence, machine, &engine, &ingress_stats);
+            let mut sensors = Sensors { probe, absurd: 0, failed_tools: BTreeSet::new() };
+            let (mut machine, mut read_at) = (sensors.read(&supervisor), Instant::now());
+            for sequence in 1.. {
+                let news = News::of(&engine.borrow());
+                let mut report = report(sequence, machine.clone(), &engine, &ingress_stats);
                 report.failed.extend(fetcher.iter().flat_map(Fetcher::failed));
                 let progress = progress(&engine.borrow(), fetcher.as_ref());
                 // Read before, not while the engine's state is borrowed.
-                let swapped_out = probe.swapped_out();
+                let swapped_out = sensors.probe.swapped_out();
                 let (gate_counters, speeds, kill_causes) = {
                     let view = engine.borrow();
                     (gate_counters(&view, swapped_out), view.speeds, view.kill_causes.clone())
@@ -96,8 +83,14 @@ impl Reporter {
                     request_outcomes: ingress_stats.outcomes(),
                     agent_pace,
                 }));
-                if stopped.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
-                    return;
+
+                // Sensors keep their interval: power is an average over it.
+                tokio::select! {
+                    () = tokio::time::sleep_until(read_at + interval) => {
+                        (machine, read_at) = (sensors.read(&supervisor), Instant::now());
+                    }
+                    true = news.changes(&mut engine) => {}
+                    () = stopped.cancelled() => return,
                 }
             }
         });
@@ -112,6 +105,58 @@ impl Reporter {
     /// Subscribes to the latest report.
     pub(crate) fn latest(&self) -> watch::Receiver<Arc<Reported>> {
         self.latest.clone()
+    }
+}
+
+/// The parts of the engine's state that coordinators learn at once: commands and routing wait for them.
+#[derive(PartialEq)]
+struct News {
+    loaded: Vec<ModelName>,
+    refused_lengths: Vec<u32>,
+}
+
+impl News {
+    fn of(view: &EngineView) -> Self {
+        Self {
+            loaded: view.report.iter().flat_map(|report| report.models.keys().cloned()).collect(),
+            refused_lengths: view.gpu_limits.lengths.values().map(|limit| limit.tokens).collect(),
+        }
+    }
+
+    /// Waits for other news; false if the node stops first. Cancel-safe.
+    async fn changes(&self, engine: &mut watch::Receiver<EngineView>) -> bool {
+        engine.wait_for(|view| Self::of(view) != *self).await.is_ok()
+    }
+}
+
+struct Sensors {
+    probe: Probe,
+    /// Implausible values in the last reading.
+    absurd: usize,
+    failed_tools: BTreeSet<&'static str>,
+}
+
+impl Sensors {
+    /// Reads the machine's sensors, and tells the supervisor.
+    fn read(&mut self, supervisor: &Supervisor) -> MachineReport {
+        let (serves, pid) = {
+            let view = supervisor.view();
+            let view = view.borrow();
+            (view.serves, view.pid)
+        };
+        let served = serves.map(ProcessScope::WithChildren);
+        let mut machine = self.probe.sample(served.or(pid.map(ProcessScope::Alone)));
+
+        // A sensor that is stuck at ten kilowatts would idle this node for good, for no visible reason.
+        let dropped = keep_plausible_readings(&mut machine);
+        if dropped > std::mem::replace(&mut self.absurd, dropped) {
+            tracing::warn!(readings = dropped, "ignoring implausible sensor readings");
+        }
+        warn_of_tools(&self.probe, &mut self.failed_tools);
+
+        let family = serves.map(|server| ProcessTree { server, started: self.probe.started() });
+        supervisor.note_machine(&machine, family.unwrap_or_default());
+        machine
     }
 }
 

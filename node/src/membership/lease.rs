@@ -220,6 +220,11 @@ pub(crate) fn destroy_if_rented(folder: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether the machine with this state folder has joined as a rented one.
+pub fn is_rented(state: &pomona_common::StateFolder) -> bool {
+    state.node().join(RENTED_MARKER).exists()
+}
+
 /// Forgets an earlier lease, because the machine joins anew.
 ///
 /// # Errors

@@ -246,6 +246,7 @@ impl Actor {
     fn refusal(&self, request: &Request) -> Option<Failure> {
         let engine = self.engine.process();
         let context = self.status.capacity().context(&request.model);
+        let context = self.device_failures.gpu_limits().bounded(&request.model, context);
         // Without an engine the answer is not known yet.
         let has_disk_cache = engine.is_none_or(|engine| self.settings.has_disk_cache(engine));
         self.models
@@ -285,7 +286,7 @@ impl Actor {
         let Some(mut clearance) = self.self_test.clearance(&program) else {
             return;
         };
-        clearance.launch_limits = self.device_failures.limits();
+        clearance.launch_limits = self.device_failures.launch_limits();
         crate::engines::tuning::forget_step(self.engine.folder());
         self.engine.start(&clearance);
         if let Some(engine) = self.engine.process() {
@@ -312,7 +313,7 @@ impl Actor {
                     && let Some(failure) = DeviceFailure::of(&reason, None)
                 {
                     self.device_failures.on_reported(failure);
-                    self.device_failures.take_loss(self.has_models());
+                    self.device_failures.take_loss(&[], self.has_models());
                 }
                 for model in self.models.target() {
                     self.sequences.fail_parked(&model, &reason);
@@ -333,6 +334,8 @@ impl Actor {
         let has_models = self.has_models();
         let is_running_batch = self.status.is_running_batch();
         self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
+        let (limit, used) = (self.device_failures.gpu_limits().memory, self.status.memory_use());
+        self.settings.limit_memory(limit, used, self.engine.process(), &self.shared.machine);
         let has_agents = self.sequences.has_agents();
         let agent_pace = self.settings.pace_agents(self.engine.process(), &self.shared.machine, has_agents);
         self.sequences.set_agent_pace(agent_pace);
@@ -421,6 +424,7 @@ impl Actor {
     fn publish(&self) {
         self.shared.view.send_modify(|view| {
             self.engine.describe(view);
+            view.gpu_limits = self.device_failures.gpu_limits();
             self.kills.describe(view);
             self.status.describe(view);
             self.settings.describe(view, &self.shared.machine);

@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
-use pomona_common::Failure;
-use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
-use pomona_common::machine::launch_limits::{LaunchLimits, SMALLEST_QUERIES};
+use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault, is_out_of_memory};
+use pomona_common::machine::gpu_limits::GpuLimits;
+use pomona_common::machine::launch_limits::{Launch, LaunchLimits, SMALLEST_QUERIES};
+use pomona_common::{Failure, ModelName, Request, RequestId};
+use pomona_node_decide::gpu_backoff::GpuBackoff;
+use tokio::time::Instant;
 
 use crate::engines::device_record::DeviceRecord;
 
@@ -17,37 +20,89 @@ pub(super) struct DeviceFailures {
     /// The last words of the engine that is ending.
     reported: Option<DeviceFailure>,
     record: Option<DeviceRecord>,
+    backoff: GpuBackoff,
+    /// The suspects of the last lack of memory.
+    short_of_memory: Vec<RequestId>,
+    began: Instant,
 }
 
 impl DeviceFailures {
-    /// Forgets those of the node's last run, so that a restart lifts the limits.
+    /// Deletes the last run's record of GPU failures, so that a restart lifts the limits.
     pub(super) fn new(folder: PathBuf) -> Self {
         if let Err(error) = DeviceRecord::remove(&folder) {
             tracing::warn!(%error, "failed to remove the record of the GPU's last failure");
         }
-        Self { folder, reported: None, record: None }
+        Self {
+            folder,
+            reported: None,
+            record: None,
+            backoff: GpuBackoff::default(),
+            short_of_memory: Vec::new(),
+            began: Instant::now(),
+        }
     }
 
-    pub(super) fn limits(&self) -> LaunchLimits {
+    pub(super) fn launch_limits(&self) -> LaunchLimits {
         self.record.as_ref().map(|record| record.limits.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn gpu_limits(&self) -> GpuLimits {
+        self.backoff.limits(self.began.elapsed())
     }
 
     pub(super) fn on_reported(&mut self, failure: DeviceFailure) {
         self.reported = Some(failure);
     }
 
-    /// Counts the failure that was reported, if there is one.
-    pub(super) fn take_loss(&mut self, may_write: bool) -> Option<DeviceLoss> {
-        let failure = self.reported.take()?;
-        let loss = DeviceLoss::new(failure, self.record.take(), pomona_clocks::wall_s());
-        let record = self.record.insert(loss.record.clone());
-        tracing::warn!(error = record.message, limits = %record.limits, "{}", record.fault.summary());
+    pub(super) fn on_answer(&mut self, model: &ModelName, tokens: u32) {
+        self.backoff.note_success(model, tokens);
+    }
 
+    /// Counts the failure that was reported, if there is one. `running` are the engine's sequences.
+    pub(super) fn take_loss(
+        &mut self,
+        running: &[RunningSequence<'_>],
+        may_write: bool,
+    ) -> Option<DeviceLoss> {
+        let failure = self.reported.take()?;
+        let mut loss = DeviceLoss::new(failure, self.record.take(), pomona_clocks::wall_s());
+        let record = self.record.insert(loss.record.clone());
+        tracing::warn!(error = record.message, limits = %record.limits, "{}", record.summary());
         if may_write && let Err(error) = record.write(&self.folder) {
             tracing::warn!(%error, "failed to record the GPU's failure");
         }
+
+        if loss.is_out_of_memory() {
+            self.note_lack_of_memory(&mut loss, running);
+        }
+        if let Some(launch) = loss.long_launch()
+            && let Some(cause) = running.iter().find(|one| one.sequence == launch.sequence)
+            && loss.is_hopeless(cause)
+        {
+            // The step may have had drafts beyond the request's length, and a repeat has to be refused.
+            let tokens =
+                if cause.has_answered { launch.keys } else { launch.keys.min(cause.request.length()) };
+            self.backoff.refuse_length(&cause.request.model, tokens, self.began.elapsed());
+        }
         Some(loss)
     }
+
+    fn note_lack_of_memory(&mut self, loss: &mut DeviceLoss, running: &[RunningSequence<'_>]) {
+        let suspects = running.iter().filter(|one| loss.blame(one.sequence) != Blame::Cleared);
+        let suspects = Vec::from_iter(suspects.map(|one| one.request.id));
+        loss.is_repeat = suspects.iter().any(|id| self.short_of_memory.contains(id));
+
+        self.short_of_memory = suspects;
+        self.backoff.note_lack_of_memory(self.began.elapsed());
+    }
+}
+
+/// A sequence that the engine had when it ended.
+#[derive(Clone, Copy)]
+pub(super) struct RunningSequence<'a> {
+    pub(super) sequence: u64,
+    pub(super) request: &'a Request,
+    pub(super) has_answered: bool,
 }
 
 /// The end of an engine by a failure of the GPU. Pure.
@@ -57,16 +112,18 @@ pub(super) struct DeviceLoss {
     record: DeviceRecord,
     /// Whether the launch that was ended had the tightest limit already.
     was_smallest: bool,
+    /// Whether the same request has run out of memory before, and so had a smaller budget this time.
+    is_repeat: bool,
 }
 
 /// What a sequence has to do with the end of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Blame {
-    /// It may be the cause, so its next attempt counts.
+    /// The sequence may have caused the failure, so its retry counts against its limit.
     Possible,
     /// Another sequence is the cause.
     Cleared,
-    /// It is the cause, and another attempt would not differ.
+    /// The sequence is the cause, and another attempt would not differ.
     Final,
 }
 
@@ -74,58 +131,92 @@ impl DeviceLoss {
     fn new(failure: DeviceFailure, before: Option<DeviceRecord>, now_s: u64) -> Self {
         let limit = failure.long_launch().and_then(|launch| before.as_ref()?.limits.max_queries(launch.keys));
         let record = DeviceRecord::after(before, &failure, now_s);
-        Self { failure, record, was_smallest: limit == Some(SMALLEST_QUERIES) }
+        Self { failure, record, was_smallest: limit == Some(SMALLEST_QUERIES), is_repeat: false }
     }
 
     pub(super) fn fault(&self) -> DeviceFault {
         self.failure.fault
     }
 
-    /// Whether the size of a request explains it, so that the engine works for others. Encoders and vision towers name
-    /// no launch.
+    pub(super) fn is_out_of_memory(&self) -> bool {
+        is_out_of_memory(&self.failure.message)
+    }
+
+    /// The cause of a kill, if this is a request's first lack of memory. Its retries must not trip the gate alone.
+    pub(super) fn kill_cause(&self) -> Option<String> {
+        (self.is_out_of_memory() && !self.is_repeat).then(|| self.record.summary().to_owned())
+    }
+
+    /// The launch whose length explains the failure.
+    fn long_launch(&self) -> Option<Launch> {
+        let without_memory = self.failure.launch.filter(|launch| self.is_out_of_memory() && launch.is_long());
+        self.failure.long_launch().or(without_memory)
+    }
+
+    /// Whether the size of a request explains the failure, so that the engine works for others. Encoders and vision
+    /// towers name no launch.
     pub(super) fn is_due_to_request(&self, was_answering: bool) -> bool {
         let is_short = self.failure.launch.is_some_and(|launch| !launch.is_long());
-        self.fault() == DeviceFault::Watchdog && was_answering && !is_short
+        (self.fault() == DeviceFault::Watchdog || self.is_out_of_memory()) && was_answering && !is_short
     }
 
     /// How the engine ended, for the verdict that it keeps crashing.
     pub(super) fn crash_cause(&self) -> String {
-        match self.fault() {
-            DeviceFault::Other => {
-                format!("with {}", String::from_iter(self.failure.message.chars().take(REPORTED_CHARS)))
-            }
-            named @ (DeviceFault::Watchdog | DeviceFault::LostCompiler) => format!("as {}", named.summary()),
+        if self.fault() == DeviceFault::Other && !self.is_out_of_memory() {
+            return format!("with {}", String::from_iter(self.failure.message.chars().take(REPORTED_CHARS)));
         }
+        format!("as {}", self.record.summary())
     }
 
     pub(super) fn blame(&self, sequence: u64) -> Blame {
-        match self.failure.long_launch() {
+        match self.long_launch() {
             Some(launch) if launch.sequence != sequence => Blame::Cleared,
-            Some(_) if self.was_smallest => Blame::Final,
+            Some(_) if self.was_smallest || self.is_repeat => Blame::Final,
             Some(_) | None => Blame::Possible,
         }
     }
 
-    /// The failure of a sequence that does not start again here. `is_resumed` says that it continues an earlier answer.
-    pub(super) fn failure_of(&self, sequence: u64, has_answered: bool, is_resumed: bool) -> Failure {
-        // Its endpoint continues such an answer, also on this node, unless it is told that the step has failed.
-        let is_repeated = is_resumed && self.record.engines > 1;
-        if self.blame(sequence) == Blame::Cleared || (has_answered && !is_repeated) {
+    /// Whether the endpoint may continue the answer, also on this node. An answer gets one such attempt.
+    fn is_continued(&self, lost: &RunningSequence<'_>) -> bool {
+        let is_repeated = !lost.request.resume.is_empty() && self.record.engines > 1;
+        lost.has_answered && !is_repeated
+    }
+
+    fn is_hopeless(&self, lost: &RunningSequence<'_>) -> bool {
+        self.blame(lost.sequence) == Blame::Final && !self.is_continued(lost)
+    }
+
+    /// The failure of a sequence that does not start again here.
+    pub(super) fn failure_of(&self, lost: &RunningSequence<'_>, limits: &GpuLimits) -> Failure {
+        let model = &lost.request.model;
+        if self.blame(lost.sequence) == Blame::Cleared {
+            // Not `EngineLost`, which counts against the answer.
+            return Failure::not_loaded(model, "its engine restarts after the failure of another request");
+        }
+        if self.is_continued(lost) {
             return Failure::EngineLost;
         }
 
-        let DeviceFailure { fault, message, .. } = &self.failure;
-        let remedy = match fault {
+        let remedy = match self.fault() {
             DeviceFault::Watchdog => "shorten the prompt, or let that Mac's display sleep",
             DeviceFault::LostCompiler => "restart Pomona on that Mac",
+            DeviceFault::Other if self.is_out_of_memory() => {
+                "shorten the prompt, or close programs on that Mac"
+            }
             DeviceFault::Other => "run `pomona selftest` on that machine",
         };
-        let detail = format!("{} ({message}): {remedy}", fault.summary());
-        match fault {
+        let detail = format!("{} ({}): {remedy}", self.record.summary(), self.failure.message);
+
+        match self.fault() {
             // The prompt may be the cause, and must not end the engines of other nodes too.
-            DeviceFault::Other if !has_answered => Failure::Internal { detail },
-            DeviceFault::Other | DeviceFault::Watchdog | DeviceFault::LostCompiler => {
-                Failure::StepFailed { detail }
+            DeviceFault::Other if !lost.has_answered && !self.is_out_of_memory() => {
+                Failure::Internal { detail }
+            }
+            DeviceFault::LostCompiler => Failure::StepFailed { detail },
+            DeviceFault::Other | DeviceFault::Watchdog => {
+                let bound = limits.bounded(model, None).filter(|_| self.is_hopeless(lost));
+                let too_long = bound.map(|bound| (lost.request.length().max(bound), bound));
+                Failure::DeviceFailed { detail, too_long }
             }
         }
     }
@@ -133,60 +224,128 @@ impl DeviceLoss {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::machine::launch_limits::Launch;
-
     use super::*;
 
     const LONG: u64 = 1;
     const SHORT: u64 = 2;
+    const KEYS: u32 = 70_000;
+    const WATCHDOG: (DeviceFault, &str) = (DeviceFault::Watchdog, "Metal's words");
+    const NO_MEMORY: (DeviceFault, &str) = (DeviceFault::Other, "Insufficient Memory");
 
-    /// The last of the losses by launches of `LONG` with so many queries.
-    fn after(fault: DeviceFault, queries: &[u32], keys: u32) -> DeviceLoss {
-        let lose = |before: Option<DeviceLoss>, queries: &u32| {
-            let launch = Some(Launch { sequence: LONG, queries: *queries, keys });
-            let failure = DeviceFailure { fault, message: "Metal's words".into(), launch };
-            Some(DeviceLoss::new(failure, before.map(|loss| loss.record), 0))
-        };
-        queries.iter().fold(None, lose).unwrap()
+    /// A node with a long request and a short one.
+    struct Node {
+        failures: DeviceFailures,
+        long: Request,
+        short: Request,
+        has_answered: bool,
     }
 
-    #[test]
-    fn a_long_launch_is_retried_until_it_is_the_smallest_and_costs_others_no_attempt() {
-        for (queries, blame) in
-            [(&[128][..], Blame::Possible), (&[128, 32], Blame::Possible), (&[128, 32, 8], Blame::Final)]
-        {
-            let loss = after(DeviceFault::Watchdog, queries, 70_000);
-            assert_eq!([LONG, SHORT].map(|sequence| loss.blame(sequence)), [blame, Blame::Cleared]);
-            assert!(loss.is_due_to_request(true));
+    impl Node {
+        fn new() -> Self {
+            let short = Request { id: RequestId::from_bits(2), ..Request::new("m".parse().unwrap()) };
+            let long =
+                Request { id: RequestId::from_bits(1), prompt: vec![0; 80_000].into(), ..short.clone() };
+            Self { failures: DeviceFailures::new(PathBuf::from("unused")), long, short, has_answered: false }
+        }
+
+        /// The last of the losses by launches of `LONG` with so many queries.
+        fn lose(&mut self, (fault, message): (DeviceFault, &str), queries: &[u32], keys: u32) -> DeviceLoss {
+            let running = [
+                RunningSequence { sequence: LONG, request: &self.long, has_answered: self.has_answered },
+                RunningSequence { sequence: SHORT, request: &self.short, has_answered: true },
+            ];
+            let mut last = None;
+            for &queries in queries {
+                let launch = Some(Launch { sequence: LONG, queries, keys });
+                self.failures.on_reported(DeviceFailure { fault, message: message.into(), launch });
+                last = self.failures.take_loss(&running, false);
+            }
+            last.unwrap()
+        }
+
+        fn failure(&self, loss: &DeviceLoss, sequence: u64) -> Failure {
+            let lost = RunningSequence { sequence, request: &self.long, has_answered: self.has_answered };
+            loss.failure_of(&lost, &self.failures.gpu_limits())
+        }
+
+        fn bound(&self) -> Option<u32> {
+            self.failures.gpu_limits().bounded(&self.long.model, None)
         }
     }
 
     #[test]
-    fn a_short_launch_and_other_faults_are_crashes_that_set_no_limit() {
-        for (fault, keys) in
-            [(DeviceFault::Watchdog, 20), (DeviceFault::LostCompiler, 70_000), (DeviceFault::Other, 70_000)]
+    fn a_long_launch_is_retried_until_it_is_the_smallest_and_its_length_is_refused_then() {
+        let mut node = Node::new();
+        for (queries, blame, bound) in
+            [(128, Blame::Possible, None), (32, Blame::Possible, None), (8, Blame::Final, Some(KEYS))]
         {
-            let loss = after(fault, &[20], keys);
-            assert!(!loss.is_due_to_request(true), "{fault:?}");
+            let loss = node.lose(WATCHDOG, &[queries], KEYS);
+            assert_eq!([LONG, SHORT].map(|sequence| loss.blame(sequence)), [blame, Blame::Cleared]);
+            assert!(loss.is_due_to_request(true) && loss.kill_cause().is_none());
+            assert_eq!(node.bound(), bound);
+        }
+
+        let loss = node.lose(WATCHDOG, &[8], KEYS);
+        let exceeded = Failure::ContextExceeded { tokens: 80_000, context: KEYS };
+        assert_eq!(node.failure(&loss, LONG).for_clients(), exceeded);
+        assert!(matches!(node.failure(&loss, SHORT), Failure::ModelNotLoaded { .. }));
+    }
+
+    #[test]
+    fn a_lack_of_memory_is_one_kill_for_each_request_and_its_retry_has_a_smaller_budget() {
+        let mut node = Node::new();
+        let first = node.lose(NO_MEMORY, &[128], KEYS);
+        assert_eq!(
+            (first.blame(LONG), first.kill_cause().is_some(), node.bound()),
+            (Blame::Possible, true, None)
+        );
+        assert_eq!(node.failures.gpu_limits().memory.unwrap().percent, 75);
+
+        let retry = node.lose(NO_MEMORY, &[128], KEYS);
+        assert_eq!((retry.blame(LONG), retry.kill_cause(), node.bound()), (Blame::Final, None, Some(KEYS)));
+        assert!(matches!(node.failure(&retry, LONG), Failure::DeviceFailed { too_long: Some(_), .. }));
+
+        node.long.id = RequestId::from_bits(9);
+        assert!(node.lose(NO_MEMORY, &[128], 50_000).kill_cause().is_some());
+    }
+
+    #[test]
+    fn a_short_launch_and_other_faults_are_crashes_that_set_no_limit() {
+        let other = |fault| (fault, "Metal's words");
+        for (fault, keys) in [
+            (WATCHDOG, 20),
+            (NO_MEMORY, 20),
+            (other(DeviceFault::LostCompiler), KEYS),
+            (other(DeviceFault::Other), KEYS),
+        ] {
+            let mut node = Node::new();
+            let loss = node.lose(fault, &[20; 3], keys);
+            assert!(!loss.is_due_to_request(true) && node.bound().is_none(), "{fault:?}");
             assert_eq!((loss.blame(SHORT), loss.record.limits), (Blame::Possible, LaunchLimits::default()));
         }
     }
 
     #[test]
     fn an_answer_continues_once_and_then_gets_metals_message() {
-        let [first, second] =
-            [&[1][..], &[1, 1]].map(|queries| after(DeviceFault::Watchdog, queries, 70_000));
-        assert_eq!(first.failure_of(LONG, true, true), Failure::EngineLost);
-        assert_eq!(second.failure_of(LONG, true, false), Failure::EngineLost);
-        assert_eq!(second.failure_of(SHORT, true, true), Failure::EngineLost);
+        let mut node = Node::new();
+        (node.has_answered, node.long.resume) = (true, vec![7]);
+        let first = node.lose(WATCHDOG, &[1], KEYS);
+        assert_eq!(node.failure(&first, LONG), Failure::EngineLost);
 
-        let failure = second.failure_of(LONG, true, true);
+        let second = node.lose(WATCHDOG, &[1], KEYS);
+        let failure = node.failure(&second, LONG).for_clients();
         assert!(matches!(&failure, Failure::StepFailed { detail } if detail.contains("Metal's words")));
+
+        node.long.resume.clear();
+        assert_eq!(node.failure(&second, LONG), Failure::EngineLost);
     }
 
     #[test]
     fn a_prompt_that_may_crash_any_gpu_is_not_sent_on() {
-        let failure = after(DeviceFault::Other, &[128], 70_000).failure_of(LONG, false, false);
-        assert!(matches!(&failure, Failure::Internal { detail } if detail.contains("Metal's words")));
+        let mut node = Node::new();
+        let loss = node.lose((DeviceFault::Other, "Metal's words"), &[128], KEYS);
+        assert!(
+            matches!(node.failure(&loss, LONG), Failure::Internal { detail } if detail.contains("Metal's words"))
+        );
     }
 }

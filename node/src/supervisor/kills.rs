@@ -107,6 +107,12 @@ impl Kills {
         CountedExit { is_kill, cause }
     }
 
+    /// Counts an engine that has ended by itself, because its GPU had no memory.
+    pub(super) fn on_lack_of_memory(&mut self, model: &ModelName, cause: String) {
+        self.count += 1;
+        self.blame(model, cause);
+    }
+
     /// Counts a kill that was found after its process had ended.
     pub(super) fn on_earlier_kill(&mut self, model: &ModelName, cause: &KillCause) {
         tracing::warn!(%model, %cause, "an earlier engine was killed");

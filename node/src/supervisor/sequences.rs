@@ -10,15 +10,17 @@ use std::sync::Arc;
 
 use pomona_api::StopSignal;
 use pomona_common::failure::InvalidCode;
+use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
 use pomona_node_decide::pace::is_agent;
 use pomona_node_decide::turns::{Activity, RunningRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::device_failures::{Blame, DeviceLoss};
+use super::device_failures::{Blame, DeviceLoss, RunningSequence};
 use super::machine_now::MachineNow;
 use super::models::Models;
 use super::process::EngineProcess;
@@ -88,6 +90,17 @@ impl Sequences {
     /// The requests that the engine computes.
     pub(super) fn with_engine(&self) -> impl Iterator<Item = &Request> {
         self.active.values().filter(|active| active.is_computed()).map(|active| &active.request)
+    }
+
+    /// The sequences that the engine computes.
+    pub(super) fn running(&self) -> Vec<RunningSequence<'_>> {
+        let computed = self.active.iter().filter(|(_, active)| active.is_computed());
+        computed.map(|(sequence, active)| active.as_running(*sequence)).collect()
+    }
+
+    /// The request of a sequence that has not ended.
+    pub(super) fn request(&self, sequence: u64) -> Option<&Request> {
+        self.active.get(&sequence).map(|active| &active.request)
     }
 
     pub(super) fn has_agents(&self) -> bool {
@@ -316,19 +329,26 @@ impl Sequences {
     }
 
     /// Parks sequences for the next engine, and fails those that cannot start again.
-    pub(super) fn on_engine_exit(&mut self, was_closed: bool, loss: Option<&DeviceLoss>) {
+    pub(super) fn on_engine_exit(&mut self, was_closed: bool, loss: Option<&DeviceLoss>, limits: &GpuLimits) {
         self.active.retain(|sequence, active| {
             let survives = match loss.map_or(Blame::Possible, |loss| loss.blame(*sequence)) {
                 Blame::Possible => active.await_next_engine(was_closed),
                 Blame::Cleared => active.await_next_engine(true),
                 Blame::Final => false,
             };
-            if !survives {
-                let is_resumed = !active.request.resume.is_empty();
-                let named = loss.map(|loss| loss.failure_of(*sequence, active.has_answered, is_resumed));
-                active.notify(GenerationEvent::Failed(named.unwrap_or(Failure::EngineLost)));
-            }
-            survives
+
+            let request = &active.request;
+            let failure = match loss {
+                // A prompt that waited behind the one at fault must not end the next engine.
+                _ if survives => ContextFit::of(request, limits.bounded(&request.model, None)).refusal(),
+                Some(loss) => Some(loss.failure_of(&active.as_running(*sequence), limits)),
+                None => Some(Failure::EngineLost),
+            };
+            let Some(failure) = failure else {
+                return true;
+            };
+            active.notify(GenerationEvent::Failed(failure));
+            false
         });
     }
 
@@ -421,7 +441,7 @@ mod tests {
             assert_eq!(active.request.class, Class::Background);
             assert!(!active.retry());
             assert_eq!(sequences.with_engine().count(), usize::from(is_computed));
-            sequences.on_engine_exit(false, None);
+            sequences.on_engine_exit(false, None, &GpuLimits::default());
             assert!(sequences.is_empty());
         }
     }

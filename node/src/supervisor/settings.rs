@@ -2,10 +2,12 @@
 //! decides which work is shed.
 
 mod features;
+mod memory_cut;
 mod overrides;
 
 use std::sync::Arc;
 
+use pomona_common::machine::gpu_limits::MemoryLimit;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol_versions::AGENT_PACE_SINCE;
@@ -22,6 +24,8 @@ use super::view::EngineView;
 use crate::cluster::instructions::Instructions;
 
 pub(crate) use features::Features;
+use memory_cut::MemoryCut;
+pub(super) use memory_cut::MemoryUse;
 use overrides::Overrides;
 
 /// Seconds after which refused batch work may be retried: no shed level ends sooner.
@@ -37,6 +41,8 @@ pub(super) struct Settings {
     slos: SloSet,
     overrides: Overrides,
     automatic_kv_budget: bool,
+    /// Set for some time after the GPU has run out of memory.
+    memory_cut: Option<MemoryCut>,
     instructions: watch::Receiver<Instructions>,
     features: Features,
     pacer: Pacer,
@@ -70,6 +76,7 @@ impl Settings {
             knobs,
             slos,
             automatic_kv_budget,
+            memory_cut: None,
             instructions,
             features,
             pacer: Pacer::default(),
@@ -109,10 +116,34 @@ impl Settings {
         self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
-        let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        let mut knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        if let Some(cut) = self.memory_cut.filter(|_| !self.automatic_kv_budget) {
+            knobs.kv_budget_bytes = cut.of(knobs.kv_budget_bytes);
+        }
         let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
         engine.send(EngineCommand::Knobs(knobs));
         engine.send(EngineCommand::Slos(Box::new(slos)));
+    }
+
+    /// Follows the limit after a lack of memory. `used` is the memory of the latest engine.
+    pub(super) fn limit_memory(
+        &mut self,
+        limit: Option<MemoryLimit>,
+        used: Option<MemoryUse>,
+        engine: Option<&EngineProcess>,
+        machine: &MachineNow,
+    ) {
+        let percent = limit.map(|limit| limit.percent);
+        if percent == self.memory_cut.map(|cut| cut.percent) {
+            return;
+        }
+
+        let usual = self.memory_cut.and_then(|cut| cut.usual).or(used);
+        self.memory_cut = percent.map(|percent| MemoryCut { percent, usual });
+        if let Some(engine) = engine {
+            self.send_budget(engine, machine);
+            self.send_instructions(Some(engine));
+        }
     }
 
     pub(super) fn send_disk_cache(&mut self, engine: Option<&EngineProcess>) {
@@ -227,7 +258,8 @@ impl Settings {
             return;
         }
         match machine.usable_memory() {
-            Some(memory_bytes) => {
+            Some(real) => {
+                let memory_bytes = self.memory_cut.map_or(real, |cut| cut.machine_memory(real));
                 engine.send(EngineCommand::AutomaticBudget { memory_bytes });
             }
             None => tracing::warn!(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
+use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::report::EngineReport;
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
@@ -52,6 +53,7 @@ pub(crate) struct EngineView {
     /// Configured KV budget. Under an automatic budget it is the default, which older coordinators reserve.
     pub(crate) kv_budget_bytes: u64,
     pub(crate) capacity: NodeCapacity,
+    pub(crate) gpu_limits: GpuLimits,
     /// Whether the GPU's limit has been asked for.
     pub(super) is_probed: bool,
     /// Times that a signal has ended the engine.
@@ -89,6 +91,7 @@ impl EngineView {
             uses: Some(self.uses.clone()),
             parked,
             failed_loads: self.failed_loads.clone(),
+            gpu_limits: self.gpu_limits.clone(),
             ..NodeFacts::default()
         }
     }

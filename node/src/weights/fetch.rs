@@ -23,8 +23,8 @@ use crate::store::{NameCollision, check_name, fetch_folder, folder_of_name};
 const MAX_SOURCES: usize = 4;
 /// Chunks in flight per node.
 const CHUNKS_PER_SOURCE: usize = 4;
-/// Timeout of a chunk. Nodes are slow while their engine works.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest silence within a chunk. Nodes are slow while their engine works.
+const CHUNK_SILENCE: Duration = Duration::from_secs(60);
 /// Timeout of a manifest: a node reads the whole model for its first one.
 const MANIFEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Poll interval for pieces that failed elsewhere.
@@ -297,9 +297,7 @@ impl Job {
         send.send(&request).await?;
         send.finish();
         buffer.resize(len, 0);
-        tokio::time::timeout(CHUNK_TIMEOUT, receive.fill(buffer))
-            .await
-            .map_err(|_| LinkError::Deadline(CHUNK_TIMEOUT))?
+        receive.fill_while_arriving(buffer, CHUNK_SILENCE).await
     }
 
     fn count(&self, len: usize) {

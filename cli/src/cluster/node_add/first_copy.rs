@@ -11,9 +11,9 @@ use pomona_cluster_config::Config;
 use pomona_common::{ModelName, ModelTask};
 use pomona_decide::Replicas;
 
-use super::interrupt::{self, Interrupted};
 use crate::client::admin;
 use crate::client::pulls::{self, follow_pull};
+use crate::host::interrupt::{self, Interrupted};
 use crate::models::fleet;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};

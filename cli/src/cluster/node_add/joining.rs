@@ -8,13 +8,14 @@ use pomona_admin::status::NodeStatus;
 use pomona_common::{HostPort, MachineRole, NodeId, TokenId};
 use pomona_link::LinkError;
 
+use super::NewMachine;
 use super::checks::Sudo;
 use super::denied::{self, Denied};
-use super::{NewMachine, interrupt};
 use crate::arguments::DRAIN_MINUTES;
 use crate::client::admin::call;
 use crate::cluster::{dial, leases};
 use crate::configure::listen;
+use crate::host::interrupt;
 use crate::host::machine::Machine;
 use crate::terminal::tables;
 

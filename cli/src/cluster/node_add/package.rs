@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use tempfile::TempDir;
 
 use super::checks::{MacOs, OLDEST_MACOS};
-use super::interrupt;
+use crate::host::interrupt;
 use crate::host::platform::Platform;
 use crate::terminal::tables;
 

@@ -12,8 +12,8 @@ use indicatif::ProgressBar;
 use pomona_report::document::steers_terminal;
 use tempfile::TempDir;
 
-use super::interrupt;
 use crate::arguments::AddNode;
+use crate::host::interrupt;
 
 /// The status with which ssh reports its own failures.
 const SSH_FAILED: i32 = 255;

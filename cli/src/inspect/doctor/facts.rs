@@ -49,6 +49,9 @@ pub(super) struct Facts {
     pub(super) tls: Option<Result<Certificate, String>>,
     pub(super) is_coordinator: bool,
     pub(super) has_removed_coordinator: bool,
+    pub(super) has_removal_notice: bool,
+    pub(super) has_unfinished_update: bool,
+    pub(super) has_unfinished_restore: bool,
     /// Where the coordinator's last start found the one that it is a copy of.
     pub(super) original_coordinator: Option<SocketAddr>,
     pub(super) setup: Setup,

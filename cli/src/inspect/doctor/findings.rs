@@ -93,6 +93,7 @@ fn finding(level: Level, what: &'static str, found: impl Into<String>, advice: i
 /// What the facts mean, in the order in which one would look.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
+    all.extend(processes::unfinished_work(facts));
     all.extend(facts.dangling_links.iter().map(dangling_link));
     all.extend(processes::crashing_engine(facts).or_else(|| engine(facts)));
     all.extend(device::failure(facts));

@@ -41,7 +41,16 @@ pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
 
 /// Whether the coordinator is a copy of one in the token's cluster, which then goes on serving its members and jobs.
 fn is_copy(config: &Config, token: &JoinToken) -> bool {
-    Machine::of(config).original_coordinator().is_some() && own_cluster(config) == Some(token.cluster())
+    own_cluster(config) == Some(token.cluster())
+        && (Machine::of(config).original_coordinator().is_some() || was_recovered_in_error(config, token))
+}
+
+/// Whether the stopped coordinator was recovered or restored as the only one, although another one has made the token.
+fn was_recovered_in_error(config: &Config, token: &JoinToken) -> bool {
+    let stored = (!Machine::of(config).serves_admin()).then(|| pomona_coordinator::stored_state(config));
+    stored.and_then(Result::ok).is_some_and(|(_, state)| {
+        state.epoch > 0 && state.coordinators.len() == 1 && !state.tokens.contains_key(&token.id())
+    })
 }
 
 fn own_cluster(config: &Config) -> Option<ClusterId> {

@@ -14,11 +14,12 @@ use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{Puller, Served};
 
 use crate::client::admin;
+use crate::host::installation::Installation;
+use crate::host::interrupt::Interrupted;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::{Settings, running_config};
 use crate::inspect::selftest;
-use crate::lifecycle::update::installation::Installation;
 use crate::lifecycle::update::private_node::PrivateNode;
 use crate::lifecycle::update::processes::Processes;
 use crate::terminal::tables;
@@ -67,8 +68,13 @@ impl AnswerTest {
             let Err(failure) = self.ask(installation, &installation.staged(), model) else {
                 continue;
             };
-            if self.ask(installation, installation, model).is_ok() {
-                return Err(failure.context(format!("{to} does not answer with {name}")));
+            if failure.is::<Interrupted>() {
+                return Err(failure);
+            }
+            match self.ask(installation, installation, model) {
+                Ok(()) => return Err(failure.context(format!("{to} does not answer with {name}"))),
+                Err(error) if error.is::<Interrupted>() => return Err(error),
+                Err(_) => {}
             }
             tables::inform(&format!(
                 "warning: neither version answers with {name}, so the update goes on: {failure:#}"

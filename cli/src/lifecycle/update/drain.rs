@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::admin;
 use crate::cluster::last_copies;
+use crate::host::interrupt;
 use crate::host::machine::Machine;
-use crate::host::wait::wait_until;
+use crate::host::wait::{try_wait_until, wait_until};
 use crate::lifecycle::update::decide;
 use crate::terminal::tables;
 
@@ -45,12 +46,14 @@ impl Drain {
     }
 
     /// Last copies are not waited for: they stay on this disk.
-    pub(super) fn wait(&self, config: &Config, within_s: u64) {
+    pub(super) fn wait(&self, config: &Config, within_s: u64) -> anyhow::Result<()> {
         tables::inform(&format!("Draining, for up to {within_s} s: answers move to other machines."));
-        wait_until(Duration::from_secs(within_s) + GRACE, || {
+        try_wait_until(Duration::from_secs(within_s) + GRACE, || {
+            interrupt::check()?;
             let held = last_copies::holdings(config, &self.node).ok();
-            held.is_none_or(|(held, _)| held.models.is_empty())
-        });
+            Ok(held.is_none_or(|(held, _)| held.models.is_empty()))
+        })?;
+        Ok(())
     }
 
     /// Says what to type if the drain cannot be ended.

@@ -9,11 +9,9 @@ use anyhow::Context;
 use pomona_common::durable;
 use serde::{Deserialize, Serialize};
 
+use crate::host::installation::{Installation, or_absent};
 use crate::lifecycle::update::drain::Drain;
-use crate::lifecycle::update::installation::{Installation, or_absent};
 use crate::lifecycle::update::processes::Processes;
-
-const FILE: &str = "journal.json";
 
 /// Another version may read it, so fields are only added.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -33,7 +31,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn read(installation: &Installation) -> anyhow::Result<Option<Self>> {
-        let path = installation.work().join(FILE);
+        let path = installation.journal();
         let read = || -> anyhow::Result<Option<Self>> {
             match fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -44,7 +42,7 @@ impl Journal {
     }
 
     pub(super) fn write(&self, installation: &Installation) -> anyhow::Result<()> {
-        let path = installation.work().join(FILE);
+        let path = installation.journal();
         durable::write(&path, serde_json::to_vec(self)?)
             .with_context(|| format!("cannot write {}", path.display()))
     }
@@ -58,7 +56,7 @@ pub(super) fn clear_work(installation: &Installation) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
-        } else if entry.file_name() != FILE {
+        } else if entry.path() != installation.journal() {
             fs::remove_file(entry.path())?;
         }
     }
@@ -72,7 +70,7 @@ pub(super) fn tidy_work(installation: &Installation) {
 }
 
 pub(super) fn close(installation: &Installation) -> io::Result<()> {
-    or_absent(fs::remove_file(installation.work().join(FILE)))?;
+    or_absent(fs::remove_file(installation.journal()))?;
     // With the journal, half of the old programs would count as the way back.
     or_absent(durable::sync(&installation.work()))?;
     tidy_work(installation);

@@ -10,7 +10,7 @@ use anyhow::Context;
 use pomona_admin::shell_quoted;
 use pomona_common::{StateFolder, durable};
 
-use crate::lifecycle::update::installation::{Installation, or_absent};
+use crate::host::installation::{Installation, or_absent};
 use crate::lifecycle::update::package::{self, STAGE_TIMEOUT};
 use crate::lifecycle::update::saved_state;
 

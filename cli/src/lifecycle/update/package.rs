@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
+use crate::host::installation::Installation;
 use crate::host::platform::Platform;
 use crate::host::settings::absolute;
 use crate::host::wait::wait_until;
 use crate::lifecycle::update::decide;
-use crate::lifecycle::update::installation::Installation;
 use crate::lifecycle::update::saved_state::{is_same_file, require_space};
 
 const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -14,11 +15,11 @@ use pomona_common::{ModelRecord, ModelTask, StateFolder};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::host::installation::Installation;
 use crate::host::part::Part;
-use crate::host::process;
 use crate::host::settings::Settings;
 use crate::host::wait::{try_wait_until, wait_until};
-use crate::lifecycle::update::installation::Installation;
+use crate::host::{interrupt, process};
 
 /// A link in the update's folder to the node's state folder, whose path has to be short enough for sockets.
 const LINK: &str = "private-node";
@@ -115,6 +116,8 @@ impl<'a> PrivateNode<'a> {
         }
         let log = File::create(StateFolder::new(state).private_node_log())?;
         command.arg("node").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        // The terminal's signals are for the update, which would take this node's end for a failed test.
+        command.process_group(0);
         Ok(command)
     }
 
@@ -127,6 +130,7 @@ impl<'a> PrivateNode<'a> {
         let within = ANSWER_TIMEOUT + Duration::from_secs(model.weight_bytes / MIN_BYTES_PER_S);
         let client = Client::new(http, Instant::now() + within);
         let has_answered = try_wait_until(within, || {
+            interrupt::check()?;
             if let Some(status) = child.try_wait()? {
                 bail!(
                     "it ended with {status}: {}",

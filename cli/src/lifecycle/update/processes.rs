@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -207,6 +208,8 @@ impl Process {
         command.arg(&self.command).envs(&self.variables);
         command.env("POMONA_STATE", &config.state).env("POMONA_FIRST_MODEL", "none");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        // The terminal's signals are for the update, which needs this process to end its drain.
+        command.process_group(0);
         command.spawn().with_context(|| format!("cannot run {}", pomona.display()))
     }
 }

@@ -10,9 +10,9 @@ use anyhow::ensure;
 use pomona_common::{StateFolder, durable};
 use pomona_coordinator::LogPosition;
 
+use crate::host::installation::or_absent;
 use crate::lifecycle::backup;
 use crate::lifecycle::update::decide::Logs;
-use crate::lifecycle::update::installation::or_absent;
 
 /// Left free for logs and databases.
 const SPARE_BYTES: u64 = 64 << 20;

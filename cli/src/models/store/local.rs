@@ -4,28 +4,14 @@ use pomona_admin::models::{STORED, StoredModel};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
-use super::LISTING_TIMEOUT;
 use crate::client::admin;
 use crate::host::machine::Machine;
-use crate::host::wait::wait_for;
 
 /// This machine's models as a coordinator knows them. `None` if none can say, and on a coordinator's machine.
 pub(crate) fn stored(config: &Config) -> Option<Vec<StoredModel>> {
     let machine = Machine::of(config);
     let node = machine.node_id().ok().filter(|_| machine.is_member())?;
     admin::call(config, &STORED, [&node], &()).ok()
-}
-
-/// Waits until a coordinator knows of a pulled model, and returns the name that keeps it here, if any.
-pub(super) fn await_verdict(config: &Config, model: &ModelName) -> Option<String> {
-    let verdict = wait_for(LISTING_TIMEOUT, || {
-        let Some(stored) = stored(config) else {
-            // No coordinator can say, so there is nothing to wait for.
-            return Some(None);
-        };
-        stored.into_iter().find(|own| own.model == *model).map(|own| own.taken_name)
-    });
-    verdict.flatten()
 }
 
 /// The problem and its remedy.

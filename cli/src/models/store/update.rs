@@ -37,6 +37,7 @@ pub(super) fn served(config: &Config) -> Served {
     Served {
         models,
         is_read_only: machine.has_removed_coordinator()
+            || machine.has_removal_notice()
             || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
 }

@@ -131,6 +131,11 @@ async fn identify<B: Backend>(
     next: Next,
 ) -> Response<Body> {
     let path = request.uri().path();
+    if backend.is_removed() && !matches!(path, "/healthz" | "/health") {
+        let text = "this coordinator was removed from the cluster: ask your operator for the team's new URL";
+        return plain(request.uri(), StatusCode::SERVICE_UNAVAILABLE, "coordinator_removed", text);
+    }
+
     let operator = match backend.access().operators().authenticate(&request) {
         Ok(operator) => operator,
         // A page whose session has ended signs in again.

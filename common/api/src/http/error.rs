@@ -41,6 +41,7 @@ pub(crate) fn is_clients_fault(failure: &Failure) -> bool {
             | Failure::UnknownModel { .. }
             | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
+            | Failure::SlowReader
     )
 }
 
@@ -123,9 +124,10 @@ impl RetryCause {
             {
                 None
             }
-            Failure::NodeLost => Some(Self::NodeLost),
+            Failure::NodeLost | Failure::SlowReader => Some(Self::NodeLost),
             Failure::EngineLost
             | Failure::StepFailed { .. }
+            | Failure::DeviceFailed { .. }
             | Failure::TimedOut { .. }
             | Failure::CloudLost { .. }
             | Failure::NoCloud { .. }
@@ -386,7 +388,10 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
             (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "cluster_unreachable")
         }
         Failure::CloudLost { .. } => (StatusCode::BAD_GATEWAY, "service_unavailable_error", "cloud_lost"),
-        Failure::StepFailed { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "step_failed"),
+        Failure::SlowReader => (StatusCode::REQUEST_TIMEOUT, "timeout_error", "slow_reader"),
+        Failure::StepFailed { .. } | Failure::DeviceFailed { .. } => {
+            (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "step_failed")
+        }
         Failure::Internal { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error"),
     }
 }

@@ -1,6 +1,6 @@
 //! Starts a request again from nothing when its answer is spoiled and its client has got none of it.
 
-use pomona_common::{Class, ClassReason, Failure, Request, limits};
+use pomona_common::{Failure, limits};
 
 use crate::pipeline::answers::Answers;
 use crate::pipeline::running::Running;
@@ -13,7 +13,9 @@ impl Restarts {
     /// Returns new answers after a spoiled one, or else the failure. All choices start again, since those that have
     /// finished may come from the same weights.
     pub(super) async fn after(&mut self, failure: Failure, mut running: Running) -> Result<Answers, Failure> {
-        if !failure.is_spoiled_answer() || self.0 == limits::RETRIES || running.works.iter().any(is_line) {
+        // A job runs its line again itself, and charges only the last attempt.
+        let is_job_line = running.works.iter().any(|work| work.hints.is_job_line);
+        if !failure.is_spoiled_answer() || self.0 == limits::RETRIES || is_job_line {
             return Err(failure);
         }
         self.0 += 1;
@@ -28,9 +30,4 @@ impl Restarts {
         }
         Ok(Answers::new(running))
     }
-}
-
-/// A job runs its line again itself, and charges only the last attempt.
-fn is_line(work: &Request) -> bool {
-    work.class == Class::Batch && work.class_reason == ClassReason::Endpoint
 }

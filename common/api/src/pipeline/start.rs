@@ -249,6 +249,7 @@ impl Start<'_> {
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
                 origin: self.origin,
+                is_job_line: self.caller.is_line(),
                 ..Hints::default()
             },
         }

@@ -360,7 +360,11 @@ fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &
         class_reason: admitted.class.1,
         cache_salt: caller.cache_salt(),
         pools: admitted.pools.clone(),
-        hints: Hints { origin: origin_of(backend, caller), ..Hints::default() },
+        hints: Hints {
+            origin: origin_of(backend, caller),
+            is_job_line: caller.is_line(),
+            ..Hints::default()
+        },
         ..Request::new(admitted.model.name.clone())
     }
 }

@@ -9,12 +9,19 @@ use tokio::sync::Semaphore;
 use super::*;
 
 const TOKENS: u32 = 5;
+const FLOOD_TOKENS: u32 = 2 * limits::STREAM_EVENTS as u32;
 
 #[derive(Clone, Copy)]
 enum Node {
     Healthy,
     FailsAt(u32),
     SpoiledAt(u32),
+    /// Its GPU cannot finish the prompt.
+    Hopeless,
+    /// It is silent for so long from the start.
+    StallsFor(Duration),
+    /// It generates more than the client's buffer holds.
+    Floods,
     Full,
 }
 
@@ -23,6 +30,7 @@ struct Cluster {
     nodes: Vec<Node>,
     granted: Arc<Mutex<Vec<u8>>>,
     migrations: Arc<Semaphore>,
+    began: Instant,
 }
 
 fn step_failed() -> GenerationEvent {
@@ -48,12 +56,19 @@ impl Targets for Cluster {
             Node::Healthy => (TOKENS, finished()),
             Node::FailsAt(position) => (position, step_failed()),
             Node::SpoiledAt(position) => (position, GenerationEvent::Failed(Failure::spoiled_answer())),
+            Node::Hopeless => {
+                let failure = Failure::DeviceFailed { detail: "Metal".into(), too_long: Some((900, 800)) };
+                (0, GenerationEvent::Failed(failure))
+            }
+            Node::StallsFor(stall) if self.began.elapsed() < stall => return Err(Failure::NodeLost),
+            Node::StallsFor(_) => (TOKENS, finished()),
+            Node::Floods => (FLOOD_TOKENS, finished()),
             Node::Full => {
                 return Err(Failure::Overloaded { detail: "full".into(), retry_after_s: 1 });
             }
         };
         self.granted.lock().push(target);
-        let (sender, events) = mpsc::channel(16);
+        let (sender, events) = mpsc::channel(end as usize + 1);
         for position in request.resume.len() as u32..end {
             let chunk = Chunk { position, tokens: vec![position], logprobs: Vec::new() };
             sender.try_send(GenerationEvent::Chunk(chunk)).unwrap();
@@ -75,12 +90,19 @@ impl Targets for Cluster {
     }
 }
 
+fn cluster_of(nodes: &[Node]) -> Cluster {
+    let migrations = crate::migration_permits();
+    Cluster { nodes: nodes.to_vec(), granted: Arc::default(), migrations, began: Instant::now() }
+}
+
+fn request(max_tokens: u32) -> Request {
+    Request { max_tokens, ..Request::new("m".parse().unwrap()) }
+}
+
 /// The tokens and the last event of an answer, and the nodes that granted it.
 async fn answer(nodes: &[Node]) -> (Vec<u32>, GenerationEvent, Vec<u8>) {
-    let cluster =
-        Cluster { nodes: nodes.to_vec(), granted: Arc::default(), migrations: crate::migration_permits() };
-    let request = Request { max_tokens: TOKENS, ..Request::new("m".parse().unwrap()) };
-    let mut stream = generate(&cluster, &request).await.unwrap();
+    let cluster = cluster_of(nodes);
+    let mut stream = generate(&cluster, &request(TOKENS)).await.unwrap();
     let (mut tokens, mut last) = (Vec::new(), None);
     while let Some(event) = stream.events.recv().await {
         match event {
@@ -123,4 +145,34 @@ async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
         let answered = answer(&[Node::SpoiledAt(position), Node::Healthy]).await;
         assert_eq!(answered, (Vec::from_iter(0..position), spoiled.clone(), vec![0]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hopeless_prompt_ends_engines_on_two_nodes_at_most_and_gets_the_error_at_which_agents_compact() {
+    let too_long = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 900, context: 800 });
+    assert_eq!(answer(&[Node::Hopeless]).await, (vec![], too_long.clone(), vec![0]));
+    assert_eq!(answer(&[Node::Hopeless; 4]).await, (vec![], too_long, vec![0, 1]));
+    assert_eq!(answer(&[Node::Hopeless, Node::Healthy]).await.1, finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_through_a_stall_before_its_grant_for_as_long_as_after_it() {
+    let short = Node::StallsFor(FAILOVER_TIMEOUT - Duration::from_secs(1));
+    assert_eq!(answer(&[short]).await.1, finished());
+
+    let gone = cluster_of(&[Node::StallsFor(Duration::MAX)]);
+    assert_eq!(generate(&gone, &request(TOKENS)).await.err(), Some(Failure::NodeLost));
+    assert_eq!(gone.began.elapsed(), FAILOVER_TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_falls_behind_is_told_so() {
+    let mut stream = generate(&cluster_of(&[Node::Floods]), &request(FLOOD_TOKENS)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let mut last = None;
+    while let Some(event) = stream.events.recv().await {
+        last = Some(event);
+    }
+    assert_eq!(last, Some(GenerationEvent::Failed(Failure::SlowReader)));
 }

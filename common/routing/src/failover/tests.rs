@@ -39,6 +39,8 @@ proptest! {
         let mut relay = FailoverStream::new(request(max_tokens).map_err(|e| TestCaseError::fail(e.to_string()))?, 0, NodeId::from_bits(0));
         let (mut got, mut ended, mut failovers) = (Vec::new(), false, 0u32);
         let (mut at, mut spoke) = (0, false);
+        // Lost engines, and other losses since the last new token.
+        let (mut of_engines, mut in_a_row) = (0, 0);
         for (what, len, back) in script {
             let len = len.min(max_tokens - at.min(max_tokens));
             let without_a_token = what == 1 && !spoke;
@@ -65,6 +67,7 @@ proptest! {
                 Next::Pass(GenerationEvent::Chunk(chunk)) => {
                     prop_assert_eq!(chunk.position as usize, got.len());
                     got.extend(chunk.tokens);
+                    in_a_row = 0;
                 }
                 Next::Pass(other) => return Err(TestCaseError::fail(format!("{other:?} passed"))),
                 Next::Last(GenerationEvent::Finished { accounting, .. }) => {
@@ -75,12 +78,14 @@ proptest! {
                     ended = true;
                 }
                 Next::Last(_) => {
-                    prop_assert!(failovers == MAX_FAILOVERS || without_a_token, "given up before its time");
+                    prop_assert!(of_engines + in_a_row == MAX_FAILOVERS || without_a_token, "given up before its time");
                     ended = true;
                 }
                 Next::Wait => {}
                 Next::Move => {
                     failovers += 1;
+                    *if what == 1 { &mut of_engines } else { &mut in_a_row } += 1;
+                    prop_assert!(of_engines + in_a_row <= MAX_FAILOVERS);
                     prop_assert_eq!(relay.rest().resume.len(), got.len());
                     prop_assert!(!without_a_token, "it would kill another engine");
                     relay.failed_over(failovers, NodeId::from_bits(failovers.into()));
@@ -92,7 +97,6 @@ proptest! {
                 break;
             }
         }
-        prop_assert!(failovers <= MAX_FAILOVERS);
         let undisturbed: Vec<u32> = (0..got.len() as u32).map(token).collect();
         prop_assert_eq!(got, undisturbed);
     }
@@ -270,5 +274,23 @@ fn a_parked_request_moves_a_bounded_number_of_times() -> Result<(), pomona_commo
     relay.note_parking(&GenerationEvent::Granted);
     assert!(!relay.is_behind_model(), "it has a slot");
     assert!(matches!(relay.leave_parking(), Next::Last(GenerationEvent::Failed(_))));
+    Ok(())
+}
+
+#[test]
+fn new_tokens_restore_the_failovers_unless_engines_died_under_the_answer()
+-> Result<(), pomona_common::id::IdError> {
+    let bystander = Failure::not_loaded(&"m".parse()?, "its engine restarts");
+    for (failure, expected) in [(Failure::NodeLost, 9), (bystander, 9), (Failure::EngineLost, MAX_FAILOVERS)]
+    {
+        let mut stream = FailoverStream::new(request(99)?, 0, NodeId::from_bits(0));
+        let moves = (0..9).take_while(|position| {
+            stream.on_event(chunk(*position, 1));
+            let next = stream.on_event(GenerationEvent::Failed(failure.clone()));
+            stream.failed_over(0, NodeId::from_bits(0));
+            next == Next::Move
+        });
+        assert_eq!(moves.count() as u32, expected, "{failure}");
+    }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The events of an answer as older releases know them.
 
-use pomona_common::protocol_versions::PREFILLS_SINCE;
+use pomona_common::protocol_versions::{DEVICE_FAILURES_SINCE, PREFILLS_SINCE};
 use pomona_common::{Failure, GenerationEvent, TextPart};
 
 use super::release::Release;
@@ -11,6 +11,16 @@ pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64)
     if matches!(event, GenerationEvent::Prefill { .. }) && protocol < PREFILLS_SINCE {
         return GenerationEvent::Progress;
     }
+
+    let event = match event {
+        GenerationEvent::Failed(failure) if protocol < DEVICE_FAILURES_SINCE => {
+            GenerationEvent::Failed(match failure {
+                Failure::SlowReader => Failure::internal(failure.to_string()),
+                other => other.for_clients(),
+            })
+        }
+        event => event,
+    };
 
     let Some(release) = Release::of(protocol) else {
         return event;
@@ -48,6 +58,20 @@ mod tests {
         assert_eq!(event_for(prefill.clone(), 28, 0), prefill);
         for protocol in [21, 27] {
             assert_eq!(event_for(prefill.clone(), protocol, 0), GenerationEvent::Progress);
+        }
+    }
+
+    #[test]
+    fn peers_of_0_5_1_get_a_failure_of_the_gpu_or_a_slow_reader_as_one_that_they_know() {
+        let of_gpu = |too_long| Failure::DeviceFailed { detail: "Metal".into(), too_long };
+        for (failure, older) in [
+            (of_gpu(Some((9, 8))), Failure::ContextExceeded { tokens: 9, context: 8 }),
+            (of_gpu(None), Failure::StepFailed { detail: "Metal".into() }),
+            (Failure::SlowReader, Failure::internal(Failure::SlowReader.to_string())),
+        ] {
+            let event = GenerationEvent::Failed(failure);
+            assert_eq!(event_for(event.clone(), 29, 0), event);
+            assert_eq!(event_for(event, 28, 0), GenerationEvent::Failed(older));
         }
     }
 

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use pomona_common::machine::report::EngineReport;
 use pomona_common::request::context_fit::ContextFit;
-use pomona_common::{Class, Fallback, NodeId, Request, Task};
+use pomona_common::{Class, NodeId, Request, Task};
 use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge};
 
 use super::cluster::{Cluster, NodeSnapshot};
+use crate::fallback::RequestScope;
 
 /// Cached prefixes of the request's prompt, from [`Affinity::hits`](pomona_routing::Affinity::hits).
 type Hits = BTreeMap<NodeId, PrefixHit>;
@@ -27,11 +28,10 @@ impl Cluster<'_> {
     /// the model is back.
     pub fn planned(&self, request: &Request) -> Vec<Candidate> {
         let state = self.state;
-        let list = state.fallback(request.class);
         let mut candidates = Vec::new();
         for node in &self.nodes {
             if state.is_planned_on(&request.model, node.id)
-                && let Some(rank) = self.rank(request, &list, node)
+                && let Some(rank) = self.rank(request, node)
             {
                 candidates.push(Candidate {
                     node: node.id,
@@ -55,22 +55,20 @@ impl Cluster<'_> {
     }
 
     fn loaded(&self, request: &Request, hits: &Hits) -> Vec<Candidate> {
-        let list = self.state.fallback(request.class);
         let record = self.state.catalogue.get(&request.model);
         let memory = PromptMemory::of(request, record.map_or(0, |record| record.kv_bytes_per_token));
-        self.nodes.iter().filter_map(|node| self.candidate(request, &list, memory, hits, node)).collect()
+        self.nodes.iter().filter_map(|node| self.candidate(request, memory, hits, node)).collect()
     }
 
     fn candidate(
         &self,
         request: &Request,
-        list: &Fallback,
         memory: PromptMemory,
         hits: &Hits,
         node: &NodeSnapshot,
     ) -> Option<Candidate> {
         let state = self.state;
-        let rank = self.rank(request, list, node)?;
+        let rank = self.rank(request, node)?;
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let loaded = engine.models.get(&request.model)?;
         let of_class = sequences_of_class(request, engine);
@@ -111,11 +109,11 @@ impl Cluster<'_> {
     }
 
     /// A node's position in the fallback list; `None` if it must not be asked.
-    pub(super) fn rank(&self, request: &Request, list: &Fallback, node: &NodeSnapshot) -> Option<usize> {
-        if node.is_outdated || node.is_blind || node.is_closed_to(request) {
+    pub(crate) fn rank(&self, request: &Request, node: &NodeSnapshot) -> Option<usize> {
+        if node.is_outdated || node.is_blind {
             return None;
         }
-        self.state.rank(list, (&request.model, &request.pools), node.id)
+        self.state.rank_for(RequestScope::of(request), node.id, node.audience)
     }
 }
 

@@ -46,11 +46,6 @@ pub struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// Whether the request must not go to this node, for its owner's sake or the request's own.
-    pub(crate) fn is_closed_to(&self, request: &Request) -> bool {
-        !self.audience.includes(request.hints.origin) || request.hints.excluded.contains(&self.id)
-    }
-
     pub(crate) fn has_loaded(&self, model: &ModelName) -> bool {
         let engine = self.report.as_ref().and_then(|report| report.engine.as_ref());
         engine.is_some_and(|engine| engine.models.contains_key(model))

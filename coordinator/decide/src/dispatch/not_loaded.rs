@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{Failure, ModelName, NodeId, Request};
+use pomona_common::{Audience, Failure, ModelName, NodeId, Request};
 
 use super::cluster::Cluster;
+use crate::fallback::RequestScope;
 
 impl Cluster<'_> {
     /// The refusal of a request that its fallback list, its pools or the model's privacy keeps from all planned nodes.
@@ -14,7 +15,8 @@ impl Cluster<'_> {
         let list = state.fallback(*class);
         let connected = self.nodes.iter().map(|node| node.id);
         let holders: Vec<NodeId> = connected.filter(|id| state.is_planned_on(model, *id)).collect();
-        if holders.iter().any(|id| state.rank(&list, (model, pools), *id).is_some()) {
+        let scope = RequestScope { excluded: &[], ..RequestScope::of(request) };
+        if holders.iter().any(|id| state.rank_for(scope, *id, Audience::Team).is_some()) {
             return None;
         }
         let detail = if holders.iter().any(|id| state.reaches(model, pools, *id)) {
@@ -32,15 +34,14 @@ impl Cluster<'_> {
     /// The refusal of a request whose permitted nodes are all blind. The endpoint then answers without the images.
     pub fn refusal_of_images(&self, request: &Request) -> Option<Failure> {
         let state = self.state;
-        let list = state.fallback(request.class);
         let mut names = Vec::new();
         for node in &self.nodes {
             let has_model = node.has_loaded(&request.model) || state.is_planned_on(&request.model, node.id);
-            if !has_model || !node.audience.includes(request.hints.origin) {
+            if !has_model {
                 continue;
             }
 
-            match state.rank(&list, (&request.model, &request.pools), node.id) {
+            match state.rank_for(RequestScope::of(request), node.id, node.audience) {
                 None => {}
                 Some(_) if node.is_blind => names.push(state.node_name(node.id)),
                 Some(_) => return None,

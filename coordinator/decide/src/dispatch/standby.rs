@@ -7,6 +7,7 @@ use pomona_common::{MachineRole, NodeId, Request};
 use pomona_routing::standby::{NoCopy, Turn, has_private_key, refuses_copy};
 
 use super::cluster::{Cluster, NodeSnapshot};
+use crate::fallback::RequestScope;
 use crate::state::ClusterState;
 
 impl ClusterState {
@@ -58,16 +59,14 @@ impl Cluster<'_> {
     /// another target would have to write the whole conversation again.
     fn takes_copy(&self, node: &NodeSnapshot, turn: &Request) -> bool {
         let state = self.state;
-        let list = state.fallback(turn.class);
         // Only an engine with a KV cache reports a context, and only for a loaded model.
         let has_room = node.context.is_some() && ContextFit::of(turn, node.context).refusal().is_none();
         has_room
             && node.protocol >= STAGES_SINCE
             && !node.is_outdated
-            && !node.is_closed_to(turn)
             && !is_on_battery(node)
             && !state.availability(node.id, self.now_s).is_draining()
-            && state.rank(&list, (&turn.model, &turn.pools), node.id).is_some()
+            && state.rank_for(RequestScope::of(turn), node.id, node.audience).is_some()
     }
 }
 

@@ -4,6 +4,7 @@ use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{NodeId, Request};
 
 use super::cluster::Cluster;
+use crate::fallback::RequestScope;
 
 impl Cluster<'_> {
     /// The stopped nodes that a request may use, unless it [is served](Self::is_served) without them.
@@ -20,10 +21,9 @@ impl Cluster<'_> {
 
     /// Whether a connected node that is to keep the model can take the request.
     pub fn is_served(&self, request: &Request) -> bool {
-        let list = self.state.fallback(request.class);
         self.nodes.iter().any(|node| {
             self.keeps(request, node.id)
-                && self.rank(request, &list, node).is_some()
+                && self.rank(request, node).is_some()
                 && ContextFit::of(request, node.context).refusal().is_none()
         })
     }
@@ -40,8 +40,6 @@ impl Cluster<'_> {
     }
 
     fn may_use(&self, request: &Request, node: NodeId) -> bool {
-        let list = self.state.fallback(request.class);
-        let rank = self.state.rank(&list, (&request.model, &request.pools), node);
-        rank.is_some() && !request.hints.excluded.contains(&node) && !self.declines(node, request)
+        self.state.rank_for(RequestScope::of(request), node, self.audience(node)).is_some()
     }
 }

@@ -1,7 +1,7 @@
 //! Finds the models that one node gives up for a request, or why they stay.
 
 use pomona_common::machine::capacity::RESERVE_NOW_BYTES;
-use pomona_common::{Class, ClassReason, MachineRole, ModelName, ModelRecord, NodeId, Request};
+use pomona_common::{Class, MachineRole, ModelName, ModelRecord, NodeId, Request};
 
 use crate::planner::fit::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
@@ -18,8 +18,7 @@ pub(super) struct MemoryClaim {
 
 impl MemoryClaim {
     pub(super) fn of(request: &Request, ingress: Option<NodeId>) -> Self {
-        let is_line = request.class == Class::Batch && request.class_reason == ClassReason::Endpoint;
-        Self { class: request.class, is_line, ingress }
+        Self { class: request.class, is_line: request.hints.is_job_line, ingress }
     }
 
     /// The claim that it has once no more urgent class uses the models in its way.
@@ -95,8 +94,11 @@ impl<'a> Planning<'a> {
         }
 
         let is_busy = site.node.busy.contains(held);
-        let is_in_use = if claim.is_line {
+        let is_in_use = if claim.is_line && site.node.uses.is_none() {
+            // A node up to 0.5.0 does not tell, so the model's use in the whole cluster counts.
             is_busy || !self.is_settled(held)
+        } else if claim.is_line {
+            is_busy || self.most_urgent_user(site, held).is_some()
         } else if site.node.lacks_turns {
             is_busy
         } else {
@@ -109,7 +111,7 @@ impl<'a> Planning<'a> {
     fn most_urgent_user(&self, site: &Site<'a>, held: &ModelName) -> Option<Class> {
         match site.node.uses.as_ref()?.get(held) {
             Some(reported) => reported.class,
-            // The request for which it was just planned may be an editor's.
+            // A model that was just planned has no reported use yet. Assume that an editor wants it.
             None => (!self.is_settled(held) && site.serves(held)).then_some(Class::Interactive),
         }
     }

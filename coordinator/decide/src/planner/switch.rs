@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use pomona_common::{ModelName, ModelRecord, NodeId, Request};
 
+use crate::fallback::RequestScope;
 use crate::planner::Planning;
 use crate::planner::fit::Site;
 use crate::planner::giving_way::MemoryClaim;
@@ -174,10 +175,7 @@ impl<'a> Planning<'a> {
     }
 
     fn may_answer(&self, site: &Site<'a>, request: &Request) -> bool {
-        let list = self.state.fallback(request.class);
-        site.node.audience.includes(request.hints.origin)
-            && !request.hints.excluded.contains(&site.id)
-            && self.state.rank(&list, (&request.model, &request.pools), site.id).is_some()
+        self.state.rank_for(RequestScope::of(request), site.id, site.node.audience).is_some()
     }
 
     /// The further nodes that could answer the request once they have unloaded other models; none if any has room.

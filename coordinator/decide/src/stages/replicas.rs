@@ -119,14 +119,11 @@ impl Cluster<'_> {
     fn stage_engine<'a>(&self, search: Search<'_>, node: &'a NodeSnapshot) -> Option<&'a EngineReport> {
         let (state, request, id) = (self.state, search.request, node.id);
         let engine = node.report.as_ref()?.engine.as_ref()?;
-        let list = state.fallback(request.class);
         let is_allowed = state.nodes.get(&id)?.role == MachineRole::Rack
-            && state.rank(&list, (&request.model, &request.pools), id).is_some()
-            && !search.avoid.contains(&id)
-            && !node.is_closed_to(request);
+            && self.rank(request, node).is_some()
+            && !search.avoid.contains(&id);
         let is_able = node.protocol >= STAGES_SINCE
             && engine.models.contains_key(&request.model)
-            && !node.is_outdated
             && ContextFit::of(request, node.context).refusal().is_none();
         let is_free = node.in_flight == 0
             && !node.report_age.is_late()

@@ -109,13 +109,56 @@ fn a_laptops_model_gives_way_only_to_its_own_requests() {
 }
 
 #[test]
-fn lines_of_jobs_keep_the_hold() {
+fn lines_of_jobs_keep_the_hold_on_a_node_that_reports_no_uses() {
     let mut world = World::crowded(MachineRole::Laptop, &[8, 8]);
-    let line = Request { class: Class::Batch, class_reason: ClassReason::Endpoint, ..Request::new(name(1)) };
+    world.node_1().uses = None;
     world.now_s += 119;
-    world.assert_refused(&line, Some(1), "is in use");
+    world.assert_refused(&job_line(), Some(1), "is in use");
     world.now_s += 1;
-    assert!(matches!(world.switch(&line, Some(1)), Some(Switch::Step(_))));
+    assert!(matches!(world.switch(&job_line(), Some(1)), Some(Switch::Step(_))));
+}
+
+fn job_line() -> Request {
+    let mut line =
+        Request { class: Class::Batch, class_reason: ClassReason::Endpoint, ..Request::new(name(1)) };
+    line.hints.is_job_line = true;
+    line
+}
+
+/// A rack node whose loaded model is in demand somewhere, and was last used there by this class.
+fn used_by(class: Option<Class>) -> World {
+    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
+    let used = pomona_common::protocol::model_use::ModelUse { class, idle_s: 30 };
+    world.node_1().uses = Some([(name(0), used)].into());
+    world
+}
+
+#[test]
+fn lines_judge_a_models_use_on_the_node_and_not_in_the_cluster() {
+    assert!(matches!(used_by(None).switch(&job_line(), None), Some(Switch::Step(_))));
+    used_by(Some(Class::Batch)).assert_refused(&job_line(), None, "is in use");
+}
+
+#[test]
+fn all_ways_to_name_a_class_get_the_same_turn() {
+    for user in [None, Some(Class::Batch), Some(Class::Interactive)] {
+        let world = used_by(user);
+        for class in Class::ALL {
+            let named_by =
+                |class_reason| world.switch(&Request { class, class_reason, ..Request::new(name(1)) }, None);
+            for reason in [
+                ClassReason::ServiceTier,
+                ClassReason::Default,
+                ClassReason::Priority,
+                ClassReason::Client,
+                ClassReason::Alias,
+                ClassReason::Key,
+                ClassReason::Endpoint,
+            ] {
+                assert_eq!(named_by(reason), named_by(ClassReason::Header), "{class} by {reason:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pomona_clocks::wall_s;
 use pomona_common::machine::capacity::MemoryBudget;
-use pomona_common::{BatchOwner, Class, ModelName, ModelRecord, NodeId};
-use pomona_decide::{ClusterState, NodeInventory};
+use pomona_common::{Audience, BatchOwner, ModelName, ModelRecord, NodeId};
+use pomona_decide::{ClusterState, NodeInventory, RequestScope};
 
 use crate::nodes::inventory::inventory;
 use crate::nodes::sessions::Sessions;
@@ -86,7 +86,9 @@ impl Members {
                 same.any(|record| before.contains(record))
             });
             if let Some(engine) = capacity.as_ref().and_then(|capacity| capacity.engine.as_ref()) {
-                member.contexts.extend(engine.contexts.clone());
+                let snapshot = connected.snapshot();
+                let admitted = |model: &ModelName| Some((model.clone(), snapshot.admitted_context(model)?));
+                member.contexts.extend(engine.contexts.keys().filter_map(admitted));
             }
             member.inventory = inventory;
             member.is_present = true;
@@ -96,13 +98,14 @@ impl Members {
     pub(super) fn room(&self, state: &ClusterState, owner: BatchOwner, model: &ModelRecord) -> Room {
         let key = owner.key().and_then(|key| state.keys.keys.get(&key));
         let pools = key.map(|key| key.terms.reach()).unwrap_or_default();
-        let list = state.fallback(Class::Batch);
+        // A machine whose owner declines is a closed holder.
+        let scope = RequestScope::of_batch(&model.name, &pools, None);
         let policy = state.placement.policies.get(&model.name);
         let mut holders = Vec::new();
         for (node, record) in &state.nodes {
             let is_allowed = record.approved
                 && policy.is_none_or(|policy| policy.is_in_pool(record.role))
-                && state.rank(&list, (&model.name, &pools), *node).is_some();
+                && state.rank_for(scope, *node, Audience::Team).is_some();
             if is_allowed {
                 holders.extend(self.holder(state, *node, model, state.job_origin(owner)));
             }

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::KeyTerms;
-use pomona_common::{BatchOwner, Class, ModelName, NodeId};
-use pomona_decide::ClusterState;
+use pomona_common::{Audience, BatchOwner, Class, ModelName, NodeId};
+use pomona_decide::{ClusterState, RequestScope};
 
 use super::shares::{Demand, Destination};
 use crate::nodes::sessions::Sessions;
@@ -43,10 +43,11 @@ fn capacities(
     destination: &Destination,
     origin: Option<NodeId>,
 ) -> Vec<Capacity> {
-    let (list, now_s) = (state.fallback(Class::Batch), wall_s());
+    let now_s = wall_s();
     let nodes = sessions.all().into_iter().filter_map(|(id, connected)| {
         let model = destination.model.as_ref()?;
-        state.rank(&list, (model, &destination.pools), id)?;
+        // Lines that run on a declining node still count.
+        state.rank_for(RequestScope::of_batch(model, &destination.pools, origin), id, Audience::Team)?;
         let report = connected.snapshot().report.clone()?;
         let engine = report.engine.as_ref();
         let engine = engine.filter(|engine| engine.models.contains_key(model))?;

@@ -88,6 +88,7 @@ impl OwnStatus {
         node.version = Some(env!("CARGO_PKG_VERSION").to_owned());
         node.report = Some(self.reporter.latest().borrow().report.clone());
         node.capacity = Some(Arc::new(self.supervisor.capacity()));
+        node.gpu_limits.clone_from(&self.supervisor.view().borrow().gpu_limits);
         node.prefills = self.supervisor.prefills();
         node.comfort_watts = self.instructions.borrow().comfort;
         node.derive_state();

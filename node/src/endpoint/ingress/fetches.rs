@@ -11,17 +11,25 @@ use super::Ingress;
 impl Ingress {
     /// Fetches the tokenizer and chat template.
     pub(crate) async fn fetch_text(&self, model: &ModelName) -> Result<TextBundle, Failure> {
-        for (number, session) in self.nearest_coordinators() {
+        let mut bundle = self.ask_for_text(model).await;
+        if bundle.is_none() && self.coordinators.may_have_stalled() {
+            bundle = self.ask_for_text(model).await;
+        }
+        bundle.ok_or_else(|| self.not_in_reach(model))
+    }
+
+    async fn ask_for_text(&self, model: &ModelName) -> Option<TextBundle> {
+        for (number, session) in self.nearest_coordinators().await {
             match pomona_dispatch::fetch_text(&session, model).await {
-                Ok(bundle) => return Ok(bundle),
+                Ok(bundle) => return Some(bundle),
                 Err(error) => tracing::warn!(coordinator = number, %error, "failed to fetch the tokenizer"),
             }
         }
-        Err(self.not_in_reach(model))
+        None
     }
 
     pub(crate) async fn fetch_sampling(&self, model: &ModelName) -> Option<SamplingDefaults> {
-        for (_, session) in self.nearest_coordinators() {
+        for (_, session) in self.nearest_coordinators().await {
             if let Some(defaults) = pomona_dispatch::fetch_sampling(&session, model).await {
                 return Some(defaults);
             }
@@ -32,7 +40,7 @@ impl Ingress {
     pub(crate) async fn fetch_vision(&self, model: &ModelName) -> VisionAnswer {
         let mut peers = Vec::new();
         let mut too_old = None;
-        for (number, session) in self.nearest_coordinators() {
+        for (number, session) in self.nearest_coordinators().await {
             match pomona_dispatch::fetch_vision(&session, model).await {
                 Some(Ok(vision)) => return Ok(vision),
                 // It says more than a coordinator that reaches no node with the model.
@@ -44,8 +52,10 @@ impl Ingress {
         Err(too_old.unwrap_or_else(|| pomona_dispatch::why_no_vision(model, &peers)))
     }
 
-    /// The connected coordinators by number, nearest first.
-    fn nearest_coordinators(&self) -> Vec<(u64, Session)> {
+    /// The connected coordinators by number, nearest first. Waits for one that may only have stalled.
+    async fn nearest_coordinators(&self) -> Vec<(u64, Session)> {
+        self.coordinators.await_stalled().await;
+
         let attempts = self.attempts(Class::Interactive, LocalModel::Absent, &[]);
         let sessions = attempts.into_iter().filter_map(|attempt| match attempt.target {
             IngressTarget::Coordinator(number) => Some((number, self.coordinators.session(number)?)),

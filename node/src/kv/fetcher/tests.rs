@@ -85,7 +85,7 @@ impl Cluster {
         tasks.spawn(weights_server.clone().run(stop.clone()));
 
         let (session, control) = connect(&authority, TARGET, &coordinator, Purpose::Control).await;
-        let coordinators = Coordinators::new(&[]);
+        let coordinators = Coordinators::new(&[], crate::cluster::removals::Removals::default());
         let mut guard = coordinators.began(&session).unwrap();
         guard.mark_accepted(&session);
         let credentials = Arc::new(Credentials::Authority {

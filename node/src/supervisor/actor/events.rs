@@ -8,6 +8,7 @@ use pomona_node_decide::reload::Remedy;
 
 use super::Actor;
 use crate::engines::tuning::{blame_last_step, has_running_trial};
+use crate::supervisor::device_failures::DeviceLoss;
 use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
 use crate::supervisor::models::SecondOutcome;
@@ -90,10 +91,12 @@ impl Actor {
         }
 
         // Without a target nothing is written: the folder may be about to be deleted.
-        let loss = self.device_failures.take_loss(self.has_models());
-        let has_lost_compiler = loss.as_ref().is_some_and(|loss| loss.fault() == DeviceFault::LostCompiler);
+        let loss = self.device_failures.take_loss(&self.sequences.running(), self.has_models());
+        let clears_variants = loss
+            .as_ref()
+            .is_some_and(|loss| loss.fault() == DeviceFault::LostCompiler || loss.is_out_of_memory());
         let in_trial = self.ended_in_trial();
-        let has_dropped_variant = !has_lost_compiler && self.blame_variants(&exit);
+        let has_dropped_variant = !clears_variants && self.blame_variants(&exit);
         let suspect = if in_trial || has_dropped_variant {
             Suspect::Trial
         } else if self.models.is_loading_second() {
@@ -104,6 +107,11 @@ impl Actor {
         if matches!(suspect, Suspect::Model(_)) {
             self.engine.count_crash(&exit, loss.as_ref(), self.sequences.are_any_answering());
         }
+        if let Suspect::Model(Some(model)) = suspect
+            && let Some(cause) = loss.as_ref().and_then(DeviceLoss::kill_cause).filter(|_| !exit.is_kill())
+        {
+            self.kills.on_lack_of_memory(model, cause);
+        }
         let counted = self.kills.on_engine_exit(&exit, suspect);
         tracing::warn!(
             status = ?exit.status,
@@ -113,9 +121,12 @@ impl Actor {
             sequences = self.sequences.len(),
             "engine ended"
         );
+
+        let limits = self.device_failures.gpu_limits();
+        self.settings.limit_memory(limits.memory, self.status.memory_use(), None, &self.shared.machine);
         self.status.on_engine_exit();
         self.models.on_engine_exit();
-        self.sequences.on_engine_exit(exit.was_closed, loss.as_ref());
+        self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
         self.publish();
     }
 
@@ -139,6 +150,8 @@ impl Actor {
             return;
         };
         if self.models.on_loaded(model, engine) {
+            // Before the first answer, so that no command finds a model that answers and is not listed.
+            engine.ask_for_report();
             self.shared.prompts.forget(model);
             self.sequences.resume_parked(model, &mut self.models, engine);
             // The target may have changed while it loaded.
@@ -202,6 +215,13 @@ impl Actor {
             return;
         }
         if let GenerationEvent::Finished { accounting, .. } = &mut event {
+            // An answer that was stopped before its first token has not passed its prompt.
+            if let Some(request) =
+                self.sequences.request(sequence).filter(|_| accounting.completion_tokens > 0)
+            {
+                let reached = accounting.prompt_tokens.saturating_add(accounting.completion_tokens);
+                self.device_failures.on_answer(&request.model, reached);
+            }
             let slo = self.settings.interactive_slo();
             self.sequences.account(sequence, accounting, &slo, &self.shared.prompts);
         }

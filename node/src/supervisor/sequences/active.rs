@@ -14,6 +14,7 @@ use tokio_util::sync::DropGuard;
 use tracing::Span;
 
 use crate::kv::sockets::KvSockets;
+use crate::supervisor::device_failures::RunningSequence;
 use crate::supervisor::machine_now::{MachineNow, MeteredSlot};
 use crate::supervisor::process::EngineProcess;
 
@@ -81,6 +82,10 @@ impl Active {
             slot: None,
             watcher,
         }
+    }
+
+    pub(super) fn as_running(&self, sequence: u64) -> RunningSequence<'_> {
+        RunningSequence { sequence, request: &self.request, has_answered: self.has_answered }
     }
 
     pub(super) fn is_copy(&self) -> bool {

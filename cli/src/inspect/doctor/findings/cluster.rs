@@ -135,6 +135,8 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
         ));
     }
     match &facts.status {
+        // Its state is out of date. `processes::stopped` has the remedy.
+        Some(Ok(status)) if facts.is_coordinator && status.is_of_removed_coordinator() => {}
         Some(Ok(status)) => {
             all.extend(raft(facts, what, status));
             if all.is_empty() {
@@ -185,8 +187,7 @@ fn of_item(what: &'static str, item: Item) -> Finding {
 }
 
 fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
-    let items = [rules::raft(status), rules::missing_coordinators(&status.coordinators)].concat();
-    let mut all = Vec::from_iter(items.into_iter().map(|item| of_item(what, item)));
+    let mut all = Vec::from_iter(rules::coordinators(status).into_iter().map(|item| of_item(what, item)));
     if facts.is_coordinator && facts.is_laptop && status.coordinators.len() > 1 {
         all.push(finding(
             Level::Warning,

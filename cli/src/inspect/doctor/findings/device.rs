@@ -1,6 +1,6 @@
 //! The finding about the GPU's latest failure.
 
-use pomona_common::machine::device_failure::DeviceFault;
+use pomona_common::machine::device_failure::{DeviceFault, is_out_of_memory};
 use pomona_node::device_record::DeviceRecord;
 use pomona_report::document::grouped;
 
@@ -15,7 +15,7 @@ pub(super) fn failure(facts: &Facts) -> Option<Finding> {
         ..=1 => String::new(),
         engines => format!(", in {engines} engines in a row"),
     };
-    let found = format!("{}{repeats}: {}", record.fault.summary(), record.message);
+    let found = format!("{}{repeats}: {}", record.summary(), record.message);
     Some(finding(level, "GPU", found, advice(record, &facts.setup.restart_commands())))
 }
 
@@ -26,6 +26,9 @@ fn advice(record: &DeviceRecord, restart: &str) -> String {
         }
         DeviceFault::LostCompiler if record.engines > 1 => format!("restart Pomona: {restart}"),
         DeviceFault::LostCompiler => "nothing: a new engine has taken over".to_owned(),
+        DeviceFault::Other if is_out_of_memory(&record.message) => {
+            "the engine takes less for half an hour; if it happens again, close other programs, or use a smaller model".to_owned()
+        }
         DeviceFault::Other => "if it happens again, run `pomona selftest`".to_owned(),
     };
     match record.limits.first_keys() {

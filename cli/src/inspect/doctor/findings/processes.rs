@@ -1,5 +1,6 @@
 //! Findings about what runs on this machine, and about the states of the cluster's nodes.
 
+use pomona_admin::attention::cluster::CONFIRM_REMOVAL;
 use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::engine_crashes;
 use pomona_admin::shell_word;
@@ -18,6 +19,10 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     if facts.has_removed_coordinator {
         let remedy = facts.setup.removed_coordinator_remedy();
         return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
+    }
+    if facts.has_removal_notice {
+        let found = "another coordinator says that it was removed, so it serves nobody";
+        return Some(finding(Level::Bad, COORDINATOR_HERE, found, CONFIRM_REMOVAL));
     }
     if let Some(address) = facts.original_coordinator {
         let found = format!("it did not start, as its state folder is a copy of the one at {address}");
@@ -62,6 +67,19 @@ pub(super) fn unlisted(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// An update or a restore that has ended before its last step.
+pub(super) fn unfinished_work(facts: &Facts) -> Vec<Finding> {
+    let update = facts.has_unfinished_update.then(|| {
+        let found = "an update is unfinished, so this machine may be stopped or drained";
+        finding(Level::Bad, "update", found, "run the same `pomona update` again")
+    });
+    let restore = facts.has_unfinished_restore.then(|| {
+        finding(Level::Bad, "restore", "a restore is unfinished", "run the same `pomona restore` again")
+    });
+
+    update.into_iter().chain(restore).collect()
+}
+
 pub(super) fn crashing_engine(facts: &Facts) -> Option<Finding> {
     let crashes = engine_crashes(facts.own.as_ref()?.report.as_ref()?)?;
     Some(finding(
@@ -75,7 +93,8 @@ pub(super) fn crashing_engine(facts: &Facts) -> Option<Finding> {
 /// The states that need attention. Those of other nodes do not make this machine broken.
 pub(super) fn node_states(facts: &Facts) -> Vec<Finding> {
     let is_own = |node: &NodeStatus| facts.own.as_ref().is_some_and(|own| own.id == node.id);
-    let listed = facts.status.iter().flatten().flat_map(|status| &status.nodes);
+    let current = facts.status.iter().flatten().filter(|status| !status.is_of_removed_coordinator());
+    let listed = current.flat_map(|status| &status.nodes);
     let others = listed.filter(|node| !is_own(node));
     let has_verdict = stopped(facts).is_some() || crashing_engine(facts).is_some();
     let own = facts.own.iter().filter(|_| !has_verdict);

@@ -336,6 +336,7 @@ fn blocked_last_copy_is_broken_only_on_a_rented_node() {
             bytes: 1,
             nodes: vec!["studio".into()],
             awaits_owner: false,
+            copied_bytes: None,
             copying_to: None,
             blocked: Some("no other node".into()),
         });

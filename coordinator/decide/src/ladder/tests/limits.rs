@@ -1,6 +1,6 @@
 //! Limits, their bands, and how long a rest is.
 
-use pomona_common::Fallbacks;
+use pomona_common::{Class, Fallbacks};
 
 use super::*;
 use crate::records::sets::Revision;

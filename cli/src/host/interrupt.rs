@@ -4,12 +4,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_PENDING: AtomicBool = AtomicBool::new(false);
 
-pub(super) fn watch() -> anyhow::Result<()> {
-    crate::host::runtime::on_interrupt(|| IS_PENDING.store(true, Ordering::Relaxed))
+/// Runs `acknowledge` at once at Ctrl-C or SIGTERM.
+pub(crate) fn watch(acknowledge: fn()) -> anyhow::Result<()> {
+    crate::host::runtime::on_interrupt(move || {
+        IS_PENDING.store(true, Ordering::Relaxed);
+        acknowledge();
+    })
 }
 
 /// Fails once after Ctrl-C: the steps that undo the work must still run.
-pub(super) fn check() -> Result<(), Interrupted> {
+pub(crate) fn check() -> Result<(), Interrupted> {
     match IS_PENDING.swap(false, Ordering::Relaxed) {
         true => Err(Interrupted),
         false => Ok(()),
@@ -17,7 +21,7 @@ pub(super) fn check() -> Result<(), Interrupted> {
 }
 
 #[derive(Debug)]
-pub(super) struct Interrupted;
+pub(crate) struct Interrupted;
 
 impl std::fmt::Display for Interrupted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
