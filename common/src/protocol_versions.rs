@@ -123,6 +123,6 @@ pub const FACTS_SINCE: u16 = 28;
 /// Requests that wait for their model on a node (`GenerationEvent::Parked`, `Hints::awaits_place`).
 pub const PARKING_SINCE: u16 = 28;
 
-// 29
+// 29: 6e623ce4
 /// The failures `Failure::DeviceFailed` and `Failure::SlowReader`.
 pub const DEVICE_FAILURES_SINCE: u16 = 29;
