@@ -13,7 +13,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader, so nothing can be changed there. See `pomona coordinator list`."
+          summary: "{{ $labels.instance }} has no leader with a quorum, so nothing can be changed there. See `pomona coordinator list`."
 
       # A node is lost when no coordinator has it.
       - alert: PomonaNodeLost
@@ -22,6 +22,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The {{ $labels.role }} Mac {{ $labels.name }} is lost. See `pomona nodes`, and run `pomona doctor` there."
+
+      # Without the label `state`, so that a change between the two states does not start the wait again.
+      - alert: PomonaNodeCannotAnswer
+        expr: max by (node, name, role) (pomona_node_state{state=~"crashing|degraded"}) and on (node) pomona_node_expected == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.role }} Mac {{ $labels.name }} is connected, but cannot run its models. See `pomona nodes`, and run `pomona doctor` there."
 
       # Requests at the coordinators' endpoints and at the nodes' own. Every coordinator reports all nodes.
       - record: pomona:request_outcomes:rate3m

@@ -66,3 +66,16 @@ tests:
     promql_expr_test:
       - { eval_time: 7m, expr: 'count_over_time(ALERTS{alertstate="firing"}[7m])', exp_samples: [] }
       - { eval_time: 13m, expr: *firing, exp_samples: [{ labels: '{alertname="PomonaNoLeader"}', value: 1 }] }
+
+  - name: a connected Mac that cannot answer fires while it is expected, whichever of the two states it has
+    interval: 1m
+    input_series:
+      - { series: 'pomona_node_state{instance="a",node="1",name="mini",role="rack",state="crashing"}', values: 1x5 stale }
+      - { series: 'pomona_node_state{instance="a",node="1",name="mini",role="rack",state="degraded"}', values: _x6 1x6 stale }
+      - { series: 'pomona_node_expected{instance="a",node="1"}', values: 1x15 }
+      - { series: 'pomona_node_state{instance="a",node="3",name="air",role="laptop",state="degraded"}', values: 1x15 }
+      - { series: 'pomona_node_expected{instance="a",node="3"}', values: 0x15 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing, exp_samples: [] }
+      - { eval_time: 11m, expr: *firing, exp_samples: [{ labels: '{alertname="PomonaNodeCannotAnswer",name="mini"}', value: 1 }] }
+      - { eval_time: 14m, expr: ALERTS, exp_samples: [] }
