@@ -57,7 +57,7 @@ pub(crate) fn is_updated_on(world: &World, expected: &Expected, machine: usize, 
     Ok(())
 }
 
-fn answering_version(endpoint: Endpoint, model: usize) -> Result<usize, String> {
+pub(crate) fn answering_version(endpoint: Endpoint, model: usize) -> Result<usize, String> {
     let text = granted(endpoint, &body(model, PROMPT, 1))?.read_to_string();
     let answer: Value = serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default();
     match answer["usage"]["prompt_tokens"].as_u64() {

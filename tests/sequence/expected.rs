@@ -204,7 +204,10 @@ impl Expected {
             | Kind::JumpClock
             | Kind::CutPower
             | Kind::FillDisk
-            | Kind::GoPrivate => {}
+            | Kind::GoPrivate
+            | Kind::FormerCoordinator
+            | Kind::Stall
+            | Kind::SignalCommand => {}
         }
         if step.kind.changes_members() {
             self.backup = None;

@@ -1,6 +1,8 @@
 //! Faults of machines. Each is injected, named by `doctor`, and remedied; the usual checks follow.
 
 use std::fs;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use crate::expected::Expected;
 use crate::failure::{Outcome, fail};
@@ -15,6 +17,11 @@ const JUMPS_S: [i64; 4] = [3 * HOUR_S, -3 * HOUR_S, -HOUR_S, 40 * 24 * HOUR_S];
 const CHANGE: &str = "token create";
 /// A coordinator's files have spare room for some commits.
 const CHANGES_ON_FULL_DISK: usize = 5;
+/// Longer than the silence after which a session ends.
+const STALL: Duration = Duration::from_secs(3);
+/// Every wait for a stalled machine lasts longer. A later refusal shows only that this machine is busy.
+const SHORTEST_WAIT: Duration = Duration::from_secs(5);
+const SIGNALS: [&str; 4] = ["INT", "TERM", "HUP", "KILL"];
 
 pub(crate) fn inject(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
     match step.kind {
@@ -25,6 +32,8 @@ pub(crate) fn inject(world: &mut World, expected: &Expected, step: &Step) -> Out
             Ok(())
         }
         Kind::FillDisk => fill_disk(world, expected, step),
+        Kind::Stall => stall(world, expected, step),
+        Kind::SignalCommand => signal_backup(world, step),
         other => panic!("{other:?} is no fault"),
     }
 }
@@ -102,4 +111,45 @@ fn fill_disk(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
     fs::remove_file(filler).unwrap();
     assert!(world.mounted.as_ref().unwrap().resize(DISK_BYTES));
     Ok(())
+}
+
+fn stall(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
+    let mut others = expected.team();
+    others.retain(|&machine| machine != step.subject);
+    let endpoint = step.choose(&world.endpoints(expected, &others));
+    let Some((endpoint, model)) = endpoint.zip(step.choose(&expected.wanted_models())) else {
+        return Ok(());
+    };
+
+    world.freeze(step.subject);
+    let (answer, took) = std::thread::scope(|scope| {
+        let began = Instant::now();
+        let asking = scope.spawn(move || (chats::answering_version(endpoint, model), began.elapsed()));
+        std::thread::sleep(STALL);
+        world.thaw();
+        asking.join().unwrap()
+    });
+
+    match answer {
+        Err(refusal) if took < SHORTEST_WAIT => fail("a request waits through a stall", refusal),
+        _ => Ok(()),
+    }
+}
+
+fn signal_backup(world: &mut World, step: &Step) -> Outcome {
+    let (file, signal) = (world.path("signalled.backup"), step.choose(&SIGNALS).unwrap());
+    let mut command = world.machines[step.at].command(&["backup", file.to_str().unwrap()]);
+    let mut backup = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+
+    let delay = Duration::from_millis(step.variant as u64 % 499);
+    world.note(step.at, &format!("`pomona backup` gets SIG{signal} after {delay:?}"));
+    std::thread::sleep(delay);
+    pomona_tests::send(signal, backup.id());
+    backup.wait().unwrap();
+
+    if !file.exists() {
+        world.run(step.at, "backup signalled.backup")?;
+    }
+    let (is_whole, _, errors) = pomona_tests::Machine::empty().pomona(&["restore", file.to_str().unwrap()]);
+    if is_whole { Ok(()) } else { fail("a backup is whole or absent", errors) }
 }

@@ -12,6 +12,7 @@ mod engine;
 mod expected;
 mod failure;
 mod faults;
+mod former_coordinator;
 mod isolation;
 mod jobs;
 mod owners;

@@ -8,7 +8,7 @@ use crate::expected::{Expected, Part};
 use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
-use crate::{chats, checks, faults, jobs, owners, refusals};
+use crate::{chats, checks, faults, former_coordinator, jobs, owners, refusals};
 
 /// Longer than the silence after which a node is lost.
 const FREEZE: Duration = Duration::from_secs(3);
@@ -74,9 +74,15 @@ pub(crate) fn perform(world: &mut World, expected: &Expected, step: &Step) -> Ou
             signal(world, expected, step);
             return Ok(());
         }
-        Kind::LoseQuorum | Kind::JumpClock | Kind::CutPower | Kind::FillDisk => {
+        Kind::LoseQuorum
+        | Kind::JumpClock
+        | Kind::CutPower
+        | Kind::FillDisk
+        | Kind::Stall
+        | Kind::SignalCommand => {
             return faults::inject(world, expected, step);
         }
+        Kind::FormerCoordinator => return former_coordinator::returns(world, expected, step),
         Kind::GoPrivate => return owners::go_private(world, expected, step),
         Kind::Submit | Kind::SubmitWithKey => return jobs::submit(world, expected, step),
         Kind::Cancel => return cancel(world, expected, step),

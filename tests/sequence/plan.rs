@@ -178,10 +178,12 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         Kind::Evict => expected.drained.is_none_or(|machine| rented.contains(&machine)),
         // A machine that is away would bring the model back.
         Kind::RemoveModel | Kind::KillAll => are_all_present,
-        Kind::JumpClock | Kind::CutPower | Kind::FillDisk => are_all_present,
+        Kind::JumpClock | Kind::CutPower | Kind::FillDisk | Kind::FormerCoordinator => are_all_present,
         // A machine has to be left that can report it.
         Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
-        Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate => is_calm,
+        Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate | Kind::Stall => {
+            is_calm
+        }
         // A second lost disk could have the other copy of a job's data.
         Kind::Restore => is_calm && !expected.has_lost_disk,
         Kind::Submit => accepts_uploads(expected),
@@ -201,7 +203,7 @@ fn places(expected: &Expected, kind: Kind) -> Vec<usize> {
     let mut places = match kind {
         Kind::PullUnchanged | Kind::Submit | Kind::SubmitWithKey => expected.team(),
         Kind::PullWithoutGrant | Kind::CommandWithoutGrant => expected.present(|part| !part.operates()),
-        Kind::AddCoordinator | Kind::Promote | Kind::Backup => {
+        Kind::AddCoordinator | Kind::Promote | Kind::Backup | Kind::SignalCommand => {
             expected.present(|part| part == Part::Coordinator)
         }
         _ => expected.present(Part::operates),
@@ -227,11 +229,17 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             vec![expected.machine_count]
         }
         Kind::Promote => expected.present(|part| matches!(part, Part::Rack | Part::Laptop)),
-        Kind::Move | Kind::LoseQuorum => expected.present(|part| part == Part::Coordinator),
-        Kind::Evict => expected.present(|part| part == Part::Rented),
-        Kind::Drain | Kind::Restart | Kind::Kill | Kind::Freeze | Kind::JumpClock | Kind::FillDisk => {
-            expected.present(|_| true)
+        Kind::Move | Kind::LoseQuorum | Kind::FormerCoordinator => {
+            expected.present(|part| part == Part::Coordinator)
         }
+        Kind::Evict => expected.present(|part| part == Part::Rented),
+        Kind::Drain
+        | Kind::Restart
+        | Kind::Kill
+        | Kind::Freeze
+        | Kind::JumpClock
+        | Kind::FillDisk
+        | Kind::Stall => expected.present(|_| true),
         Kind::SwitchOff | Kind::FallAsleep => {
             let keeps_quorum = expected.coordinator_count() == MAX_COORDINATORS;
             expected.present(|part| keeps_quorum || part != Part::Coordinator)
@@ -243,7 +251,12 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
         Kind::CreateKey => vec![expected.secret_count],
         Kind::RotateKey | Kind::LimitKey | Kind::RevokeKey => expected.keys.keys().copied().collect(),
         Kind::Cancel => Vec::from_iter(expected.jobs.keys().next_back().copied()),
-        Kind::Backup | Kind::KillAll | Kind::CutPower | Kind::Mistake | Kind::CommandWithoutGrant => vec![0],
+        Kind::Backup
+        | Kind::KillAll
+        | Kind::CutPower
+        | Kind::Mistake
+        | Kind::CommandWithoutGrant
+        | Kind::SignalCommand => vec![0],
     }
 }
 

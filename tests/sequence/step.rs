@@ -52,11 +52,25 @@ pub(crate) enum Kind {
     FillDisk,
     /// An owner declines the team, and uses two private models that do not fit together.
     GoPrivate,
+    /// A further coordinator is removed or given up while it is off, misses a revocation, and starts again.
+    FormerCoordinator,
+    /// A machine stands still for some seconds, while a client asks at another one.
+    Stall,
+    /// A backup gets a signal, and is repeated.
+    SignalCommand,
 }
 
 /// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
-pub(crate) const FAULTS: [Kind; 5] =
-    [Kind::LoseQuorum, Kind::JumpClock, Kind::CutPower, Kind::FillDisk, Kind::GoPrivate];
+pub(crate) const FAULTS: [Kind; 8] = [
+    Kind::LoseQuorum,
+    Kind::JumpClock,
+    Kind::CutPower,
+    Kind::FillDisk,
+    Kind::GoPrivate,
+    Kind::FormerCoordinator,
+    Kind::Stall,
+    Kind::SignalCommand,
+];
 
 /// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
 pub(crate) const KINDS: [(Kind, usize); 34] = [
@@ -139,6 +153,8 @@ impl Kind {
                 | Self::LoseQuorum
                 | Self::CutPower
                 | Self::GoPrivate
+                | Self::FormerCoordinator
+                | Self::Stall
         )
     }
 }

@@ -61,7 +61,7 @@ pub(crate) struct World {
     pub(crate) vision: Option<Vision>,
     /// The machine whose disk the plan fills.
     filled_machine: Option<usize>,
-    /// Its state folder, which is unmounted before the machine deletes it.
+    /// The filled machine's state folder, which is unmounted before the machine deletes it.
     pub(crate) mounted: Option<Mounted>,
     pub(crate) machines: Vec<Machine>,
     /// What each machine has synced; empty except on Linux.
