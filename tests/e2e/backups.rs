@@ -103,7 +103,8 @@ fn a_surviving_member_restores_the_cluster_and_keeps_its_models() {
     mini.pull_model();
     mini.join(&desk, &["token", "create", "--role", "rack", "--name", "mini"]);
     mini.start_node("echo");
-    let answers = |port| post_to(port, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200;
+    let answers =
+        |port| Client { port, key: "none" }.call("POST", "/v1/chat/completions", &greedy("Hi", 1)).0 == 200;
     eventually("the cluster answers", SOON, || answers(desk.coordinator));
 
     // Two schedules may begin together.

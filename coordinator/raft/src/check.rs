@@ -47,7 +47,9 @@ mod tests {
     #[test]
     fn whole_databases_pass_unchanged_and_damaged_ones_fail() {
         let folder = tempfile::tempdir().unwrap();
-        crate::recover(folder.path(), 1, |_| Vec::new()).unwrap();
+        let create = |name| Database::create(folder.path().join(name)).unwrap();
+        state_machine::replace(&create(STATE_FILE), &state_machine::Applied::default()).unwrap();
+        LogStore::new(create(LOG_FILE).into(), None).unwrap();
 
         for name in [LOG_FILE, STATE_FILE] {
             let file = folder.path().join(name);

@@ -3,6 +3,7 @@
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
 use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
 use pomona_common::machine::gate_counters::Speeds;
+use pomona_common::machine::gpu_limits::{GpuLimits, LengthLimit, MemoryLimit};
 use pomona_common::machine::launch_limits::Launch;
 use pomona_common::machine::report::{ClassReport, EngineReport, ModelProgress, NodeReport};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
@@ -58,6 +59,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         owner_messages(),
         facts_and_waits(),
         device_messages(),
+        removals_and_gpu_limits(),
     ]
     .concat()
 }
@@ -364,6 +366,25 @@ fn speed_messages() -> Vec<Vec<u8>> {
     ]
 }
 
+fn removals_and_gpu_limits() -> Vec<Vec<u8>> {
+    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into() };
+    let gpu_limits = GpuLimits {
+        lengths: [(model().name, LengthLimit { tokens: 8, left_s: 300 })].into(),
+        memory: Some(MemoryLimit { percent: 75, left_s: 1800 }),
+    };
+    let too_long = Failure::DeviceFailed { detail: "d".into(), too_long: Some((9, 8)) };
+
+    vec![
+        framed(
+            1,
+            &CoordinatorMessage::Facts(Box::new(CoordinatorFacts { removed, ..CoordinatorFacts::default() })),
+        ),
+        framed(0, &NodeMessage::Facts(Box::new(NodeFacts { gpu_limits, ..NodeFacts::default() }))),
+        framed(3, &GenerationEvent::Failed(too_long)),
+        framed(3, &GenerationEvent::Failed(Failure::SlowReader)),
+    ]
+}
+
 fn facts_and_waits() -> Vec<Vec<u8>> {
     let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
     let facts = NodeFacts {
@@ -377,18 +398,13 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
     let withheld = CoordinatorFacts {
         withheld: [model().name].into(),
         lacks_models: true,
-        has_keys: false,
-        removed: RemovedCoordinators { epoch: 1, numbers: [2].into() },
+        ..CoordinatorFacts::default()
     };
     vec![
         framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
         framed(0, &NodeMessage::Facts(Box::new(facts))),
         framed(1, &CoordinatorMessage::Facts(Box::new(withheld))),
         framed(3, &GenerationEvent::Parked { behind: Some(model().name) }),
-        framed(
-            3,
-            &GenerationEvent::Failed(Failure::DeviceFailed { detail: "d".into(), too_long: Some((9, 8)) }),
-        ),
     ]
 }
 

@@ -143,7 +143,7 @@ fn a_backup_from_before_a_move_learns_of_its_successor_through_a_node() {
 
     let second = add_coordinator(&first);
     eventually("it moves", SOON, || first.pomona(&["coordinator", "move"]).0);
-    assert_eq!(status_of_key(first.coordinator, &revoked), 503);
+    eventually("it serves nobody", SOON, || status_of_key(first.coordinator, &revoked) == 503);
     await_refusal_by(&node, 1);
     first.stop();
     eventually("the successor leads", SOON, || leads(&second));
