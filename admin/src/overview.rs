@@ -54,6 +54,9 @@ pub struct Migration {
     pub to: NodeId,
     /// Tokens generated before the move.
     pub tokens: usize,
+    /// The state of the former node that explains the move, such as "was hot".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

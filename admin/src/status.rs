@@ -152,10 +152,13 @@ pub struct NodeStatus {
     /// Numbers of the requests that wait there for models which are not loaded.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parked: BTreeMap<ModelName, u32>,
+    /// The models that its engine is loading.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loading: Vec<ModelName>,
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
-    /// Its power budget.
+    /// The node's power budget.
     pub comfort_watts: Option<Watts>,
     /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
     pub state: Option<NodeState>,
@@ -274,6 +277,7 @@ impl NodeStatus {
             model_speeds: ModelSpeeds::new(),
             prefills: Vec::new(),
             parked: BTreeMap::new(),
+            loading: Vec::new(),
             gpu_limits: GpuLimits::default(),
             comfort_watts: None,
             state: None,

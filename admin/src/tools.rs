@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use pomona_common::ModelTask;
+use pomona_common::request::context_fit::agent_output_tokens;
 use serde::Serialize;
 use serde_json::Map;
 
@@ -26,8 +27,6 @@ pub const URL_VARIABLE: &str = "POMONA_URL";
 pub const ROOT_VARIABLE: &str = "POMONA_CACERT";
 /// Without any key the tools would send the user's own, or ask to log in.
 pub const NO_KEY: &str = "none";
-/// What Claude Code and OpenCode ask for by default.
-const MAX_OUTPUT_TOKENS: u32 = 32_000;
 /// At Claude Code's `high`, or a template's own default, a first turn can think for minutes.
 const REASONING_EFFORT: &str = "medium";
 
@@ -81,7 +80,7 @@ impl Tool {
         }
     }
 
-    /// Its name at npm.
+    /// The tool's package at npm.
     pub fn package(self) -> &'static str {
         match self {
             Self::Claude => "@anthropic-ai/claude-code",
@@ -102,7 +101,7 @@ impl Tool {
     /// Context in which it can read some files before it shortens the conversation.
     pub fn working_context(self) -> u32 {
         match self {
-            // It keeps 13,000 tokens free beside those of the answer.
+            // Claude Code keeps 13,000 tokens free beside those of the answer.
             Self::Claude => 48_000,
             Self::Codex | Self::OpenCode => 32_000,
         }
@@ -187,9 +186,8 @@ impl Tool {
 }
 
 impl Target {
-    /// The tools keep this much of the context free for an answer.
     fn output_tokens(&self) -> u32 {
-        (self.context / 8).clamp(1, MAX_OUTPUT_TOKENS)
+        agent_output_tokens(self.context)
     }
 }
 

@@ -235,7 +235,7 @@ pub(crate) enum Command {
     Accept(Accept),
     /// Measure a model's speed and energy on this machine, alone or against another server; --json makes a report.
     ///
-    /// It loads the model in a node of its own, and leaves the cluster and its caches as they are.
+    /// The benchmark loads the model in a node of its own, and leaves the cluster and its caches as they are.
     Bench(Bench),
     /// Show or export the evidence of acceptance runs and gates.
     Ticket {
@@ -275,7 +275,7 @@ pub(crate) enum Command {
     Doctor,
     /// Test the engine, a cluster, the sensors and the network on this machine; --report makes a bug report.
     ///
-    /// It downloads nothing, and uses a temporary folder and ports of its own.
+    /// The test downloads nothing, and uses a temporary folder and ports of its own.
     Selftest {
         /// Also write a bug report to this file, without prompts, addresses or names, even if the test fails.
         #[arg(long, value_name = "FILE")]

@@ -4,6 +4,7 @@ pub(crate) mod backup;
 mod former_coordinator;
 pub(crate) mod join;
 pub(crate) mod leave;
+pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod uninstall;
 pub(crate) mod up_service;

@@ -42,7 +42,7 @@ use host::log_rotation;
 use host::settings::{self, Process};
 use inference::{batch, chat, launch};
 use inspect::{doctor, logs, nodes, page, selftest, status, why};
-use lifecycle::{backup, join, leave, run, uninstall, up_service, update};
+use lifecycle::{backup, join, leave, restore, run, uninstall, up_service, update};
 use measure::{accept, bench, report, tickets};
 use models::{aliases, plan, sampling, search, stop, store, truncate};
 use policy::{audit, clouds, fallback, gates, keys, knobs, operators, slo};
@@ -177,7 +177,7 @@ fn dispatch(config: &Config, arguments: Arguments, progress: &Progress) -> anyho
         Command::Down { .. } => run::down(config),
         Command::Logs(options) => logs::run(config, &options),
         Command::Backup { file: archive } => backup::back_up((config, file), &archive, json),
-        Command::Restore { file: archive } => backup::restore((config, file), &archive, json),
+        Command::Restore { file: archive } => restore::restore((config, file), &archive, json),
         Command::Doctor => doctor::run(config, json),
         Command::Status { all } => status::show(config, all, json),
         Command::Ps => status::ps(config, json),

@@ -49,7 +49,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("tls.certificate", &["POMONA_TLS_CERTIFICATE"], |c| Field::OptionalPath(&mut c.tls.certificate),
         "file of your own certificate for HTTPS; reloaded on a change"),
     row("tls.key", &["POMONA_TLS_KEY"], |c| Field::OptionalPath(&mut c.tls.key),
-        "file of that certificate's private key"),
+        "file of that certificate's secret key"),
     row("quic.listen", &["POMONA_QUIC"], |c| Field::Address(&mut c.quic),
         "UDP address at which nodes reach this coordinator"),
     row("quic.node", &["POMONA_NODE_QUIC"], |c| Field::Address(&mut c.node_quic),

@@ -1,6 +1,6 @@
 //! A request as it travels from an endpoint to an engine.
 //!
-//! Its fields are sent by name, so the names here are part of the protocol. A field of [`Hints`] only makes an answer
+//! A request's fields are sent by name, so the names here are part of the protocol. A field of [`Hints`] only makes an answer
 //! faster or cheaper, and a peer that does not know it skips it. Every other field is a *need*: a peer that does not
 //! know it refuses the request, so an optional one is sent only when it is set.
 
@@ -124,7 +124,7 @@ pub enum Seek {
     /// Any target that accepts the request.
     #[default]
     Any,
-    /// One that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
+    /// A target that starts at once and is not shedding, draining or excluded; for non-batch work not a personal machine
     /// either. Otherwise the current target keeps the answer.
     Better,
     /// As `Better`, but only this node, which was warmed up.

@@ -31,6 +31,7 @@ use crate::dispatch::clouds::Clouds;
 use crate::nodes::connected::InFlight;
 use crate::nodes::inventory::{inventory, is_stale};
 use crate::nodes::sessions::Sessions;
+use crate::nodes::status::reason_for_move;
 
 /// Time limit for a node's grant or refusal. Its engine gives that after the running slice or interactive step.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -388,7 +389,9 @@ impl Targets for Dispatcher {
     }
 
     fn moved(&self, rest: &Request, from: NodeId, to: NodeId) {
-        self.moves.add(rest, from, to);
+        let reported =
+            self.sessions.get(from).filter(|node| node.session.is_open()).map(|node| node.snapshot());
+        self.moves.add(rest, (from, to), reason_for_move(&self.replica.known(), from, reported.as_deref()));
     }
 
     fn migrations(&self) -> &Semaphore {

@@ -181,7 +181,7 @@ impl Node {
     /// Returns when a rented node has left: nothing of the cluster is on this machine, and the
     /// coordinators had a moment to hear of it.
     pub async fn departed(&self) {
-        // It ends with this node only.
+        // The lease's sender ends with this node only.
         let _ = self.lease.gone().wait_for(|gone| *gone).await;
         tokio::time::sleep(DEPARTURE_NOTICE_TIME).await;
     }

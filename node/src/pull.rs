@@ -22,9 +22,11 @@ mod tower;
 mod transfer;
 mod wheel;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use std::{fs, io};
 
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::protocol::control::TextBundle;
@@ -50,6 +52,7 @@ use self::staging::{Staging, check_disk, is_resumable};
 pub use self::wheel::{Index, Wheel};
 use crate::store::{NameCollision, check_name, next_folder, record, unpack_folder};
 
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Begins [`PullError::Unreachable`] in every version.
 const UNREACHABLE: &str = "cannot reach";
 
@@ -88,7 +91,7 @@ pub enum PullError {
     /// What was pulled is not a model that can run.
     #[error("the model cannot be used")]
     Store(#[from] StoreError),
-    /// Its configuration or header rules the model out.
+    /// The model's configuration or header rules it out.
     #[error("the model cannot be used, so its weights are not downloaded: {0}")]
     Unsupported(String),
     /// Both numbers are bytes.
@@ -118,6 +121,23 @@ pub struct Progress {
     pub done: u64,
     /// Bytes in all; 0 when not known.
     pub total: u64,
+}
+
+/// Watches the new file grow, because only the system's own copy can clone a file on APFS.
+fn copy_with_progress(from: &Path, to: &Path, show: &mut dyn FnMut(u64)) -> io::Result<u64> {
+    let (finished, outcome) = mpsc::sync_channel(1);
+    std::thread::scope(|scope| {
+        scope.spawn(move || finished.send(fs::copy(from, to)));
+
+        loop {
+            show(length(to));
+            match outcome.recv_timeout(COPY_POLL_INTERVAL) {
+                Ok(copied) => return copied,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(ended) => return Err(io::Error::other(ended)),
+            }
+        }
+    })
 }
 
 impl PullError {
@@ -263,12 +283,17 @@ impl Puller {
         let named = files.iter().map(|file| (folder.join(file), stored_name(file)));
         let head = mtp_head::in_folder(folder, &model).map(|file| (file, mtp::FILE));
         let copies: Vec<_> = named.chain(head).collect();
-        check_disk(&self.models, copies.iter().map(|(from, _)| length(from)).sum())?;
+        let total = copies.iter().map(|(from, _)| length(from)).sum();
+        check_disk(&self.models, total)?;
         Staging::run(&self.models, name, |staging| {
             staging.retain(|_| false)?;
+            let mut copied = 0;
             for (from, stored) in &copies {
                 let to = staging.path.join(stored);
-                fs::copy(from, &to).map_err(io_error(&to))?;
+                let mut show = |bytes| {
+                    progress(Progress { file: format!("copying {stored}"), done: copied + bytes, total })
+                };
+                copied += copy_with_progress(from, &to, &mut show).map_err(io_error(&to))?;
             }
             normalize_encoder(&staging.path, &Provenance::of_path(folder, name.as_str()))?;
             self.settle(name, staging, None, progress)

@@ -304,7 +304,7 @@ impl SessionContext {
 
     /// This node's identity toward a coordinator. Renews the certificate first if it expired during a sleep.
     async fn identity(&self, address: SocketAddr) -> Result<Identity, LinkError> {
-        // One at a time: a second coordinator, asked right after a renewal, would take this node for one that has
+        // Renewals run one at a time: a second coordinator, asked right after a renewal, would take this node for one that has
         // returned once more.
         let _one = self.renewing.lock().await;
         let identity = self.credentials.identity(self.id)?;

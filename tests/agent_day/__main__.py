@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# They have `scale_models` and `ports`.
+# The two folders have `scale_models` and `ports`.
 sys.path += [str(ROOT / "xtask/mlx"), str(ROOT / "tests/real_size")]
 
 from ports import LOOPBACK
@@ -30,7 +30,7 @@ from days import DAYS, Step
 FULL_FILE_LINES = 150
 # The time of a replay grows with the square of its conversation's length.
 RECORDED_FILE_LINES = 10
-# Its requests have reasoning, which the other template ignores.
+# The recording's requests have reasoning, which the other template ignores.
 RECORDED_MODEL = "qwen3.6"
 BIN = "node_modules/.bin"
 

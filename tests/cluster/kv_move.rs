@@ -69,7 +69,7 @@ pub(crate) fn run(scale: Scale) -> Value {
 
     let with_new_rack = |name: &str, measure: &dyn Fn() -> Value| {
         let rack = start_node(&coordinator, Machine::on_lan(&hosts[2]), "rack", 1);
-        // Its first request loads the tokenizer and warms up the engine.
+        // A node's first request loads the tokenizer and warms up the engine.
         ask(&rack, rack.node, &chat("", &["Hello"], 1));
         wait_for_disk_cache(&laptop);
         let mut figures = measure();

@@ -133,7 +133,7 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
         (vec![&url, "--slots", "0"], "between 1 and 256"),
         (vec![&own], "Pomona's own endpoint"),
         (vec![&url, "--name", "a b"], "`a b` is not a valid model name"),
-        // That one is in the node's own store.
+        // This model is in the node's own store.
         (vec![&url], "already a model in this machine's store"),
     ] {
         let (ok, _, errors) = home.pomona(&[&["engine", "adopt"], &arguments[..]].concat());
@@ -151,7 +151,7 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
     let body = asking(SERVED, "Hi", 6);
     let own = server.post("/v1/chat/completions", &greedy("Hi", 6)).1;
     is_served(&home, content(&own), &body);
-    // It is the node's engine, and watched as that: its own is gone.
+    // The server counts as the node's engine, and the node's own engine has ended.
     eventually("the report says so", SOON, || {
         let report = &node(&home)["report"];
         let (engine, memory) = (&report["engine"], &report["machine"]["engine"]["rss"]);
@@ -172,7 +172,7 @@ fn adopted_server_serves_and_sheds_like_the_engine() {
 
     a_hot_machine_is_relieved(&home, &script, &url, content(&own));
 
-    // It ends, and comes back: the model with it.
+    // The model goes with its server, and comes back with it.
     server.kill_and_restart();
     is_served(&home, content(&own), &body);
     assert!(home.pomona(&["engine", "release"]).0);
@@ -286,6 +286,6 @@ fn ollama_is_adopted() {
     body["messages"] = crate::stand_ins::long_history(3000);
     let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &body);
     assert_eq!((status, &answer["error"]["code"]), (400, &json!("context_length_exceeded")), "{answer}");
-    // Its runner would outlive a killed server.
+    // Ollama's runner would outlive a killed server.
     assert!(ollama(&["stop", TAGGED]).output().unwrap().status.success());
 }

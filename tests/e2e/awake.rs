@@ -49,7 +49,7 @@ impl Host {
         eventually(&format!("{} is {state:?}", self.name), SOON, || self.mac.wakefulness() == state);
     }
 
-    /// Its third report comes after it has decided several times.
+    /// The node's third report comes after it has decided several times.
     fn may_sleep(&self, desk: &Host) {
         eventually("it reports", SOON, || {
             seen(&desk.machine, self.name)["report"]["sequence"].as_u64() >= Some(3)

@@ -149,7 +149,7 @@ fn a_second_copy_that_does_not_fit_beside_the_node_is_refused() {
 #[test]
 fn each_variant_gets_a_trial_that_changes_no_record() {
     let mut machine = crate::metal_paths::machine("metal-on-cpu", |_| {});
-    // Their trials have long contexts.
+    // The trials of these variants have long contexts.
     machine.set("POMONA_ENGINE_DISABLE", "folded-attention,forced-attention");
     machine.set("POMONA_KV_BUDGET_MIB", "256");
     let (ok, out, errors) = bench(&machine, "--json --contexts 256 --tokens 8 --streams 1 --rounds 1");

@@ -83,7 +83,7 @@ fn cluster_survives_losing_its_founding_coordinator() {
     assert!(second.pomona(&["coordinator", "remove", "1"]).0);
     eventually("the dead one votes no more", SOON, || voters(&third) == [2, 3]);
     first.start_coordinator();
-    // It was down when it was removed, and no other one follows it.
+    // The founder was down when it was removed, and learns that from the others.
     eventually("the removed one can change nothing", SOON, || {
         let (ok, _, errors) = first.pomona(&["token", "create"]);
         assert!(!ok, "a removed coordinator made a token");

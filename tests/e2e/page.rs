@@ -61,7 +61,7 @@ fn start_coordinator(hub: &Hub) -> Machine {
     coordinator
 }
 
-/// Its readings come from a file of its name on the coordinator's machine.
+/// The node's readings come from a file of its name on the coordinator's machine.
 fn echo_node(coordinator: &Machine, hub: &Hub, name: &str, role: &str, watts: u16) -> Machine {
     let script = coordinator.path(name);
     sensors::write_watts(&script, watts);

@@ -78,7 +78,7 @@ fn placement_follows_policy_and_capacity() {
         (&"load".into(), &second.as_str().into())
     );
 
-    // It comes back, and one of the two goes again.
+    // The lost node comes back, and one of the two replicas goes again.
     racks[first].start_node("echo:10");
     eventually("one holds it", SOON, || holders(&coordinator).len() == 1 && loaded(&coordinator).len() == 1);
 

@@ -16,7 +16,7 @@ use crate::coordinators::{founder, three};
 
 const ECHO: &str = "echo:10";
 const MODELS: [&str; 2] = ["a", "b"];
-/// Their weights differ, so a real engine's answer shows which one it has.
+/// The versions' weights differ, so a real engine's answer shows which version it has.
 const VERSIONS: [usize; 2] = [1, 3];
 /// Gives a model of 4.2 MiB.
 const WIDTH: usize = 384;

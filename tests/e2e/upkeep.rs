@@ -174,7 +174,7 @@ fn a_killed_update_is_finished_and_a_node_uninstalls_without_its_cluster() {
     start_up(&mut cluster);
     let node = joined_node(&cluster);
     let (id, _down) = (node.node_id(), Down(&node));
-    // Its first start kills the update that started it.
+    // The new program's first start kills the update that started it.
     let package = home.pack("v2", "if mkdir \"$HOME/once\"; then kill -KILL $PPID; exit 1; fi");
     let mut killed = home.command(&node, &["update", package.to_str().unwrap(), "--yes"]);
     assert_eq!(killed.stderr(Stdio::null()).status().unwrap().code(), None);

@@ -41,7 +41,7 @@ const fn public(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(203, 0, 113, host)
 }
 
-/// Its fields end in this order.
+/// The fields end in this order.
 pub(crate) struct World {
     computers: [Computer; 5],
     _hub: HelperProcess,

@@ -33,7 +33,7 @@ TIGHTEST_MACS = [
     ("Qwen3.5-9B", Mac("M4", 24)),
     SMALLEST_RECOMMENDATION,
 ]
-# These follow every change of the engine, so a difference from the manual is no failure.
+# The modelled tables follow every change of the engine, so a difference from the manual is no failure.
 MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS)
 
 

@@ -222,7 +222,7 @@ impl Cluster {
         serde_json::from_str(&out).unwrap_or_else(|_| panic!("{arguments:?}: {out}"))
     }
 
-    /// That command, not started yet.
+    /// A `pomona` command, not started yet.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(programs().join("pomona"));
         host::calm_sensors(&mut command, &self.state.path().join("pomona.toml"));

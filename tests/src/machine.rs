@@ -170,7 +170,7 @@ impl Machine {
         resources::rss_kib(self.pid()).expect("its memory")
     }
 
-    /// Its highest value since the start, or since [`Machine::reset_peak_rss`].
+    /// The highest resident memory since the start, or since [`Machine::reset_peak_rss`].
     pub fn peak_rss_kib(&self) -> u64 {
         resources::peak_rss_kib(self.pid()).expect("its memory")
     }

@@ -190,7 +190,7 @@ fn crate_dependencies_follow_the_layering() {
         let ours = direct[name].iter().filter(|dep| dep.starts_with("pomona"));
         assert!(ours.eq(["pomona-common", "pomona-routing"]), "{name}");
     }
-    // It links that crate for the types of the admin API, but cannot call it.
+    // The node links that crate for the types of the admin API, but cannot call it.
     assert!(!direct["pomona-node"].contains("pomona-decide"));
     assert!(!transitive("pomona").contains("mlx-rs"), "only the engine links MLX");
 }
@@ -292,7 +292,8 @@ fn no_todo_markers_remain() {
 fn every_variable_that_is_read_is_documented() {
     let pages = ["docs/reference/configuration.md", "docs/development/tests.md"];
     let text = pages.map(|page| fs::read_to_string(root().join(page)).unwrap()).concat();
-    for name in pomona_cluster_config::variable_names() {
+    // `POMONA_ENGINE_TRY` is accepted for the sake of old services, and has no effect.
+    for name in pomona_cluster_config::variable_names().filter(|name| *name != "POMONA_ENGINE_TRY") {
         assert!(text.contains(&format!("`{name}`")), "{name} is in none of {pages:?}");
     }
 }

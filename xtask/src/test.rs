@@ -113,7 +113,7 @@ pub(crate) fn test(
     let selected = since.map_or(Ok(TestSelection::All), TestSelection::since)?;
     report.step("set-up", if kind.is_none() { mlx::ensure } else { mlx::ensure_for_packages })?;
 
-    // Their clients are so many that the tests themselves have to be optimised.
+    // The clients of the two scenarios are so many that the tests themselves have to be optimised.
     let profile = if matches!(kind, Some(Kind::Cluster | Kind::Crowd)) { RELEASE } else { CI };
     let mut build = || report.step("build", || Built::build(profile));
     let usual = |tiers, selected| UsualTests { tiers, selected, is_full: kind == Some(Kind::Full) };

@@ -59,7 +59,7 @@ fn raft(status: &Status) -> Vec<Item> {
     }
     items.extend(stopped_peers(&status.coordinators));
     items.extend(distant_coordinators(&status.coordinators));
-    // One that has stopped follows no elections.
+    // A coordinator that has stopped follows no elections.
     if status.raft.leader.is_none() && status.raft.stopped.is_none() {
         items.push(Item::new(
             Bad,

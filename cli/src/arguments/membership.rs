@@ -68,7 +68,7 @@ pub(crate) struct Leave {
 
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// Which log, where both run as separate processes; the node's by default.
+    /// Show only this log, where node and coordinator are separate processes.
     #[arg(value_parser = ["node", "coordinator"])]
     pub(crate) part: Option<String>,
     /// Keep printing new lines, until Ctrl-C.

@@ -123,7 +123,7 @@ fn instructions(token: &CreatedToken, dial: Option<&HostPort>, minutes: u64) -> 
     };
     let line = format!("pomona join {} {route}", token.token);
     let grant = match operator {
-        _ if is_coordinator => "The token makes one machine a coordinator, and gives it the cluster's private key: treat it like that key.\n\
+        _ if is_coordinator => "The token makes one machine a coordinator, and gives it the cluster's CA key: treat it like that key.\n\
              Three coordinators tolerate the loss of one; of two, the second only follows."
             .to_owned(),
         Some(operator) => format!("The token admits one machine, which can then change the cluster as {operator}. Keep it secret."),

@@ -301,7 +301,7 @@ impl<'a> Delivery<'a> {
             tables::inform(&warning);
         }
         if let Err(error) = job.check().with_context(|| format!("job {id} failed")) {
-            // It may have finished some rows before.
+            // The job may have finished some rows before.
             anyhow::ensure!(job.output_file_id.is_some(), error);
             tables::complain(&error);
         }

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use pomona_cluster_config::Config;
 
 use crate::arguments::Logs;
@@ -59,11 +59,17 @@ pub(crate) fn run(config: &Config, options: &Logs) -> anyhow::Result<()> {
     let mut parts = vec![Part::Node, Part::Coordinator];
     parts.retain(|part| options.part.as_deref().is_none_or(|given| given == part.name()));
     let mut traces = Vec::from_iter(parts.into_iter().map(|part| Traces::of(config, part)));
-    traces.sort_by_key(|traces| traces.running.is_none());
-    let source = traces.into_iter().find_map(Traces::source).context(
-        "there is no log: Pomona is not running here, and no service is installed; start it with `pomona up`",
-    )?;
-    let mut reader = reader(&source, options).context(
+    if traces.iter().any(|traces| traces.running.is_some()) {
+        traces.retain(|traces| traces.running.is_some());
+    }
+    let mut sources = Vec::from_iter(traces.into_iter().filter_map(Traces::source));
+    sources.dedup();
+    ensure!(
+        !sources.is_empty(),
+        "there is no log: Pomona is not running here, and no service is installed; start it with `pomona up`"
+    );
+
+    let mut reader = reader(&sources, options).context(
         "Pomona runs in the foreground, so its log is in the terminal that started it. To keep a log, add `2>> FILE` to \
          that command, or run `pomona node install-service` (or `pomona coordinator install-service`)",
     )?;
@@ -71,16 +77,23 @@ pub(crate) fn run(config: &Config, options: &Logs) -> anyhow::Result<()> {
     Err(anyhow!("cannot run {}: {error}", reader.get_program().display()))
 }
 
-fn reader(source: &Source, options: &Logs) -> Option<Command> {
-    let (mut command, follow, target) = match source {
-        // Unlike -f, -F goes on after the log was rotated.
-        Source::File(file) => (Command::new("tail"), "-F", vec![file.as_os_str()]),
-        Source::Journal(unit) => {
-            (Command::new("journalctl"), "-f", vec!["--no-pager".as_ref(), "-u".as_ref(), unit.as_ref()])
-        }
-        Source::Foreground => return None,
-    };
-    command.args(["-n", &options.lines.to_string()]).args(options.follow.then_some(follow)).args(target);
+/// Reads all sources of the first one's kind.
+fn reader(sources: &[Source], options: &Logs) -> Option<Command> {
+    let first = sources.iter().find(|source| **source != Source::Foreground)?;
+    let is_journal = matches!(first, Source::Journal(_));
+    // Unlike -f, tail's -F goes on after the log was rotated.
+    let (program, follow) = if is_journal { ("journalctl", "-f") } else { ("tail", "-F") };
+    let mut command = Command::new(program);
+    command.args(["-n", &options.lines.to_string()]).args(options.follow.then_some(follow));
+    command.args(is_journal.then_some("--no-pager"));
+
+    for source in sources {
+        match source {
+            Source::File(file) if !is_journal => command.arg(file),
+            Source::Journal(unit) if is_journal => command.args(["-u", unit]),
+            _ => continue,
+        };
+    }
     Some(command)
 }
 
@@ -111,11 +124,26 @@ mod tests {
     #[test]
     fn log_readers_get_line_count_and_optional_follow() {
         let line = |source: Source, follow| {
-            let command = reader(&source, &Logs { part: None, follow, lines: 7 }).unwrap();
+            let command = reader(&[source], &Logs { part: None, follow, lines: 7 }).unwrap();
             format!("{command:?}").replace('"', "")
         };
         assert_eq!(line(Source::File("/a.log".into()), false), "tail -n 7 /a.log");
         assert_eq!(line(Source::File("/a.log".into()), true), "tail -n 7 -F /a.log");
         assert_eq!(line(Source::Journal("x".into()), true), "journalctl -n 7 -f --no-pager -u x");
+    }
+
+    #[test]
+    fn the_logs_of_node_and_coordinator_are_read_together() {
+        let line = |sources: [Source; 2]| {
+            let command = reader(&sources, &Logs { part: None, follow: false, lines: 7 }).unwrap();
+            format!("{command:?}").replace('"', "")
+        };
+
+        assert_eq!(line(["/a", "/b"].map(|file| Source::File(file.into()))), "tail -n 7 /a /b");
+        assert_eq!(
+            line(["a", "b"].map(|unit| Source::Journal(unit.into()))),
+            "journalctl -n 7 --no-pager -u a -u b"
+        );
+        assert_eq!(line([Source::Foreground, Source::File("/b".into())]), "tail -n 7 /b");
     }
 }

@@ -113,6 +113,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         loaded,
         format!("ready     {}", readiness(status, url)),
     ]);
+    lines.extend(loading_lines(status));
     lines.extend(status.nodes.iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(declining_lines(status));
     lines.extend(alerts(status));
@@ -128,8 +129,16 @@ fn urgent_warnings(status: &Status) -> Vec<String> {
     }
     lines.extend(by_urgency(status).into_iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(alerts(status));
+    lines.extend(loading_lines(status));
     lines.extend(declining_lines(status));
     lines
+}
+
+fn loading_lines(status: &Status) -> impl Iterator<Item = String> {
+    status
+        .nodes
+        .iter()
+        .flat_map(|node| node.loading.iter().map(|model| format!("loading   {model} on {}", node.name)))
 }
 
 fn declining_lines(status: &Status) -> impl Iterator<Item = String> {
@@ -199,6 +208,10 @@ pub(crate) fn models(config: &Config, remote: &Remote, json: bool) -> anyhow::Re
             model.usable_context.unwrap_or(record.context).to_string(),
             if view.unreachable.is_some() && is_elsewhere {
                 "unreachable".to_owned()
+            } else if holders.is_empty()
+                && status.nodes.iter().any(|node| node.loading.contains(&record.name))
+            {
+                "loading".to_owned()
             } else if holders.is_empty() {
                 "not loaded".to_owned()
             } else {
@@ -285,6 +298,8 @@ pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
             }
         }
     }
+    // On standard error, because scripts wait until the output names a model.
+    loading_lines(&view.status).filter(|_| !json).for_each(|line| tables::inform(&line));
     view.note_unreachable();
     Ok(())
 }
@@ -379,6 +394,16 @@ mod tests {
         let text = summary(&status, "URL").join("\n");
         assert!(text.contains("mini-9 is idle"), "{text}");
         assert!(!text.contains("raft") && !text.contains("1 of 1"), "{text}");
+    }
+
+    #[test]
+    fn a_model_that_is_loading_is_named_in_both_views() {
+        let mini = NodeStatus { loading: vec!["coder".parse().unwrap()], ..fixtures::node("mini", &[]) };
+        let status = Status { nodes: vec![mini], ..Status::default() };
+
+        for lines in [summary(&status, "URL"), urgent_warnings(&status)] {
+            assert!(lines.contains(&"loading   coder on mini".to_owned()), "{lines:?}");
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::host::process::stop;
 use crate::host::settings::{Published, Settings};
 use crate::host::{service, store_node};
 use crate::inspect::urls;
-use crate::lifecycle::{backup, former_coordinator, welcome};
+use crate::lifecycle::{former_coordinator, restore, welcome};
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 
@@ -202,7 +202,7 @@ async fn start(
         let is_laptop = pomona_probe::has_battery(config.probe_script.as_deref());
         let machine = (pomona_node::default_name(config), is_laptop);
         let started = Coordinator::start(config, authority, machine).await?;
-        if let Err(error) = backup::resume_node(config, started.former_node(), parts == Parts::Both) {
+        if let Err(error) = restore::resume_node(config, started.former_node(), parts == Parts::Both) {
             tracing::warn!(%error, "cannot restore this machine's node: it joins as a new one");
         }
         coordinator = Some(started);

@@ -3,7 +3,7 @@
 //! Pomona's side is a private node, started once without drafts and once with them in each round. So no request leaves
 //! the machine, no cache outlives a round, and one HTTP client times every side.
 //!
-//! That node has this machine's engine settings and tuning records, has no disk cache, and does not tune. Every second
+//! The benchmark's node has this machine's engine settings and tuning records, has no disk cache, and does not tune. Every second
 //! round runs in reverse, and each turn begins with a warm-up. All sides of a round get the same generated prompts,
 //! whose random first line defeats prefix caches. Several streams share the prompt that one stream has just cached.
 //!

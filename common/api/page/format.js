@@ -7,14 +7,20 @@ const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
 
 /** @param {number | null | undefined} value */
-export const number = (value, unit = "") =>
-  value == null ? "–" : `${(value < 10 ? PRECISE : WHOLE).format(value)}${unit && "\u00a0"}${unit}`;
+export const number = (value, unit = "") => value == null ? "–" : `${digits(value)}${unit && "\u00a0"}${unit}`;
+
+/** @param {number} value */
+const digits = (value) => value > 0 && value < 0.01 ? "<0.01" : (value < 10 ? PRECISE : WHOLE).format(value);
 
 /** @param {number} value */
 export const compact = (value) => COMPACT.format(value);
 
 /** @param {number | null | undefined} ms */
-export const latency = (ms) => ms != null && ms >= 1000 ? number(ms / 1000, "s") : number(ms, "ms");
+export function latency(ms) {
+  if (ms == null) return number(ms);
+  if (ms > 0 && ms < 1) return `<${number(1, "ms")}`;
+  return ms >= 1000 ? number(ms / 1000, "s") : number(ms, "ms");
+}
 
 /** @param {number} amount @param {string} noun One whose plural ends in s. */
 export const count = (amount, noun) => `${number(amount)} ${noun}${amount === 1 ? "" : "s"}`;

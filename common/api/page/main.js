@@ -38,7 +38,10 @@ let timer = 0;
 let frame = 0;
 
 addEventListener("statechange", () => frame ||= requestAnimationFrame(draw));
-addEventListener("hashchange", navigate);
+addEventListener("hashchange", () => {
+  scrollTo(0, 0);
+  navigate();
+});
 // Browsers allow six connections to a host, which hidden tabs would use up.
 document.addEventListener("visibilitychange", follow);
 /** @param {MessageEvent<{token?: string, isNew?: boolean}>} message An offer, or without a token a request. */

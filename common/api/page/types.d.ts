@@ -20,6 +20,8 @@ interface Endpoint {
   /** Usable context of each model, in tokens. */
   declined: string[];
   contexts: Record<string, number>;
+  /** The tokens that a coding agent keeps free for an answer, by model. */
+  output_limits: Record<string, number>;
   names: Record<string, string>;
   pull: Pull | null;
   usage: {
@@ -202,6 +204,7 @@ interface Move {
   from: string;
   to: string;
   tokens: number;
+  reason?: string;
 }
 
 /** Answers that run now. Local ones have `from === to`. */

@@ -219,7 +219,7 @@ impl<T: Targets> Forwarder<T> {
                     Failure::EngineLost | Failure::ContextExceeded { .. } | Failure::StepFailed { .. },
                 ),
             ) if T::tries_others(self.failover.target()) => Next::Last(event),
-            // It has a slot, but may still move before its first token.
+            // The request has a slot, but may still move before its first token.
             Some(event @ GenerationEvent::Granted) => {
                 self.notify(event);
                 Next::Wait
@@ -267,7 +267,7 @@ impl<T: Targets> Forwarder<T> {
             targets.answered(self.failover.rest(), self.stream.node);
             reuse = self.failover.reuse(accounting);
         }
-        // These were held back, because only those of the last target count.
+        // The details were held back, because only the last target's count.
         let details = [
             self.failover.cycle_tokens().map(|cycle_tokens| GenerationEvent::Looped { cycle_tokens }),
             reuse.map(GenerationEvent::Reuse),
@@ -315,7 +315,7 @@ async fn find_replacement<T: Targets>(
                 Refused::Final(failure)
             }
             Failure::ContextExceeded { .. } if failover.was_too_small() => Refused::Final(failure),
-            // It had room on the lost node. A context error would make an agent shorten a healthy conversation.
+            // The answer had room on the lost node. A context error would make an agent shorten a healthy conversation.
             Failure::ContextExceeded { .. } => Refused::until(Failure::NodeLost, room_deadline),
             failure => Refused::until(failure, deadline),
         })

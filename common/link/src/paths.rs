@@ -231,7 +231,7 @@ mod tests {
                 changes += 1;
                 paths.changes(1, now);
                 paths.began(1, at(2), MS, now);
-                // It breaks at once.
+                // The session breaks at once.
                 paths.ended(1);
                 paths.began(1, at(1), MS * 8, now);
             }

@@ -5,6 +5,13 @@ use crate::request::Request;
 
 /// Room for an answer, in tokens, below which it is likely to be cut.
 const TIGHT_ANSWER_TOKENS: u32 = 4096;
+/// What Claude Code and OpenCode ask for by default.
+const MAX_AGENT_OUTPUT_TOKENS: u32 = 32_000;
+
+/// The tokens of a context that a coding agent is told to keep free for an answer.
+pub fn agent_output_tokens(context: u32) -> u32 {
+    (context / 8).clamp(1, MAX_AGENT_OUTPUT_TOKENS)
+}
 
 /// Fit of a request in a node's usable context, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

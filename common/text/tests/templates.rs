@@ -172,9 +172,9 @@ fn later_prompts_share_the_boundaries_of_real_templates() {
         ("GLM-4.7-Flash", "<|assistant|>", "<|assistant|><think>"),
         ("poolside-Laguna-XS-2.1", "<assistant>", "<assistant>\n</think>"),
         ("LFM2.5-8B-A1B", "<|im_start|>assistant", "<|im_start|>assistant\n"),
-        // It folds the system prompt into the first user turn.
+        // Gemma 2 folds the system prompt into the first user turn.
         ("google-gemma-2-2b-it", "<start_of_turn>model", "<start_of_turn>model\n"),
-        // Its turn goes on after a result, so only the last token is left.
+        // Gemma 4's turn goes on after a result, so only the last token is left.
         ("google-gemma-4-31B-it", "<|turn>model", ">"),
     ] {
         let model = with_template(fs::read_to_string(folder.join(format!("{name}.jinja"))).unwrap());

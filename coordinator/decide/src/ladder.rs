@@ -269,7 +269,7 @@ impl ShedTracker {
         above.find(|next| match next {
             ShedLevel::Normal => false,
             ShedLevel::Hold => true,
-            // It speeds up interactive work but does not cool: a machine is as warm with a quarter of the slots.
+            // Tightening speeds up interactive work but does not cool: a machine is as warm with a quarter of the slots.
             ShedLevel::Tighten => node.running > 0 && up_to == ShedLevel::Tighten,
             ShedLevel::Pause => node.running > 0,
             ShedLevel::MoveQueued => node.waiting > 0 && has_room && (stood || node.running == 0),

@@ -68,7 +68,7 @@ impl Replica {
                 self.raft().change_membership(voters, false).await
             }
             MemberChange::RemoveLearner(n) => {
-                // It learns of its removal from the state, and openraft sends it nothing once the change has begun.
+                // The learner learns of its removal from the state, and openraft sends it nothing once the change has begun.
                 if self.caller.peers().contains(&n) {
                     let _ = timeout(LAST_COMMIT_TIMEOUT, self.send_commit(n)).await;
                 }

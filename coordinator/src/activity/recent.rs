@@ -18,7 +18,7 @@ const KEPT_STEPS: usize = 100;
 pub(crate) struct Moves(Mutex<VecDeque<Migration>>);
 
 impl Moves {
-    pub(crate) fn add(&self, rest: &Request, from: NodeId, to: NodeId) {
+    pub(crate) fn add(&self, rest: &Request, (from, to): (NodeId, NodeId), reason: Option<&str>) {
         let mut moves = self.0.lock();
         let number = moves.front().map_or(0, |last| last.number + 1);
         moves.push_front(Migration {
@@ -28,6 +28,7 @@ impl Moves {
             from,
             to,
             tokens: rest.resume.len(),
+            reason: reason.map(str::to_owned),
         });
         moves.truncate(KEPT_MOVES);
     }

@@ -21,7 +21,7 @@ enum Standing {
     Member,
     /// Only the coordinator with this number says that this one was removed.
     ToldBy(u64),
-    /// Its own state or an operator confirms the removal.
+    /// This coordinator's own state or an operator confirms the removal.
     Removed,
 }
 

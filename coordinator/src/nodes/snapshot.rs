@@ -103,7 +103,7 @@ impl Snapshot {
         self.facts.gpu_limits.bounded(model, usable)
     }
 
-    /// Its running copy or load of a model.
+    /// The node's running copy or load of a model.
     pub(crate) fn progress_of(&self, model: &ModelName) -> Option<&ModelProgress> {
         self.progress.iter().find(|progress| progress.model == *model)
     }

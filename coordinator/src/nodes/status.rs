@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_admin::readiness::{UnavailableModel, declined_models, unavailable_models};
 use pomona_admin::status::NodeStatus;
+use pomona_common::machine::report::Thermal;
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::planner::switchable;
 use pomona_decide::{ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, plan, presence, standing};
@@ -11,6 +12,7 @@ use pomona_decide::{ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, p
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{inventory, signals};
 use crate::nodes::sessions::Sessions;
+use crate::nodes::snapshot::Snapshot;
 
 /// Every node of the cluster, with its state.
 pub(crate) fn nodes(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<NodeStatus> {
@@ -67,6 +69,7 @@ fn node(
         model_speeds: state.catalogue.keys().filter_map(speed).collect(),
         prefills: snapshot.facts.prefills.clone(),
         parked: snapshot.facts.parked.clone(),
+        loading: snapshot.progress.iter().filter(|one| !one.is_copy).map(|one| one.model.clone()).collect(),
         gpu_limits: snapshot.facts.gpu_limits.clone(),
         comfort_watts,
         state: None,
@@ -74,6 +77,30 @@ fn node(
     };
     node.derive_state();
     node
+}
+
+/// Completes a sentence about the node that an answer has left. `reported` is `None` if the node has no session.
+pub(crate) fn reason_for_move(
+    state: &ClusterState,
+    node: NodeId,
+    reported: Option<&Snapshot>,
+) -> Option<&'static str> {
+    let Some(reported) = reported else {
+        return Some("was lost");
+    };
+    let is_hot = reported.report.as_ref().is_some_and(|report| {
+        let power = report.machine.power.value().zip(state.comfort(node, &report.machine.chip));
+        matches!(report.machine.thermal.value(), Some(Thermal::Serious | Thermal::Critical))
+            || power.is_some_and(|(watts, budget)| watts.get() > budget.get())
+    });
+
+    let reasons = [
+        (state.availability(node, pomona_clocks::wall_s()).is_draining(), "was being drained"),
+        (is_hot, "was hot"),
+        (state.sheds(node), "was overloaded"),
+        (!reported.audience.is_team(), "declined other people's requests"),
+    ];
+    reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
 }
 
 /// The models that are expected to answer a client, but cannot.

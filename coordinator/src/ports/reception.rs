@@ -44,7 +44,7 @@ impl Reception {
                     Ok(Accepted::Joining(joining)) => {
                         joining::serve(joining, &this.admission, &joins).await;
                     }
-                    // Its state may lack a revocation. The node asks another coordinator.
+                    // A removed coordinator's state may lack a revocation. The node asks another coordinator.
                     Ok(Accepted::Renewing(_)) if this.admission.removal.is_known() => {}
                     Ok(Accepted::Renewing(renewing)) => {
                         certificate::renew(renewing, &this.admission, &joins).await;

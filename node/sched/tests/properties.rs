@@ -324,7 +324,7 @@ impl World {
             *known += 1;
             *left -= 1;
             if self.scheduler.kv_slot(row.id).is_none() {
-                // It waits for a larger row.
+                // The sequence waits for a larger row.
                 self.unserved.remove(&row.id);
             } else if *class == Class::Interactive && !is_unmarked(row.id) {
                 self.unserved.insert(row.id, 0);
@@ -672,7 +672,7 @@ fn unmarked_answers_yield_to_an_active_editor_and_share_its_steps() {
     assert_eq!(run(&mut scheduler, 32), (vec![1], false));
 }
 
-/// Its client has part of the answer and notices a pause: it must not fail because the node that takes over has work of
+/// A resumed answer's client has part of it and notices a pause: the answer must not fail because the node that takes over has work of
 /// its own.
 #[test]
 fn resumed_generation_has_priority_and_is_never_rejected() {
@@ -742,7 +742,7 @@ fn queue_admission_follows_the_slo() {
     (slos.batch.queue, slos.batch.wait_s) = (2, 7);
     scheduler.set_slos(&slos);
     let submit = |scheduler: &mut Scheduler, id, class| scheduler.submit(sequence(id, class), Duration::ZERO);
-    // One that has a slot to enter, and two that wait.
+    // A sequence that has a slot to enter, and two that wait.
     for id in 1..=3 {
         submit(&mut scheduler, id, Class::Batch).unwrap();
     }

@@ -74,11 +74,11 @@ async fn answer(
 /// Why a coordinator gave no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Miss {
-    /// Its version cannot serve this call.
+    /// The coordinator's version cannot serve this call.
     TooOld,
-    /// It was not told to run the call.
+    /// The coordinator was not told to run the call.
     Silent,
-    /// It was told to run the call, and may have.
+    /// The coordinator was told to run the call, and may have.
     Interrupted,
 }
 

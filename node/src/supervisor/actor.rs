@@ -144,7 +144,7 @@ impl Actor {
                 _ = ticks.tick() => {
                     self.on_tick();
                     if self.engine.is_wedged() {
-                        // Its pipe may stay open while the kernel holds the process.
+                        // The engine's pipe may stay open while the kernel holds the process.
                         self.on_engine_end().await;
                     }
                 }

@@ -269,7 +269,7 @@ impl Sequences {
         let model = &active.request.model;
         let may_pass = match failure {
             Failure::EngineLost => true,
-            // It was on its way while the engine dropped a spoiled model.
+            // The request was on its way while the engine dropped a spoiled model.
             Failure::ModelNotLoaded { .. } => models.is_reloading(model),
             _ => false,
         };

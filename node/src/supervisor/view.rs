@@ -23,7 +23,7 @@ pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
 pub(crate) struct EngineView {
     /// Process id while it runs.
     pub(crate) pid: Option<u32>,
-    /// Its version of the protocol while it runs.
+    /// The engine's version of the protocol while it runs.
     pub(super) protocol: Option<u16>,
     /// The process that does the work, where that is a server of another program.
     pub(crate) serves: Option<u32>,
@@ -40,7 +40,7 @@ pub(crate) struct EngineView {
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
     pub(crate) loaded: BTreeSet<ModelName>,
-    /// Those of them that finish their answers before another model's turn.
+    /// The loaded models that finish their answers before another model's turn.
     pub(crate) closed: BTreeSet<ModelName>,
     /// The versions that can answer: two of a model during its update.
     pub(super) loaded_versions: Vec<ModelRecord>,

@@ -23,7 +23,7 @@ struct Agent {
     name: &'static str,
     /// Text on its screen once it takes a message.
     ready: &'static str,
-    /// Its tool for shell commands, and that tool's argument.
+    /// The agent's tool for shell commands, and that tool's argument.
     shell: (&'static str, &'static str),
     search_tool: &'static str,
     /// What the model reads after it has called a tool that was not offered.

@@ -46,8 +46,23 @@ def moved_answers_are_listed(page: Page, moved: int) -> None:
     expect(section(page, "Requests").get_by_role("row", name="mini-7 moved from laptop-4")).to_have_count(moved)
     view = section(page, "Events")
     expect(view.get_by_role("row", name="laptop-4 to mini-7 batch answer moved")).to_have_count(moved)
+    expect(view.get_by_role("row", name=re.compile("answer moved laptop-4 was (hot|overloaded)"))).to_have_count(moved)
     expect(view.get_by_role("row", name="laptop-4 shedding").filter(has_text="batch gets no time").first).to_be_visible()
     audit(page)
+
+
+def a_new_view_opens_at_its_top(operator: Page) -> None:
+    page = operator.context.new_page()
+    page.set_viewport_size({"width": 1000, "height": 300})
+    page.goto(f"{ORIGIN}/#overview")
+    expect(page.get_by_role("region", name="Settings")).to_be_visible()
+    page.evaluate("scrollTo(0, 400)")
+    assert page.evaluate("scrollY") > 0
+
+    page.evaluate("location.hash = '#activity'")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Activity")
+    assert page.evaluate("scrollY") == 0
+    page.close()
 
 
 def requests_are_filtered(page: Page, moved: int) -> None:

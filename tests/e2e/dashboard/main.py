@@ -25,6 +25,7 @@ with sync_playwright() as playwright:
     overview.old_bookmarks_lead_to_their_content(tab)
     overview.a_hot_laptop_hands_over(tab)
     activity.moved_answers_are_listed(tab, overview.STREAMS)
+    activity.a_new_view_opens_at_its_top(tab)
     activity.requests_are_filtered(tab, overview.STREAMS)
     activity.requests_name_their_sender(tab)
     macs.a_macs_page_has_its_details(tab)

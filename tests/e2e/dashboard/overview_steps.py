@@ -106,11 +106,12 @@ def tools_get_their_settings(page: Page) -> None:
             expect(settings.locator("pre, p", has_text=text).first).to_be_visible()
 
 
-WITH_CONTEXT = """async (context) => {
+WITH_CONTEXT = """async ([context, output]) => {
   const { state, receive } = await import("/page/files/state.js");
   Object.defineProperty(document, "hidden", { value: true, configurable: true });
   document.dispatchEvent(new Event("visibilitychange"));
-  receive({ endpoint: { ...state.endpoint, models: ["m-8000"], contexts: { "m-8000": context } }, cluster: null });
+  const limits = { contexts: { "m-8000": context }, output_limits: { "m-8000": output } };
+  receive({ endpoint: { ...state.endpoint, models: ["m-8000"], ...limits }, cluster: null });
 }"""
 
 
@@ -131,7 +132,7 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
     expect(settings).to_contain_text(" ".join(f"{name} = {tokens}" for name, tokens in limits))
 
     for context, output in ((8191, 1023), (32_000, 4000), (1_048_576, 32_000)):
-        page.evaluate(WITH_CONTEXT, context)
+        page.evaluate(WITH_CONTEXT, [context, output])
         for name, expected in {
             "Claude Code": f'CONTEXT_TOKENS": "{context}", "CLAUDE_CODE_MAX_OUTPUT_TOKENS": "{output}",',
             "Codex": f"window = {context} model_auto_compact_token_limit = {context - output} ",

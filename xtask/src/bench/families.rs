@@ -38,7 +38,7 @@ const TINY: [&str; 22] = [
     "ling3",
     "nemotron",
 ];
-/// Its rotated products exist only for packed weights.
+/// This family's rotated products exist only for packed weights.
 const PACKED: &str = "bonsai2_q2";
 /// Selects the models with real weights.
 const REAL: &str = "real";

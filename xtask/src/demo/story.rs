@@ -147,7 +147,7 @@ impl Story<'_> {
             Ok((booked[0] == requests && booked[1] >= least_tokens).then_some(booked[1]))
         })?;
         self.say(&format!(
-            "The report books it all: {requests} of {requests} requests, with {tokens} tokens."
+            "The usage report counts {requests} of {requests} requests, with {tokens} tokens."
         ));
         Ok(())
     }

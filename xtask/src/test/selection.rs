@@ -61,7 +61,7 @@ pub(super) const LONG_SCENARIOS: Group = Group {
     name: "scenarios that wait for the gates' own timers or for a long prefill",
     filterset: "binary(=cluster) and test(/^(key_limits|swap|tail|slowed|unload|offload|kv_move)$/)",
 };
-/// They always run in f32. A CPU emulates bf16 so slowly that a second run takes as long as all other tests' together.
+/// The group's tests always run in f32. A CPU emulates bf16 so slowly that a second run takes as long as all other tests' together.
 pub(super) const LONG_ON_METALS_PATHS: Group = Group {
     name: "the four slowest engine tests again on Metal's paths",
     filterset: "test(=parity::logits_match_mlx_lm_for_any_chunking) or test(/^growth::/) \

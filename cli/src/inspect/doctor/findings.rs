@@ -34,10 +34,10 @@ const BACKLOG_LOW: u32 = 1024;
 pub(super) enum Level {
     #[serde(rename = "ok")]
     Good,
-    /// It works, and may surprise.
+    /// The checked part works, and may surprise.
     #[serde(rename = "warning")]
     Warning,
-    /// It does not work.
+    /// The checked part does not work.
     #[serde(rename = "broken")]
     Bad,
 }

@@ -139,7 +139,7 @@ impl Drop for Cluster {
         if runs() && send_signal("TERM", pid).is_ok() {
             wait_until(STOP_TIMEOUT, || !runs());
         }
-        // Its engine ends with its pipe.
+        // The node's engine ends with its pipe.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

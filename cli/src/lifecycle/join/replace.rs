@@ -1,6 +1,6 @@
 //! `join --replace`: a machine gives up the cluster that it ran alone, or its copy of a coordinator, and keeps its models.
 //!
-//! It joins in a separate state folder while its own cluster still runs, so a failed join changes nothing.
+//! The machine joins in a separate state folder while its own cluster still runs, so a failed join changes nothing.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -86,7 +86,7 @@ pub(super) fn prepare(config: &Config, token: &JoinToken, is_agreed: bool) -> an
     if service::is_installed(config, Part::Coordinator) {
         service::refuse_sudo()?;
     }
-    // It outlasts a failure, because a used token admits only the same key again.
+    // The folder outlasts a failure, because a used token admits only the same key again.
     let state = config.state_folder().staged_join(token.cluster());
     create_private(&state).with_context(|| format!("cannot create {}", state.display()))?;
     Ok(Config { state, ..config.clone() })
@@ -103,13 +103,10 @@ pub(super) fn finish(config: &Config, token: &JoinToken, staged: &Path) -> anyho
         tables::inform(&format!("The disk cache was not emptied ({error}): run `pomona cache clear`."));
     }
     if was_copy {
-        // That key still admits machines to the original's cluster.
+        // The copy's key still admits machines to the original's cluster.
         let key = StateFolder::new(&aside).authority_key();
         if let Err(error) = fs::remove_file(&key) {
-            tables::inform(&format!(
-                "warning: delete the cluster's private key in {} ({error}).",
-                key.display()
-            ));
+            tables::inform(&format!("warning: delete the cluster's CA key in {} ({error}).", key.display()));
         }
         tables::inform(&format!(
             "This machine keeps its models. The copied coordinator's data is in {}.",

@@ -17,7 +17,7 @@ use crate::lifecycle::update::decide;
 use crate::lifecycle::update::saved_state::{is_same_file, require_space};
 
 const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");
-/// It may include a download.
+/// Staging may include a download.
 pub(super) const STAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The archive's copy and its unpacked files, in sizes of the archive.

@@ -137,7 +137,7 @@ impl<'a> PrivateNode<'a> {
                     last_line(&StateFolder::new(self.state.path()).private_node_log())
                 );
             }
-            // Its settings show that the port is this node's.
+            // The published settings show that the port is this node's.
             let is_own_port = Settings::of_running(self.state.path(), Part::Node).is_some();
             Ok(is_own_port && client.has_answer(model.name.as_str())?)
         })?;

@@ -15,8 +15,12 @@ const MANUAL_HOST = /\b127\.0\.0\.1(?=[,"])/g;
 const MANUAL_PORT = "Port: 7710";
 /** The sentence of a note that `withContext` carries out. */
 const CONTEXT_ADVICE = /Replace 64000 [^.]*\./;
-/** As in `admin/src/tools.rs`. */
-const MAX_OUTPUT_TOKENS = 32_000;
+/** The settings in the manual that hold a limit of tokens, each up to its number. */
+const LIMIT_SETTINGS = {
+  context: /(MAX_CONTEXT_TOKENS": "|model_context_window = |"context": |"max_tokens": )\d+/g,
+  prompt: /(auto_compact_token_limit = |"maxInputTokens": )\d+/g,
+  output: /(MAX_OUTPUT_TOKENS": "|"output": |"maxOutputTokens": )\d+/g,
+};
 const THIS_MACHINE = "This Mac";
 const OTHER_MACHINE = "Another machine";
 /** A viewer who came through a proxy's prefix needs it in every URL, even on this machine. */
@@ -70,7 +74,7 @@ export function connect(endpoint) {
 }
 
 /** @param {Endpoint} endpoint @param {Target} own @param {string | null | undefined} teamUrl */
-function settings({ models, declined, contexts }, own, teamUrl) {
+function settings({ models, declined, contexts, output_limits }, own, teamUrl) {
   // Agents' first prompts alone overflow a small context.
   const [longest] = models.filter((name) => !declined.includes(name)).sort((a, b) => contexts[b] - contexts[a]);
   const model = models.includes(chosen.model) ? chosen.model : longest ?? "my-model";
@@ -80,7 +84,8 @@ function settings({ models, declined, contexts }, own, teamUrl) {
   const forOthers = own.isLocal && teamUrl && { origin: teamUrl.replace(/\/v1$/, ""), needsKey: true, isLocal: false };
   const target = (chosen.machine === OTHER_MACHINE && forOthers) || own;
   /** @param {string} text */
-  const fill = (text) => withTarget(withContext(text, context), target).replaceAll("my-model", () => model);
+  const fill = (text) =>
+    withTarget(withContext(text, context, output_limits[model]), target).replaceAll("my-model", () => model);
   const filled = fill(code);
 
   return h(
@@ -111,16 +116,14 @@ function settings({ models, declined, contexts }, own, teamUrl) {
 }
 
 /**
- * Replaces the manual's limits of tokens by those that `pomona launch` derives from a context.
- * @param {string} code @param {number} context 0 if it is unknown.
+ * Replaces the manual's limits of tokens by the model's own, which `pomona launch` uses too.
+ * @param {string} code @param {number} context 0 if it is unknown. @param {number} output
  */
-function withContext(code, context) {
+function withContext(code, context, output) {
   if (context === 0) return code;
-  const output = Math.max(1, Math.min(Math.floor(context / 8), MAX_OUTPUT_TOKENS));
-  const prompt = context - output;
-  /** @type {Record<string, number>} */
-  const limits = { 64000: context, 56000: prompt, 8000: output, 32000: context, 28000: prompt, 4000: output };
-  return code.replace(/\b\d+\b/g, (example) => String(limits[example] ?? example));
+  return code.replace(LIMIT_SETTINGS.context, (_, setting) => setting + context)
+    .replace(LIMIT_SETTINGS.prompt, (_, setting) => setting + (context - output))
+    .replace(LIMIT_SETTINGS.output, (_, setting) => setting + output);
 }
 
 /** @param {string} code @param {Target} target */

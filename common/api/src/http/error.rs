@@ -96,7 +96,7 @@ impl From<BatchDialect> for Dialect {
 pub enum RetryCause {
     /// A limit of its key is reached.
     Quota,
-    /// Its key's terms do not allow it, until an operator changes them.
+    /// The key's terms do not allow the request, until an operator changes them.
     Forbidden,
     Overloaded,
     /// Also a model or an alias that does not exist at the moment.
@@ -104,7 +104,7 @@ pub enum RetryCause {
     /// The nodes that were asked have too little memory. It needs a usable context of so many tokens.
     TooSmall(u32),
     NodeLost,
-    /// Its engine died, stalled or failed a step, which the request may have caused.
+    /// The engine died, stalled or failed a step, which the request may have caused.
     Interrupted,
 }
 

@@ -91,7 +91,7 @@ impl Start<'_> {
                     require_blind(backend, self.model).await?;
                 }
                 streams.push(stream);
-                // Its answers share the prompt, which is computed once unless it is scored.
+                // The request's answers share the prompt, which is computed once unless it is scored.
                 if let Some(reservation) = reservation.filter(|_| choice == 0 || self.request.scores_prompt())
                 {
                     reservation.note_prompt(prompt.tokens.into());
@@ -161,7 +161,7 @@ impl Start<'_> {
     fn max_tokens(&self, prompt: &ResolvedPrompt) -> u32 {
         let room = match self.resolved.text {
             Some(_) => self.model.context.saturating_sub(prompt.tokens).max(1),
-            // Its server counts.
+            // An adopted server counts the tokens.
             None => self.model.context,
         };
         let asked = self.request.max_tokens.unwrap_or(u32::MAX);

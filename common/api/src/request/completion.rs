@@ -137,7 +137,7 @@ impl CompletionRequest {
         defaults.fill(self.sampling.clone(), |field| self.said.contains_key(field))
     }
 
-    /// Those of the client's fields that all servers of the OpenAI API know.
+    /// The client's fields that all servers of the OpenAI API know.
     pub(crate) fn said_everywhere(&self) -> Map<String, Value> {
         let mut said = self.said.clone();
         said.retain(|name, _| !matches!(name.as_str(), "top_k" | "min_p" | "repetition_penalty"));
@@ -154,7 +154,7 @@ impl CompletionRequest {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Endpoint {
     pub(crate) protocol: Protocol,
-    /// Its class, if it serves only one.
+    /// The endpoint's class, if it serves only one.
     pub(crate) class: Option<Class>,
 }
 

@@ -49,7 +49,7 @@ impl Reciter {
         Arc::new(Self::with_added(say, &[]))
     }
 
-    /// One that ends at once when an answer is resumed.
+    /// A reciter that ends at once when an answer is resumed.
     pub(super) fn silent_when_resumed(say: &str) -> Arc<Self> {
         Arc::new(Self { resumed: "", ..Self::with_added(say, &[]) })
     }
@@ -60,12 +60,12 @@ impl Reciter {
         Arc::new(reciter)
     }
 
-    /// One that can fill in the middle.
+    /// A reciter that can fill in the middle.
     pub(super) fn with_marks(say: &str) -> Arc<Self> {
         Arc::new(Self::with_added(say, MARKS))
     }
 
-    /// One with marks that sends `width` tokens at once.
+    /// A reciter with marks that sends `width` tokens at once.
     pub(super) fn speculating(say: &str, width: usize, reuse: Reuse) -> Arc<Self> {
         Arc::new(Self { width, reuse: Some(reuse), ..Self::with_added(say, MARKS) })
     }

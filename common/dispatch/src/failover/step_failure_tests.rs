@@ -16,11 +16,11 @@ enum Node {
     Healthy,
     FailsAt(u32),
     SpoiledAt(u32),
-    /// Its GPU cannot finish the prompt.
+    /// The node's GPU cannot finish the prompt.
     Hopeless,
-    /// It is silent for so long from the start.
+    /// The node is silent for so long from the start.
     StallsFor(Duration),
-    /// It generates more than the client's buffer holds.
+    /// The node generates more than the client's buffer holds.
     Floods,
     Full,
 }

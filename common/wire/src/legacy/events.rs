@@ -33,7 +33,7 @@ pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64)
                 budget: kv_bytes_per_token.saturating_mul(u64::from(context)),
             })
         }
-        // They would repeat any retryable failure on the same node, in a batch until it expires.
+        // Older peers would repeat any retryable failure on the same node, in a batch until it expires.
         GenerationEvent::Failed(Failure::StepFailed { detail }) => {
             GenerationEvent::Failed(Failure::Internal { detail })
         }

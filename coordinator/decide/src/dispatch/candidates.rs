@@ -145,7 +145,7 @@ struct RequestsAhead {
     waiting: u32,
 }
 
-/// They count only against a handover: a laptop hands over many answers within one report's interval.
+/// Running requests count only against a handover: a laptop hands over many answers within one report's interval.
 fn requests_ahead(request: &Request, engine: &EngineReport, in_flight: u32) -> RequestsAhead {
     if !request.seek.is_optional() || request.class == Class::Batch {
         return RequestsAhead::default();

@@ -31,7 +31,7 @@ pub struct NodeSnapshot {
     pub report_age: ReportAge,
     /// Requests from this coordinator that run there.
     pub in_flight: u32,
-    /// Those other than batch that have ended, and that the report may still count.
+    /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,
     /// Usable context of the request's model in tokens, if reported.
     pub context: Option<u32>,

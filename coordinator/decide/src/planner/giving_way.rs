@@ -51,7 +51,7 @@ impl<'a> Planning<'a> {
             return Err(Some(why));
         }
 
-        // Those that are least likely to be missed come last.
+        // The models that are least likely to be missed come last.
         held.sort_by_key(|other| (site.node.busy.contains(&other.name), placement.used_s(&other.name)));
         held.reverse();
         let (staying, victims): (Vec<_>, Vec<_>) =

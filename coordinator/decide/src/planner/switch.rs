@@ -100,7 +100,7 @@ pub fn has_other_place(
     })
 }
 
-/// Those of `models` that a request loads in place of others, at least one of a node's owner at its own endpoint.
+/// The `models` that a request loads in place of others, at least one of a node's owner at its own endpoint.
 pub fn switchable<'m>(
     state: &ClusterState,
     inventory: &Inventory,

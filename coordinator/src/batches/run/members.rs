@@ -42,7 +42,7 @@ struct Holder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HolderState {
     Open,
-    /// It sheds batch work, drains, or declines the job.
+    /// The holder sheds batch work, drains, or declines the job.
     Closed,
     NotLoaded,
     Absent,

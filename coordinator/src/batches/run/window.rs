@@ -13,9 +13,9 @@ use crate::nodes::sessions::Sessions;
 /// A node that has the model loaded.
 #[derive(Debug, Clone, Copy)]
 enum Capacity {
-    /// It takes new lines, and has this many batch slots.
+    /// The node takes new lines, and has this many batch slots.
     Open(u32),
-    /// It takes none, and still holds this many.
+    /// The node takes no lines, and still holds this many.
     Closed(u32),
 }
 

@@ -48,7 +48,7 @@ pub(crate) enum CheckedKernel {
     /// Not checked: the back end uses no kernel, the heads do not fit it, or plain operations gave no reference.
     Absent,
     Ready(Rc<dyn Launcher>),
-    /// It failed or differed from plain operations, for this reason.
+    /// The kernel failed or differed from plain operations, for this reason.
     Wrong(String),
 }
 

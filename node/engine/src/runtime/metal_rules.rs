@@ -184,7 +184,7 @@ fn config_of_27b() -> DecoderConfig {
     DecoderConfig::parse(json.as_bytes()).unwrap().with_mtp_head(true)
 }
 
-/// Its scratch memory on 32 GB.
+/// The 27B's scratch memory on 32 GB.
 fn scratch_of_27b() -> u64 {
     let memory = 32 << 30;
     MemoryBudget::for_machine(memory, Some(GpuLimit::Unified(memory / 3 * 2)), 16_400_000_000).scratch

@@ -89,6 +89,8 @@ impl OwnStatus {
         node.report = Some(self.reporter.latest().borrow().report.clone());
         node.capacity = Some(Arc::new(self.supervisor.capacity()));
         node.gpu_limits.clone_from(&self.supervisor.view().borrow().gpu_limits);
+        let progress = self.reporter.latest().borrow().progress.clone();
+        node.loading = progress.into_iter().filter(|one| !one.is_copy).map(|one| one.model).collect();
         node.prefills = self.supervisor.prefills();
         node.comfort_watts = self.instructions.borrow().comfort;
         node.derive_state();

@@ -43,7 +43,7 @@ impl Ingress {
         for (number, session) in self.nearest_coordinators().await {
             match pomona_dispatch::fetch_vision(&session, model).await {
                 Some(Ok(vision)) => return Ok(vision),
-                // It says more than a coordinator that reaches no node with the model.
+                // This refusal says more than a coordinator that reaches no node with the model.
                 Some(Err(failure)) if failure.update_for_images().is_some() => too_old = Some(failure),
                 Some(Err(_)) | None => {}
             }

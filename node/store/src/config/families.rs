@@ -66,7 +66,7 @@ pub(super) const FAMILIES: &[Family] = &[
 
 /// Models that share an architecture.
 pub(super) struct Family {
-    /// Its values of `model_type`, the canonical one first.
+    /// The family's values of `model_type`, the canonical one first.
     pub(super) model_types: &'static [&'static str],
     /// Whether its type stands outside a `text_config` that names another family.
     pub(super) wraps_another: bool,

@@ -135,7 +135,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
         ));
     }
     match &facts.status {
-        // Its state is out of date. `processes::stopped` has the remedy.
+        // A removed coordinator's state is out of date. `processes::stopped` has the remedy.
         Some(Ok(status)) if facts.is_coordinator && status.is_of_removed_coordinator() => {}
         Some(Ok(status)) => {
             all.extend(raft(facts, what, status));

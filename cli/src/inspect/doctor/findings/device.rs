@@ -33,7 +33,7 @@ fn advice(record: &DeviceRecord, restart: &str) -> String {
     };
     match record.limits.first_keys() {
         Some(keys) => format!(
-            "{remedy}. From about {} tokens on, prompts run in smaller launches, which is slower, until Pomona starts again",
+            "{remedy}. From about {} tokens on, prompts run in smaller pieces, which is slower, until Pomona starts again",
             grouped(keys)
         ),
         None => remedy,

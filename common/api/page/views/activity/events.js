@@ -77,7 +77,9 @@ const movedAnswer = (move) => ({
   atS: move.at_s,
   names: [nameOf(move.from), nameOf(move.to)],
   what: badge(`${move.class} answer moved`, move.class),
-  why: `it went on after ${count(move.tokens, "token")}`,
+  why: `${move.reason ? `${nameOf(move.from)} ${move.reason}; ` : ""}the answer continued after ${
+    count(move.tokens, "token")
+  }`,
 });
 
 /** @param {GateEvent} event */

@@ -11,6 +11,7 @@ use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use pomona_common::request::context_fit::agent_output_tokens;
 use pomona_common::{Failure, StateFolder};
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
@@ -101,6 +102,9 @@ impl<B: Backend> Viewer<B> {
             .iter()
             .map(|model| (model.name.as_str(), usable_context(&**backend, model, origin)))
             .collect();
+        let output_limits = BTreeMap::from_iter(
+            contexts.iter().map(|(model, context)| (*model, agent_output_tokens(*context))),
+        );
         // Machines' names are as private here as in metrics.
         let reports =
             backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();
@@ -123,6 +127,7 @@ impl<B: Backend> Viewer<B> {
             "encoders": model_names(false),
             "declined": declined,
             "contexts": contexts,
+            "output_limits": output_limits,
             "names": names,
             "pull": is_operator.then(|| json!(*self.page.pull.borrow())),
             "usage": backend.usage().recent(|key| is_operator || (key.is_some() && key == caller.key())),

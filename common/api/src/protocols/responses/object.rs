@@ -151,7 +151,7 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) kind: Kind,
-    /// Its fields but for text and status.
+    /// The item's fields other than text and status.
     pub(super) head: Value,
     /// Text, arguments or input.
     pub(super) text: String,

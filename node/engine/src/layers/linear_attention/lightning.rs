@@ -45,7 +45,7 @@ impl Lightning {
         Array::from_iter((0..heads).map(of_head), &[heads as i32])
     }
 
-    /// Its rope is the last of `ropes`.
+    /// The layer's rope is the last of `ropes`.
     pub(super) fn apply(
         &self,
         x: &Array,

@@ -1,7 +1,7 @@
 //! The head for multi-token prediction (MTP) of Qwen3.5 and Qwen3-Next: one more layer, which predicts token `p + 1`
 //! from token `p` and the model's hidden state after token `p - 1`.
 //!
-//! Its keys and values, and the last hidden state, are layers of the model's KV cache. They depend on the prefix only,
+//! The head's keys and values, and the last hidden state, are layers of the model's KV cache. They depend on the prefix only,
 //! so checkpoints, the disk and other nodes carry them like the rest of a row.
 
 #[cfg(test)]

@@ -1,0 +1,299 @@
+//! `pomona restore`: makes a machine the coordinator of a backup.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::bail;
+use pomona_cluster_config::Config;
+use pomona_common::{NodeId, StateFolder, durable};
+use pomona_link::{Authority, Membership, Standing};
+
+use crate::host::installation::or_absent;
+use crate::host::machine::Machine;
+use crate::host::part::Part;
+use crate::host::settings::{Process, file_in_use};
+use crate::lifecycle::backup::{Manifest, coordinator_folders, node_files, open, unpack};
+use crate::terminal::tables;
+
+/// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
+fn find_node_marker(state: &StateFolder) -> PathBuf {
+    state.coordinator().join("find-node")
+}
+
+/// Makes this machine the coordinator of a backup. Nothing changes unless all of the file can be used.
+pub(crate) fn restore(
+    (config, config_file): (&Config, Option<&Path>),
+    file: &Path,
+    json: bool,
+) -> anyhow::Result<()> {
+    let (mut archive, manifest) = open(file)?;
+    refuse_occupied(config, &manifest.cluster)?;
+
+    let state = config.state_folder();
+    let (unpacked, is_member) = (state.unpacked_backup(), state.has_joined());
+    let _ = fs::remove_dir_all(&unpacked);
+    let prepared = unpack(&mut archive, &unpacked).and_then(|()| match is_member {
+        // A member's node keeps its identity, to which its name, role and pins belong.
+        true => Ok(or_absent(fs::remove_dir_all(StateFolder::new(&unpacked).node()))?),
+        false => renew_membership(&StateFolder::new(&unpacked)),
+    });
+    if let Err(error) = prepared {
+        let _ = fs::remove_dir_all(&unpacked);
+        return Err(error.context(format!("{} is damaged; nothing was changed", file.display())));
+    }
+    // The node may know the restored coordinator as removed.
+    pomona_node::forget_removals(&state)?;
+    move_into_place(&unpacked, &config.state)?;
+    if is_member {
+        renew_membership(&state)?;
+    }
+
+    if json {
+        tables::print_json(&manifest);
+    } else {
+        report_restored(config, config_file, &manifest);
+        if is_member {
+            tables::say(
+                "This machine keeps its models and its name. Other machines find it over mDNS; where they do not, run \
+                 `pomona node connect HOST:PORT` on them.",
+            );
+        }
+    }
+    Ok(())
+}
+
+fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manifest) {
+    tables::say(&format!(
+        "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
+         It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
+        manifest.coordinator, manifest.cluster
+    ));
+    tables::say(&format!(
+        "Neither are settings, such as security.require_keys: if you kept a config.toml, copy it to {} before the start.",
+        file_in_use(config_file, &Process).display()
+    ));
+
+    let mut restored = config.clone();
+    pomona_coordinator::apply_listen_choices(&mut restored);
+    if restored != *config {
+        tables::say("It listens on the network, as it did before; see `pomona listen --help`.");
+    }
+}
+
+/// A restore replaces nothing: the machine must be in no cluster or a plain member of the backup's, and run no node.
+fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
+    let state = config.state_folder();
+    let read = |path: PathBuf| Some(fs::read_to_string(path).ok()?.trim().to_owned());
+    let joined = read(state.membership_cluster_id());
+
+    let obstacle = match (read(state.authority_cluster_id()), joined) {
+        (Some(own), _) => Some(format!("has cluster {own} already, and the backup is of {cluster}")),
+        (_, Some(own)) if own != cluster => {
+            Some(format!("belongs to cluster {own} already, and the backup is of {cluster}"))
+        }
+        _ => coordinator_folders(&state)
+            .iter()
+            .any(|folder| folder.exists())
+            .then(|| "already has partial cluster state".to_owned()),
+    };
+    if let Some(obstacle) = obstacle {
+        bail!(
+            "this machine {obstacle}: move {} away first. Its models are in {}: move that folder back after the restore",
+            config.state.display(),
+            state.models().display()
+        );
+    }
+
+    if state.has_joined() && pomona_node::is_rented(&state) {
+        bail!(
+            "this machine is rented, and must not get the cluster's CA key: restore on one of the team's own"
+        );
+    }
+    if Machine::of(config).runs(Part::Node) {
+        bail!("a node is running on this machine: stop it with `pomona down` first");
+    }
+    Ok(())
+}
+
+/// The certificate of a node that had joined may have expired since the backup.
+fn renew_membership(unpacked: &StateFolder) -> anyhow::Result<()> {
+    let folder = unpacked.membership();
+    if let Some(mut membership) = Membership::open(&folder)? {
+        let authority = Authority::open(&unpacked.authority())?;
+        let certificate =
+            authority.certify_node(membership.node(), Standing::Authority, &membership.public_key()?)?;
+        membership.renew(&folder, certificate)?;
+    }
+    Ok(())
+}
+
+fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
+    let names = StateFolder::relative();
+    let node = state.join(names.node());
+    let has_node_id = unpacked.join(names.own_id()).exists() || state.join(names.own_id()).exists();
+    if !has_node_id {
+        fs::write(unpacked.join(find_node_marker(&names)), "")?;
+    }
+    // Syncs come before and after the renames only, so that a power cut hardly ever falls between two of them.
+    durable::sync_tree(unpacked)?;
+    for name in node_files(&names).into_iter().filter(|name| unpacked.join(name).exists()) {
+        fs::create_dir_all(&node)?;
+        durable::rename_unsynced(&unpacked.join(&name), &state.join(name))?;
+    }
+    for folder in coordinator_folders(&names) {
+        durable::rename_unsynced(&unpacked.join(&folder), &state.join(folder))?;
+    }
+    if node.exists() {
+        durable::sync(&node)?;
+    }
+    durable::sync(state)?;
+    fs::remove_dir_all(unpacked)
+}
+
+/// At the first start after a restore without a node id, gives this machine's node the id that it had.
+pub(crate) fn resume_node(config: &Config, former: Option<NodeId>, starts_node: bool) -> io::Result<()> {
+    let state = config.state_folder();
+    let marker = find_node_marker(&state);
+    if !marker.exists() {
+        return Ok(());
+    }
+    let id_file = state.own_id();
+    match former.filter(|_| !id_file.exists()) {
+        Some(node) => {
+            fs::create_dir_all(state.node())?;
+            if !starts_node {
+                // Otherwise the id would mean that a real node offers this machine's models.
+                durable::write(&state.store_only_marker(), "")?;
+            }
+            durable::write(&id_file, node.to_string())?;
+            tracing::info!(%node, "this machine's node is restored");
+        }
+        None => {
+            tracing::info!("the backup names no node of this machine: one that starts here is a new node")
+        }
+    }
+    fs::remove_file(marker)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::fs::File;
+    use std::io::Write;
+
+    use anyhow::Context;
+    use pomona_common::ClusterId;
+    use pomona_coordinator::Coordinator;
+    use serde_json::json;
+    use zip::write::SimpleFileOptions;
+    use zip::{ZipArchive, ZipWriter};
+
+    use super::*;
+    use crate::host::store_node;
+    use crate::lifecycle::backup::{FORMAT_VERSION, MANIFEST, back_up, files};
+
+    #[test]
+    fn a_backup_of_a_newer_version_is_refused_by_name() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let file = folder.path().join("next.backup");
+        let mut archive = ZipWriter::new(File::create(&file)?);
+        archive.start_file(MANIFEST, SimpleFileOptions::default())?;
+        let manifest =
+            json!({ "format": FORMAT_VERSION, "stored": pomona_coordinator::STORED + 1, "version": "9.0.0" });
+        archive.write_all(manifest.to_string().as_bytes())?;
+        archive.finish()?;
+        let mut config = Config::load("", &BTreeMap::new())?;
+        config.state = folder.path().join("state");
+        let refusal = restore((&config, None), &file, false).unwrap_err().to_string();
+        assert!(refusal.contains("Pomona 9.0.0, which is newer"), "{refusal}");
+        assert!(!config.state.exists());
+        Ok(())
+    }
+
+    fn write_coordinator(config: &Config, files: &[(&str, &str)]) -> anyhow::Result<()> {
+        let any_port = ([127, 0, 0, 1], 0).into();
+        let config = &Config { quic: any_port, coordinator_http: any_port, ..config.clone() };
+        let authority = pomona_coordinator::open_authority(config, ClusterId::from_bits(1))?;
+        crate::host::runtime::current_thread()?.block_on(async {
+            Coordinator::start(config, authority, ("desk".to_owned(), false)).await?.stop().await;
+            anyhow::Ok(())
+        })?;
+
+        for (name, text) in files {
+            let path = config.state.join(name);
+            fs::create_dir_all(path.parent().context("no folder")?)?;
+            fs::write(path, text)?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_damaged_database_is_neither_backed_up_nor_restored() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let (file, mut config) = (folder.path().join("backup"), Config::load("", &BTreeMap::new())?);
+        config.state = folder.path().join("old");
+        write_coordinator(&config, &[])?;
+        fs::write(config.state_folder().raft_log(), [0; 8192])?;
+
+        let refusal = format!("{:#}", back_up((&config, None), &file, true).unwrap_err());
+        assert!(refusal.contains("failed its check") && !file.exists(), "{refusal}");
+
+        // As versions up to 0.5.1 could write it.
+        let mut archive = ZipWriter::new(File::create(&file)?);
+        archive.start_file(MANIFEST, SimpleFileOptions::default())?;
+        archive.write_all(json!({ "format": FORMAT_VERSION }).to_string().as_bytes())?;
+        for path in files(&config.state)? {
+            archive.start_file_from_path(path.strip_prefix(&config.state)?, SimpleFileOptions::default())?;
+            archive.write_all(&fs::read(path)?)?;
+        }
+        archive.finish()?;
+
+        config.state = folder.path().join("new");
+        let refusal = restore((&config, None), &file, true).unwrap_err().to_string();
+        assert!(refusal.contains("is damaged") && files(&config.state)?.is_empty(), "{refusal}");
+        Ok(())
+    }
+
+    /// Backs up a stopped coordinator with these further files, and restores it in another folder.
+    fn restored(folder: &Path, files: &[(&str, &str)]) -> anyhow::Result<Config> {
+        let mut config = Config::load("", &BTreeMap::new())?;
+        config.state = folder.join("old");
+        write_coordinator(&config, files)?;
+        back_up((&config, None), &folder.join("backup"), true)?;
+        config.state = folder.join("new");
+        restore((&config, None), &folder.join("backup"), true)?;
+        Ok(config)
+    }
+
+    #[test]
+    fn the_node_id_is_restored_but_no_model_or_blob() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let blob = StateFolder::relative().coordinator_blobs().join("a");
+        let files = [
+            ("node/id", "own"),
+            ("node/models/a/weights", ""),
+            (blob.to_str().context("not UTF-8")?, "a prompt"),
+        ];
+        let config = restored(folder.path(), &files)?;
+        let archive = ZipArchive::new(File::open(folder.path().join("backup"))?)?;
+        assert!(archive.index_for_path(&blob).is_none());
+        resume_node(&config, Some(NodeId::from_bits(7)), true)?;
+        assert_eq!(fs::read_to_string(config.state.join("node/id"))?, "own");
+        assert!(!config.state.join("node/models").exists());
+        Ok(())
+    }
+
+    #[test]
+    fn backup_without_node_id_adopts_the_former_id_once() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let config = restored(folder.path(), &[])?;
+        let (id_file, former) = (config.state.join("node/id"), NodeId::from_bits(7));
+        resume_node(&config, Some(former), false)?;
+        assert_eq!(fs::read_to_string(&id_file)?, former.to_string());
+        assert!(store_node::is_needed(&config));
+        fs::remove_file(&id_file)?;
+        resume_node(&config, Some(former), true)?;
+        assert!(!id_file.exists());
+        Ok(())
+    }
+}
