@@ -99,13 +99,8 @@ fn drain_loses_no_answer(coordinator: &Machine) {
     std::thread::scope(|scope| {
         let running = scope.spawn(|| stream_counting_start(coordinator.coordinator, &body(600), &started));
         eventually("the answer runs", SOON, || started.load(Ordering::Relaxed) == 1);
-        // The command gives up some seconds after the deadline, which a busy machine may miss. The drain goes on.
-        eventually("the node is empty", SOON, || {
-            let (drained, _, errors) =
-                coordinator.pomona(&["node", "drain", &holder, "--within", "2", "--wait"]);
-            assert!(drained || errors.contains("drain continues"), "{errors}");
-            drained
-        });
+        let (drained, _, errors) = coordinator.pomona(&["node", "drain", &holder, "--within", "2", "--wait"]);
+        assert!(drained, "{errors}");
         let running = running.join().unwrap();
         ok(&running);
         assert_eq!(running.finish.as_deref(), Some("length"));

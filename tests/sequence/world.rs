@@ -22,8 +22,8 @@ use crate::{isolation, plan};
 pub(crate) const DISK_BYTES: u64 = 16 << 30;
 /// Endpoints on loopback ignore a value that is not a key.
 pub(crate) const NO_KEY: &str = "none";
-/// Errors after which the manual says to repeat the command, and the end of a wait that a busy machine outlasts.
-const PASSING_ERRORS: [&str; 3] = ["nothing was changed", "no quorum", "The drain continues"];
+/// Errors after which the manual says to repeat the command.
+const PASSING_ERRORS: [&str; 2] = ["nothing was changed", "no quorum"];
 const ATTEMPTS: usize = 3;
 /// A refusal that lasts until the batch files are copied, which takes longer than an election.
 const COPYING_REFUSAL: &str = "they are being copied";

@@ -15,8 +15,10 @@ use crate::client::nodes::find_node;
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
-/// Time after a drain's deadline in which a node unloads, and for which a copy may be blocked.
+/// Time for which a copy may be blocked.
 const GRACE: Duration = Duration::from_secs(15);
+/// Time after a drain's deadline in which a busy node unloads. A silent node is disconnected much sooner.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest pause of a copy that is late. A node waits as long for a silent source.
 const COPY_SILENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -169,7 +171,7 @@ impl DrainWait {
 
         let is_advancing = self.advanced.is_some_and(|at| elapsed <= at + COPY_SILENCE);
         if elapsed <= self.unblocked + GRACE
-            && (is_advancing || elapsed <= self.within + self.copying + GRACE)
+            && (is_advancing || elapsed <= self.within + self.copying + UNLOAD_TIMEOUT)
         {
             return Ok(false);
         }
