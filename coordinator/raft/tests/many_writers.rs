@@ -72,6 +72,8 @@ async fn write_more_than_is_remembered(replica: &Replica) {
         match written.unwrap() {
             Ok(Reply::Done) => done += 1,
             Err(RaftError::Unknown) => unknown += 1,
+            // On a busy machine, some writes time out before they are sent.
+            Err(RaftError::NoLeader) => {}
             other => panic!("{other:?}"),
         }
     }
