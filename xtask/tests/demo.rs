@@ -55,9 +55,15 @@ fn the_story_is_told_the_team_keeps_running_and_ctrl_c_leaves_nothing() {
     let mut output = BufReader::new(demo.child().stdout.take().unwrap());
 
     let told = read_until(&mut output, "Ctrl-C");
-    for part in
-        ["scripted", "#secret=", "minis at once", "has moved to", "editor stays", "is killed", "books it"]
-    {
+    for part in [
+        "scripted",
+        "#secret=",
+        "minis at once",
+        "has moved to",
+        "editor stays",
+        "is killed",
+        "usage report counts",
+    ] {
         assert!(told.contains(part), "no `{part}` in:\n{told}");
     }
 
