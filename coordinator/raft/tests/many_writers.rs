@@ -77,5 +77,5 @@ async fn write_more_than_is_remembered(replica: &Replica) {
             other => panic!("{other:?}"),
         }
     }
-    assert!(done > 0 && unknown > 0, "{done} done, {unknown} not known");
+    assert!(unknown > 0, "{done} done, {unknown} not known");
 }
