@@ -18,6 +18,7 @@ mod mdns_flood;
 mod memory;
 mod mixed;
 mod mixed_images;
+mod mixed_removal;
 mod node_loss;
 mod nodes_apart;
 mod offload;

@@ -29,6 +29,10 @@ pub(crate) fn run(_: Scale) -> Value {
         if folder.ends_with(crate::mixed_images::RELEASE) {
             figures["image_answers"] = crate::mixed_images::ask(&folder).into();
         }
+        if folder.ends_with(crate::mixed_removal::RELEASE) {
+            figures["commands_beside_a_removed_coordinator"] =
+                crate::mixed_removal::return_both_ways(&folder).into();
+        }
         if !lacks_batches(&folder) {
             figures["lines_before_the_kill"] = crate::killed_release::finish_its_job(&folder).into();
         }
