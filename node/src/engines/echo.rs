@@ -3,7 +3,7 @@
 //! benchmarks and fault tests; never a default.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, BufWriter};
+use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ const OPEN_ANSWER_TOKENS: u32 = 10_000;
 /// Commands that may wait.
 const COMMAND_QUEUE_CAPACITY: usize = 4096;
 
-struct Echo {
+struct Echo<W> {
     step: Duration,
     knobs: EngineKnobs,
     pace: u32,
@@ -40,7 +40,7 @@ struct Echo {
     running: BTreeMap<u64, (Request, u32)>,
     steps: u64,
     totals: BTreeMap<Class, ClassReport>,
-    output: BufWriter<io::Stdout>,
+    output: W,
 }
 
 /// Runs until the input ends. Every step takes `step` and gives each sequence one token, or its vectors.
@@ -59,19 +59,7 @@ pub fn run(step: Duration) -> Result<(), WireError> {
             }
         }
     });
-    let mut echo = Echo {
-        step,
-        knobs: EngineKnobs::default(),
-        pace: 100,
-        agent_pace: 100,
-        agent_credit: 0,
-        models: BTreeMap::new(),
-        widths: BTreeMap::new(),
-        running: BTreeMap::new(),
-        steps: 0,
-        totals: BTreeMap::new(),
-        output: BufWriter::new(io::stdout()),
-    };
+    let mut echo = Echo::new(step, BufWriter::new(io::stdout()));
     echo.send(&EngineEvent::Ready(build()))?;
     let mut due = Instant::now();
     loop {
@@ -106,6 +94,11 @@ fn build() -> EngineBuild {
         scheduler: "none".into(),
         ..EngineBuild::default()
     }
+}
+
+/// The real engine reports no canary either: coordinators would take it for demand, and copy an unused model.
+fn is_counted(request: &Request) -> bool {
+    request.task != Task::Canary
 }
 
 fn tokens_only() -> Failure {
@@ -172,7 +165,23 @@ fn next_output(request: &Request, emitted: u32, width: u32) -> (GenerationEvent,
     (GenerationEvent::Chunk(chunk), is_last.then_some(reason))
 }
 
-impl Echo {
+impl<W: Write> Echo<W> {
+    fn new(step: Duration, output: W) -> Self {
+        Self {
+            step,
+            knobs: EngineKnobs::default(),
+            pace: 100,
+            agent_pace: 100,
+            agent_credit: 0,
+            models: BTreeMap::new(),
+            widths: BTreeMap::new(),
+            running: BTreeMap::new(),
+            steps: 0,
+            totals: BTreeMap::new(),
+            output,
+        }
+    }
+
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
             EngineCommand::Load { model, folder } => {
@@ -191,7 +200,8 @@ impl Echo {
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
                 Some((request, emitted)) => {
                     let accounting = Self::accounting((&self.knobs, self.step), &request, emitted);
-                    self.totals.entry(request.class).or_default().cancelled += 1;
+                    self.totals.entry(request.class).or_default().cancelled +=
+                        u64::from(is_counted(&request));
                     let reason = FinishReason::Cancelled;
                     self.send_event(sequence, GenerationEvent::Finished { reason, accounting })
                 }
@@ -271,7 +281,7 @@ impl Echo {
     fn report(&self) -> EngineReport {
         let mut classes = self.totals.clone();
         let mut models = self.models.clone();
-        for (request, _) in self.running.values() {
+        for (request, _) in self.running.values().filter(|(request, _)| is_counted(request)) {
             classes.entry(request.class).or_default().running += 1;
             if let Some(model) = models.get_mut(&request.model) {
                 model.running += 1;
@@ -326,15 +336,18 @@ impl Echo {
             let width = self.widths.get(&request.model).copied().unwrap_or(1);
             let (output, end) = next_output(request, *emitted, width);
             *emitted += 1;
-            self.totals.entry(request.class).or_default().tokens += 1;
+
+            let count = u64::from(is_counted(request));
+            self.totals.entry(request.class).or_default().tokens += count;
             // Coordinators learn of demand from this count when an answer ends between two reports.
             if let Some(model) = self.models.get_mut(&request.model) {
-                model.tokens += 1;
+                model.tokens += count;
             }
+
             events.push((*sequence, output));
             if let Some(reason) = end {
                 let accounting = Self::accounting((&self.knobs, self.step), request, *emitted);
-                self.totals.entry(request.class).or_default().finished += 1;
+                self.totals.entry(request.class).or_default().finished += count;
                 events.push((*sequence, GenerationEvent::Finished { reason, accounting }));
             }
         }
@@ -376,6 +389,23 @@ mod tests {
         let vectors = Vectors { width: 4, values: [first, second].concat() };
         let expected = (GenerationEvent::Vectors(vectors), Some(FinishReason::Stop));
         assert_eq!(next_output(&request, 0, 4), expected);
+        Ok(())
+    }
+
+    #[test]
+    fn a_canary_is_not_reported_as_use_of_its_model() -> Result<(), Box<dyn std::error::Error>> {
+        let model: ModelName = "m".parse()?;
+        let mut echo = Echo::new(Duration::from_millis(1), Vec::new());
+        echo.handle_command(EngineCommand::Load { model: model.clone(), folder: String::new() })?;
+        let mut running_and_tokens = |request: Request| -> Result<(u32, u64), WireError> {
+            echo.start(1, request)?;
+            let running = echo.report().models[&model].running;
+            echo.step()?;
+            Ok((running, echo.report().models[&model].tokens))
+        };
+
+        assert_eq!(running_and_tokens(Request::canary(model.clone()))?, (0, 0));
+        assert_eq!(running_and_tokens(Request::new(model.clone()))?, (1, 1));
         Ok(())
     }
 }
