@@ -27,9 +27,10 @@ pub(crate) fn restore(
     json: bool,
 ) -> anyhow::Result<()> {
     let (mut archive, manifest) = open(file)?;
+    let state = config.state_folder();
+    undo_interrupted_move(&state)?;
     refuse_occupied(config, &manifest.cluster)?;
 
-    let state = config.state_folder();
     let (unpacked, is_member) = (state.unpacked_backup(), state.has_joined());
     let _ = fs::remove_dir_all(&unpacked);
     let prepared = unpack(&mut archive, &unpacked).and_then(|()| match is_member {
@@ -78,6 +79,18 @@ fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manif
     if restored != *config {
         tables::say("It listens on the network, as it did before; see `pomona listen --help`.");
     }
+}
+
+/// A restore that was killed between its last two renames has left the authority, which would count as a cluster.
+fn undo_interrupted_move(state: &StateFolder) -> io::Result<()> {
+    let unpacked = StateFolder::new(state.unpacked_backup());
+    let has_moved_authority = state.authority().exists() && !unpacked.authority().exists();
+    let has_left_coordinator = unpacked.coordinator().exists() && !state.coordinator().exists();
+
+    if has_moved_authority && has_left_coordinator {
+        durable::rename_unsynced(&state.authority(), &unpacked.authority())?;
+    }
+    Ok(())
 }
 
 /// A restore replaces nothing: the machine must be in no cluster or a plain member of the backup's, and run no node.
@@ -280,6 +293,23 @@ mod tests {
         resume_node(&config, Some(NodeId::from_bits(7)), true)?;
         assert_eq!(fs::read_to_string(config.state.join("node/id"))?, "own");
         assert!(!config.state.join("node/models").exists());
+        Ok(())
+    }
+
+    #[test]
+    fn a_restore_that_was_killed_between_its_renames_can_be_repeated() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let (config, file) = (restored(folder.path(), &[])?, folder.path().join("backup"));
+        let state = config.state_folder();
+        assert!(restore((&config, None), &file, true).is_err(), "a whole coordinator was replaced");
+
+        fs::create_dir(state.unpacked_backup())?;
+        fs::rename(state.coordinator(), StateFolder::new(state.unpacked_backup()).coordinator())?;
+        assert!(Machine::of(&config).has_unfinished_restore());
+        restore((&config, None), &file, true)?;
+
+        assert!(state.authority_cluster_id().exists() && state.raft_log().exists());
+        assert!(!Machine::of(&config).has_unfinished_restore());
         Ok(())
     }
 
