@@ -71,7 +71,7 @@ fn gpu(result: &Value) -> Option<String> {
     Some(gpu.to_owned())
 }
 
-/// Formats a figure for a reader who wants a verdict; `None` for other placeholders.
+/// Formats a figure with two digits, or a ratio as a difference in percent; `None` for other placeholders.
 fn verdict(result: &Value, placeholder: &str) -> Option<String> {
     let value = |name: &str| {
         let key = name.split_once(" > ").unwrap_or(("", name));
