@@ -266,7 +266,7 @@ pub(crate) enum Command {
         /// The file. It contains the cluster's private key: keep it as safe as a password.
         file: PathBuf,
     },
-    /// Restore a coordinator from a backup, on a machine without a cluster.
+    /// Restore a coordinator from a backup, on a machine without a cluster or on a stopped node of the same one.
     Restore {
         /// File written by `pomona backup`.
         file: PathBuf,

@@ -40,7 +40,7 @@ const HELLO_GRACE: Duration = Duration::from_millis(200);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time in which calls may end after this coordinator's removal, such as the command that has removed it.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
-pub(crate) const REMOVED: &str = "the coordinator serves nobody since its removal";
+pub(crate) const REMOVED: &str = "the coordinator was removed, and refuses all requests";
 
 /// Serves a node until its session ends.
 pub(crate) async fn serve(

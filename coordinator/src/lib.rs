@@ -54,7 +54,6 @@ use endpoint::gather::Gatherer;
 use endpoint::keys;
 use error::state_error;
 use membership::Admission;
-use membership::authority::FOUNDER;
 use membership::{certificate, epoch, former_node};
 use nodes::sessions::Sessions;
 use ports::listening::{HttpPort, Listeners, Listening};
@@ -70,7 +69,7 @@ const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub use error::{COPY_REMEDY, CoordinatorError};
-pub use membership::authority::{authority_folder, open_authority};
+pub use membership::authority::{FOUNDER, authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED, check_databases};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
 pub use recover::{find_successor, recover, stored_state};

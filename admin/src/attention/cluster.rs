@@ -22,7 +22,8 @@ pub const CONFIRM_REMOVAL: &str = "`pomona coordinator move` confirms that, and 
 /// The removal of the coordinator that answered, while an operator has not confirmed it.
 pub fn own_removal(status: &Status) -> Option<Item> {
     let by = status.raft.removed_by?;
-    let problem = format!("coordinator {by} says that this coordinator was removed, so it serves nobody");
+    let problem =
+        format!("coordinator {by} says that this coordinator was removed, so it refuses all requests");
     Some(Item::new(Bad, problem, CONFIRM_REMOVAL))
 }
 

@@ -72,8 +72,7 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
     if let Some(why) = own.and_then(|own| own.stopped.as_ref()) {
         tables::say(&format!("warning: this coordinator has stopped writing: {why}; {MEND_DISK}"));
     }
-    let machine = Machine::of(config);
-    if machine.has_removed_coordinator() || machine.has_removal_notice() {
+    if Machine::of(config).has_former_coordinator() {
         tables::say(
             "warning: this list is out of date, as this coordinator was removed: see `pomona status`",
         );
@@ -188,10 +187,8 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
         );
     }
     if Machine::of(config).has_removal_notice() {
-        return retire(
-            config,
-            coordinator_credentials::read_number(&config.state_folder().authority())?.unwrap_or(1),
-        );
+        let number = coordinator_credentials::read_number(&config.state_folder().authority())?;
+        return retire(config, number.unwrap_or(pomona_coordinator::FOUNDER));
     }
 
     let coordinators = admin::get(config, &LIST)?;

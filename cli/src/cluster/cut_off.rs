@@ -68,7 +68,7 @@ fn consequence(command: &Command, dependants: impl FnOnce() -> Dependants) -> Op
 impl Dependants {
     fn of(config: &Config) -> Self {
         let machine = Machine::of(config);
-        if !machine.has_coordinator() || machine.has_removed_coordinator() || machine.has_removal_notice() {
+        if !machine.has_coordinator() || machine.has_former_coordinator() {
             return Self::default();
         }
         let running = running_config(config, Part::Coordinator);

@@ -53,6 +53,11 @@ impl<'a> Machine<'a> {
         notice.is_some() && !self.has_removed_coordinator()
     }
 
+    /// Whether the machine's coordinator was removed, by its own state or by another coordinator's word.
+    pub(crate) fn has_former_coordinator(self) -> bool {
+        self.has_removed_coordinator() || self.has_removal_notice()
+    }
+
     /// Where its coordinator's last start found the one that its state folder is a copy of.
     pub(crate) fn original_coordinator(self) -> Option<SocketAddr> {
         coordinator_credentials::read_original(&self.config.state_folder().authority())

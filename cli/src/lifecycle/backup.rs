@@ -93,8 +93,8 @@ pub(crate) fn back_up(
 
     if may_be_old {
         tables::inform(
-            "warning: this coordinator has no quorum, so the backup may lack the latest changes, such as revoked keys: \
-             make another once `pomona status` is well, or on another coordinator's machine",
+            "warning: this coordinator has no quorum, is stopped or was removed, so the backup may lack the latest changes, \
+             such as revoked keys: make another once `pomona status` shows no problem, or on another coordinator's machine",
         );
     }
     if json {
@@ -103,7 +103,7 @@ pub(crate) fn back_up(
         tables::say(&format!(
             "{} has the cluster's state and its CA key: anyone with the file can act as its coordinator.\n\
              It has no settings: if this machine has a {}, keep a copy of that too.\n\
-             `pomona restore {}` brings the backup to a machine without a cluster.",
+             `pomona restore {}` brings the backup to a machine without a cluster, or to a stopped node of this cluster.",
             file.display(),
             file_in_use(config_file, &Process).display(),
             shell_word(&file.to_string_lossy())

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum RemovalState {
     Member,
     /// Only the coordinator with this number says that this one was removed.
     ToldBy(u64),
@@ -25,7 +25,7 @@ enum Standing {
     Removed,
 }
 
-impl Standing {
+impl RemovalState {
     /// A removed coordinator's word does not count: it could retire the real cluster.
     fn after_notice(self, from: u64, state: &ClusterState) -> Self {
         match self {
@@ -49,34 +49,34 @@ impl Standing {
 #[derive(Clone)]
 pub(crate) struct OwnRemoval {
     folder: Arc<PathBuf>,
-    standing: watch::Sender<Standing>,
+    removal: watch::Sender<RemovalState>,
 }
 
 impl OwnRemoval {
     pub(crate) fn open(folder: PathBuf) -> Self {
-        let standing = match read_removal_notice(&folder) {
-            _ if is_marked_removed(&folder) => Standing::Removed,
-            Some(sender) => Standing::ToldBy(sender),
-            None => Standing::Member,
+        let removal = match read_removal_notice(&folder) {
+            _ if is_marked_removed(&folder) => RemovalState::Removed,
+            Some(sender) => RemovalState::ToldBy(sender),
+            None => RemovalState::Member,
         };
-        Self { folder: Arc::new(folder), standing: watch::Sender::new(standing) }
+        Self { folder: Arc::new(folder), removal: watch::Sender::new(removal) }
     }
 
-    /// Whether this coordinator must serve nobody.
+    /// Whether this coordinator must refuse clients and nodes.
     pub(crate) fn is_known(&self) -> bool {
-        *self.standing.borrow() != Standing::Member
+        *self.removal.borrow() != RemovalState::Member
     }
 
     /// Waits until [`Self::is_known`]. Cancel-safe.
     pub(crate) async fn known(&self) {
         // The sender lives as long as `self`.
-        let _ = self.standing.subscribe().wait_for(|standing| *standing != Standing::Member).await;
+        let _ = self.removal.subscribe().wait_for(|removal| *removal != RemovalState::Member).await;
     }
 
     /// The coordinator whose word is the only evidence.
     pub(crate) fn told_by(&self) -> Option<u64> {
-        match *self.standing.borrow() {
-            Standing::ToldBy(sender) if !is_marked_removed(&self.folder) => Some(sender),
+        match *self.removal.borrow() {
+            RemovalState::ToldBy(sender) if !is_marked_removed(&self.folder) => Some(sender),
             _ => None,
         }
     }
@@ -84,47 +84,47 @@ impl OwnRemoval {
     /// Handles the refusal of a session by the coordinator `from`.
     pub(crate) fn on_notice(&self, from: u64, replica: &Replica) {
         let state = replica.known();
-        self.change(|standing| standing.after_notice(from, &state).in_state(&state, replica.number(), true));
+        self.change(|removal| removal.after_notice(from, &state).in_state(&state, replica.number(), true));
     }
 
     /// Follows the replicated state.
     pub(crate) async fn run(self, replica: Replica) {
         let own = replica.number();
-        while *self.standing.borrow() != Standing::Removed {
+        while *self.removal.borrow() != RemovalState::Removed {
             let state = replica.known();
             let is_needed = !state.has_removed_coordinator(own)
                 || replica.members().voters.contains(&own)
                 || replica.belongs().await;
-            self.change(|standing| standing.in_state(&state, own, is_needed));
+            self.change(|removal| removal.in_state(&state, own, is_needed));
 
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn change(&self, next: impl FnOnce(Standing) -> Standing) {
-        self.standing.send_if_modified(|standing| {
-            let before = std::mem::replace(standing, next(*standing));
-            if *standing != before {
-                self.record(*standing);
+    fn change(&self, next: impl FnOnce(RemovalState) -> RemovalState) {
+        self.removal.send_if_modified(|removal| {
+            let before = std::mem::replace(removal, next(*removal));
+            if *removal != before {
+                self.record(*removal);
             }
-            *standing != before
+            *removal != before
         });
     }
 
-    fn record(&self, standing: Standing) {
-        let written = match standing {
-            Standing::Member => {
+    fn record(&self, removal: RemovalState) {
+        let written = match removal {
+            RemovalState::Member => {
                 tracing::warn!("the coordinator that has refused this one was removed itself: serving again");
                 write_removal_notice(&self.folder, None)
             }
-            Standing::ToldBy(peer) => {
+            RemovalState::ToldBy(peer) => {
                 tracing::warn!(
                     peer,
                     "another coordinator says that this one was removed: see `pomona status`"
                 );
                 write_removal_notice(&self.folder, Some(peer))
             }
-            Standing::Removed => mark_removed(&self.folder),
+            RemovalState::Removed => mark_removed(&self.folder),
         };
 
         if let Err(error) = written {
@@ -135,7 +135,7 @@ impl OwnRemoval {
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Member, Removed, ToldBy};
+    use super::RemovalState::{Member, Removed, ToldBy};
     use super::*;
 
     /// A state in which three coordinators have joined, and these remain.

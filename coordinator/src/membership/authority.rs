@@ -8,7 +8,7 @@ use pomona_common::ClusterId;
 use pomona_link::{Authority, LinkError, coordinator_credentials};
 
 /// The number of the coordinator that founds a cluster.
-pub(crate) const FOUNDER: u64 = 1;
+pub const FOUNDER: u64 = 1;
 
 /// Opens the cluster's certificate authority below the state folder, or makes one.
 ///

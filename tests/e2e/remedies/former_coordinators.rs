@@ -1,4 +1,4 @@
-//! Coordinators that start again after they were removed or given up: they serve nobody, and retire nobody.
+//! Coordinators that start again after they were removed or given up: they refuse requests, and stop no other coordinator.
 
 use pomona_tests::batches::{Client, create_key};
 use pomona_tests::{Machine, SOON, eventually};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::warning::{STATUS, View, machine, run};
 use crate::coordinators::{add_coordinator, founder, leads, three, voters};
 
-const TOLD: &str = "was removed, so it serves nobody";
+const REMOVAL_WARNING: &str = "was removed, so it refuses all requests";
 
 /// A node with an operator's grant.
 fn operators_node(at: &Machine) -> Machine {
@@ -47,7 +47,7 @@ fn after_a_removal() -> (Machine, String, Machine, [Machine; 2]) {
 }
 
 #[test]
-fn a_coordinator_that_was_removed_while_off_serves_nobody_and_becomes_a_node() {
+fn a_coordinator_that_was_removed_while_off_refuses_requests_and_becomes_a_node() {
     let (mut former, revoked, _node, [second, _third]) = after_a_removal();
     // Without --yes: on a busy machine the others may answer too late, and count as lost.
     eventually("a recovery is refused", SOON, || {
@@ -55,8 +55,8 @@ fn a_coordinator_that_was_removed_while_off_serves_nobody_and_becomes_a_node() {
     });
 
     former.start_coordinator();
-    let warning = STATUS.shows(&former, TOLD);
-    View::Dashboard.shows(&former, TOLD);
+    let warning = STATUS.shows(&former, REMOVAL_WARNING);
+    View::Dashboard.shows(&former, REMOVAL_WARNING);
     assert_eq!(status_of_key(former.coordinator, &revoked), 503);
     assert!(!former.pomona(&["status"]).1.contains("start the missing"));
     let still_runs = STATUS.shows(&second, "coordinator 1 was removed, but still runs");
@@ -113,9 +113,9 @@ fn a_given_up_majority_changes_nothing_until_an_operator_chooses_it() {
         node.pomona(&["key", "revoke", "leaver"]);
         status_of_key(third.coordinator, &key) == 401
     });
-    let warning = View::Doctor.shows(&first, TOLD);
+    let warning = View::Doctor.shows(&first, REMOVAL_WARNING);
     for old in [&first, &second] {
-        STATUS.shows(old, TOLD);
+        STATUS.shows(old, REMOVAL_WARNING);
         assert_eq!(status_of_key(old.coordinator, &key), 503);
         assert!(old.pomona(&["key", "create", "lost"]).2.contains("was removed from the cluster"));
     }
@@ -143,7 +143,7 @@ fn a_backup_from_before_a_move_learns_of_its_successor_through_a_node() {
 
     let second = add_coordinator(&first);
     eventually("it moves", SOON, || first.pomona(&["coordinator", "move"]).0);
-    eventually("it serves nobody", SOON, || status_of_key(first.coordinator, &revoked) == 503);
+    eventually("it refuses requests", SOON, || status_of_key(first.coordinator, &revoked) == 503);
     await_refusal_by(&node, 1);
     first.stop();
     eventually("the successor leads", SOON, || leads(&second));
@@ -155,7 +155,7 @@ fn a_backup_from_before_a_move_learns_of_its_successor_through_a_node() {
     first.json(&["restore", backup.to_str().unwrap()]);
     first.start_coordinator();
 
-    STATUS.shows(&first, TOLD);
+    STATUS.shows(&first, REMOVAL_WARNING);
     assert_eq!(status_of_key(first.coordinator, &revoked), 503);
     eventually("the node follows the successor", SOON, || {
         voters(&node) == [2] && status_of_key(node.node, &revoked) == 401

@@ -36,8 +36,7 @@ pub(super) fn served(config: &Config) -> Served {
     let identity = machine.is_member().then(|| admin::get(config, &WHOAMI).ok());
     Served {
         models,
-        is_read_only: machine.has_removed_coordinator()
-            || machine.has_removal_notice()
+        is_read_only: machine.has_former_coordinator()
             || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
 }

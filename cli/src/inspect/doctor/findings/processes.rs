@@ -21,7 +21,7 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
         return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
     }
     if facts.has_removal_notice {
-        let found = "another coordinator says that it was removed, so it serves nobody";
+        let found = "another coordinator says that it was removed, so it refuses all requests";
         return Some(finding(Level::Bad, COORDINATOR_HERE, found, CONFIRM_REMOVAL));
     }
     if let Some(address) = facts.original_coordinator {
