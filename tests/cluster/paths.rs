@@ -18,7 +18,9 @@ const NODE: &str = "10.77.0.12";
 /// A line that was lost again and again is tried again within this time.
 const PATH_CHANGE_TIMEOUT: Duration = Duration::from_secs(130);
 /// One way, in milliseconds.
-const DELAY_MS: u32 = 6;
+const DELAY_MS: usize = 6;
+/// The short form shares its machine, whose waits for a processor add tens of milliseconds to both round trips.
+const DELAY_UNDER_LOAD_MS: usize = 150;
 
 pub(crate) fn run(scale: Scale) -> Value {
     let mut lan = Lan::new();
@@ -26,7 +28,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     let (mut coordinator, mut node) = (Machine::on_lan(&hosts[0]), Machine::on_lan(&hosts[2]));
     let slow = format!("{RELAY}:7799");
     let mut relay = UdpRelay::start(&hosts[1], &slow, &format!("{COORDINATOR}:7712"));
-    relay.control(&format!("delay {DELAY_MS}"));
+    relay.control(&format!("delay {}", scale.pick(DELAY_UNDER_LOAD_MS, DELAY_MS)));
     lead(&mut coordinator);
     node.pull_model();
     lan.cut(&hosts[2], COORDINATOR, true);
