@@ -70,6 +70,8 @@ jobs:
         run: |
           ulimit -Sn 256
           .ci/run
+      - name: Check the documentation with rustdoc
+        run: cargo xtask verify
 
   # Fails unless Metal compiled and ran every kernel. A hosted Mac only compiles the launches in bf16; the repository's
   # variable METAL_RUNNER can name a real one, which runs no pull requests.

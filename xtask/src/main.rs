@@ -77,7 +77,7 @@ enum Command {
         sequence: test::SequenceOptions,
     },
     /// Check format, lints, dependencies, documentation and tidiness; writes nothing.
-    Verify,
+    Verify(verify::VerifyOptions),
     /// Type-check and lint for macOS on Apple silicon.
     CheckDarwin,
     /// Format the sources of Rust and of the page.
@@ -121,7 +121,7 @@ fn main() -> ExitCode {
         Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
         Command::Test { kind, since, sequence } => test::test(kind, since.as_deref(), &sequence, &mut report),
-        Command::Verify => mlx::ensure().and_then(|()| verify::verify(&mut report)),
+        Command::Verify(options) => mlx::ensure().and_then(|()| verify::verify(&options, &mut report)),
         Command::CheckDarwin => {
             mlx::ensure().and_then(|()| darwin::check(LintLevel::detect(&mut report)?, &mut report))
         }

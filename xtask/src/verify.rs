@@ -8,21 +8,34 @@ use crate::lint_level::LintLevel;
 use crate::report::Report;
 use crate::{darwin, python};
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct VerifyOptions {
+    /// Leave out rustdoc, which compiles the workspace once more.
+    #[arg(long)]
+    pub(crate) skip_rustdoc: bool,
+}
+
 /// Format, lints, dependency rules, documentation, tidiness.
-pub(crate) fn verify(report: &mut Report) -> anyhow::Result<()> {
+pub(crate) fn verify(options: &VerifyOptions, report: &mut Report) -> anyhow::Result<()> {
     let level = LintLevel::detect(report)?;
     check_format(level, report)?;
     darwin::check(level, report)?;
     report.step("page", crate::page::verify)?;
     crate::lint::verify(report)?;
     report.step("deny", deny)?;
-    report.step("docs", || {
-        let mut doc = darwin::checker("doc")?;
-        let flags = format!("{} -A rustdoc::private_intra_doc_links", level.flags().join(" "));
-        doc.args(["--no-deps", "--document-private-items"]).env("RUSTDOCFLAGS", flags);
-        run("doc", &mut doc)
-    })?;
+    if options.skip_rustdoc {
+        report.skip("rustdoc", "long; `cargo xtask verify` runs it");
+    } else {
+        report.step("docs", || check_rustdoc(level))?;
+    }
     report.step("tidy", || run("tidy", &mut cargo_test("tidy", CI)))
+}
+
+fn check_rustdoc(level: LintLevel) -> anyhow::Result<()> {
+    let mut doc = darwin::checker("doc")?;
+    let flags = format!("{} -A rustdoc::private_intra_doc_links", level.flags().join(" "));
+    doc.args(["--no-deps", "--document-private-items"]).env("RUSTDOCFLAGS", flags);
+    run("doc", &mut doc)
 }
 
 /// Another release of rustfmt may break lines differently, so its verdict counts as a lint.
