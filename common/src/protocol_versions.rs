@@ -11,6 +11,7 @@
 //! | 0.4.0 | 42811be1 | 26 | 20 |
 //! | 0.5.0 | 4a3ec82e | 27 | 21 |
 //! | 0.5.1 | 5daa619f | 28 | 21 |
+//! | 0.6.0 | 2e98e16b | 29 | 21 |
 
 /// The version that this program speaks.
 pub const PROTOCOL: u16 = 29;
