@@ -10,6 +10,8 @@ const MODEL: &str = "tiny";
 fn started(changes: &Value, engine: &str) -> Machine {
     let mut machine = Machine::empty();
     machine.script_sensors(changes);
+    // A GPU's limit is the host's, and may be below the scripted memory.
+    machine.set("POMONA_ENGINE_DEVICE", "cpu");
     let folder = machine.path(MODEL);
     model_folder::write(&folder, 1);
     machine.json(&["pull", folder.to_str().unwrap(), "--name", MODEL]);

@@ -12,6 +12,8 @@ const CLOUD: Timeouts = Timeouts::Cloud { first_text: Duration::from_secs(60) };
 const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n";
 const TEXT: &str = "data: {\"choices\":[{\"text\":\"upon\"}]}\n\n";
 const END: &str = "data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]\n\n";
+/// Only a request that went to another connection takes this long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn listen(timeouts: Timeouts) -> (TcpListener, Client) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -40,7 +42,8 @@ async fn ask(client: &Client) -> Result<CompletionStream, UpstreamError> {
 }
 
 async fn read_request(socket: &mut TcpStream) {
-    let mut read = Vec::new();
+    let first = tokio::time::timeout(REQUEST_TIMEOUT, socket.read_u8()).await;
+    let mut read = vec![first.expect("a request on this connection").unwrap()];
     while !read.ends_with(b"\r\n\r\n") {
         read.push(socket.read_u8().await.unwrap());
     }
@@ -64,6 +67,13 @@ async fn accept(listener: &TcpListener, events: &str) -> TcpStream {
     socket
 }
 
+/// Waits until earlier packets have arrived. macOS delivers those of loopback after `write` has returned, but in order.
+async fn flush_loopback() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    listener.accept().await.unwrap();
+}
+
 /// The server's end of a connection that has carried one answer, whose body ended after the client's last read.
 async fn idle_connection(listener: &TcpListener, client: &Client) -> TcpStream {
     let events = format!("{TEXT}{END}");
@@ -73,6 +83,7 @@ async fn idle_connection(listener: &TcpListener, client: &Client) -> TcpStream {
     drop(answer);
     tokio::task::yield_now().await;
     socket.write_all(b"0\r\n\r\n").await.unwrap();
+    flush_loopback().await;
     // The client's tasks share this thread, and return the connection in a few turns.
     for _ in 0..100 {
         tokio::task::yield_now().await;

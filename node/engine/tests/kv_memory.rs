@@ -4,6 +4,7 @@
 #[path = "../src/fixtures.rs"]
 mod fixtures;
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use mlx_rs::Dtype;
@@ -20,8 +21,10 @@ use pomona_store::ModelFolder;
 use fixtures::tiny_path;
 
 const CAPACITY: u32 = 32_768;
-/// What a GPU's allocator may add to an array: it rounds up to pages of 16 KiB, and reuses buffers two pages larger.
-const GPU_ARRAY_SLACK: u64 = 3 << 14;
+/// Metal's allocator rounds larger buffers up to a multiple of this.
+const PAGE_BYTES: usize = 1 << 14;
+/// What that allocator may add to an array: it also reuses buffers that are two pages larger.
+const PAGED_ARRAY_SLACK: u64 = 3 * PAGE_BYTES as u64;
 
 /// Active memory once MLX's threads have dropped the arrays of finished work.
 fn settled_memory() -> usize {
@@ -37,6 +40,13 @@ fn settled_memory() -> usize {
     }
     last
 }
+
+/// Whether buffers may be larger than their arrays. The device does not tell: a Mac has Metal's allocator for its CPU too.
+static ROUNDS_BUFFERS: LazyLock<bool> = LazyLock::new(|| {
+    let empty = settled_memory();
+    let array = mlx_rs::Array::from_slice(&[0_u8; PAGE_BYTES + 1], &[PAGE_BYTES as i32 + 1]);
+    settled_memory() - empty > array.nbytes() || Backend::detect().is_on_gpu()
+});
 
 fn resize(kv: &mut KvSlabs, slab: SlabId, rows: u32, capacity: u32) {
     kv.apply(KvOp::Resize { slab, rows, capacity }).unwrap();
@@ -77,7 +87,7 @@ fn rows_take_what_the_scheduler_counts(kv: &mut KvSlabs) {
     let (counted, taken) = (cost.of(3000) + cost.of(4096) + cost.checkpoint(9000), settled_memory() - empty);
     // Two rows and a checkpoint.
     let arrays = 3 * kv.arrays_of(long.slab).count() as u64;
-    let slack = counted / 50 + u64::from(Backend::detect().is_gpu()) * arrays * GPU_ARRAY_SLACK;
+    let slack = counted / 50 + u64::from(*ROUNDS_BUFFERS) * arrays * PAGED_ARRAY_SLACK;
     // Whole rings and states are shared until one of their rows changes them.
     assert!((counted / 2..=counted + slack).contains(&(taken as u64)), "{taken} bytes, counted as {counted}");
 }
@@ -125,16 +135,27 @@ fn weights_take_what_the_loader_counts() {
         let counted = loading.bytes() as f64;
         drop(loading);
         let share = counted / (settled_memory() - empty) as f64;
-        // A GPU's allocator rounds each of these tiny arrays up.
-        let least = if Backend::detect().is_on_gpu() { 0.0 } else { 0.98 };
+        // Rounding can add much to these tiny arrays.
+        let least = if *ROUNDS_BUFFERS { 0.0 } else { 0.98 };
         // Products that share a rotation each count its signs.
         assert!((least..=1.01).contains(&share), "{share} of {}", folder.path.display());
         drop(model);
     }
 }
 
+/// Linux has a Mac's pages while `xtask/src/test/metal_pages.c` is preloaded.
+fn only_a_macs_pages_and_gpus_loosen_the_bounds() {
+    let libraries = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let has_pages = cfg!(target_os = "macos") || libraries.contains("metal_pages.so");
+
+    assert!(!*ROUNDS_BUFFERS || has_pages || Backend::detect().is_on_gpu());
+}
+
 #[test]
 fn kv_is_updated_in_place_and_memory_is_accounted_exactly() {
+    // First, so that the probe gets no larger buffer from MLX's cache.
+    only_a_macs_pages_and_gpus_loosen_the_bounds();
+
     for tiny in ["plain", "qwen3_5", "gemma3"] {
         let model = loader::load(&tiny_folder(tiny), &Backend::detect()).unwrap();
         if tiny == "plain" {

@@ -54,8 +54,18 @@ mod tests {
     use super::*;
     use crate::sampler::draw::noise_key;
 
+    /// On a Mac, compiled and plain operations take different logarithms: scalar and vector ones on the CPU, fast and
+    /// precise ones on the GPU (mlx#4461). A wrong constant gives an unrelated uniform number.
+    const TOLERANCE: f64 = 1e-5;
+
+    /// The uniform number behind a noise. The noise itself magnifies a logarithm's error near 1 without bound.
+    fn uniform(noise: f32) -> f64 {
+        assert!(noise.is_finite(), "{noise}");
+        (-(-f64::from(noise)).exp()).exp()
+    }
+
     #[test]
-    fn compiled_noise_has_the_bits_of_the_plain_operations() {
+    fn compiled_noise_matches_the_plain_operations() {
         crate::runtime::device::select_for_test();
         let compiling = Backend::metal();
         let plain = compiling.clone().without([FastPath::CompiledActivations]);
@@ -67,7 +77,12 @@ mod tests {
             let [got, want] = [&compiling, &plain].map(|backend| gumbel(&keys, &tokens, backend).unwrap());
 
             assert_eq!(got.shape(), want.shape());
-            assert!(got.as_slice::<f32>() == want.as_slice::<f32>(), "{:?}", got.shape());
+            for (got, want) in got.as_slice::<f32>().iter().zip(want.as_slice::<f32>()) {
+                assert!(
+                    (uniform(*got) - uniform(*want)).abs() <= TOLERANCE,
+                    "{got}, not {want}, in {rows} rows"
+                );
+            }
         }
     }
 }
