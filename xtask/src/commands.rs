@@ -1,6 +1,7 @@
 //! Other programs.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -54,6 +55,22 @@ pub(crate) fn locked_packages() -> anyhow::Result<Vec<serde_json::Value>> {
     let json = output("cargo metadata", cargo().args(["metadata", "--format-version", "1", "--locked"]))?;
     let mut metadata: serde_json::Value = serde_json::from_str(&json)?;
     Ok(serde_json::from_value(metadata["packages"].take())?)
+}
+
+/// Waits for the lock of this name, which lasts until the result is dropped. `verify` and the second tier install their
+/// tools at the same time, in two processes.
+pub(crate) fn lock(name: &str) -> anyhow::Result<File> {
+    let folder = crate::target().join("locks");
+    std::fs::create_dir_all(&folder)?;
+    let file = File::create(folder.join(name))?;
+    file.lock().with_context(|| format!("cannot lock {name} in {}", folder.display()))?;
+    Ok(file)
+}
+
+/// Adds a `target` or a `component` to the toolchain. rustup has no lock of its own.
+pub(crate) fn rustup_add(kind: &str, name: &str) -> anyhow::Result<()> {
+    let _lock = lock("rustup")?;
+    run("rustup", Command::new("rustup").args([kind, "add", name]))
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::commands::{exists, run};
+use crate::commands::{exists, lock, run};
 
 /// Finds a program that can create conda environments.
 pub(crate) fn installer() -> anyhow::Result<&'static str> {
@@ -22,6 +22,8 @@ pub(crate) fn install(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> 
     let done = prefix.join(".done");
     let wanted = packages.join(" ");
     if !fs::read_to_string(&done).is_ok_and(|installed| installed == wanted) {
+        // All environments share one cache of packages.
+        let _lock = lock("conda")?;
         let mut create = Command::new(installer()?);
         create.args(["create", "--yes", "--quiet", "--override-channels"]);
         create.args(["--channel", "conda-forge", "--prefix"]).arg(&prefix);

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::commands::{CI, RELEASE, cargo, cargo_all, output, run, write_if_changed};
+use crate::commands::{CI, RELEASE, cargo, cargo_all, output, run, rustup_add, write_if_changed};
 use crate::lint_level::LintLevel;
 use crate::mlx::c_layer::{self, Toolchain};
 use crate::mlx::config::{self, Link, MAC_TARGET};
@@ -75,7 +75,7 @@ pub(crate) fn ensure_target() -> anyhow::Result<()> {
     if has_target()? {
         return Ok(());
     }
-    run("rustup", Command::new("rustup").args(["target", "add", MAC_TARGET])).with_context(|| {
+    rustup_add("target", MAC_TARGET).with_context(|| {
         format!("Rust lacks its library for Macs: with a network, run rustup target add {MAC_TARGET}")
     })
 }

@@ -38,6 +38,7 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     let file = crate::root().join("xtask/mlx").join(format!("{requirements}.txt"));
     let folder = crate::target().join("py").join(requirements);
     let wanted = fs::read_to_string(&file)?;
+    let _lock = crate::commands::lock(&format!("py-{requirements}"))?;
     let is_current = fs::read_to_string(folder.join(".done")).is_ok_and(|installed| installed == wanted);
     if is_current && recorded_interpreter(&folder).is_none_or(|python| python.exists()) {
         return Ok(folder);

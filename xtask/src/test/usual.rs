@@ -36,7 +36,7 @@ pub(super) struct UsualTests<'a> {
 }
 
 impl UsualTests<'_> {
-    /// Builds and runs them. In CI, `verify` runs beside the second tier, whose tests leave it time while they wait.
+    /// Builds and runs them.
     pub(super) fn run(&self, report: &mut Report) -> anyhow::Result<()> {
         if !self.tiers.has_second() {
             report.end_with(LEFT_OUT);
@@ -44,17 +44,25 @@ impl UsualTests<'_> {
             return self.run_tests(&built, TestTools::default(), report);
         }
 
-        let (built, tools) = build_and_install(report)?;
-        let tests = |report: &mut Report| {
-            let tools = self.prepare_second_tier(&built, tools, report)?;
-            self.run_tests(&built, tools, report)
-        };
-        if in_ci() {
-            idle::verify_beside(report, tests)?;
-        } else {
-            report.skip("format, lints and documentation", "`cargo xtask verify` checks them");
-            tests(report)?;
-        }
+        let built = std::thread::scope(|scope| {
+            let installation = scope.spawn(|| {
+                let mut of_tools = Report::default();
+                (TestTools::install(&mut of_tools), of_tools)
+            });
+            let built = report.step("build, and downloads beside it", || Built::build(CI))?;
+
+            // Only after the build, which would wait for clippy's lock.
+            with_verify_in_ci(report, |report| {
+                let (tools, of_tools) = report.step("rest of the downloads", || {
+                    installation.join().map_err(|_| anyhow!("the installation of tools panicked"))
+                })?;
+                report.append(of_tools);
+
+                let tools = self.prepare_second_tier(&built, tools?, report)?;
+                self.run_tests(&built, tools, report)
+            })?;
+            anyhow::Ok(built)
+        })?;
 
         if self.is_full {
             // With the features that programs have by themselves, as people build them.
@@ -104,16 +112,14 @@ impl UsualTests<'_> {
     }
 }
 
-fn build_and_install(report: &mut Report) -> anyhow::Result<(Built, TestTools)> {
-    let mut of_tools = Report::default();
-    let ready = report.step("build, and downloads beside it", || {
-        std::thread::scope(|scope| {
-            let tools = scope.spawn(|| TestTools::install(&mut of_tools));
-            let built = Built::build(CI);
-            let tools = tools.join().map_err(|_| anyhow!("the installation of tools panicked"))?;
-            Ok((built?, tools?))
-        })
-    });
-    report.append(of_tools);
-    ready
+/// In CI, `verify` gets the processor time that the downloads and tests leave while they wait.
+fn with_verify_in_ci(
+    report: &mut Report,
+    tests: impl FnOnce(&mut Report) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    if in_ci() {
+        return idle::verify_beside(report, tests);
+    }
+    report.skip("format, lints and documentation", "`cargo xtask verify` checks them");
+    tests(report)
 }
