@@ -94,6 +94,8 @@ def serve(programs: Path, model: Reciter, folder: Path) -> Iterator[Endpoint]:
         }
         if device := os.environ.get("POMONA_ENGINE_DEVICE"):
             environment["POMONA_ENGINE_DEVICE"] = device
+        if engine := os.environ.get("POMONA_TEST_CHEAP_ENGINE"):
+            environment["POMONA_ENGINE_PROGRAM"] = engine
         pomona, log = programs / "pomona", folder / "node.log"
         with log.open("wb") as file:
             options: Json = {"env": environment, "stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}

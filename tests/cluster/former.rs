@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub(crate) use pomona_tests::SOON;
-use pomona_tests::{MODEL, Machine, eventually};
+use pomona_tests::{MODEL, Machine, ModelWeights, eventually};
 use serde_json::{Value, json};
 
 /// What a coordinator says of itself and the others; null when it does not.
@@ -56,7 +56,7 @@ pub(crate) fn join(at: &Machine, node: &Machine, role: &str, address: Option<&st
 
 /// Lets a machine with the default model join as a node with a real engine, the `nth` that has it loaded then.
 pub(crate) fn start_engine(at: &Machine, node: &mut Machine, role: &str, nth: usize) {
-    node.pull_model();
+    node.pull_model_with(ModelWeights::Real);
     join(at, node, role, Some(&at.quic()));
     node.start_node("mlx");
     eventually("the node has its model", SOON, || holders(at, MODEL) == nth);

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use pomona_tests::memory_group::MemoryGroup;
-use pomona_tests::{MODEL, Machine, eventually, greedy, send, try_stream};
+use pomona_tests::{MODEL, Machine, ModelWeights, eventually, greedy, send, try_stream};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, holders, join, lead};
@@ -28,7 +28,7 @@ pub(crate) fn run(_scale: Scale) -> Value {
     let group = MemoryGroup::new().expect("a memory cgroup, which needs root");
     let (mut coordinator, mut node) = (Machine::empty(), Machine::empty());
     lead(&mut coordinator);
-    node.pull_model();
+    node.pull_model_with(ModelWeights::Real);
     join(&coordinator, &node, "rack", Some(&coordinator.quic()));
     node.start_node_in(&group, "mlx");
     eventually("the model is there", SOON, || holders(&coordinator, MODEL) == 1);

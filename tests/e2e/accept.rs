@@ -74,7 +74,7 @@ fn real_engine_run_detects_a_batch_window_over_budget() {
 #[test]
 #[ignore = "long: `cargo xtask test accept`"]
 fn real_engine_run_always_detects_a_slice_over_budget() {
-    let cluster = Cluster::configured("mlx", FAST_REPORTS);
+    let cluster = Cluster::with_real_weights("mlx", FAST_REPORTS);
     let shape = "--requests 8 --streams 2 --tokens 3 --prompt-words 2 --budget batch.loss_percent=0";
     for _ in 0..3 {
         let run = start(

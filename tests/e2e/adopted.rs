@@ -21,9 +21,9 @@ const SHED_TIMEOUT: Duration = Duration::from_secs(120).saturating_add(SOON);
 /// What the cluster calls the server's model.
 const SERVED: &str = "served";
 
-/// A laptop whose engine is to be a server, with readings from a script.
+/// A laptop whose engine is to be a server, with readings from a script. Real servers load its copy of the model.
 fn home(script: &Path) -> Cluster {
-    Cluster::configured("echo:1", &format!("[probe]\nscript = {script:?}\n"))
+    Cluster::with_real_weights("echo:1", &format!("[probe]\nscript = {script:?}\n"))
 }
 
 fn watts(script: &Path, watts: f64) {

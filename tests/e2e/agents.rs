@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, installed, programs, root};
+use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, SOON, eventually, installed, programs, root};
 use serde_json::{Value, json};
 
 use crate::{families, invitation};
@@ -43,7 +43,7 @@ impl Scripted {
     fn prepare(turns: impl FnOnce(&Path) -> Value) -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut machine = Machine::empty();
-        machine.pull_model();
+        machine.pull_model_with(ModelWeights::Real);
         let stored = machine.state.path().join("node/models").join(MODEL);
         let long = home.path().join("long");
         let copied = Command::new("cp").arg("-r").arg(&stored).arg(&long).status();
@@ -291,7 +291,7 @@ fn run_sdks(script: &str, port: u16, arguments: &[&str]) {
 #[test]
 #[ignore = "large: `cargo xtask test clients`"]
 fn sdks_get_structured_output() {
-    let cluster = Cluster::start("mlx");
+    let cluster = Cluster::with_real_weights("mlx", "");
     run_sdks("sdks", cluster.node, &[MODEL]);
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn api_behaves_as_documented() {
-    let cluster = Cluster::start("mlx");
+    let cluster = Cluster::with_real_weights("mlx", "");
     answers_with_accounting(&cluster);
     streams_end_with_usage_and_done(&cluster);
     tools_are_called_and_their_results_read(&cluster);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, free_port, get_from};
+use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, SOON, eventually, free_port, get_from};
 use serde_json::{Value, json};
 
 const WATTS: f64 = 20.0;
@@ -11,7 +11,8 @@ const TOO_FAST: &str = "too few pieces to be timed";
 /// A machine with the model, whose sensors report this much available memory.
 fn machine(available_bytes: u64) -> Machine {
     let mut machine = Machine::empty();
-    machine.pull_model();
+    // Tiny weights fit any memory, and their answers may be too fast to be timed.
+    machine.pull_model_with(ModelWeights::Real);
     machine.script_sensors(&json!({ "power_watts": WATTS, "memory_available_bytes": available_bytes }));
     let temporary = machine.path("tmp");
     fs::create_dir(&temporary).unwrap();
@@ -63,7 +64,8 @@ fn check_round(row: &Value) {
 
 #[test]
 fn real_engine_is_measured_in_turn_with_another_server() {
-    let other = Cluster::start("echo:5");
+    // Both sides have to count the same tokens.
+    let other = Cluster::with_real_weights("echo:5", "");
     other.wait_ready();
     let machine = machine(64 << 30);
     let shape = "--contexts 128,9000 --tokens 12 --streams 1 --rounds 2";

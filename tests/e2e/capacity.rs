@@ -34,7 +34,7 @@ fn context(node: &Value) -> Option<u64> {
 
 /// A request for one token after a prompt of this many tokens.
 fn completion(tokens: u64) -> Value {
-    json!({ "model": MODEL, "prompt": " apple".repeat(tokens as usize), "max_tokens": 1, "temperature": 0 })
+    json!({ "model": MODEL, "prompt": " the".repeat(tokens as usize), "max_tokens": 1, "temperature": 0 })
 }
 
 fn listed(port: u16) -> Value {

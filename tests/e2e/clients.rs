@@ -7,7 +7,7 @@ use pomona_tests::{Cluster, MODEL, installed, root};
 #[test]
 #[ignore = "needs the openai package"]
 fn the_openai_package_and_curl_are_served() {
-    let cluster = Cluster::start("mlx");
+    let cluster = Cluster::with_real_weights("mlx", "");
     let make = |arguments: &[&str]| {
         let made = cluster.json(&[&["key", "create"], arguments].concat());
         made["key"].as_str().unwrap().to_owned()

@@ -37,7 +37,7 @@ fn full_outputs_match_a_live_mlx_lm() {
 fn compare_twenty_prompts(oracle: Option<&Path>) {
     let goldens: Value =
         serde_json::from_slice(&std::fs::read(root().join("tests/golden/greedy.json")).unwrap()).unwrap();
-    let cluster = Cluster::start("mlx");
+    let cluster = Cluster::with_real_weights("mlx", "");
     let count = if oracle.is_some() { 256 } else { SHORT };
     let answers = ask_all(&cluster, MODEL, goldens.as_array().unwrap(), count);
     let is_f32 = cluster.engine_build("precision") == "f32";

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use pomona_cluster_config::STARTER_MODEL;
 use pomona_tests::file_server::{Hub, serve};
-use pomona_tests::{Machine, SOON, eventually, get_from, programs, root};
+use pomona_tests::{Machine, ModelWeights, SOON, eventually, get_from, programs, root};
 
 /// The file of `cargo xtask dist` with this ending.
 fn packed(ending: &str) -> PathBuf {
@@ -37,7 +37,7 @@ fn install(home: &Path, arguments: &[&str]) -> Result<String, String> {
 
 /// Starts the installed program on a machine without any model.
 fn first_start(prefix: &Path) -> Machine {
-    let hub = Hub::with_model(STARTER_MODEL);
+    let hub = Hub::with_weights(STARTER_MODEL, ModelWeights::Real);
     let mut machine = Machine::empty();
     machine.install(prefix.join("bin"));
     machine.set("HF_ENDPOINT", &hub.url);

@@ -70,7 +70,8 @@ fn known(cluster: &Cluster, key: &str, opens: bool) {
 
 #[test]
 fn keys_enforce_class_scope_limits_and_revocation() {
-    let mut cluster = Cluster::laptop("echo", "");
+    // The daily limit is sized for the real vocabulary.
+    let mut cluster = Cluster::with_real_weights("echo", &pomona_tests::with_battery(""));
     let port = cluster.coordinator;
     assert_eq!(ask(port, "none", &say(4)).status, 200, "no key is needed on loopback");
     let plain = make(&cluster, "plain", &[]);

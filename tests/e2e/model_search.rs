@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Child, ChildStdin, Stdio};
 
 use pomona_tests::file_server::Hub;
-use pomona_tests::{Machine, SOON, eventually, free_port};
+use pomona_tests::{Machine, ModelWeights, SOON, eventually, free_port};
 use serde_json::{Value, json};
 
 const AT_HUB: &str = "team/small";
@@ -59,7 +59,7 @@ fn without_the_hub_the_built_in_list_works_and_says_so() {
 
 #[test]
 fn hits_have_a_size_and_a_verdict_and_the_hubs_text_cannot_steer_the_terminal() {
-    let hub = Hub::with_model(AT_HUB);
+    let hub = Hub::with_weights(AT_HUB, ModelWeights::Real);
     hub.add_markup();
     let llama = json!({
         "model_type": "llama", "hidden_size": 8192, "intermediate_size": 28_672, "num_hidden_layers": 80,
@@ -134,7 +134,7 @@ fn the_page_of_a_bare_coordinator_pulls_to_a_node_also_if_that_has_no_hub() {
 
 #[test]
 fn cancelling_a_stalled_pull_on_another_node_deletes_its_partial_download() {
-    let hub = Hub::with_model(AT_HUB);
+    let hub = Hub::with_weights(AT_HUB, ModelWeights::Real);
     let mut mini = with_hub(&hub.url);
     let coordinator = coordinator_of(&mut mini, &hub);
     let held_at = hub.hold_weights(AT_HUB);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_rig::sensors;
 use pomona_tests::file_server::Hub;
-use pomona_tests::{Machine, SOON, eventually, images, installed, programs, root};
+use pomona_tests::{Machine, ModelWeights, SOON, eventually, images, installed, programs, root};
 use serde_json::json;
 
 use crate::families;
@@ -66,7 +66,8 @@ fn echo_node(coordinator: &Machine, hub: &Hub, name: &str, role: &str, watts: u1
     let script = coordinator.path(name);
     sensors::write_watts(&script, watts);
     let mut machine = with_hub(hub);
-    machine.pull_model();
+    // The page's steps count tokens, and its pictures show the model's size.
+    machine.pull_model_with(ModelWeights::Real);
     machine.join(coordinator, &["token", "create", "--role", role, "--name", name]);
     machine.configure(&format!("[probe]\nscript = {script:?}\n"));
     machine.start_node("echo:20");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn all_client_protocols_are_served() {
-    let cluster = Cluster::configured("mlx", "[http]\norigins = [\"app://notes\"]\n");
+    let cluster = Cluster::with_real_weights("mlx", "[http]\norigins = [\"app://notes\"]\n");
     recorded_bodies_are_answered(&cluster);
     responses_have_their_events(&cluster);
     messages_have_their_events(&cluster);

@@ -256,6 +256,23 @@ fn missing_engine_and_invalid_config_appear_in_the_report() {
 }
 
 #[test]
+fn a_tests_machine_skips_the_self_test_unless_a_fault_is_planted() {
+    for (fault, is_tested) in [(None, false), (Some("joined-experts:wrong"), true)] {
+        let mut machine = Machine::empty();
+        machine.pull_model();
+        machine.set("POMONA_ENGINE_DEVICE", "metal-on-cpu");
+        if let Some(fault) = fault {
+            machine.set("POMONA_TEST_FAULT", fault);
+        }
+
+        serve(&mut machine);
+
+        let log = machine.log();
+        assert_eq!(log.contains("testing a new engine build"), is_tested, "{log}");
+    }
+}
+
+#[test]
 fn faulty_fast_path_stays_disabled_and_doctor_reports_it() {
     let mut machine = Machine::empty();
     machine.pull_model();

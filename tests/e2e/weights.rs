@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, send};
+use pomona_tests::{MODEL, Machine, ModelWeights, SOON, eventually, greedy, hold_stream, post_to, send};
 use serde_json::Value;
 
 use crate::sleep::seen;
@@ -22,7 +22,7 @@ fn new_replica_fetches_weights_from_a_peer() {
     coordinator.start_coordinator();
     eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut nodes = [(); 2].map(|()| Machine::empty());
-    nodes[0].pull_model();
+    nodes[0].pull_model_with(ModelWeights::Real);
     for (node, (name, engine)) in nodes.iter_mut().zip([("first", "echo:50"), ("second", "mlx")]) {
         let token = coordinator.json(&["token", "create", "--role", "rack", "--name", name]);
         node.json(&["join", token["token"].as_str().unwrap(), "--coordinator", &coordinator.quic()]);

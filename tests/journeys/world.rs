@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use pomona_cluster_config::STARTER_MODEL;
 use pomona_tests::lan::{Denial, HelperProcess, Internet};
-use pomona_tests::{SOON, case_insensitive, eventually, file_server, model_folder, programs};
+use pomona_tests::{ModelWeights, SOON, case_insensitive, eventually, file_server, model_folder, programs};
 use serde_json::Value;
 
 use crate::computer::{Computer, System};
@@ -156,7 +156,7 @@ fn equip_macs(macs: &[Computer; 5], folder: &Path) -> PathBuf {
 
 fn start_hub(system: System, folder: &Path, address: &str) -> HelperProcess {
     let publish = |name| match system {
-        System::Linux => file_server::publish_model(folder, name),
+        System::Linux => file_server::publish_model(folder, name, ModelWeights::usual()),
         System::MacOs => {
             model_folder::write(&folder.join("tiny"), 0);
             file_server::publish_folder(folder, name, &folder.join("tiny"))

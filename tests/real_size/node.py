@@ -33,7 +33,7 @@ CALM_READINGS = json.loads((Path(__file__).parents[1] / "calm_readings.json").re
 # is answered as by an engine without that command.
 ENGINE_SCRIPT = """#!/bin/sh
 case "$1" in
-"") LD_PRELOAD={device} exec {engine} ;;
+"") LD_PRELOAD={preloads} LD_LIBRARY_PATH="$LD_LIBRARY_PATH":{programs} exec {engine} ;;
 selftest) exit 2 ;;
 *) LD_PRELOAD= exec {engine} "$@" ;;
 esac
@@ -52,7 +52,9 @@ class Product:
     def prepare(programs: Path, libraries: Libraries, folder: Path) -> "Product":
         script = folder / "pomona-engine"
         engine = shlex.quote(str(programs / "pomona-engine"))
-        script.write_text(ENGINE_SCRIPT.format(engine=engine, device=libraries.device.name))
+        # The second tier names a library among the programs that saves MLX processor time.
+        preloads = shlex.quote(f"{libraries.device.name} {os.environ.get('POMONA_TEST_PRELOAD', '')}")
+        script.write_text(ENGINE_SCRIPT.format(engine=engine, preloads=preloads, programs=shlex.quote(str(programs))))
         script.chmod(0o755)
         return Product(programs, libraries, script)
 

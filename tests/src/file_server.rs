@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::{MODEL, Machine, SOON, eventually};
+use crate::{MODEL, Machine, ModelWeights, SOON, eventually};
 
 /// The first argument of a test program that is to [`run`] a server.
 pub const ARGUMENT: &str = "serve-files";
@@ -101,8 +101,12 @@ pub struct Hub {
 
 impl Hub {
     pub fn with_model(name: &str) -> Self {
+        Self::with_weights(name, ModelWeights::usual())
+    }
+
+    pub fn with_weights(name: &str, weights: ModelWeights) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        publish_model(folder.path(), name);
+        publish_model(folder.path(), name, weights);
         let hub = Self { url: serve(folder.path()), folder };
         hub.list(name, "mlx");
         hub
@@ -163,9 +167,9 @@ impl Hub {
 }
 
 /// Puts the default model into a hub's folder under this name, and returns the folder of its files.
-pub fn publish_model(root: &Path, name: &str) -> PathBuf {
+pub fn publish_model(root: &Path, name: &str, weights: ModelWeights) -> PathBuf {
     let machine = Machine::empty();
-    machine.pull_model();
+    machine.pull_model_with(weights);
     publish_folder(root, name, &machine.path("node/models").join(MODEL))
 }
 

@@ -17,6 +17,7 @@ pub use pomona_rig::http::agent;
 pub use pomona_rig::{Streamed, free_port, interpreter, python};
 pub use processes::nth_core;
 pub use random::Random;
+pub use stored_model::ModelWeights;
 pub mod batches;
 pub mod case_insensitive;
 pub mod encoder_folder;
@@ -36,7 +37,10 @@ pub mod model_folder;
 pub mod power_cut;
 mod processes;
 mod random;
+mod real_engine;
+mod shrunk_model;
 mod stored_model;
+mod template;
 pub mod tmpfs;
 pub mod transcript;
 pub mod udp_relay;
@@ -105,14 +109,19 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Imports the default model and starts with this engine (`mlx`, `echo`, `echo:MS`).
+    /// Stores the default model with its usual weights, and starts with this engine (`mlx`, `echo`, `echo:MS`).
     pub fn start(engine: &str) -> Self {
         Self::configured(engine, "")
     }
 
     /// As [`Cluster::start`], with a configuration file.
     pub fn configured(engine: &str, configuration: &str) -> Self {
-        Self::new(engine, configuration, false)
+        Self::new(engine, configuration, ModelWeights::usual(), false)
+    }
+
+    /// As [`Cluster::configured`], with the model's real weights and vocabulary.
+    pub fn with_real_weights(engine: &str, configuration: &str) -> Self {
+        Self::new(engine, configuration, ModelWeights::Real, false)
     }
 
     /// As [`Cluster::configured`], on a machine with a battery.
@@ -120,15 +129,15 @@ impl Cluster {
         Self::configured(engine, &with_battery(configuration))
     }
 
-    /// With the real engine on the CPU, which computes in f32: for answers that have to be equal token by token. In a
-    /// GPU's 16 bits, near ties fall differently with the batch and the cache.
+    /// With real weights and the real engine on the CPU, which computes in f32: for answers that have to be equal token
+    /// by token. In a GPU's 16 bits, near ties fall differently with the batch and the cache.
     pub fn in_f32() -> Self {
-        Self::new("mlx", "", true)
+        Self::new("mlx", "", ModelWeights::Real, true)
     }
 
-    fn new(engine: &str, configuration: &str, is_on_cpu: bool) -> Self {
+    fn new(engine: &str, configuration: &str, weights: ModelWeights, is_on_cpu: bool) -> Self {
         let state = tempfile::tempdir().expect("a temporary folder");
-        stored_model::copy_to(state.path());
+        weights.copy_to(state.path());
         std::fs::write(state.path().join("pomona.toml"), configuration).expect("a file");
         let Ports { node, coordinator, quic } = Ports::free();
         let mut cluster =
@@ -155,6 +164,9 @@ impl Cluster {
             .env("POMONA_ENGINE", &self.engine)
             .env("NO_COLOR", "1")
             .stderr(log);
+        if self.engine == "mlx" {
+            real_engine::configure(&mut command, self.state.path());
+        }
         self.process = Some(Process::spawn(&mut command).expect("pomona is built"));
     }
 

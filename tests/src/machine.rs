@@ -3,12 +3,15 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use pomona_rig::{Ports, Process, resources, sensors};
+use pomona_rig::{Ports, Process, cheap_engine, resources, sensors};
 use serde_json::{Value, json};
 
 use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
-use crate::{MODEL, admin_at, gguf, host, processes, programs, stored_model};
+use crate::{MODEL, ModelWeights, admin_at, host, processes, programs, real_engine};
+
+/// The commands that start a real engine without the machine's node.
+const WITH_OWN_ENGINE: [&str; 2] = ["bench", "selftest"];
 
 /// Another machine: a state folder and ports of its own, and what is started there.
 pub struct Machine {
@@ -186,21 +189,29 @@ impl Machine {
         ended.is_some_and(|status| status.success())
     }
 
-    /// Brings the default model to its store.
+    /// Brings the default model to its store, with its usual weights.
     pub fn pull_model(&self) {
+        self.pull_model_with(ModelWeights::usual());
+    }
+
+    pub fn pull_model_with(&self, weights: ModelWeights) {
         // Another version imports it in its own way.
         if self.programs == programs() {
-            stored_model::copy_to(self.state.path());
+            weights.copy_to(self.state.path());
         } else {
-            self.pull_model_as(MODEL);
+            self.import(MODEL, weights);
         }
     }
 
     /// Imports the default model with `pomona model pull`, under this name.
     pub fn pull_model_as(&self, name: &str) {
-        let file = gguf();
-        let file = file.to_str().expect("a path");
-        let (ok, _, errors) = self.pomona(&["model", "pull", "--name", name, file]);
+        self.import(name, ModelWeights::usual());
+    }
+
+    fn import(&self, name: &str, weights: ModelWeights) {
+        let source = weights.source();
+        let (ok, _, errors) =
+            self.pomona(&["model", "pull", "--name", name, source.to_str().expect("a path")]);
         assert!(ok, "{errors}");
     }
 
@@ -254,6 +265,10 @@ impl Machine {
             .open(self.state.path().join("log"))
             .expect("a log");
         command.stdout(log.try_clone().expect("a log")).stderr(log);
+        if engine == "mlx" && self.programs == programs() {
+            real_engine::configure(&mut command, self.state.path());
+        }
+
         let running = Process::spawn(command.env("POMONA_ENGINE", engine));
         self.running = Some(running.expect("pomona is built"));
     }
@@ -338,6 +353,11 @@ impl Machine {
             command.arg("--config").arg(self.configuration());
         }
         self.ports().configure_client(&mut command, self.state.path());
+        if self.programs == programs()
+            && arguments.first().is_some_and(|first| WITH_OWN_ENGINE.contains(first))
+        {
+            cheap_engine::configure(&mut command);
+        }
         command
             .args(arguments)
             .env("POMONA_MDNS", self.namespace.is_some().to_string())

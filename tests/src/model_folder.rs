@@ -67,33 +67,55 @@ fn tokenizer() -> Value {
 }
 
 fn weights(version: usize, width: usize) -> Vec<u8> {
+    let favoured_row = favourite(version) as usize - ' ' as usize;
+    safetensors(llama_shapes(VOCAB, width, width, 1), |name, index| {
+        if name == "lm_head" && index / width == favoured_row { 0.5 } else { 0.01 }
+    })
+}
+
+/// The tensors of a Llama whose heads together are `attention` wide.
+pub(crate) fn llama_shapes(
+    vocab: usize,
+    width: usize,
+    attention: usize,
+    layers: usize,
+) -> Vec<(String, Vec<usize>)> {
     let mut shapes = vec![
-        ("model.embed_tokens".to_owned(), vec![VOCAB, width]),
-        ("lm_head".to_owned(), vec![VOCAB, width]),
+        ("model.embed_tokens".to_owned(), vec![vocab, width]),
+        ("lm_head".to_owned(), vec![vocab, width]),
         ("model.norm".to_owned(), vec![width]),
     ];
-    for norm in ["input", "post_attention"] {
-        shapes.push((format!("model.layers.0.{norm}_layernorm"), vec![width]));
+    for layer in 0..layers {
+        for norm in ["input", "post_attention"] {
+            shapes.push((format!("model.layers.{layer}.{norm}_layernorm"), vec![width]));
+        }
+        for part in ["q", "k", "v"] {
+            shapes.push((format!("model.layers.{layer}.self_attn.{part}_proj"), vec![attention, width]));
+        }
+        shapes.push((format!("model.layers.{layer}.self_attn.o_proj"), vec![width, attention]));
+        for part in ["gate", "up", "down"] {
+            shapes.push((format!("model.layers.{layer}.mlp.{part}_proj"), vec![width, width]));
+        }
     }
-    for part in ["q", "k", "v", "o"] {
-        shapes.push((format!("model.layers.0.self_attn.{part}_proj"), vec![width, width]));
-    }
-    for part in ["gate", "up", "down"] {
-        shapes.push((format!("model.layers.0.mlp.{part}_proj"), vec![width, width]));
-    }
+    shapes
+}
+
+/// A file of f32 tensors. `value` gets a tensor's name and the index of a number in it.
+pub(crate) fn safetensors(
+    shapes: Vec<(String, Vec<usize>)>,
+    mut value: impl FnMut(&str, usize) -> f32,
+) -> Vec<u8> {
     let mut header = Map::new();
     let mut data: Vec<u8> = Vec::new();
     for (name, shape) in shapes {
         let start = data.len();
         for index in 0..shape.iter().product::<usize>() {
-            let is_favoured =
-                name == "lm_head" && index / width == favourite(version) as usize - ' ' as usize;
-            let value: f32 = if is_favoured { 0.5 } else { 0.01 };
-            data.extend(value.to_le_bytes());
+            data.extend(value(&name, index).to_le_bytes());
         }
         let entry = json!({ "dtype": "F32", "shape": shape, "data_offsets": [start, data.len()] });
         header.insert(format!("{name}.weight"), entry);
     }
+
     let mut header = Value::Object(header).to_string().into_bytes();
     header.resize(header.len().next_multiple_of(8), b' ');
     [(header.len() as u64).to_le_bytes().to_vec(), header, data].concat()

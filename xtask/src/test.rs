@@ -7,6 +7,7 @@ mod environment;
 mod journeys;
 mod junit;
 mod nextest;
+mod preload;
 mod real_size;
 #[cfg(test)]
 mod scenarios;
@@ -22,7 +23,7 @@ use std::process::Command;
 use clap::ValueEnum;
 
 use self::affected::TestSelection;
-use self::nextest::Built;
+use self::nextest::{Built, FIRST_TIER_PROFILE};
 pub(crate) use self::sequence::Options as SequenceOptions;
 use self::tiers::Tiers;
 use self::tools::TestTools;
@@ -92,6 +93,8 @@ pub(crate) const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
 const METAL_ON_CPU: &str = "metal-on-cpu";
 /// The engine's tests that run again with Metal's paths. The others have those always, or compute nothing with MLX.
 const ON_METALS_PATHS: &str = "package(pomona-engine) and not test(/^(runtime::metal_rules|worker::(failure|tuning))::|metal_source|kernel::|tiled::|::clang_|_on_a_gpu$/)";
+/// The tests that read MLX's counter of memory.
+const MEMORY: &str = "package(pomona-engine) and (binary(/_memory$/) or test(/^lean_drafts::/))";
 const KERNELS: &str = "package(pomona-engine) and test(/^layers::delta::|metal_source|kernel::|tiled::/)";
 
 /// The first tier or one of the kinds. `since` keeps those tests of a tier that the changes since a revision can affect.
@@ -165,7 +168,19 @@ fn metals_paths(built: &Built, with_long: bool, report: &mut Report) -> anyhow::
     }
     let mut command = built.tests(&format!("{ON_METALS_PATHS} and {}", selection::all_but(&skipped)));
     command.env(DEVICE_VARIABLE, METAL_ON_CPU).env("OPENBLAS_NUM_THREADS", "1");
-    nextest::run("tests on Metal's paths", &mut command, report)
+    if !with_long {
+        command.args(FIRST_TIER_PROFILE);
+    }
+    nextest::run("tests on Metal's paths", &mut command, report)?;
+
+    // A Mac has had its own pages in that run.
+    if cfg!(target_os = "linux") {
+        let mut command = built.tests(MEMORY);
+        command.args(FIRST_TIER_PROFILE).env(DEVICE_VARIABLE, METAL_ON_CPU).env("OPENBLAS_NUM_THREADS", "1");
+        preload::add_metal_pages(&mut command);
+        nextest::run("memory tests with a Mac's pages", &mut command, report)?;
+    }
+    Ok(())
 }
 
 fn families(built: &Built, report: &mut Report) -> anyhow::Result<()> {

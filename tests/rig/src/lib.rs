@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::expect_used, reason = "helpers of tests")]
 
+pub mod cheap_engine;
 pub mod events;
 pub mod http;
 mod ports;

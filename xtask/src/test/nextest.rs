@@ -6,13 +6,15 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{core_seconds, environment, junit};
+use super::{core_seconds, environment, junit, preload};
 use crate::commands::{self, WORKSPACE, build_tool, cargo, cargo_all, output};
 use crate::python;
 use crate::report::{Report, TestTime};
 
 /// Tests and the programs that they start; no documentation has examples that run.
 const TARGETS: [&str; 4] = ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine"];
+/// Selects the profile in which a hung test ends after ten minutes.
+pub(super) const FIRST_TIER_PROFILE: [&str; 2] = ["--profile", "first-tier"];
 const SHOWN_FAILURES: usize = 3;
 
 /// The built programs and tests of one profile.
@@ -26,11 +28,7 @@ impl Built {
     pub(super) fn build(profile: &str) -> anyhow::Result<Self> {
         let built = Self { programs: crate::target().join(profile), nextest: install()? };
         commands::run("build", cargo_all("build", profile).args(TARGETS))?;
-        if cfg!(target_os = "linux") {
-            let mut compiler = Command::new("cc");
-            compiler.args(["-O2", "-shared", "-fPIC", "-o"]).arg(built.cached_ids());
-            commands::run("cc", compiler.arg(crate::root().join("xtask/src/test/cached_ids.c")).arg("-ldl"))?;
-        }
+        preload::build(&built.programs)?;
 
         // With these two lists a run needs no cargo, whose lock the lints hold meanwhile.
         let mut list = built.nextest("list");
@@ -56,9 +54,7 @@ impl Built {
             .args(["--run-ignored", "all", "--no-tests", "fail", "--filterset", filterset])
             .env("POMONA_TEST_PROGRAMS", &self.programs)
             .env("POMONA_TEST_CORE_SECONDS", core_seconds_folder());
-        if cfg!(target_os = "linux") {
-            command.env("POMONA_TEST_CACHED_IDS", self.cached_ids());
-        }
+        preload::configure(&mut command, &self.programs);
         command
     }
 
@@ -89,11 +85,6 @@ impl Built {
         command
     }
 
-    /// The library that `run-test.sh` preloads into the engine's tests.
-    fn cached_ids(&self) -> PathBuf {
-        self.programs.join("cached_ids.so")
-    }
-
     fn binaries(&self) -> PathBuf {
         self.programs.join("test-binaries.json")
     }
@@ -105,7 +96,7 @@ impl Built {
 
 /// Runs a command of [`Built::tests`] as a step, and notes its tests' times.
 pub(super) fn run(step: &str, command: &mut Command, report: &mut Report) -> anyhow::Result<()> {
-    let junit = crate::target().join("nextest/default/junit.xml");
+    let junit = crate::target().join("nextest/junit.xml");
     let _ = fs::remove_file(&junit);
     let _ = fs::remove_dir_all(core_seconds_folder());
     fs::create_dir_all(core_seconds_folder())?;

@@ -2,12 +2,10 @@
 # nextest starts every test through this script, which records the test's processor time for `cargo xtask test`.
 # usage: run-test.sh PROGRAM ARGUMENTS...
 
-# MLX hands each operation to a thread, which would preempt its caller every time without the batch policy. Together
-# with `cached_ids.c` this saves tests of tiny models two thirds of their processor time. The library goes by its bare
-# name, since LD_PRELOAD cannot hold a path with a space.
-if [ -n "${POMONA_TEST_CACHED_IDS:-}" ] && [ "${CARGO_PKG_NAME:-}" = pomona-engine ]; then
-    set -- chrt --batch 0 env LD_PRELOAD="${POMONA_TEST_CACHED_IDS##*/}" \
-        LD_LIBRARY_PATH="${POMONA_TEST_CACHED_IDS%/*}${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" "$@"
+# The libraries go by their bare names, since LD_PRELOAD cannot hold a path with a space.
+if [ -n "${POMONA_TEST_PRELOAD:-}" ] && [ "${CARGO_PKG_NAME:-}" = pomona-engine ]; then
+    set -- env LD_PRELOAD="$POMONA_TEST_PRELOAD" \
+        LD_LIBRARY_PATH="${POMONA_TEST_PROGRAMS:?}${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" "$@"
 fi
 
 [ -n "${POMONA_TEST_CORE_SECONDS:-}" ] || exec "$@"

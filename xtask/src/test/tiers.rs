@@ -15,9 +15,14 @@ const MAIN_JOB: [&str; 6] = [
 ];
 const DEMO: &str = "binary(=demo)";
 
-/// The last line of a run of the first tier.
-pub(super) const LEFT_OUT: &str = "Left out: most tests of real processes, the engine's tests in f32, and tests that need \
-                                   root, a browser or a download. `cargo xtask test slow` runs them.";
+/// The last line of a run of the first tier. The engine's other run is on the default device, which on a Mac is the GPU.
+pub(super) const LEFT_OUT: &str = if cfg!(target_os = "macos") {
+    "Left out: the engine's tests on this Mac's GPU, most tests of real processes, and tests that need a browser or a \
+     download. `cargo xtask test slow` runs them."
+} else {
+    "Left out: most tests of real processes, the engine's tests in f32, and tests that need root, a browser or a \
+     download. `cargo xtask test slow` runs them."
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tiers {

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 
 use super::affected::{ENGINE, TestSelection};
 use super::environment;
-use super::nextest::Built;
+use super::nextest::{Built, FIRST_TIER_PROFILE};
 use super::selection::{self, Group};
 use super::tiers::{LEFT_OUT, Tiers};
 use super::tools::TestTools;
@@ -102,6 +102,9 @@ impl UsualTests<'_> {
         environment::remove_proxies(&mut command);
         // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
         command.envs(tools.variables).env("OPENBLAS_NUM_THREADS", "1");
+        if self.tiers == Tiers::First {
+            command.args(FIRST_TIER_PROFILE);
+        }
         super::nextest::run("tests", &mut command, report)?;
 
         // A run of nextest has each test once, so the second back end needs a run of its own.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use pomona_rig::servers::{Server, mlx_lm};
-use pomona_rig::{Ports, Process, sensors};
+use pomona_rig::{Ports, Process, cheap_engine, sensors};
 use tempfile::TempDir;
 
 use super::client::Endpoint;
@@ -41,6 +41,7 @@ impl Pomona {
         let ports = Ports::free();
         let mut command = cluster(programs, state.path(), "mlx", ports);
         sensors::configure(&mut command, &sensors::calm_file());
+        cheap_engine::configure(&mut command);
         command
             .env("POMONA_KV_BUDGET_MIB", budget_mib.to_string())
             .env("POMONA_FIRST_MODEL", "none")

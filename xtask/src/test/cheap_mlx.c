@@ -1,8 +1,11 @@
-// Preloaded into the engine's tests on Linux. MLX 0.32's `is_main_thread` asks the kernel for the ids of the process and
-// of the thread at every operation, which is half the processor time of a test with a tiny model. It can go once MLX
-// caches the answer.
+// Preloaded on Linux into the engine's tests and into the engines that tests start. It saves two thirds of the
+// processor time of a tiny model, and changes no result.
+//
+// MLX 0.32's `is_main_thread` asks the kernel for the ids of the process and of the thread at every operation. Their
+// cache here can go once MLX has its own.
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <sched.h>
 #include <stdarg.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -12,6 +15,11 @@ enum { MAX_SYSCALL_ARGUMENTS = 6 };
 
 // Programs that a test starts may fork, after which the cached ids would be wrong.
 __attribute__((constructor)) static void spare_children(void) { unsetenv("LD_PRELOAD"); }
+
+// MLX hands each operation to a thread, which would preempt its caller every time under the default policy.
+__attribute__((constructor)) static void schedule_as_batch(void) {
+    sched_setscheduler(0, SCHED_BATCH, &(struct sched_param){0});
+}
 
 long syscall(long number, ...) {
     static __thread long (*next)(long, ...);
