@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use pomona_common::StateFolder;
+use pomona_common::machine::selftest::DISABLE_VARIABLE;
 use pomona_rig::{Ports, Process, READY_TIMEOUT, cheap_engine, sensors};
 
 use crate::{eventually, model_folder, programs, template};
@@ -39,7 +40,9 @@ fn selftest_record(device: Option<&OsStr>) -> PathBuf {
     let mut sources = vec![programs().join("pomona"), programs().join("pomona-engine")];
     sources.extend(std::env::var_os(cheap_engine::VARIABLE).map(PathBuf::from));
 
-    let name = format!("selftest-{}", device.unwrap_or_default().display());
+    // A record holds only for the fast paths that were tested.
+    let disabled = std::env::var(DISABLE_VARIABLE).unwrap_or_default();
+    let name = format!("selftest-{}-{disabled}", device.unwrap_or_default().display());
     let folder = template::prepare(&name, &sources, |folder| run_selftest(device, &folder.join("record")));
     folder.join("record")
 }

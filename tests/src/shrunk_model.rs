@@ -1,4 +1,4 @@
-//! The default model at a fiftieth of its size. It keeps the template, the context and the first tokens.
+//! The default model at a sixtieth of its size. It keeps the template, the context and the first tokens.
 
 use std::fs;
 use std::path::Path;

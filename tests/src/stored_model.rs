@@ -18,7 +18,7 @@ pub enum ModelWeights {
 }
 
 impl ModelWeights {
-    /// Tiny ones, except in the long forms: those publish figures, and share models with released versions.
+    /// Tiny ones, except in the long forms, which publish figures and share models with released versions.
     pub fn usual() -> Self {
         if is_full_run() { Self::Real } else { Self::Tiny }
     }

@@ -1,4 +1,4 @@
-//! State folders that are prepared once for each build, and from which the machines of all tests copy.
+//! Folders that are prepared once for each build, and from which the machines of all tests copy.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -43,7 +43,7 @@ async fn ask(client: &Client) -> Result<CompletionStream, UpstreamError> {
 
 async fn read_request(socket: &mut TcpStream) {
     let first = tokio::time::timeout(REQUEST_TIMEOUT, socket.read_u8()).await;
-    let mut read = vec![first.expect("a request on this connection").unwrap()];
+    let mut read = vec![first.unwrap().unwrap()];
     while !read.ends_with(b"\r\n\r\n") {
         read.push(socket.read_u8().await.unwrap());
     }
