@@ -1,6 +1,7 @@
 //! Validates finished answers, where a grammar only approximates their schema.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
@@ -22,6 +23,8 @@ const MAX_NESTING: usize = 128;
 const MAX_STEPS: isize = 1_000_000;
 /// Steps that compiling a subschema counts for.
 const COMPILE_STEPS: isize = 50;
+/// Steps that an error counts for which the library may collect, since each takes memory.
+const ERROR_STEPS: isize = 50;
 const FUEL_KEYWORD: &str = "x-pomona-fuel";
 
 /// Whether the lenient grammar of a schema allows answers that do not match it.
@@ -57,7 +60,9 @@ pub fn validate(schema: &Value, answer: &str) -> Result<(), GrammarError> {
     if is_valid {
         return Ok(());
     }
-    let error = validator.validate(&answer).err().filter(|_| !fuel.is_spent());
+
+    let explained = catch_unwind(AssertUnwindSafe(|| validator.validate(&answer).err()));
+    let error = explained.ok().flatten().filter(|_| !fuel.is_spent());
     Err(match error {
         Some(error) => {
             let keyword = error.schema_path().as_str().rsplit('/').next().unwrap_or_default();
@@ -76,10 +81,11 @@ fn compile(schema: &Value, fuel: &Fuel) -> Result<jsonschema::Validator, Grammar
     let metered = metered(schema);
     let fuel = fuel.clone();
     let options = jsonschema::options().should_validate_formats(false);
-    let options = options.with_keyword(FUEL_KEYWORD, move |_: &Fields, steps: &Value, _| {
+    let options = options.with_keyword(FUEL_KEYWORD, move |_: &Fields, counts: &Value, _| {
         fuel.0.fetch_sub(COMPILE_STEPS, Ordering::Relaxed);
-        let steps = steps.as_u64().unwrap_or(1).clamp(1, MAX_STEPS as u64) as isize;
-        Ok(Box::new(Meter { fuel: fuel.clone(), steps }) as Box<dyn for<'i> Keyword<'i>>)
+        let [steps, names] =
+            [0, 1].map(|at| counts[at].as_u64().unwrap_or(1).clamp(1, MAX_STEPS as u64) as isize);
+        Ok(Box::new(Meter { fuel: fuel.clone(), steps, names }) as Box<dyn for<'i> Keyword<'i>>)
     });
     let built = options.build(&metered);
     built.map_err(|error| refused(&format!("it is not a valid schema: {error}")))
@@ -118,8 +124,14 @@ fn add_meter(fields: &mut Fields) {
 
     let alternatives = ["anyOf", "oneOf"].into_iter().filter_map(|keyword| fields.get(keyword)?.as_array());
     let steps = 1 + alternatives.map(Vec::len).sum::<usize>();
+    let dependent = ["dependencies", "dependentRequired"]
+        .into_iter()
+        .filter_map(|keyword| fields.get(keyword)?.as_object());
+    let lists = dependent.flat_map(Fields::values).chain(fields.get("required"));
+    let names: usize = lists.filter_map(Value::as_array).map(Vec::len).sum();
+
     if let Value::Array(all) = fields.entry("allOf").or_insert(json!([])) {
-        all.push(json!({ FUEL_KEYWORD: steps }));
+        all.push(json!({ FUEL_KEYWORD: [steps, names] }));
     }
 }
 
@@ -141,14 +153,24 @@ impl Fuel {
 struct Meter {
     fuel: Fuel,
     steps: isize,
+    /// Properties that the subschema may miss, each with an error of its own.
+    names: isize,
 }
 
 impl<'i> Keyword<'i> for Meter {
+    /// The library collects the errors of all alternatives, and goes on after a failed meter. Only unwinding ends that.
     fn validate(&self, instance: &'i Value) -> Result<(), ValidationError<'i>> {
-        match self.is_valid(instance) {
-            true => Ok(()),
-            false => Err(ValidationError::custom("")),
+        let children = match instance {
+            Value::Array(items) => items.len(),
+            Value::Object(fields) => fields.len(),
+            _ => 0,
+        };
+
+        self.fuel.0.fetch_sub(ERROR_STEPS * (self.steps + self.names + children as isize), Ordering::Relaxed);
+        if self.fuel.is_spent() {
+            resume_unwind(Box::new(()));
         }
+        Ok(())
     }
 
     fn is_valid(&self, _: &'i Value) -> bool {

@@ -414,3 +414,24 @@ fn alternatives_that_fail_at_once_use_up_the_steps_too() {
     validate(&schema, &answer(100)).unwrap();
     assert!(validate(&schema, &answer(1000)).unwrap_err().to_string().contains("too long"));
 }
+
+/// The library would build a tree of errors that doubles with each level of the answer.
+#[test]
+fn a_wrong_answer_to_alternatives_that_recurse_is_refused_in_bounded_memory() {
+    let list = json!({ "type": "array", "items": { "$ref": "#" }, "minItems": 1 });
+    let names = Vec::from_iter((0..2000).map(|number| format!("n{number}")));
+    let record = json!({ "type": "object", "required": names, "additionalProperties": { "$ref": "#" } });
+    let lists = format!("{}{}", "[".repeat(100), "]".repeat(100));
+    let records = format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100));
+
+    for (schema, answer) in [
+        (json!({ "oneOf": [list, list] }), &lists),
+        (json!({ "anyOf": [list, list, list] }), &lists),
+        (json!({ "anyOf": [{ "allOf": [list, list] }, { "if": true, "then": list }] }), &lists),
+        (json!({ "anyOf": [record, record] }), &records),
+    ] {
+        check_validation(&schema).unwrap();
+        let error = validate(&schema, answer).unwrap_err().to_string();
+        assert!(error.contains("violates the schema") || error.contains("too long"), "{error}");
+    }
+}
