@@ -62,6 +62,9 @@ pub struct Status {
     /// Addresses of removed coordinators that still dial the one that answers, by their numbers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_but_running: BTreeMap<u64, SocketAddr>,
+    /// The folder of the answering coordinator's ledger, while that is full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub full_ledger: Option<String>,
 }
 
 /// A clock that is off by more than the cluster tolerates. `by_s` is negative for one that is behind.
@@ -236,6 +239,7 @@ impl Status {
             length_refusals: LengthRefusals::default(),
             wrong_clocks,
             removed_but_running: BTreeMap::new(),
+            full_ledger: None,
         }
     }
 }

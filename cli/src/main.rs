@@ -34,10 +34,13 @@ use std::process::ExitCode;
 
 use pomona_cluster_config::Config;
 use pomona_common::policy::timeouts::ProgressTimeouts;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use arguments::{Arguments, Command, ModelCommand, NodeCommand, help};
 use cluster::{coordinators, cut_off, membership, node_commands};
 use configure::{cache, config_command, engines, import, listen, tls};
+use host::lasting_warnings::LastingWarnings;
 use host::log_rotation;
 use host::settings::{self, Process};
 use inference::{batch, chat, launch};
@@ -145,6 +148,8 @@ fn start_log(command: &Command, progress: Progress) {
         .with_ansi(std::io::stderr().is_terminal())
         // The report of a failed write would panic, on the same full disk.
         .log_internal_errors(false)
+        .finish()
+        .with(LastingWarnings::default())
         .init();
 }
 

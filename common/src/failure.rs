@@ -90,12 +90,50 @@ pub enum Failure {
     #[error("the engine could not compute the answer: {detail}")]
     DeviceFailed {
         detail: String,
-        /// The request's tokens and the most that the node takes for now, if the length is the cause.
+        /// The form of [`Failure::GpuLimited`] in protocol 29: the request's tokens, and the limit.
         too_long: Option<(u32, u32)>,
     },
     /// The client has fallen so far behind its stream that the endpoint's buffer is full.
     #[error("the client reads the answer too slowly: read faster, or send the request without streaming")]
     SlowReader,
+    /// The node's GPU has failed, so the node refuses this length for a while. Its usable context is larger.
+    #[error("{0}")]
+    GpuLimited(GpuRefusal),
+    /// The model has ended its answer in a way that the client cannot use. Never sent to a peer.
+    #[error("{0}")]
+    BadAnswer(AnswerFault),
+}
+
+/// The refusal of a request by a [temporary limit](crate::machine::gpu_limits).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "a GPU has failed, so its machine refuses {limit} tokens or more during the next {} min; `pomona status` names it",
+    retry_after_s.saturating_sub(1).div_ceil(60).max(1)
+)]
+pub struct GpuRefusal {
+    /// The request's length.
+    pub tokens: u32,
+    pub limit: u32,
+    pub retry_after_s: u32,
+    /// False if the limit has recurred after its expiry.
+    pub is_first: bool,
+    /// Whether waiting is unlikely to help, so that the client gets the error at which agents compact.
+    pub should_shorten: bool,
+    /// Whether the GPU failed at this very request, as with [`Failure::DeviceFailed`].
+    pub has_ended_engine: bool,
+}
+
+/// A mistake of the model, which says nothing about the cluster's health.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum AnswerFault {
+    #[error("the model produced a malformed tool call: send the request again")]
+    MalformedCall,
+    #[error(
+        "the model only called a tool that `tool_choice` forbids: send the request again, or leave that tool out"
+    )]
+    ForbiddenCall,
+    #[error("the model ended within its reasoning, and gave no answer: send the request again")]
+    OnlyReasoning,
 }
 
 /// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
@@ -105,6 +143,8 @@ const DECLINED: &str = "declined other people's requests";
 /// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
 const SPOILED_ANSWER: &str =
     "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
+/// Duration of a first limit on lengths in 0.6.0.
+const FIRST_LIMIT_S: u32 = 300;
 /// Most machines that a refusal names.
 const MAX_NAMED_MACHINES: usize = 8;
 
@@ -212,16 +252,29 @@ impl Failure {
         }
     }
 
-    /// Replaces a failure of the GPU by the error on which clients act: agents compact at an exceeded context.
+    /// Replaces [`Failure::DeviceFailed`] by the error on which clients act.
     #[must_use]
     pub fn for_clients(self) -> Self {
         match self {
-            Failure::DeviceFailed { too_long: Some((tokens, context)), .. } => {
-                Failure::ContextExceeded { tokens, context }
+            // Such a node does not say whether its limit is a first one, or how long it lasts.
+            Failure::DeviceFailed { too_long: Some((tokens, limit)), .. } => {
+                Failure::GpuLimited(GpuRefusal {
+                    tokens,
+                    limit,
+                    retry_after_s: FIRST_LIMIT_S,
+                    is_first: false,
+                    should_shorten: true,
+                    has_ended_engine: true,
+                })
             }
             Failure::DeviceFailed { detail, too_long: None } => Failure::StepFailed { detail },
             other => other,
         }
+    }
+
+    /// Whether the request is too long for the node that was asked, for good or for a while.
+    pub const fn refuses_length(&self) -> bool {
+        matches!(self, Failure::ContextExceeded { .. } | Failure::GpuLimited(_))
     }
 
     /// Whether a cloud may answer instead.
@@ -232,6 +285,7 @@ impl Failure {
             Failure::Overloaded { .. }
             | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
+            | Failure::GpuLimited(_)
             | Failure::EngineLost
             | Failure::NodeLost => true,
             Failure::Invalid { .. }
@@ -243,6 +297,7 @@ impl Failure {
             | Failure::DuplicateNode { .. }
             | Failure::DeviceFailed { .. }
             | Failure::SlowReader
+            | Failure::BadAnswer(_)
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,
         }
@@ -286,6 +341,8 @@ impl Failure {
             | Failure::DuplicateNode { .. }
             | Failure::DeviceFailed { .. }
             | Failure::SlowReader
+            | Failure::GpuLimited(_)
+            | Failure::BadAnswer(_)
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,

@@ -14,7 +14,7 @@
 //! | 0.6.0 | 2e98e16b | 29 | 21 |
 
 /// The version that this program speaks.
-pub const PROTOCOL: u16 = 29;
+pub const PROTOCOL: u16 = 30;
 /// The version of 0.1.0. Older peers are refused.
 pub const OLDEST_PROTOCOL: u16 = 13;
 
@@ -127,3 +127,8 @@ pub const PARKING_SINCE: u16 = 28;
 // 29: 6e623ce4
 /// The failures `Failure::DeviceFailed` and `Failure::SlowReader`.
 pub const DEVICE_FAILURES_SINCE: u16 = 29;
+
+// 30: unreleased
+/// Temporary limits apart from contexts (`Failure::GpuLimited`, `EngineCommand::MemoryShare`,
+/// `EngineEvent::LimitedContexts`).
+pub const GPU_LIMITS_SINCE: u16 = 30;

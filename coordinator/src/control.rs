@@ -73,7 +73,7 @@ pub(crate) async fn serve(
             () = async { backend.removal.known().await; tokio::time::sleep(REMOVAL_GRACE).await } => {
                 Err(LinkError::Refused(REMOVED.into()))
             }
-            outcome = exchange_messages(id, session.clone(), hello, backend, authority) => outcome,
+            outcome = exchange_messages(id, session.clone(), hello, backend, authority, peers) => outcome,
         },
         Err(why) => Err(LinkError::refusal(why.to_owned())),
     };
@@ -108,6 +108,7 @@ async fn exchange_messages(
     (hello, mut send, mut receive): (Hello, FrameSender, FrameReceiver),
     backend: &Arc<CoordinatorBackend>,
     authority: &Authority,
+    peers: &Peers,
 ) -> Result<(), LinkError> {
     let replica = &backend.replica;
     unknown_node::check(replica, id, session.peer().standing).await?;
@@ -136,7 +137,7 @@ async fn exchange_messages(
     let mut checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
     loop {
         let seen = state.borrow_and_update().clone();
-        for message in unsent(&mut sent, &seen, id, &connected, backend) {
+        for message in unsent(&mut sent, &seen, id, &connected, backend, peers) {
             send.send(&message).await?;
         }
         tokio::select! {
@@ -187,7 +188,7 @@ async fn approve_renewal(
     if current.is_ok_and(|state| state.nodes.contains_key(&id) && state.refuses(id, key).is_none()) {
         return Some(public_key);
     }
-    tracing::warn!(node = %id, "failed to renew the certificate: no quorum, or the node is unknown or revoked");
+    tracing::warn!(node = %id, lasting = true, "failed to renew the certificate: no quorum, or the node is unknown or revoked");
     None
 }
 
@@ -198,6 +199,7 @@ fn unsent(
     id: NodeId,
     connected: &Connected,
     backend: &CoordinatorBackend,
+    peers: &Peers,
 ) -> Vec<CoordinatorMessage> {
     let number = backend.replica.number();
     let is_member = !state.has_removed_coordinator(number);
@@ -211,7 +213,7 @@ fn unsent(
     updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
-    updates.extend(sent.facts(state, id, backend));
+    updates.extend(sent.facts(state, id, backend, peers));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
     let version = connected.session.version();

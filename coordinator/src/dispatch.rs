@@ -161,7 +161,7 @@ impl Dispatcher {
         if is_stale(&self.replica.known(), model, now_s) {
             let models = vec![model.clone()];
             if let Err(error) = self.replica.write(Command::UseModels { models, now_s }).await {
-                tracing::warn!(%model, %error, "failed to record model demand");
+                tracing::warn!(%model, %error, lasting = true, "failed to record model demand");
             }
         }
         let asked_s = self.replica.known().placement.used_s(model);
@@ -303,6 +303,13 @@ impl Dispatcher {
         }))
     }
 
+    /// A node whose report has changed since it was found too small counts as lost, so that the request is tried again.
+    fn refusal_of_length(&self, request: &Request, node: NodeId) -> Failure {
+        let refusal =
+            self.sessions.get(node).and_then(|connected| connected.snapshot().refusal_of_length(request));
+        refusal.unwrap_or(Failure::NodeLost)
+    }
+
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
         let connected = self.sessions.get(node)?;
         Some(KvSource { node, protocol: connected.session.version(), report_age: connected.report_age() })
@@ -332,8 +339,9 @@ impl Targets for Dispatcher {
         let candidates = self.worth_asking(search, &hashes).await;
 
         // Nodes that cannot hold the prompt are not asked, and count as having refused.
-        let too_small = candidates.iter().filter_map(|candidate| candidate.context.refusal());
-        let mut refusal = too_small.reduce(soonest_retry);
+        let too_small = candidates.iter().filter(|candidate| candidate.context.refusal().is_some());
+        let mut refusal =
+            too_small.map(|small| self.refusal_of_length(request, small.node)).reduce(soonest_retry);
         for route in search.tries(candidates) {
             tracing::debug!(node = %route.node, reason = route.reason, "routed");
             match self.ask(search, &hashes, route.node).await {

@@ -20,6 +20,7 @@ use crate::membership::unknown_node::{self, Verdict};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{Usage, inventory, signals};
 use crate::nodes::model_updates;
+use crate::nodes::rented::is_rented;
 use crate::nodes::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
@@ -38,7 +39,7 @@ pub(crate) async fn run(
     loop {
         if replica.is_leader() {
             if let Err(error) = lead(&replica, &sessions, &mut leading).await {
-                tracing::warn!(%error, "leader's round failed");
+                tracing::warn!(%error, lasting = true, "leader's round failed");
             }
         } else {
             leading = LeaderState::new(choices);
@@ -91,6 +92,17 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
                 commit(replica, Command::AddModel(record.clone())).await?;
             }
         }
+        let copy_epoch = connected.snapshot().facts.copy_epoch.filter(|_| !is_rented(&replica.known(), *id));
+        if let Some(command) = copy_epoch.and_then(|copy| epoch::outrank_copy(&replica.known(), copy, now_s))
+        {
+            tracing::warn!(
+                node = connected.name,
+                lasting = true,
+                "a node has followed a copy of this cluster"
+            );
+            commit(replica, command).await?;
+        }
+
         let Some(report) = connected.snapshot().report.clone() else {
             continue;
         };
@@ -187,7 +199,7 @@ async fn admit_own(
         _ => replica.write(admission).await?,
     };
     if let Reply::Refused(why) = reply {
-        tracing::warn!(why, "command refused");
+        tracing::warn!(why, lasting = true, "command refused");
     }
     Ok(true)
 }
@@ -279,7 +291,7 @@ fn log_step(step: &Command) {
 
 async fn commit(replica: &Replica, command: Command) -> Result<(), RaftError> {
     if let Reply::Refused(why) = replica.write(command).await? {
-        tracing::warn!(why, "command refused");
+        tracing::warn!(why, lasting = true, "command refused");
     }
     Ok(())
 }

@@ -72,7 +72,7 @@ pub use error::{COPY_REMEDY, CoordinatorError};
 pub use membership::authority::{FOUNDER, authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED, check_databases};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
-pub use recover::{find_successor, recover, stored_state};
+pub use recover::{RecoveryObstacle, find_obstacle, find_serving_peer, recover, stored_state};
 
 pub struct Coordinator {
     replica: Replica,
@@ -105,13 +105,14 @@ async fn catch_up(replica: Replica) {
         loop {
             tokio::time::sleep(RESTORE_WARNING_INTERVAL).await;
             tracing::warn!(
+                lasting = true,
                 "still waiting for the other coordinators; if they are lost for good, run `pomona coordinator recover`"
             );
         }
     };
     let caught_up = async {
         while let Err(error) = replica.catch_up().await {
-            tracing::error!(%error, "this coordinator cannot catch up, and does not vote: check its disk");
+            tracing::error!(%error, lasting = true, "this coordinator cannot catch up, and does not vote: check its disk");
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
     };
@@ -257,6 +258,7 @@ impl Coordinator {
         }
         tasks.spawn(members::announce(replica.clone(), announcement, peers.clone(), stop.clone()));
         tasks.spawn(until_stop(stop, peers.own_removal().clone().run(replica.clone())));
+        tasks.spawn(until_stop(stop, peers.clone().poll_removals()));
         tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
     }
 

@@ -6,36 +6,120 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pomona_cluster_config::Config;
 use pomona_decide::{Audited, ClusterState, Command};
-use pomona_link::{Authority, CloseCode, Endpoint, Purpose, Role, coordinator_credentials};
+use pomona_link::coordinator_credentials::{self, RemovalState};
+use pomona_link::{Authority, CloseCode, Endpoint, Purpose, Role, Session};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::audit::record_of;
+use crate::coordinators::raft_link;
 use crate::error::CoordinatorError;
 use crate::membership::authority::{FOUNDER, authority_folder};
+use crate::membership::epoch;
 
-/// A coordinator that has not refused a session by then is lost, or still counts this one as a member.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A coordinator that has not answered a dial by then counts as lost.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The stopped coordinator may have led until a moment ago, so the others get the time for an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Numbers that a recovery gives up at least, also if the machine's clock is far behind.
+const MIN_SKIPPED_NUMBERS: u64 = 100;
 
-/// The address of a running coordinator that has removed this machine's stopped one. `state` is the stopped one's.
-pub async fn find_successor(config: &Config, own: u64, state: &ClusterState) -> Option<SocketAddr> {
-    let authority = Authority::open(&authority_folder(config)).ok()?;
+/// A running coordinator beside which a recovery would make a second cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecoveryObstacle {
+    /// The stopped coordinator is a copy of it.
+    Original,
+    HasRemovedThis,
+    HasQuorum,
+}
+
+/// Asks the coordinators that this machine's stopped one knows. `state` is the stopped one's.
+pub async fn find_obstacle(
+    config: &Config,
+    own: u64,
+    state: &ClusterState,
+) -> Option<(SocketAddr, RecoveryObstacle)> {
+    // First, because the others would take a probe under the original's number for the original.
+    if let Some(address) = state.coordinators.get(&own).and_then(|record| record.address)
+        && let Some(probe) = Probe::dial(config, own, address).await
+    {
+        let is_original = probe.peer == own;
+        probe.close().await;
+        if is_original {
+            return Some((address, RecoveryObstacle::Original));
+        }
+    }
+
+    ask_peers(config, own, state, async |probe| {
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
+        while probe.peer != own && probe.session.is_open() && Instant::now() < deadline {
+            if raft_link::has_quorum(&probe.session).await {
+                return Some(RecoveryObstacle::HasQuorum);
+            }
+            sleep(QUORUM_POLL_INTERVAL).await;
+        }
+
+        match probe.session.close_code() {
+            _ if probe.peer == own => Some(RecoveryObstacle::Original),
+            Some(CloseCode::RemovedCoordinator) => Some(RecoveryObstacle::HasRemovedThis),
+            _ => None,
+        }
+    })
+    .await
+}
+
+/// The address of a coordinator that serves, and still counts this machine's stopped one as a member.
+pub async fn find_serving_peer(config: &Config, own: u64, state: &ClusterState) -> Option<SocketAddr> {
+    let serves = async |probe: &Probe| {
+        raft_link::ask_removal(&probe.session).await.filter(|removal| *removal == RemovalState::Member)
+    };
+    ask_peers(config, own, state, serves).await.map(|(address, _)| address)
+}
+
+/// The first finding at any known coordinator that `state` has not removed.
+async fn ask_peers<T>(
+    config: &Config,
+    own: u64,
+    state: &ClusterState,
+    ask: impl AsyncFn(&Probe) -> Option<T>,
+) -> Option<(SocketAddr, T)> {
     let mut addresses =
         coordinator_credentials::read_coordinators(&authority_folder(config)).unwrap_or_default();
     addresses.extend(state.coordinator_addresses().into_iter().map(|(_, address)| address));
     addresses.sort_unstable();
     addresses.dedup();
 
-    let refusal = async |address: SocketAddr| {
+    let finding = async |address| {
+        let probe = Probe::dial(config, own, address).await?;
+        let found = if state.has_removed_coordinator(probe.peer) { None } else { ask(&probe).await };
+        probe.close().await;
+        Some((address, found?))
+    };
+    join_all(addresses.into_iter().map(finding)).await.into_iter().flatten().next()
+}
+
+/// A session under the stopped coordinator's number, which answers no calls.
+struct Probe {
+    endpoint: Endpoint,
+    session: Session,
+    peer: u64,
+}
+
+impl Probe {
+    async fn dial(config: &Config, own: u64, address: SocketAddr) -> Option<Self> {
+        let identity = Authority::open(&authority_folder(config)).ok()?.issue(Role::Coordinator(own)).ok()?;
         let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let local = SocketAddr::new(if address.ip().is_loopback() { address.ip() } else { any }, 0);
-        let endpoint = Endpoint::client(local, authority.issue(Role::Coordinator(own)).ok()?).ok()?;
-        let session = endpoint.dial(address, Purpose::Raft).await.ok()?;
-        session.ended().await;
 
-        let is_trusted = !state.has_removed_coordinator(session.peer().role.coordinator()?);
-        (is_trusted && session.close_code() == Some(CloseCode::RemovedCoordinator)).then_some(address)
-    };
-    let probes = addresses.into_iter().map(|address| tokio::time::timeout(PROBE_TIMEOUT, refusal(address)));
-    join_all(probes).await.into_iter().flatten().flatten().next()
+        let endpoint = Endpoint::client(local, identity).ok()?;
+        let session = timeout(DIAL_TIMEOUT, endpoint.dial(address, Purpose::Raft)).await.ok()?.ok()?;
+        Some(Self { peer: session.peer().role.coordinator()?, endpoint, session })
+    }
+
+    async fn close(self) {
+        self.session.close("it was only a probe");
+        self.endpoint.close().await;
+    }
 }
 
 /// Makes this machine's stopped coordinator the only one. Removes the others, and returns their numbers.
@@ -54,8 +138,10 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
             Command::Audited(Box::new(Audited { record, command }))
         };
         let now_s = pomona_clocks::wall_s();
+        // Coordinators may have joined since this state, as after the restore of a backup.
+        let last = epoch::last_number_before(now_s).max(state.last_coordinator + MIN_SKIPPED_NUMBERS);
         let removals = lost.iter().map(remove);
-        removals.chain([Command::BeginEpoch { now_s }]).collect()
+        removals.chain([Command::BeginEpoch { now_s }, Command::SkipCoordinatorNumbers { last }]).collect()
     })?;
 
     coordinator_credentials::write_removal_notice(&authority_folder(config), None)?;

@@ -51,6 +51,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
                 name: "anna".into(),
                 now_s: 100,
             }),
+            length_prefixed(&Command::SkipCoordinatorNumbers { last: 1000 }),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",

@@ -18,6 +18,7 @@ mod retry;
 mod search;
 mod source;
 mod staging;
+mod template;
 mod tower;
 mod transfer;
 mod wheel;
@@ -37,7 +38,7 @@ use pomona_store::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
     normalize_encoder,
 };
-use pomona_text::ModelText;
+use pomona_text::{ModelText, TemplateError};
 use tokio_util::sync::CancellationToken;
 
 pub use self::download::RANGE_BYTES;
@@ -49,6 +50,7 @@ pub use self::retry::Retries;
 pub use self::search::{Hit, Preview, PreviewConfig};
 pub use self::source::HubSource;
 use self::staging::{Staging, check_disk, is_resumable};
+pub use self::template::broken_template;
 pub use self::wheel::{Index, Wheel};
 use crate::store::{NameCollision, check_name, next_folder, record, unpack_folder};
 
@@ -101,6 +103,11 @@ pub enum PullError {
         "{0}. Pull another conversion of the model, or a folder with the original model's tokenizer.json"
     )]
     Tokenizer(String),
+    #[error(
+        "`{model}` is not updated, because only its old version can chat ({error}): correct the chat template, or \
+         keep these files under another name with --name"
+    )]
+    Template { model: ModelName, error: TemplateError },
     /// The engine says why it cannot load it.
     #[error("the engine cannot load this model: {0}")]
     Unloadable(String),
@@ -359,6 +366,8 @@ impl Puller {
         let (current_folder, next_folder) =
             (self.models.join(name.as_folder()), next_folder(&self.models, name));
         let served = self.served.get(name);
+        template::check_update(&pulled.record, staging, served, &current_folder)?;
+
         let current = record::recorded(&current_folder, name);
         let (created_s, replaces) = match current {
             Some(current) if !is_update && current.files == pulled.files => {

@@ -125,7 +125,7 @@ impl SessionContext {
         // A store that is not read yet looks empty, and the planner would act on that.
         self.store.scanned().await;
         self.supervisor.probed().await;
-        let identity = self.identity(address).await?;
+        let identity = self.identity(address, coordinators).await?;
         let session = self.dialler.dial(address, Purpose::Control, &identity).await?;
         let outcome = self.greet_and_serve(address, session.clone(), identity, coordinators).await;
         match session.close_code() {
@@ -267,7 +267,7 @@ impl SessionContext {
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
-                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share).await?;
+                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share, coordinators).await?;
                 }
             }
         }
@@ -303,11 +303,16 @@ impl SessionContext {
     }
 
     /// This node's identity toward a coordinator. Renews the certificate first if it expired during a sleep.
-    async fn identity(&self, address: SocketAddr) -> Result<Identity, LinkError> {
+    async fn identity(
+        &self,
+        address: SocketAddr,
+        coordinators: &Coordinators,
+    ) -> Result<Identity, LinkError> {
         // Renewals run one at a time: a second coordinator, asked right after a renewal, would take this node for one that has
         // returned once more.
         let _one = self.renewing.lock().await;
         let identity = self.credentials.identity(self.id)?;
+        coordinators.note_certificate(renew::is_too_late(&identity));
         if identity.is_current() {
             return Ok(identity);
         }
@@ -448,10 +453,12 @@ async fn send_report(
     reported: &Reported,
     supervisor: &Supervisor,
     share: &ShareGate,
+    coordinators: &Coordinators,
 ) -> Result<(), LinkError> {
     let declines = *share.declines().borrow();
     let mut facts = supervisor.view().borrow().facts();
     facts.request_outcomes.clone_from(&reported.request_outcomes);
+    facts.copy_epoch = coordinators.copy_epoch();
 
     // First, because the planner acts on a session's first report.
     send.send(&NodeMessage::Declines(declines)).await?;

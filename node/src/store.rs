@@ -130,7 +130,7 @@ impl Store {
                 Ok(())
             };
             if let Err(error) = outcome {
-                tracing::warn!(model = %name, %error, "cannot move or delete the model's next version");
+                tracing::warn!(model = %name, %error, lasting = true, "cannot move or delete the model's next version");
             }
         }
         self.records.forget_removed();
@@ -140,7 +140,7 @@ impl Store {
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
             if let Err(error) = next_version::remove_replaced(&self.folder, name) {
-                tracing::warn!(model = %name, %error, "cannot delete the model's replaced version");
+                tracing::warn!(model = %name, %error, lasting = true, "cannot delete the model's replaced version");
             }
         }
     }
@@ -290,7 +290,7 @@ fn rescan(folder: &Path, known: &Versions, records: &Records) -> Versions {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Versions::new(),
         Err(error) => {
-            tracing::warn!(folder = %folder.display(), %error, "cannot read the store");
+            tracing::warn!(folder = %folder.display(), %error, lasting = true, "cannot read the store");
             return known.clone();
         }
     };
@@ -334,9 +334,11 @@ fn read_version(
     let kept = known.filter(|_| is_transient);
     match kept {
         Some(_) => {
-            tracing::warn!(folder = %path.display(), %error, "cannot read a model, which stays listed")
+            tracing::warn!(folder = %path.display(), %error, lasting = true, "cannot read a model, which stays listed")
         }
-        None => tracing::warn!(folder = %path.display(), %error, "skipping an unreadable model"),
+        None => {
+            tracing::warn!(folder = %path.display(), %error, lasting = true, "skipping an unreadable model")
+        }
     }
     kept.cloned()
 }
@@ -357,6 +359,16 @@ pub(crate) fn name_of_partial(folder: &str) -> Option<ModelName> {
     let name = folder.strip_suffix(PARTIAL)?;
     let of_kind = name.strip_suffix(".fetch").or_else(|| name.strip_suffix(".archive"));
     name_of_folder(of_kind.unwrap_or(name))
+}
+
+/// Whether an entry of the store is a model, or what a pull, a copy or an interrupted deletion has left of one.
+pub(crate) fn is_of_model(path: &Path) -> bool {
+    let is_partial = path.file_name().and_then(|name| name_of_partial(name.to_str()?)).is_some();
+    let is_models_file = |file: &fs::DirEntry| {
+        file.file_name() == record::RECORD
+            || file.path().extension().is_some_and(|kind| kind == "safetensors")
+    };
+    is_partial || entries(path).is_ok_and(|files| files.iter().any(is_models_file))
 }
 
 /// Checks a folder, computes its record and its manifest and keeps both there.
@@ -467,5 +479,28 @@ mod tests {
             std::thread::yield_now();
         }
         assert_eq!(**store.models().borrow(), [new]);
+    }
+
+    #[test]
+    fn a_copied_next_version_waits_for_a_day_and_a_pulled_one_for_a_week() {
+        let models = tempfile::tempdir().unwrap();
+        let (models, name) = (models.path(), "m".parse::<ModelName>().unwrap());
+        let next = next_folder(models, &name);
+        write_tiny_model(&next);
+        let copied = rescan(models, &Versions::new()).remove(&name).unwrap().next.unwrap();
+        let pulled = ModelVersion { replaces: vec![copied.record.digests.clone()], ..copied.clone() };
+
+        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        for (case, version, written, has_expired) in [
+            ("a copy of 23 hours", &copied, now - 23 * hour, false),
+            ("a copy of 25 hours", &copied, now - 25 * hour, true),
+            ("a copy from before the clock was set back", &copied, now + 25 * hour, false),
+            ("a pull of 167 hours", &pulled, now - 167 * hour, false),
+            ("a pull of 169 hours", &pulled, now - 169 * hour, true),
+        ] {
+            let record = fs::File::options().write(true).open(next.join(RECORD)).unwrap();
+            record.set_modified(written).unwrap();
+            assert_eq!(next_version::has_expired(&next, version), has_expired, "{case}");
+        }
     }
 }

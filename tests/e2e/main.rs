@@ -37,6 +37,7 @@ mod first_model;
 mod frozen;
 mod gates;
 mod golden;
+mod gpu_limits;
 mod image_clients;
 mod images;
 mod install;

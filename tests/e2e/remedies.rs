@@ -2,6 +2,7 @@
 //! `remedies/README.md` lists every warning with its test, or with the reason why it has none.
 
 mod coordinators;
+mod copies;
 mod former_coordinators;
 mod inventory;
 mod local_network;

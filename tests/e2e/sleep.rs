@@ -177,6 +177,38 @@ fn after_days_without_power_the_cluster_forms_again() {
 }
 
 #[test]
+fn a_node_that_was_off_for_too_long_says_that_it_has_to_join_again() {
+    let mut coordinator = Machine::with_clocks();
+    coordinator.start_coordinator();
+    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
+    let mut node = node(&coordinator, "rack", "echo");
+    let said = |node: &Machine| {
+        let (_, out, errors) = node.pomona(&["status"]);
+        out + &errors
+    };
+
+    for (days, must_join) in [(10, false), (27, true)] {
+        node.kill();
+        node.sleep(days * 24 * HOUR);
+        coordinator.sleep(days * 24 * HOUR);
+        node.start_node("echo");
+        eventually("the node is back, or says why not", SOON, || {
+            if must_join {
+                said(&node).contains("certificate expired")
+            } else {
+                node.pomona(&["plan", "show"]).0
+            }
+        });
+        assert!(!said(&node).contains("check the network"));
+    }
+
+    node.stop();
+    node.join(&coordinator, &["token", "create"]);
+    node.start_node("echo");
+    eventually("the remedy works", SOON, || node.pomona(&["plan", "show"]).0);
+}
+
+#[test]
 fn expired_sleeper_needs_manual_approval_again() {
     let mut coordinator = Machine::with_clocks();
     coordinator.configure("[security]\napprove = \"manual\"\n");

@@ -212,3 +212,30 @@ fn a_real_engine_changes_weights_with_and_without_memory_for_both_and_keeps_them
     let log = mini.log();
     assert!(log.contains("is_alone=true") && log.contains("is_alone=false"), "{log}");
 }
+
+#[test]
+fn a_broken_template_replaces_no_version_that_can_chat_and_a_first_pull_warns() {
+    let mut studio = Machine::empty();
+    let pull_with = |studio: &Machine, template: &str| {
+        model_folder::write(&studio.path("source"), 0);
+        std::fs::write(studio.path("source/chat_template.jinja"), template).unwrap();
+        pull_source(studio)
+    };
+    let typo = "{% for m in messages %}{{ m.content }}{% end for %}";
+
+    // Neither version can chat, so the second is no worse.
+    for template in [typo.to_owned(), format!("v{typo}")] {
+        let (ok, errors) = pull_with(&studio, &template);
+        assert!(ok && errors.contains("chats with m will fail"), "{errors}");
+    }
+    let (ok, errors) = pull(&studio, 1);
+    assert!(ok && !errors.contains("template"), "{errors}");
+    studio.start_up("echo");
+    eventually("it answers", SOON, || version_at(studio.coordinator, "m") == Some(1));
+
+    for template in [typo, "{{ messages[0].contnt }}", "{{ messages | no_such_filter }}", ""] {
+        let (ok, errors) = pull_with(&studio, template);
+        assert!(!ok && errors.contains("only its old version can chat"), "{template}: {errors}");
+        assert_eq!(version_at(studio.coordinator, "m"), Some(1));
+    }
+}

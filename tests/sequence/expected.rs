@@ -207,6 +207,8 @@ impl Expected {
             | Kind::GoPrivate
             | Kind::FormerCoordinator
             | Kind::Stall
+            | Kind::FailGpu
+            | Kind::RecoveredCopy
             | Kind::SignalCommand => {}
         }
         if step.kind.changes_members() {

@@ -68,6 +68,11 @@ fn insert_fault(steps: &mut Vec<Step>, kind: Kind, random: &mut Random) {
     if kind == Kind::LoseQuorum && moments.iter().any(has_three) {
         moments.retain(has_three);
     }
+    // A copy has notices only for other coordinators.
+    let has_several = |(_, expected): &(usize, Expected)| expected.coordinator_count() > 1;
+    if kind == Kind::RecoveredCopy && moments.iter().any(has_several) {
+        moments.retain(has_several);
+    }
     if !moments.is_empty() {
         let (index, expected) = pick(random, &moments);
         steps.insert(index, draw_step(random, &expected, kind));
@@ -179,6 +184,7 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         // A machine that is away would bring the model back.
         Kind::RemoveModel | Kind::KillAll => are_all_present,
         Kind::JumpClock | Kind::CutPower | Kind::FillDisk | Kind::FormerCoordinator => are_all_present,
+        Kind::FailGpu | Kind::RecoveredCopy => is_calm,
         // A machine has to be left that can report it.
         Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
         Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate | Kind::Stall => {
@@ -229,7 +235,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             vec![expected.machine_count]
         }
         Kind::Promote => expected.present(|part| matches!(part, Part::Rack | Part::Laptop)),
-        Kind::Move | Kind::LoseQuorum | Kind::FormerCoordinator => {
+        Kind::Move | Kind::LoseQuorum | Kind::FormerCoordinator | Kind::RecoveredCopy => {
             expected.present(|part| part == Part::Coordinator)
         }
         Kind::Evict => expected.present(|part| part == Part::Rented),
@@ -244,7 +250,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             let keeps_quorum = expected.coordinator_count() == MAX_COORDINATORS;
             expected.present(|part| keeps_quorum || part != Part::Coordinator)
         }
-        Kind::GoPrivate => expected.team(),
+        Kind::GoPrivate | Kind::FailGpu => expected.team(),
         Kind::Uncordon => Vec::from_iter(expected.drained),
         Kind::Return => Vec::from_iter(expected.away),
         Kind::Restore => Vec::from_iter(expected.backup.as_ref().map(|backup| backup.0)),

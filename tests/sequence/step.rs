@@ -58,10 +58,14 @@ pub(crate) enum Kind {
     Stall,
     /// A backup gets a signal, and is repeated.
     SignalCommand,
+    /// A machine's GPU runs out of memory at one long prompt, and works again.
+    FailGpu,
+    /// A coordinator's backup is recovered where it reaches nobody, and that copy then meets the cluster.
+    RecoveredCopy,
 }
 
 /// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
-pub(crate) const FAULTS: [Kind; 8] = [
+pub(crate) const FAULTS: [Kind; 10] = [
     Kind::LoseQuorum,
     Kind::JumpClock,
     Kind::CutPower,
@@ -70,6 +74,8 @@ pub(crate) const FAULTS: [Kind; 8] = [
     Kind::FormerCoordinator,
     Kind::Stall,
     Kind::SignalCommand,
+    Kind::FailGpu,
+    Kind::RecoveredCopy,
 ];
 
 /// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
@@ -155,6 +161,8 @@ impl Kind {
                 | Self::GoPrivate
                 | Self::FormerCoordinator
                 | Self::Stall
+                | Self::FailGpu
+                | Self::RecoveredCopy
         )
     }
 }

@@ -157,6 +157,13 @@ impl World {
         self.machines[machine].start_with(&[command], self.engine.name());
     }
 
+    pub(crate) fn start_with_failing_gpu(&mut self, expected: &Expected, machine: usize) {
+        let command = if expected.is_coordinator(machine) { "up" } else { "node" };
+        self.transcript
+            .push(format!("{}$ pomona {command} &, on a GPU that can fail", machine_name(machine)));
+        self.machines[machine].start_with_failing_gpu(&[command], self.engine.name());
+    }
+
     pub(crate) fn stop(&mut self, machine: usize) {
         self.note(machine, "SIGTERM");
         self.machines[machine].stop();

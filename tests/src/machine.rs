@@ -10,6 +10,7 @@ use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
 use crate::{MODEL, ModelWeights, admin_at, host, processes, programs, real_engine};
 
+const GPU_FAULT: &str = "gpu-fault";
 /// The commands that start a real engine without the machine's node.
 const WITH_OWN_ENGINE: [&str; 2] = ["bench", "selftest"];
 
@@ -252,6 +253,26 @@ impl Machine {
     /// Starts any command that keeps running, with this engine.
     pub fn start_with(&mut self, arguments: &[&str], engine: &str) {
         self.start(self.command(arguments), engine);
+    }
+
+    /// As [`Machine::start_with`], on a GPU that [`Machine::fail_gpu`] controls.
+    pub fn start_with_failing_gpu(&mut self, arguments: &[&str], engine: &str) {
+        let program = |name: &str| self.programs.join(name).display().to_string();
+        let words = match engine.strip_prefix("echo:") {
+            Some(step_ms) => format!("{}\necho-engine\n--step-ms={step_ms}", program("pomona")),
+            None => program("pomona-engine"),
+        };
+
+        let mut command = self.command(arguments);
+        command.env("POMONA_ENGINE_PROGRAM", program("failing-gpu")).env("POMONA_TEST_GPU_ENGINE", words);
+        command.env("POMONA_TEST_GPU_FAULT", self.path(GPU_FAULT));
+        self.start(command, "mlx");
+    }
+
+    /// From now on its GPU runs out of memory at requests with so many tokens or more, or at none.
+    pub fn fail_gpu(&self, tokens: Option<u32>) {
+        let text = tokens.map(|tokens| tokens.to_string()).unwrap_or_default();
+        std::fs::write(self.path(GPU_FAULT), text).expect("a file");
     }
 
     pub fn start_coordinator(&mut self) {

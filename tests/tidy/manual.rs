@@ -87,3 +87,17 @@ fn reworded_error_is_found() {
     let page = "- **`… is too old`**, **`no quorum`**: a\n- **`no answer`**: b\n- **It is slow.** c";
     assert_eq!(stale_quotes(page, &[printed_text(source)]), ["no quorum", "no answer"]);
 }
+
+#[test]
+fn every_automatic_action_names_a_test_that_exists() {
+    let sources = String::from_iter(tracked(&["*.rs"]).iter().map(|file| fs::read_to_string(file).unwrap()));
+    let page = fs::read_to_string(root().join("docs/development/invariants.md")).unwrap();
+    let (_, section) = page.split_once("\n## Automatic actions\n").unwrap();
+
+    let actions = section.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| **")).skip(1);
+    let mut tests = Vec::from_iter(actions.map(|row| row.rsplit('`').nth(1).unwrap_or(row)));
+    assert!(tests.len() > 40, "{tests:?}");
+
+    tests.retain(|test| !sources.contains(&format!("fn {test}(")));
+    assert_eq!(tests, [""; 0]);
+}

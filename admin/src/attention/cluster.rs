@@ -17,14 +17,58 @@ pub const MEND_DISK: &str = "free space on its disk, or repair the disk: it then
 
 /// The remedy for a coordinator that another one has told of its removal.
 pub const CONFIRM_REMOVAL: &str = "`pomona coordinator move` confirms that, and makes this machine a plain node. If the \
-    others are lost for good, run `pomona down` and `pomona coordinator recover` instead";
+    others are lost for good, run `pomona down` and `pomona coordinator recover` instead. If the notice is from a \
+    copy, stop that and start the real coordinator: this one then serves again";
 
 /// The removal of the coordinator that answered, while an operator has not confirmed it.
 pub fn own_removal(status: &Status) -> Option<Item> {
     let by = status.raft.removed_by?;
     let problem =
         format!("coordinator {by} says that this coordinator was removed, so it refuses all requests");
-    Some(Item::new(Bad, problem, CONFIRM_REMOVAL))
+    let remedy = keeping_quorum(&status.coordinators, status.raft.number, Some(by));
+    Some(Item::new(Bad, problem, remedy.unwrap_or_else(|| CONFIRM_REMOVAL.to_owned())))
+}
+
+/// The members that refuse all requests, although the one that answered serves.
+pub fn retired_peers(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
+    let item = |CoordinatorStatus { number, name, removed_by, .. }: &CoordinatorStatus| {
+        let cause = removed_by.map_or("an operator".to_owned(), |by| format!("coordinator {by}"));
+        let problem = format!(
+            "coordinator {number} ({name}) refuses all requests, as {cause} has told it that it was removed"
+        );
+        Item::new(Bad, problem, remedy_at(coordinators, *number, *removed_by, "here"))
+    };
+    coordinators.iter().filter(|one| one.retired == Some(true)).map(item).collect()
+}
+
+/// The remedy for a retired coordinator whose vote a serving one still counts on; `None` if none does.
+pub fn keeping_quorum(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>) -> Option<String> {
+    let serving = coordinators.iter().find(|one| one.retired == Some(false))?;
+    let remedy = remedy_at(coordinators, retired, by, &format!("on {}", serving.name));
+    Some(format!("coordinator {} still serves, and counts on this one: {remedy}", serving.number))
+}
+
+/// `place` is where a serving coordinator takes commands.
+fn remedy_at(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>, place: &str) -> String {
+    match coordinators.iter().find(|one| Some(one.number) == by) {
+        Some(CoordinatorStatus { number, name, .. }) => format!(
+            "stop the recovered copy of coordinator {number}, and start the real one on {name}; if that is lost, run \
+             `pomona coordinator remove {number}` {place}. To follow the recovered one instead, stop all others"
+        ),
+        None => format!(
+            "start all other coordinators, and then run `pomona coordinator remove {retired}` {place}"
+        ),
+    }
+}
+
+/// The ledger of the coordinator that answered, while it takes no more usage.
+pub fn full_ledger(status: &Status) -> Option<Item> {
+    let folder = status.full_ledger.as_ref()?;
+    Some(Item::new(
+        Warn,
+        format!("the ledger of coordinator {} is full, so reports lack new usage", status.raft.number),
+        format!("move the folders of old months out of {folder}, and likewise on the other coordinators"),
+    ))
 }
 
 /// The removed coordinators that still run. Those of an older version go on admitting revoked keys.
@@ -45,7 +89,9 @@ pub fn coordinators(status: &Status) -> Vec<Item> {
     if status.is_of_removed_coordinator() {
         return Vec::from_iter(own_removal(status));
     }
-    [raft(status), missing_coordinators(&status.coordinators), removed_but_running(status)].concat()
+    let (listed, ledger) = (&status.coordinators, Vec::from_iter(full_ledger(status)));
+    [raft(status), missing_coordinators(listed), retired_peers(listed), removed_but_running(status), ledger]
+        .concat()
 }
 
 /// Coordinators that cannot write, distances beyond Raft's time limits, and the lack of a leader.

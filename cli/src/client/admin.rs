@@ -12,6 +12,7 @@ use pomona_admin::status::{OWN_STATUS, STATUS, Status};
 use pomona_admin::tools::URL_VARIABLE;
 use pomona_admin::{AdminError, BlockingClient, Client, ClientError, Endpoint, ErrorCode, Events, Reply};
 use pomona_cluster_config::Config;
+use pomona_link::coordinator_credentials::RemovalState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -179,11 +180,19 @@ fn not_running(config: &Config) -> String {
     let state = config.state.display();
     let setup = Setup::of(config);
     let start = setup.start_command();
-    if machine.has_removed_coordinator() {
-        format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy())
-    } else if machine.has_removal_notice() {
-        format!("another coordinator has said that this machine's was removed: {CONFIRM_REMOVAL}")
-    } else if let Some(address) = machine.original_coordinator() {
+    match machine.removal() {
+        RemovalState::Removed => {
+            return format!("this machine's coordinator was removed: {}", setup.removed_coordinator_remedy());
+        }
+        RemovalState::ToldBy(_) => {
+            return format!(
+                "another coordinator has said that this machine's was removed: {CONFIRM_REMOVAL}"
+            );
+        }
+        RemovalState::Member => {}
+    }
+
+    if let Some(address) = machine.original_coordinator() {
         format!(
             "this machine's coordinator did not start, as its state folder is a copy of the one at {address}: {}",
             pomona_coordinator::COPY_REMEDY

@@ -4,15 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
-use pomona_admin::attention::cluster::MEND_DISK;
+use pomona_admin::attention::cluster::{MEND_DISK, keeping_quorum};
 use pomona_admin::batches::BatchData;
 use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE, Retirement};
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
+use pomona_coordinator::RecoveryObstacle;
 use pomona_decide::ClusterState;
 use pomona_link::coordinator_credentials;
+use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::arguments::CoordinatorCommand;
 use crate::client::admin::{self, user};
@@ -72,7 +74,7 @@ fn list(config: &Config, json: bool) -> anyhow::Result<()> {
     if let Some(why) = own.and_then(|own| own.stopped.as_ref()) {
         tables::say(&format!("warning: this coordinator has stopped writing: {why}; {MEND_DISK}"));
     }
-    if Machine::of(config).has_former_coordinator() {
+    if Machine::of(config).removal() != RemovalState::Member {
         tables::say(
             "warning: this list is out of date, as this coordinator was removed: see `pomona status`",
         );
@@ -95,6 +97,7 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
         (true, _) if coordinator.stopped.is_some() => "this one, stopped writing",
         (true, _) => "this one",
         (false, true) if coordinator.stopped.is_some() => "stopped writing",
+        (false, true) if coordinator.retired == Some(true) => "retired",
         (false, true) => "up",
         (false, false) => "unreachable",
     };
@@ -161,21 +164,50 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
 
 /// A recovery of a removed coordinator would serve old keys beside the real cluster.
 fn refuse_second_cluster(config: &Config, own: u64, state: &ClusterState) -> anyhow::Result<()> {
-    if Machine::of(config).has_removed_coordinator() || state.has_removed_coordinator(own) {
+    if Machine::of(config).removal() == RemovalState::Removed || state.has_removed_coordinator(own) {
         bail!(
             "this machine's coordinator was removed, so nothing was changed: recover another one, or restore a backup"
         );
     }
 
-    let successor =
-        runtime::current_thread()?.block_on(pomona_coordinator::find_successor(config, own, state));
-    if let Some(address) = successor {
-        bail!(
+    let found = runtime::current_thread()?.block_on(pomona_coordinator::find_obstacle(config, own, state));
+    match found {
+        Some((address, RecoveryObstacle::HasRemovedThis)) => bail!(
             "the cluster runs at {address}, and has removed this coordinator, so nothing was changed: `pomona up`, and \
              then `pomona status`, says how this machine becomes a plain node"
-        );
+        ),
+        Some((address, RecoveryObstacle::HasQuorum)) => bail!(
+            "the coordinator at {address} has a quorum, so nothing was changed: start this one again, and it catches \
+             up. To give the others up anyway, stop them first"
+        ),
+        Some((address, RecoveryObstacle::Original)) => bail!(
+            "this state folder is a copy of the coordinator that runs at {address}, so nothing was changed: {}",
+            pomona_coordinator::COPY_REMEDY
+        ),
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// A coordinator that leaves on a notice alone stays a voter, so the others could lose their quorum.
+fn confirm_removal(config: &Config, by: u64) -> anyhow::Result<()> {
+    let number = coordinator_credentials::read_number(&config.state_folder().authority())?;
+    let number = number.unwrap_or(pomona_coordinator::FOUNDER);
+
+    let remedy = if Machine::of(config).serves_admin() {
+        keeping_quorum(&admin::get(config, &LIST)?, number, Some(by))
+    } else {
+        let (_, state) = pomona_coordinator::stored_state(config).unwrap_or_default();
+        let serving = runtime::current_thread()?
+            .block_on(pomona_coordinator::find_serving_peer(config, number, &state));
+        serving.map(|address| {
+            format!("the coordinator at {address} still serves, and counts on this one: start it, and see `pomona status`")
+        })
+    };
+
+    match remedy {
+        Some(remedy) => bail!("nothing was changed, as {remedy}"),
+        None => retire(config, number),
+    }
 }
 
 /// Removes this machine's coordinator, if another one can take over.
@@ -186,9 +218,8 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
             "this machine has no coordinator to move: run this on the machine that has one, or use `pomona coordinator remove`"
         );
     }
-    if Machine::of(config).has_removal_notice() {
-        let number = coordinator_credentials::read_number(&config.state_folder().authority())?;
-        return retire(config, number.unwrap_or(pomona_coordinator::FOUNDER));
+    if let Some(by) = Machine::of(config).removal().told_by() {
+        return confirm_removal(config, by);
     }
 
     let coordinators = admin::get(config, &LIST)?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pomona_admin::status::{STATUS, Status};
 use pomona_cluster_config::Config;
+use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::arguments::keys::KeyCommand;
 use crate::arguments::{Command, CoordinatorCommand, Listen, NodeCommand};
@@ -68,7 +69,7 @@ fn consequence(command: &Command, dependants: impl FnOnce() -> Dependants) -> Op
 impl Dependants {
     fn of(config: &Config) -> Self {
         let machine = Machine::of(config);
-        if !machine.has_coordinator() || machine.has_former_coordinator() {
+        if !machine.has_coordinator() || machine.removal() != RemovalState::Member {
             return Self::default();
         }
         let running = running_config(config, Part::Coordinator);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use pomona_cluster_config::Config;
 use pomona_link::coordinator_credentials;
+use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::host::part::Part;
 use crate::host::settings::{Settings, running_config};
@@ -43,19 +44,8 @@ impl<'a> Machine<'a> {
     }
 
     /// Whether the cluster goes on without its coordinator, whose files are still in place.
-    pub(crate) fn has_removed_coordinator(self) -> bool {
-        coordinator_credentials::is_marked_removed(&self.config.state_folder().authority())
-    }
-
-    /// Whether only another coordinator's word says that its coordinator was removed.
-    pub(crate) fn has_removal_notice(self) -> bool {
-        let notice = coordinator_credentials::read_removal_notice(&self.config.state_folder().authority());
-        notice.is_some() && !self.has_removed_coordinator()
-    }
-
-    /// Whether the machine's coordinator was removed, by its own state or by another coordinator's word.
-    pub(crate) fn has_former_coordinator(self) -> bool {
-        self.has_removed_coordinator() || self.has_removal_notice()
+    pub(crate) fn removal(self) -> RemovalState {
+        RemovalState::read(&self.config.state_folder().authority())
     }
 
     /// Where its coordinator's last start found the one that its state folder is a copy of.

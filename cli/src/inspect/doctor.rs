@@ -137,8 +137,7 @@ fn independent_facts(config: &Config) -> Facts {
         ports: ports.into(),
         tls: config.tls.source().map(|source| certificate(config, source)),
         is_coordinator,
-        has_removed_coordinator: machine.has_removed_coordinator(),
-        has_removal_notice: machine.has_removal_notice(),
+        removal: machine.removal(),
         has_unfinished_update: Installation::usual()
             .is_some_and(|installed| installed.has_unfinished_update()),
         has_unfinished_restore: machine.has_unfinished_restore(),

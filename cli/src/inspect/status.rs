@@ -4,13 +4,14 @@ mod brief;
 mod view;
 
 use pomona_admin::attention::clocks;
-use pomona_admin::attention::cluster::{MEND_DISK, own_removal, removed_but_running};
+use pomona_admin::attention::cluster::{MEND_DISK, full_ledger, own_removal, removed_but_running};
 use pomona_admin::attention::machines::{of_gpu, of_state};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{ModelName, NodeId};
+use pomona_link::coordinator_credentials::RemovalState;
 use serde::Serialize;
 use serde_json::json;
 
@@ -40,10 +41,13 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let address = admin::endpoint(config);
     let url = node_url.unwrap_or_else(|| format!("{}://{address}/v1", config.scheme(address)));
     let status = &view.status;
-    let items =
-        own_removal(status).into_iter().chain(removed_but_running(status)).chain(clocks::wrong(status));
+    let items = own_removal(status)
+        .into_iter()
+        .chain(full_ledger(status))
+        .chain(removed_but_running(status))
+        .chain(clocks::wrong(status));
     let mut notes = Vec::from_iter(items.map(|item| format!("warning: {}: {}", item.problem, item.remedy)));
-    if Machine::of(config).has_removed_coordinator() {
+    if Machine::of(config).removal() == RemovalState::Removed {
         let remedy = Setup::of(config).removed_coordinator_remedy();
         notes.push(format!("warning: this machine's coordinator was removed: {remedy}"));
     }

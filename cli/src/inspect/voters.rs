@@ -1,6 +1,8 @@
 //! Warnings about the coordinators: their quorum, their machines, and distances beyond Raft's time limits.
 
-use pomona_admin::attention::cluster::{distant_coordinators, missing_coordinators, stopped_peers};
+use pomona_admin::attention::cluster::{
+    distant_coordinators, missing_coordinators, retired_peers, stopped_peers,
+};
 use pomona_admin::coordinators::CoordinatorStatus;
 
 /// Warnings about the number, the machines and the distances of the voters.
@@ -21,7 +23,7 @@ pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
     } else if voters.len() > 1 && reachable == quorum {
         warnings.push("warning: the loss of one more coordinator stops all changes".to_owned());
     }
-    let rules = [missing_coordinators, stopped_peers, distant_coordinators];
+    let rules = [retired_peers, missing_coordinators, stopped_peers, distant_coordinators];
     for item in rules.iter().flat_map(|rule| rule(coordinators)) {
         warnings.push(format!("warning: {}; {}", item.problem, item.remedy));
     }

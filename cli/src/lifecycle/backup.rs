@@ -122,8 +122,8 @@ fn exclude_other_backups(state: &StateFolder) -> anyhow::Result<File> {
     Ok(lock)
 }
 
-/// Reads a new backup as a restore would.
-fn verify(file: &Path, state: &StateFolder) -> anyhow::Result<()> {
+/// Reads a backup as a restore would.
+pub(super) fn verify(file: &Path, state: &StateFolder) -> anyhow::Result<()> {
     let unpacked = state.checked_backup();
     let _ = fs::remove_dir_all(&unpacked);
 
@@ -148,12 +148,24 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
     };
     let partial = file.with_added_extension("partial");
     let _ = fs::remove_file(&partial);
-    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+
+    let written = pack(root, database_folder, &manifest, &partial)
+        .and_then(|()| verify(&partial, &state).context("the new backup failed its check, and was deleted"))
+        .and_then(|()| Ok(durable::publish(&partial, file)?));
+    if written.is_err() {
+        let _ = fs::remove_file(&partial);
+    }
+    written.map(|()| manifest)
+}
+
+fn pack(root: &Path, database_folder: &Path, manifest: &Manifest, file: &Path) -> anyhow::Result<()> {
+    let state = StateFolder::new(root);
+    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
     let mut archive = ZipWriter::new(out);
     let options =
         SimpleFileOptions::default().compression_method(CompressionMethod::Deflated).large_file(true);
     archive.start_file(MANIFEST, options)?;
-    archive.write_all(&serde_json::to_vec(&manifest)?)?;
+    archive.write_all(&serde_json::to_vec(manifest)?)?;
     for folder in contents() {
         for path in files(&root.join(folder))? {
             let name = path.strip_prefix(root)?;
@@ -171,13 +183,7 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
         }
     }
     archive.finish()?;
-
-    if let Err(error) = verify(&partial, &state) {
-        let _ = fs::remove_file(&partial);
-        return Err(error.context("the new backup failed its check, and was deleted"));
-    }
-    durable::publish(&partial, file)?;
-    Ok(manifest)
+    Ok(())
 }
 
 /// All files below a folder, or the path itself if it is a file.

@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context, ensure};
 use pomona_cluster_config::Config;
 use pomona_common::{StateFolder, durable};
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
 use crate::host::machine::Machine;
@@ -19,7 +20,7 @@ pub(crate) fn is_in_use(config: &Config) -> bool {
 
 /// Gives the node a membership, and moves the files of a removed coordinator aside. Does nothing on other machines.
 pub(crate) fn become_node(config: &Config) -> anyhow::Result<()> {
-    if !Machine::of(config).has_removed_coordinator() {
+    if Machine::of(config).removal() != RemovalState::Removed {
         return Ok(());
     }
     ensure!(

@@ -62,7 +62,11 @@ pub(crate) fn run(
         config = settings::load(file, &Process)?;
     }
     let parts = match (joined, earlier) {
-        (Ok((joined, address)), _) => announce(&config, (&joined, &token, address), options, json),
+        (Ok((joined, address)), _) => {
+            // The coordinator that has admitted this machine may be one that it knew as removed, before a restore.
+            pomona_node::forget_removals(&config.state_folder())?;
+            announce(&config, (&joined, &token, address), options, json)
+        }
         (Err(_), Some(parts)) => {
             tables::inform("The token was not used: this machine is in that cluster already.");
             parts

@@ -12,7 +12,7 @@ use crate::host::installation::or_absent;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::{Process, file_in_use};
-use crate::lifecycle::backup::{Manifest, coordinator_folders, node_files, open, unpack};
+use crate::lifecycle::backup::{Manifest, coordinator_folders, node_files, open, unpack, verify};
 use crate::terminal::tables;
 
 /// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
@@ -28,10 +28,19 @@ pub(crate) fn restore(
 ) -> anyhow::Result<()> {
     let (mut archive, manifest) = open(file)?;
     let state = config.state_folder();
-    undo_interrupted_move(&state)?;
-    refuse_occupied(config, &manifest.cluster)?;
+    let is_interrupted = has_interrupted_move(&state);
+    refuse_occupied(config, &manifest.cluster, is_interrupted)?;
 
     let (unpacked, is_member) = (state.unpacked_backup(), state.has_joined());
+    // The files of an interrupted restore may be the last sound copy.
+    if unpacked.exists() {
+        verify(file, &state).map_err(|error| explain(error, file, config))?;
+    }
+    if is_interrupted {
+        durable::rename_unsynced(&state.authority(), &StateFolder::new(&unpacked).authority())?;
+    }
+
+    let had_state_folder = config.state.exists();
     let _ = fs::remove_dir_all(&unpacked);
     let prepared = unpack(&mut archive, &unpacked).and_then(|()| match is_member {
         // A member's node keeps its identity, to which its name, role and pins belong.
@@ -40,7 +49,10 @@ pub(crate) fn restore(
     });
     if let Err(error) = prepared {
         let _ = fs::remove_dir_all(&unpacked);
-        return Err(error.context(format!("{} is damaged; nothing was changed", file.display())));
+        if !had_state_folder {
+            let _ = fs::remove_dir(&config.state);
+        }
+        return Err(explain(error, file, config));
     }
     // The node may know the restored coordinator as removed.
     pomona_node::forget_removals(&state)?;
@@ -63,6 +75,15 @@ pub(crate) fn restore(
     Ok(())
 }
 
+/// An error of the system, such as a full disk, says nothing about the backup. redb passes one on only as text.
+fn explain(error: anyhow::Error, file: &Path, config: &Config) -> anyhow::Error {
+    let problem = match format!("{error:#}").contains("(os error ") {
+        true => format!("cannot unpack {} into {}", file.display(), config.state.display()),
+        false => format!("{} is damaged", file.display()),
+    };
+    error.context(format!("{problem}; nothing was changed"))
+}
+
 fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manifest) {
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
@@ -82,28 +103,25 @@ fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manif
 }
 
 /// A restore that was killed between its last two renames has left the authority, which would count as a cluster.
-fn undo_interrupted_move(state: &StateFolder) -> io::Result<()> {
+fn has_interrupted_move(state: &StateFolder) -> bool {
     let unpacked = StateFolder::new(state.unpacked_backup());
     let has_moved_authority = state.authority().exists() && !unpacked.authority().exists();
     let has_left_coordinator = unpacked.coordinator().exists() && !state.coordinator().exists();
-
-    if has_moved_authority && has_left_coordinator {
-        durable::rename_unsynced(&state.authority(), &unpacked.authority())?;
-    }
-    Ok(())
+    has_moved_authority && has_left_coordinator
 }
 
 /// A restore replaces nothing: the machine must be in no cluster or a plain member of the backup's, and run no node.
-fn refuse_occupied(config: &Config, cluster: &str) -> anyhow::Result<()> {
+fn refuse_occupied(config: &Config, cluster: &str, is_interrupted: bool) -> anyhow::Result<()> {
     let state = config.state_folder();
     let read = |path: PathBuf| Some(fs::read_to_string(path).ok()?.trim().to_owned());
     let joined = read(state.membership_cluster_id());
 
-    let obstacle = match (read(state.authority_cluster_id()), joined) {
+    let obstacle = match (read(state.authority_cluster_id()).filter(|_| !is_interrupted), joined) {
         (Some(own), _) => Some(format!("has cluster {own} already, and the backup is of {cluster}")),
         (_, Some(own)) if own != cluster => {
             Some(format!("belongs to cluster {own} already, and the backup is of {cluster}"))
         }
+        _ if is_interrupted => None,
         _ => coordinator_folders(&state)
             .iter()
             .any(|folder| folder.exists())
@@ -306,10 +324,30 @@ mod tests {
         fs::create_dir(state.unpacked_backup())?;
         fs::rename(state.coordinator(), StateFolder::new(state.unpacked_backup()).coordinator())?;
         assert!(Machine::of(&config).has_unfinished_restore());
+
+        let (left, damaged) = (files(&config.state)?, folder.path().join("damaged"));
+        let mut bytes = fs::read(&file)?;
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 0xff;
+        fs::write(&damaged, bytes)?;
+        assert!(restore((&config, None), &damaged, true).is_err());
+        assert_eq!(files(&config.state)?, left, "a refused restore changes nothing");
+
         restore((&config, None), &file, true)?;
 
         assert!(state.authority_cluster_id().exists() && state.raft_log().exists());
         assert!(!Machine::of(&config).has_unfinished_restore());
+        Ok(())
+    }
+
+    #[test]
+    fn a_state_folder_that_cannot_be_written_does_not_make_a_backup_damaged() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let (mut config, file) = (restored(folder.path(), &[])?, folder.path().join("backup"));
+        config.state = file.join("below-a-file");
+
+        let refusal = restore((&config, None), &file, true).unwrap_err().to_string();
+        assert!(refusal.starts_with("cannot unpack") && !refusal.contains("damaged"), "{refusal}");
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
+use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::client::admin;
 use crate::host::machine::Machine;
@@ -33,7 +34,7 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let machine = Machine::of(config);
     service::refuse_sudo()?;
-    if machine.has_removed_coordinator() && service::is_installed(config, Part::Coordinator) {
+    if machine.removal() == RemovalState::Removed && service::is_installed(config, Part::Coordinator) {
         service::uninstall(config, Part::Coordinator)?;
     }
     former_coordinator::become_node(config)?;

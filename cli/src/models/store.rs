@@ -102,6 +102,7 @@ impl Source {
             Self::Hub(source) => download(config, &puller, &hub().snapshot(source)?, name, progress)?,
         };
         warnings::of_ignored_files(&puller.models, name);
+        warnings::of_template(&puller.models, name);
         if let Some(old) = puller.served.replaced_by(&record) {
             update::finish(config, old, &record, progress)?;
         }

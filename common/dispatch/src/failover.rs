@@ -216,7 +216,10 @@ impl<T: Targets> Forwarder<T> {
             // The target has tried others. A request that crashes engines must not do so at every target.
             Some(
                 event @ GenerationEvent::Failed(
-                    Failure::EngineLost | Failure::ContextExceeded { .. } | Failure::StepFailed { .. },
+                    Failure::EngineLost
+                    | Failure::ContextExceeded { .. }
+                    | Failure::GpuLimited(_)
+                    | Failure::StepFailed { .. },
                 ),
             ) if T::tries_others(self.failover.target()) => Next::Last(event),
             // The request has a slot, but may still move before its first token.
@@ -309,14 +312,14 @@ async fn find_replacement<T: Targets>(
         let selected = targets.select(failover.rest(), failover.failed()).await;
         selected.map_err(|failure| match failure {
             // No other node has the model or room for the prompt, and the failed one is not coming back.
-            Failure::ModelNotLoaded { .. } | Failure::ContextExceeded { .. }
+            Failure::ModelNotLoaded { .. } | Failure::ContextExceeded { .. } | Failure::GpuLimited(_)
                 if failover.step_failure().is_some() =>
             {
                 Refused::Final(failure)
             }
-            Failure::ContextExceeded { .. } if failover.was_too_small() => Refused::Final(failure),
+            _ if failure.refuses_length() && failover.was_too_small() => Refused::Final(failure),
             // The answer had room on the lost node. A context error would make an agent shorten a healthy conversation.
-            Failure::ContextExceeded { .. } => Refused::until(Failure::NodeLost, room_deadline),
+            _ if failure.refuses_length() => Refused::until(Failure::NodeLost, room_deadline),
             failure => Refused::until(failure, deadline),
         })
     };

@@ -1,6 +1,7 @@
 //! Holds requests that find no free slot, for as long as the list of their class says. The endpoint that the client
 //! called does so: it retries the whole list, and notices at once when the client leaves.
 
+use std::cmp::Reverse;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -165,18 +166,31 @@ pub fn soonest_retry(before: Failure, now: Failure) -> Failure {
         _ if before.update_for_images().is_some() => false,
         _ if now.update_for_images().is_some() => true,
         (Failure::Overloaded { retry_after_s: a, .. }, Failure::Overloaded { retry_after_s: b, .. }) => a < b,
-        (Failure::ContextExceeded { context: a, .. }, Failure::ContextExceeded { context: b, .. }) => a > b,
-        (Failure::Overloaded { .. }, _)
-        | (Failure::ContextExceeded { .. }, Failure::ModelNotLoaded { .. } | Failure::TooLarge { .. })
-        | (Failure::NodeLost | Failure::EngineLost, Failure::ContextExceeded { .. }) => true,
+        (Failure::Overloaded { .. }, _) => true,
+        _ if before.refuses_length() && now.refuses_length() => prospect(&before) > prospect(&now),
+        (_, Failure::ModelNotLoaded { .. } | Failure::TooLarge { .. }) => before.refuses_length(),
+        (Failure::NodeLost | Failure::EngineLost, _) => now.refuses_length(),
         _ => false,
     };
     if keeps_before { before } else { now }
 }
 
+/// Orders refusals of a length: a wait keeps the conversation whole, and otherwise the larger bound loses less of it.
+fn prospect(refusal: &Failure) -> (Option<Reverse<u32>>, u32) {
+    match *refusal {
+        Failure::GpuLimited(limit) => {
+            ((!limit.should_shorten).then_some(Reverse(limit.retry_after_s)), limit.limit)
+        }
+        Failure::ContextExceeded { context, .. } => (None, context),
+        _ => (None, 0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+
+    use pomona_common::failure::GpuRefusal;
 
     use super::*;
 
@@ -326,6 +340,34 @@ mod tests {
         for other in [full(1), loading, Failure::NodeLost] {
             assert_eq!(soonest_retry(too_old.clone(), other.clone()), other);
             assert_eq!(soonest_retry(other.clone(), too_old.clone()), other);
+        }
+    }
+
+    #[test]
+    fn a_wait_for_one_gpu_outranks_the_context_error_of_a_smaller_machine() {
+        let limited = |should_shorten| {
+            let (tokens, limit, retry_after_s) = (900, 512, 300);
+            let refusal = GpuRefusal {
+                tokens,
+                limit,
+                retry_after_s,
+                is_first: true,
+                should_shorten,
+                has_ended_engine: false,
+            };
+            Failure::GpuLimited(refusal)
+        };
+        let smaller = Failure::ContextExceeded { tokens: 900, context: 800 };
+
+        for (better, worse) in [
+            (limited(false), smaller.clone()),
+            (limited(false), limited(true)),
+            (smaller, limited(true)),
+            (full(1), limited(false)),
+            (Failure::NodeLost, limited(true)),
+        ] {
+            assert_eq!(soonest_retry(better.clone(), worse.clone()), better);
+            assert_eq!(soonest_retry(worse, better.clone()), better);
         }
     }
 }

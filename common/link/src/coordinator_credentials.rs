@@ -89,9 +89,35 @@ pub fn mark_removed(folder: &Path) -> Result<(), LinkError> {
     write_private(&folder.join(REMOVED_MARKER), "")
 }
 
-/// Whether that was recorded.
-pub fn is_marked_removed(folder: &Path) -> bool {
-    folder.join(REMOVED_MARKER).exists()
+/// Whether the cluster still has a coordinator.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RemovalState {
+    #[default]
+    Member,
+    /// Only the coordinator with this number says that it was removed.
+    ToldBy(u64),
+    /// Its own state or an operator confirms the removal.
+    Removed,
+}
+
+impl RemovalState {
+    /// The state of the coordinator in `folder`, as [`mark_removed`] and [`write_removal_notice`] have recorded it.
+    pub fn read(folder: &Path) -> Self {
+        if folder.join(REMOVED_MARKER).exists() {
+            return Self::Removed;
+        }
+
+        let notice = fs::read_to_string(folder.join(REMOVAL_NOTICE)).unwrap_or_default();
+        notice.trim().parse().map_or(Self::Member, Self::ToldBy)
+    }
+
+    /// The coordinator whose word is the only evidence.
+    pub const fn told_by(self) -> Option<u64> {
+        match self {
+            Self::ToldBy(sender) => Some(sender),
+            Self::Member | Self::Removed => None,
+        }
+    }
 }
 
 /// Records the coordinator that says that the one in `folder` was removed, or that none does. Unlike
@@ -106,11 +132,6 @@ pub fn write_removal_notice(folder: &Path, by: Option<u64>) -> Result<(), LinkEr
         None if path.exists() => fs::remove_file(&path).map_err(file_error(&path)),
         None => Ok(()),
     }
-}
-
-/// The coordinator that [`write_removal_notice`] recorded last.
-pub fn read_removal_notice(folder: &Path) -> Option<u64> {
-    fs::read_to_string(folder.join(REMOVAL_NOTICE)).ok()?.trim().parse().ok()
 }
 
 /// Records where a start found the coordinator that `folder` is a copy of, or that it found none.

@@ -88,7 +88,7 @@ impl GivenAddresses {
                 Ok(read) => (stored, is_damaged) = (read, false),
                 Err(error) if !is_damaged => {
                     is_damaged = true;
-                    tracing::warn!(?error, "cannot read the given addresses of coordinators");
+                    tracing::warn!(?error, lasting = true, "cannot read the given addresses of coordinators");
                 }
                 Err(_) => {}
             }

@@ -21,6 +21,11 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-pomona-renew-1";
 /// Time after its expiry in which a certificate may be renewed: a holiday.
 const RENEWAL_GRACE: Duration = Duration::from_secs(14 * 24 * 3600);
 
+/// Whether a certificate expired so long ago, by this machine's clock, that no coordinator renews it.
+pub fn is_too_late(identity: &Identity) -> bool {
+    identity.has_expired() && tls::expired_peer(&identity.certificate_pem, identity, RENEWAL_GRACE).is_err()
+}
+
 /// Requests a new certificate, PEM, for an expired one from the coordinator at `address`.
 ///
 /// # Errors

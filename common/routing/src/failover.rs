@@ -10,6 +10,7 @@
 //!
 //! An encoding is repeated as a whole until its vectors have been passed on.
 
+use pomona_common::failure::GpuRefusal;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
     Accounting, Energy, Failure, FinishReason, NodeId, Request, Reuse, Seek, Task, Vectors, limits,
@@ -270,12 +271,13 @@ impl<P: Copy + Eq> FailoverStream<P> {
                 Next::Last(GenerationEvent::Failed(Failure::EngineLost))
             }
             GenerationEvent::Failed(failure @ Failure::StepFailed { .. }) => self.on_step_failure(failure),
-            GenerationEvent::Failed(failure @ Failure::DeviceFailed { .. }) => {
-                self.on_device_failure(failure.for_clients())
-            }
+            GenerationEvent::Failed(
+                failure @ (Failure::DeviceFailed { .. }
+                | Failure::GpuLimited(GpuRefusal { has_ended_engine: true, .. })),
+            ) => self.on_device_failure(failure.for_clients()),
             GenerationEvent::Failed(failure) if failure.is_retryable() => self.leave(failure),
             // A node that was still loading the model granted it without knowing its context.
-            GenerationEvent::Failed(failure @ Failure::ContextExceeded { .. }) => self.leave(failure),
+            GenerationEvent::Failed(failure) if failure.refuses_length() => self.leave(failure),
             GenerationEvent::Failed(_) => Next::Last(event),
         }
     }
@@ -377,7 +379,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
     }
 
     fn leave(&mut self, failure: Failure) -> Next {
-        self.was_too_small = matches!(failure, Failure::ContextExceeded { .. });
+        self.was_too_small = failure.refuses_length();
         let emitted = self.request.resume.len() as u32;
         let (is_complete, reason) = match self.request.task.encoding() {
             Some(_) => (self.has_vectors, FinishReason::Stop),

@@ -92,6 +92,16 @@ impl MemoryBudget {
         Self { kv, scratch: (kv / 3).clamp(MIN_SCRATCH_BYTES, MAX_SCRATCH_BYTES) }
     }
 
+    /// So many percent of this budget, but at least `floor` bytes of KV cache as far as it has them.
+    #[must_use]
+    pub fn share(self, percent: u32, floor: u64) -> Self {
+        let share = |bytes: u64, floor: u64| match percent {
+            100.. => bytes,
+            _ => (bytes / 100 * u64::from(percent)).max(floor.min(bytes)),
+        };
+        Self { kv: share(self.kv, floor), scratch: share(self.scratch, MIN_SCRATCH_BYTES) }
+    }
+
     /// Raises an automatic budget to the [floor](kv_floor) as far as `room` bytes allow. A model that takes most of a
     /// machine then still runs, with a short context.
     fn at_least(self, floor: u64, room: u64) -> Self {
@@ -101,11 +111,6 @@ impl MemoryBudget {
         }
         Self { kv, scratch: Self::fixed(kv).scratch.min(room - kv) }
     }
-}
-
-/// The machine's memory at which an automatic budget lets an engine take `bytes`.
-pub fn memory_for_engine(bytes: u64) -> u64 {
-    (bytes / ENGINE_MEMORY_PERCENT).saturating_mul(100)
 }
 
 /// Bytes of KV cache that placement keeps free under an automatic budget, on a machine with this `memory`.
@@ -185,5 +190,19 @@ mod tests {
         assert_eq!(budget(20 * GIB), MemoryBudget::automatic(limit, 20 * GIB));
         assert_eq!(budget(60 * GIB), MemoryBudget::fixed(2 * GIB));
         assert_eq!(budget(63 * GIB).kv + budget(63 * GIB).scratch, GIB);
+    }
+
+    #[test]
+    fn a_share_of_a_budget_keeps_its_floor_and_never_exceeds_the_whole() {
+        let whole = |weights| MemoryBudget::for_machine(32 * GIB, Some(GpuLimit::Unified(21 * GIB)), weights);
+        let share = |weights, percent| whole(weights).share(percent, kv_floor(32 * GIB));
+
+        for percent in [75, 50, 40] {
+            let ratio = share(5 * GIB, percent).kv as f64 / whole(5 * GIB).kv as f64;
+            assert_eq!((ratio * 100.0).round() as u32, percent);
+        }
+        assert_eq!(share(17 * GIB, 40).kv, 2 * GIB);
+        assert_eq!(share(20 * GIB, 40), whole(20 * GIB));
+        assert_eq!(share(5 * GIB, 100), whole(5 * GIB));
     }
 }

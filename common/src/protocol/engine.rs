@@ -1,5 +1,7 @@
 //! Messages between a node and its engine process.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
@@ -88,6 +90,8 @@ pub enum EngineCommand {
     },
     /// Work on unmarked interactive requests for so many percent of the time, from 1 to 100.
     AgentPace(u32),
+    /// Use so many percent of the usual memory budget. The reported contexts stay those of the usual one.
+    MemoryShare(u32),
 }
 
 /// How an engine runs one model.
@@ -145,6 +149,8 @@ pub enum EngineEvent {
     /// Last message before an engine ends for an error of the GPU. Only sent to a node that has set
     /// [`LAUNCH_LIMITS_VARIABLE`](crate::machine::launch_limits::LAUNCH_LIMITS_VARIABLE).
     DeviceFailed(DeviceFailure),
+    /// Sent before `Capacity` under an [`EngineCommand::MemoryShare`] below 100: the contexts that it makes shorter.
+    LimitedContexts(BTreeMap<ModelName, u32>),
 }
 
 /// Duration of a part of a prompt.

@@ -35,4 +35,7 @@ pub struct NodeFacts {
     pub request_outcomes: RequestOutcomes,
     #[serde(skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
+    /// The epoch of a copy of the cluster that it has followed. It ignores instructions from earlier epochs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_epoch: Option<u64>,
 }

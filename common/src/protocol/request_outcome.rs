@@ -16,7 +16,7 @@ pub enum RequestOutcome {
     Finished,
     /// The client closed its connection first.
     Left,
-    /// The request is invalid, or beyond its key's terms.
+    /// The request is invalid or beyond its key's terms, or the model's answer cannot be used.
     Rejected,
     /// No target had room for it.
     Overloaded,

@@ -9,6 +9,7 @@ mod call_format;
 mod calls;
 mod capabilities;
 mod channels;
+mod chat_check;
 mod conversation;
 mod encoder;
 mod fim;
@@ -37,6 +38,7 @@ use tokenizers::Tokenizer;
 pub use answer::AnswerText;
 pub use boundaries::EncodedChat;
 pub use calls::{Call, Part};
+pub use chat_check::ChatCheck;
 pub use conversation::{
     AnswerStart, Conversation, Image, Message, PlacedImage, Rendered, RequiredTool, ToolCall,
 };

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use pomona_common::protocol::control::TextBundle;
-use pomona_text::{Call, Conversation, EncodedChat, Message, ModelText, TemplateError, ToolCall};
+use pomona_text::{Call, ChatCheck, Conversation, EncodedChat, Message, ModelText, TemplateError, ToolCall};
 use serde_json::{Map, Value, json};
 
 const TOKENIZER: &str = r#"{"version":"1.0","truncation":null,"padding":null,"normalizer":null,"pre_tokenizer":null,"decoder":null,
@@ -76,7 +76,7 @@ fn agent_requests_render_in_every_template() {
         else {
             continue;
         };
-        let text = ModelText::new(TextBundle {
+        let bundle = TextBundle {
             tokenizer_json: TOKENIZER.into(),
             chat_template: fs::read_to_string(&path).unwrap(),
             stop_tokens: Vec::new(),
@@ -84,8 +84,10 @@ fn agent_requests_render_in_every_template() {
             eos_token: "</s>".into(),
             add_bos: false,
             vocab: 1,
-        })
-        .unwrap();
+        };
+        failed.extend(ChatCheck::of(&bundle).fault().map(|fault| format!("{name}, at a pull: {fault}")));
+
+        let text = ModelText::new(bundle).unwrap();
         let rendered = text.render_chat(&Conversation {
             messages: &messages,
             tools: std::slice::from_ref(&tool),

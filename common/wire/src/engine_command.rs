@@ -33,6 +33,7 @@ tagged! {
     24 => ReportSpeeds,
     25 => FetchStages { sequence, sockets },
     26 => AgentPace(percent),
+    27 => MemoryShare(percent),
 }
 
 pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {

@@ -95,6 +95,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         SetOwnDrain { node, until_s } => operators::set_own_drain(state, *node, *until_s),
         SetDial { target, address } => dials::set(state, *target, address.as_ref()),
         BeginEpoch { now_s } => begin_epoch(state, *now_s),
+        SkipCoordinatorNumbers { last } => coordinators::skip_numbers(state, *last),
         NoOp => Reply::Done,
         Batch(command) => batches::apply(state, command),
         StopModel { model, node, now_s } => stops::stop(state, model, *node, *now_s),

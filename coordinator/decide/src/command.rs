@@ -283,6 +283,8 @@ pub enum Command {
     ResumeModel { model: ModelName, node: Option<NodeId>, now_s: u64 },
     /// As `GrantOperator`, also for a node that started beside a coordinator, and so has no key in its record.
     GrantFormerCoordinator { node: NodeId, name: String, now_s: u64 },
+    /// Gives up the coordinators whose numbers this state does not know, up to `last`. New ones get higher numbers.
+    SkipCoordinatorNumbers { last: u64 },
 }
 
 impl From<BatchCommand> for Command {

@@ -92,6 +92,8 @@ pub struct ClusterState {
     pub epoch: u64,
     /// The nodes on which a model is stopped, with the time of the stop in seconds since 1970. No entry is empty.
     pub stops: BTreeMap<ModelName, BTreeMap<NodeId, u64>>,
+    /// The first and last of each run of numbers that a lost state may have given to coordinators. They count as removed.
+    pub skipped_coordinators: BTreeSet<(u64, u64)>,
 }
 
 /// A node as the cluster knows it.
@@ -268,8 +270,14 @@ impl ClusterState {
         number <= self.last_coordinator && !self.coordinators.contains_key(&number)
     }
 
+    /// The coordinators that this state has admitted and removed, without the skipped numbers.
     pub fn removed_coordinators(&self) -> impl Iterator<Item = u64> {
-        (1..=self.last_coordinator).filter(|number| self.has_removed_coordinator(*number))
+        let skipped = || self.skipped_coordinators.iter();
+        let firsts = [1].into_iter().chain(skipped().map(|(_, last)| last.saturating_add(1)));
+        let lasts = skipped().map(|(first, _)| first.saturating_sub(1)).chain([self.last_coordinator]);
+
+        let given = firsts.zip(lasts).flat_map(|(first, last)| first..=last);
+        given.filter(|number| self.has_removed_coordinator(*number))
     }
 
     /// The number that a machine got when it joined as a coordinator.

@@ -81,6 +81,7 @@ impl Command {
             | Command::GiveBatchesToCoordinator(_) => 19,
             Command::StopModel { .. } | Command::ResumeModel { .. } => 20,
             Command::GrantFormerCoordinator { .. } => 21,
+            Command::SkipCoordinatorNumbers { .. } => 22,
             Command::Audited(audited) => audited.command.since(),
         }
     }
@@ -96,7 +97,9 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
-        if self.sampling.0.iter().any(|made| !made.set.efforts.is_empty()) {
+        if !self.skipped_coordinators.is_empty() {
+            22
+        } else if self.sampling.0.iter().any(|made| !made.set.efforts.is_empty()) {
             21
         } else if !self.stops.is_empty() {
             20

@@ -62,7 +62,13 @@ impl Context {
                     let count = unwritten.entry(name).or_default().entry(day_s).or_default();
                     *count = records.max(*count);
                 }
-                Fact::Gap { .. } | Fact::RemovedUnread { .. } | Fact::Unwritten { .. } => {}
+                Fact::Full { day_s } if month.seconds().contains(&day_s) => {
+                    context.losses.insert("a full ledger refused records of batch jobs".to_owned());
+                }
+                Fact::Gap { .. }
+                | Fact::RemovedUnread { .. }
+                | Fact::Unwritten { .. }
+                | Fact::Full { .. } => {}
             }
         }
         for (name, days) in unwritten {

@@ -79,6 +79,10 @@ pub enum Fact {
         day_s: u64,
         records: u64,
     },
+    /// A full ledger refused records of batch jobs from the day that starts at `day_s`.
+    Full {
+        day_s: u64,
+    },
 }
 
 impl Fact {

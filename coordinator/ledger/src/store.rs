@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use pomona_common::policy::spending::IngressId;
@@ -23,6 +24,7 @@ use crate::summary::{Summary, SummaryBuilder};
 
 /// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
 const MAX_BYTES: u64 = 8 << 30;
+const DAY_S: u64 = 24 * 3600;
 const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 /// Each open book has a hash of every line in memory.
 const MAX_OPEN_BOOKS: usize = 6;
@@ -78,6 +80,8 @@ pub struct Ledger {
     /// The most recently used one first.
     open: Arc<Mutex<Vec<OpenBook>>>,
     latest: Arc<Mutex<Latest>>,
+    /// As of the last [`Ledger::check_room`].
+    is_full: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -123,13 +127,20 @@ fn valid_records(lines: Vec<String>, knows_keys: bool) -> Vec<RecordLine> {
 impl Ledger {
     /// The ledger of the coordinator with this number. `own_usage` is the journal of its endpoint.
     pub fn new(number: u64, folder: PathBuf, own_usage: PathBuf) -> Self {
-        Self { number, own_usage, folder, open: Arc::default(), latest: Arc::default() }
+        Self {
+            number,
+            own_usage,
+            folder,
+            open: Arc::default(),
+            latest: Arc::default(),
+            is_full: Arc::default(),
+        }
     }
 
     /// Adds the lines that the book lacks, durably, and returns their number.
     pub fn add(&self, book: Book, lines: &[String]) -> io::Result<usize> {
         let mut books = self.open.lock();
-        if matches!(book, Book::Senders(_) | Book::Usage(_)) && self.bytes()? >= MAX_BYTES {
+        if matches!(book, Book::Senders(_) | Book::Usage(_)) && !self.check_room()? {
             return Err(io::Error::other(format!(
                 "it is full; move old months out of {}",
                 self.folder.display()
@@ -149,6 +160,18 @@ impl Ledger {
         books.truncate(MAX_OPEN_BOOKS);
         self.note_latest(&new, None);
         Ok(new.len())
+    }
+
+    /// Measures the ledger, and returns whether it takes more usage.
+    pub fn check_room(&self) -> io::Result<bool> {
+        let is_full = self.bytes()? >= MAX_BYTES;
+        self.is_full.store(is_full, Ordering::Relaxed);
+        Ok(!is_full)
+    }
+
+    /// The ledger's folder, if it was full when it was last measured. Reads no file.
+    pub fn full_folder(&self) -> Option<&Path> {
+        self.is_full.load(Ordering::Relaxed).then_some(&self.folder)
     }
 
     pub fn add_facts(&self, facts: &[Fact]) -> io::Result<()> {
@@ -185,6 +208,12 @@ impl Ledger {
     /// Files usage records that are in no endpoint's journal, such as those of batch jobs.
     pub fn add_records(&self, lines: Vec<String>, sender: Option<IngressId>) -> io::Result<()> {
         let records = valid_records(lines, true);
+        // No journal keeps them for a later attempt.
+        if !self.check_room()? {
+            let days = BTreeSet::from_iter(records.iter().map(|record| record.at_s - record.at_s % DAY_S));
+            self.add_facts(&Vec::from_iter(days.into_iter().map(|day_s| Fact::Full { day_s })))?;
+        }
+
         if let Some(sender) = sender {
             self.add_senders(&records, sender)?;
         }
@@ -312,6 +341,9 @@ impl Ledger {
             page = pomona_journal::read_after(&folder, &page.cursor)?;
         }
         let mut summary = builder.finish(now_s);
+        if !self.check_room()? {
+            summary.incomplete.push("the ledger is full".to_owned());
+        }
         if damaged > 0 {
             summary.incomplete.push(format!("the ledger has corrupt lines ({damaged})"));
         }

@@ -177,6 +177,24 @@ fn full_ledger_rejects_writes_and_still_serves_peers() {
 }
 
 #[test]
+fn a_report_says_that_a_full_ledger_has_refused_a_jobs_records() {
+    let folder = tempfile::tempdir().unwrap();
+    let ledger = open(folder.path().join("ledger"));
+    ledger.add_records(vec![record(DECEMBER_S, 5).to_string()], None).unwrap();
+    assert!(ledger.full_folder().is_none() && december(&ledger).incomplete.is_empty());
+
+    let filler = folder.path().join("ledger/2026-12/filler");
+    fs::File::create(&filler).unwrap().set_len(8 << 30).unwrap();
+    assert!(ledger.add_records(vec![record(DECEMBER_S, 7).to_string()], None).is_err());
+    assert!(ledger.full_folder().is_some());
+    assert!(december(&ledger).incomplete.contains(&"the ledger is full".to_owned()));
+
+    fs::remove_file(filler).unwrap();
+    assert_eq!(december(&ledger).incomplete, ["a full ledger refused records of batch jobs"]);
+    assert!(ledger.full_folder().is_none());
+}
+
+#[test]
 fn keys_with_the_same_name_stay_distinct() {
     let ids = [1 << 124, 2 << 124].map(KeyId::from_bits);
     let facts = ids.map(|id| Fact::Key { id, name: "ci".into() });

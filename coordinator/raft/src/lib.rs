@@ -43,6 +43,7 @@ pub use position::LogPosition;
 pub use recover::{recover, stored_state};
 pub use replica::{RaftError, Replica, ReplicaConfig, Summary};
 pub use state_machine::{decode_state, encode_state};
+pub use writing::confirms_quorum;
 
 openraft::declare_raft_types!(
     /// Types of the Raft instance: commands and replies of `pomona-decide`. Members have no address here: the transport

@@ -41,6 +41,13 @@ impl Replica {
         self.leader().is_some() && 2 * reached.count() > voters.len()
     }
 
+    /// Whether a process with this member's number answers, and a quorum confirms this replica's leader.
+    pub async fn shares_quorum_with(&self, peer: u64) -> bool {
+        self.members().contains(peer)
+            && self.caller.call(peer, RpcKind::LogStatus, Vec::new()).await.is_ok()
+            && Box::pin(self.read()).await.is_ok()
+    }
+
     /// Whether this replica belongs to the cluster. A removed leader belongs to it until the others have committed the
     /// change. A follower learns of its removal from the state, and receives nothing after it.
     pub async fn belongs(&self) -> bool {

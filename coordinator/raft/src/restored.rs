@@ -101,7 +101,7 @@ impl Replica {
         if is_newest && waited >= LEARNER_TIMEOUT && !self.is_restored() {
             return true;
         }
-        if !newest.members.iter().all(is_there) {
+        if !self.awaited(&newest.members).iter().all(is_there) {
             return false;
         }
         let Some((best, log_status)) = best else {
@@ -171,7 +171,13 @@ impl Replica {
             let other = others.get(number);
             other.is_some_and(|other| other.last <= request.last_log_id)
         };
-        voters.iter().all(is_behind)
+        self.awaited(&voters).iter().all(is_behind)
+    }
+
+    /// A backup may be from between a coordinator's removal and its end as a member.
+    fn awaited(&self, members: &BTreeSet<u64>) -> Vec<u64> {
+        let state = self.known();
+        members.iter().copied().filter(|member| !state.has_removed_coordinator(*member)).collect()
     }
 
     fn log_status(&self) -> io::Result<LogStatus> {

@@ -24,7 +24,8 @@ use crate::{TypeConfig, journal};
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
 /// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
 /// `Operators`, the two collections and the counter of `BatchBook`, the uses of tokens with the
-/// addresses to dial, the versions of models, former coordinators, sets of truncation and epoch, and the stops.
+/// addresses to dial, the versions of models, former coordinators, sets of truncation and epoch, the stops, and the
+/// skipped numbers of coordinators.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -42,6 +43,7 @@ const ADDED: Added<'static> = &[
     (18, &[0; 2]),
     (19, &[0; 4]),
     (20, &[0]),
+    (22, &[0]),
 ];
 
 /// Encodes a state in the oldest stored version that can hold its contents, and at least in that of 0.1.0.
@@ -383,6 +385,7 @@ mod tests {
                 ClusterState::default().epoch,
             ))?,
             encode(&ClusterState::default().stops)?,
+            encode(&ClusterState::default().skipped_coordinators)?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");

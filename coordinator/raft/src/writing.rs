@@ -230,6 +230,11 @@ impl Replica {
     }
 }
 
+/// Whether the answer to a [`RpcKind::ReadIndex`] call is that of a leader whose quorum works.
+pub fn confirms_quorum(answer: &[u8]) -> bool {
+    matches!(decode(answer), Ok(LeaderReply::<u64>::Done(_)))
+}
+
 /// Limits an attempt to `ATTEMPT_TIMEOUT`.
 pub(crate) async fn with_attempt_timeout<T>(attempt: impl Future<Output = LeaderReply<T>>) -> LeaderReply<T> {
     let reply = timeout(ATTEMPT_TIMEOUT, attempt).await;

@@ -71,7 +71,9 @@ impl Chain {
                 let write = move || write(&this.folder, this.bounds, (this.book)(&seen), last);
                 match tokio::task::spawn_blocking(write).await {
                     Ok(Ok(())) => written = Some(head),
-                    Ok(Err(error)) => tracing::error!(%error, "cannot write the audit log: check the disk"),
+                    Ok(Err(error)) => {
+                        tracing::error!(%error, lasting = true, "cannot write the audit log: check the disk")
+                    }
                     Err(error) => tracing::error!(%error, "cannot write the audit log"),
                 }
             }

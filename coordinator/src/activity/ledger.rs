@@ -33,9 +33,13 @@ impl AsyncLedger {
             work(&ledger)
         });
         outcome.await?.map_err(|error| {
-            tracing::warn!(%error, "the ledger cannot be used");
+            tracing::warn!(%error, lasting = true, "the ledger cannot be used");
             io::Error::other(format!("cannot use the ledger: {error}"))
         })
+    }
+
+    pub(crate) fn full_folder(&self) -> Option<String> {
+        self.ledger.full_folder().map(|folder| folder.display().to_string())
     }
 
     pub(crate) fn latest(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {

@@ -108,7 +108,8 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
-        | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | ReadmitNode { .. } | Audited(_) => ("other", none(), none()),
+        | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | ReadmitNode { .. }
+        | SkipCoordinatorNumbers { .. } | Audited(_) => ("other", none(), none()),
     }
 }
 

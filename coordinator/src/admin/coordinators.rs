@@ -1,6 +1,7 @@
 //! Listing and removal of coordinators.
 
 use std::future::{Ready, ready};
+use std::time::Duration;
 
 use pomona_admin::access::Caller;
 use pomona_admin::batches::{BatchData, Removal};
@@ -9,11 +10,17 @@ use pomona_admin::{Changed, ErrorCode};
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchOwner, StateFolder};
 use pomona_decide::Command;
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_raft::{Replica, STORED, Transport};
+use tokio::time::{Instant, sleep};
 
 use super::handover::hand_over;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
 use crate::coordinators::peers::Peers;
+
+/// The leader waits up to 2 s for a learner to hear of its removal, and then commits twice.
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::LIST, list).add(&api::REMOVE, remove)
@@ -64,12 +71,24 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
         }
         Err(_) => (write(&admin, Command::RemoveCoordinator(number)).await?, false),
     };
+    if number != replica.number() {
+        await_end_as_member(replica, number).await;
+    }
+
     let (kept, deleted) = match is_kept {
         true => (data, BatchData::default()),
         false => (BatchData::default(), data),
     };
     let removal = Removal { changed, deleted, kept };
     Ok(Retirement { removal, handover })
+}
+
+/// Until Raft has dropped a removed coordinator, a backup or a restart may need its vote.
+async fn await_end_as_member(replica: &Replica, number: u64) {
+    let deadline = Instant::now() + MEMBER_CHANGE_TIMEOUT;
+    while replica.members().contains(number) && Instant::now() < deadline {
+        sleep(MEMBER_POLL_INTERVAL).await;
+    }
 }
 
 /// All coordinators as seen from here; without a quorum this may be out of date.
@@ -85,6 +104,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 true => replica.stopped(),
                 false => replica.stopped_peer(*number),
             };
+            let removal = peers.removal_of(*number);
             CoordinatorStatus {
                 number: *number,
                 name: record.name.clone(),
@@ -97,6 +117,8 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 round_trip_ms: round_trip.map(|trip| trip.as_millis() as u64),
                 this,
                 stopped,
+                retired: removal.map(|removal| removal != RemovalState::Member),
+                removed_by: removal.and_then(RemovalState::told_by),
                 stored_version: if this { Some(u16::from(STORED)) } else { peers.version(*number) },
             }
         })

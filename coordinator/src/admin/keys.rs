@@ -218,6 +218,8 @@ pub(super) async fn find(admin: &Admin, text: &str) -> Result<(Arc<ClusterState>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pomona_common::{BlobDigest, BlobRef, FileId};
+    use pomona_decide::{FilePurpose, FileRecord};
 
     #[test]
     fn the_first_expired_keys_give_way_at_the_limit() {
@@ -283,5 +285,31 @@ mod tests {
         let sibling = r#"{"models":["org/qwen3-4b"]}"#;
         assert_eq!(run(&mut terms, sibling).unwrap(), ["org/qwen3-4b"]);
         assert!(run(&mut terms, r#"{"limits":{"org/qwen3-4b:rpm":5}}"#).unwrap().is_empty());
+    }
+
+    #[test]
+    fn an_expired_key_does_not_give_way_while_it_has_batch_results() {
+        let id = |nth: usize| KeyId::from_bits(nth as _);
+        let secret = KeySecret::new(id(0), 0);
+        let mut state = ClusterState::default();
+        for nth in 0..limits::KEYS {
+            let expires_s = (nth == 0).then_some(1);
+            state.keys.keys.insert(id(nth), KeyRecord { expires_s, ..KeyRecord::new("k", secret.hash(), 0) });
+        }
+        let results = FileRecord {
+            number: 1,
+            owner: BatchOwner::Key(id(0)),
+            name: "output.jsonl".into(),
+            purpose: FilePurpose::BatchOutput,
+            blob: BlobRef { digest: BlobDigest([7; 32]), bytes: 9 },
+            created_s: 0,
+            expires_s: 1000,
+        };
+
+        state.batches.files.insert(FileId::from_bits(1), results);
+        assert!(keys_to_revoke(&state, 2).is_empty());
+
+        state.batches.files.clear();
+        assert_eq!(keys_to_revoke(&state, 2), [id(0)]);
     }
 }

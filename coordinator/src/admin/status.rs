@@ -44,7 +44,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         leader: summary.leader,
         leads: replica.is_leader(),
         member: replica.belongs().await && !backend.is_removed(),
-        removed_by: backend.removal.told_by(),
+        removed_by: backend.removal.state().told_by(),
         stopped: replica.stopped(),
     };
     let (state, now_s) = (replica.known(), wall_s());
@@ -77,6 +77,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         restricted: false,
         team: Some(team_endpoint(admin.listening.http())),
         length_refusals: backend.length_refusals(),
+        full_ledger: admin.peers.ledger().full_folder(),
         removed_but_running: admin.peers.removed_but_running(),
     }
 }

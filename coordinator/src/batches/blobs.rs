@@ -24,6 +24,7 @@ use self::copies::{CopyCounts, CopyStatus};
 use self::holders::{Absence, Holders};
 use self::placement::{Member, members, targets};
 use crate::coordinators::peers::Peers;
+use crate::membership::epoch;
 use crate::nodes::sessions::Sessions;
 
 /// Machines that an error names.
@@ -147,6 +148,9 @@ impl Blobs {
                     Err(error) => reasons.push(reason(member, &error)),
                 },
             }
+        }
+        if reasons.is_empty() && epoch::is_just_restored(&self.replica) {
+            reasons.push("machines that joined after the backup may still return".to_owned());
         }
         Err(summary(&reasons).map_or(BlobError::Lost, BlobError::Unavailable))
     }

@@ -11,6 +11,7 @@
 
 mod attempt;
 mod context;
+mod gpu_waits;
 mod job;
 mod lines;
 mod members;

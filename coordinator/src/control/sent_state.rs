@@ -10,12 +10,12 @@ use std::sync::Arc;
 use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
-use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
+use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts, limits};
 use pomona_decide::planner::policy_allows_copy;
 use pomona_decide::updates::VersionCopy;
 use pomona_decide::{ClusterState, Lease};
 
-use crate::coordinators::peers::is_removed;
+use crate::coordinators::peers::{Peers, is_removed};
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
@@ -236,20 +236,25 @@ impl SentState {
         state: &ClusterState,
         node: NodeId,
         backend: &CoordinatorBackend,
+        peers: &Peers,
     ) -> Option<CoordinatorMessage> {
         let mut withheld = backend.sessions.offer().withheld.clone();
         withheld.retain(|model| state.catalogue.contains_key(model) && may_know(state, node, model));
 
         let sent = &self.facts.removed.numbers;
         let has_left = |number: &u64| sent.contains(number) || is_removed(&backend.replica, *number);
-        let numbers = state.removed_coordinators().filter(has_left).collect();
+        let ranges = state.skipped_coordinators.clone();
+        // Nodes of 0.6.0 know no ranges. A lost state has most likely given out the first numbers of one.
+        let likely = ranges.iter().flat_map(|(first, last)| (*first..=*last).take(limits::COORDINATORS));
+        let numbers = state.removed_coordinators().filter(has_left).chain(likely).collect();
 
         let facts = CoordinatorFacts {
             withheld,
             lacks_models: !is_team_ready(state, &backend.sessions),
             // A restored machine's node has no record of keys that were all revoked before the backup.
             has_keys: !state.keys.keys.is_empty() || backend.access().has_known_key(),
-            removed: RemovedCoordinators { epoch: state.epoch, numbers },
+            removed: RemovedCoordinators { epoch: state.epoch, numbers, ranges },
+            quorum: peers.quorum(&backend.replica),
         };
         if facts == self.facts {
             return None;

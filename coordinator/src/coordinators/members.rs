@@ -41,7 +41,9 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
                     Ok(Err(error)) => {
                         tracing::info!(%error, "coordinator membership change failed, and will be retried")
                     }
-                    Err(_) => tracing::warn!("coordinator membership change is not committed yet"),
+                    Err(_) => {
+                        tracing::warn!(lasting = true, "coordinator membership change is not committed yet")
+                    }
                 }
             }
         }
@@ -58,7 +60,7 @@ pub(crate) async fn announce(replica: Replica, own: Announcement, peers: Peers, 
     loop {
         let wait = match announce_once(&replica, &own, &peers).await {
             Some(why) => {
-                tracing::warn!(why, "the cluster refused this coordinator's address");
+                tracing::warn!(why, lasting = true, "the cluster refused this coordinator's address");
                 REFUSAL_BACKOFF
             }
             None => MEMBER_CHECK_INTERVAL,

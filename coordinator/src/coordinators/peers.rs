@@ -1,16 +1,18 @@
 //! Sessions with the other coordinators. Either end may dial, and both use every session, the newest first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::HostPort;
 use pomona_common::lasting::EndOnPanic;
 use pomona_ledger::Ledger;
 use pomona_link::blobs::BlobFolder;
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{CloseCode, Contacts, Endpoint, GivenAddresses, LinkError, Purpose, Session, Source};
 use pomona_raft::{CallError, Replica, RpcKind, Transport};
 use tokio::sync::Notify;
@@ -28,6 +30,8 @@ use crate::coordinators::removed_peers::RemovedPeers;
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the others are asked whether they are retired.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STAYS_OUT: &str = "another process has this number";
 
 /// See the module's documentation. Clones share the sessions.
@@ -38,7 +42,6 @@ struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
     served: Served,
-    own_removal: OwnRemoval,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -55,6 +58,8 @@ struct PeerTable {
     /// Whether a possible Local Network denial was logged; dials repeat for as long as it lasts.
     has_logged_denial: bool,
     removed: RemovedPeers,
+    /// The latest answers of the connected coordinators.
+    removals: BTreeMap<u64, RemovalState>,
 }
 
 impl Peers {
@@ -82,9 +87,9 @@ impl Peers {
                 blobs,
                 job_waits: JobWaits::default(),
                 flows: Flows::default(),
+                own_removal,
                 admin,
             },
-            own_removal,
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -96,12 +101,42 @@ impl Peers {
     }
 
     pub(crate) fn own_removal(&self) -> &OwnRemoval {
-        &self.0.own_removal
+        &self.0.served.own_removal
     }
 
     /// The addresses of the removed coordinators that keep dialling this one.
     pub(crate) fn removed_but_running(&self) -> BTreeMap<u64, SocketAddr> {
         self.table().removed.running(self.now())
+    }
+
+    /// What a connected coordinator has said of its own removal, if anything.
+    pub(crate) fn removal_of(&self, peer: u64) -> Option<RemovalState> {
+        self.session(peer)?;
+        self.table().removals.get(&peer).copied()
+    }
+
+    /// The members that answer and share a working quorum with this one, itself included. Empty without any.
+    pub(crate) fn quorum(&self, replica: &Replica) -> BTreeSet<u64> {
+        let (state, own) = (replica.known(), self.number());
+        let answering = state.coordinators.keys().filter(|peer| self.removal_of(**peer).is_some());
+        let mut quorum = BTreeSet::from_iter(answering.copied());
+
+        if quorum.is_empty() || state.has_removed_coordinator(own) || !replica.has_working_leader() {
+            return BTreeSet::new();
+        }
+        quorum.insert(own);
+        quorum
+    }
+
+    /// Keeps [`Self::removal_of`] current.
+    pub(crate) async fn poll_removals(self) {
+        loop {
+            let ask = async |peer| Some((peer, raft_link::ask_removal(&self.session(peer)?).await?));
+            let answers = join_all(self.peers().into_iter().map(ask)).await;
+            self.table().removals = answers.into_iter().flatten().collect();
+
+            tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+        }
     }
 
     pub(crate) fn served(&self) -> &Served {
@@ -237,7 +272,9 @@ impl Peers {
             && duplicate::are_different_processes(&current, &session).await
         {
             let address = current.remote_address();
-            let detail = format!("coordinator {peer} runs at {address} already; stop one of the two");
+            let detail = format!(
+                "coordinator {peer} runs at {address} already; stop one of the two, and restart the other"
+            );
             session.close_with(CloseCode::DuplicateCoordinator, &detail);
             return;
         }
@@ -258,10 +295,11 @@ impl Peers {
         }
         let reason = session.ended().await;
         if session.close_code() == Some(CloseCode::RemovedCoordinator) {
-            self.own_removal().on_notice(peer, replica);
+            // Boxed, so that the task of each session stays small.
+            Box::pin(self.own_removal().on_notice(peer, replica)).await;
         }
         if session.close_code() == Some(CloseCode::DuplicateCoordinator) {
-            tracing::error!(peer, reason, "this coordinator is refused");
+            tracing::error!(peer, reason, lasting = true, "this coordinator is refused");
             if replica.is_restored() {
                 self.table().is_duplicate = true;
                 self.close_all(STAYS_OUT);

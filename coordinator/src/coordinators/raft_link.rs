@@ -11,6 +11,7 @@ use pomona_admin::status::STATUS;
 use pomona_common::limits;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_link::blobs::{self, BlobFolder};
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};
 use tokio::task::JoinSet;
@@ -19,6 +20,7 @@ use tokio::time::timeout_at;
 use crate::activity::flows::Flows;
 use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
+use crate::coordinators::removal::OwnRemoval;
 
 /// Time limit for a call, snapshots included.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +39,12 @@ pub(crate) const FLOWS_CODE: u8 = 84;
 pub(crate) const OPEN_ENDPOINT_CODE: u8 = 85;
 /// The stored version of the first coordinators that answer it.
 pub(crate) const OPEN_ENDPOINT_SINCE: u16 = 21;
+/// Gives whether a coordinator is retired, and by whose notice.
+const REMOVAL_CODE: u8 = 86;
+/// Gives whether a quorum confirms the coordinator's leader, be that itself or another one.
+const QUORUM_CODE: u8 = 87;
+/// The stored version of the first coordinators that answer the two calls above.
+const QUORUM_SINCE: u16 = 22;
 
 /// What a coordinator offers its peers beside Raft.
 #[derive(Clone)]
@@ -45,6 +53,7 @@ pub(crate) struct Served {
     pub(crate) blobs: BlobFolder,
     pub(crate) job_waits: JobWaits,
     pub(crate) flows: Flows,
+    pub(crate) own_removal: OwnRemoval,
     /// A client of its own admin socket.
     pub(crate) admin: Client,
 }
@@ -59,6 +68,25 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
         receive.rest(MAX_MESSAGE_BYTES).await
     };
     tokio::time::timeout(CALL_TIMEOUT, exchange).await.map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
+}
+
+/// `None` if the coordinator does not answer, or is of 0.6.0 or older.
+pub(crate) async fn ask_removal(session: &Session) -> Option<RemovalState> {
+    Some(match serde_json::from_slice(&call(session, REMOVAL_CODE, &[]).await.ok()?).ok()? {
+        (false, _) => RemovalState::Member,
+        (true, Some(sender)) => RemovalState::ToldBy(sender),
+        (true, None) => RemovalState::Removed,
+    })
+}
+
+/// Whether the coordinator at the other end has a working quorum. One of 0.6.0 or older says so only if it leads.
+pub(crate) async fn has_quorum(session: &Session) -> bool {
+    if session.version() >= QUORUM_SINCE {
+        return call(session, QUORUM_CODE, &[]).await.is_ok_and(|answer| answer == [1]);
+    }
+    call(session, code(RpcKind::ReadIndex), &[])
+        .await
+        .is_ok_and(|answer| pomona_raft::confirms_quorum(&answer))
 }
 
 /// Answers the calls of another coordinator until its session ends.
@@ -107,6 +135,12 @@ async fn answer(
         RECORDS_CODE => add_records(served.ledger, &body).await.map_err(|error| error.to_string()),
         JOB_WAITS_CODE => serde_json::to_vec(&served.job_waits.all()).map_err(|error| error.to_string()),
         FLOWS_CODE => serde_json::to_vec(&served.flows.dispatched()).map_err(|error| error.to_string()),
+        REMOVAL_CODE => {
+            let removal = served.own_removal.state();
+            serde_json::to_vec(&(removal != RemovalState::Member, removal.told_by()))
+                .map_err(|error| error.to_string())
+        }
+        QUORUM_CODE => Ok(vec![u8::from(Box::pin(replica.read()).await.is_ok())]),
         OPEN_ENDPOINT_CODE => {
             let has_tls = serde_json::from_slice(&body).map_err(|_| bad())?;
             let url = Box::pin(open_endpoint(&served.admin, has_tls)).await;

@@ -1,45 +1,40 @@
 //! This coordinator's own removal. A coordinator that was off at the time learns of it only from another one.
 //!
-//! Such a notice ends the service and deletes nothing. Raft goes on, so that the state can still show the notice's
-//! sender as removed.
+//! Such a notice ends the service and deletes nothing. Raft goes on, so that the notice can lapse: the state may show its
+//! sender as removed, or the real owner of the sender's number may still share a quorum with this coordinator.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_decide::ClusterState;
-use pomona_link::coordinator_credentials::{
-    is_marked_removed, mark_removed, read_removal_notice, write_removal_notice,
-};
+use pomona_link::coordinator_credentials::{RemovalState, mark_removed, write_removal_notice};
 use pomona_raft::Replica;
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RemovalState {
-    Member,
-    /// Only the coordinator with this number says that this one was removed.
-    ToldBy(u64),
-    /// This coordinator's own state or an operator confirms the removal.
-    Removed,
+/// What a coordinator knows besides a notice.
+#[derive(Clone, Copy)]
+struct Evidence<'a> {
+    state: &'a ClusterState,
+    own: u64,
+    /// Whether the others may still need its vote.
+    is_needed: bool,
+    /// The notice's sender, if that number shares a working quorum with it.
+    in_quorum: Option<u64>,
 }
 
-impl RemovalState {
-    /// A removed coordinator's word does not count: it could retire the real cluster.
-    fn after_notice(self, from: u64, state: &ClusterState) -> Self {
-        match self {
-            Self::Member if !state.has_removed_coordinator(from) => Self::ToldBy(from),
-            other => other,
-        }
-    }
-
-    /// `is_needed` is whether the others may still need the vote of the coordinator `own`.
-    fn in_state(self, state: &ClusterState, own: u64, is_needed: bool) -> Self {
-        match self {
-            Self::ToldBy(_) if state.has_removed_coordinator(own) => Self::Removed,
-            Self::ToldBy(sender) if state.has_removed_coordinator(sender) => Self::Member,
-            Self::Member if state.has_removed_coordinator(own) && !is_needed => Self::Removed,
+impl Evidence<'_> {
+    /// A removed coordinator's word does not count, and neither does a copy's: they could retire the real cluster.
+    fn judge(self, removal: RemovalState) -> RemovalState {
+        let is_removed = |number| self.state.has_removed_coordinator(number);
+        match removal {
+            RemovalState::ToldBy(_) if is_removed(self.own) => RemovalState::Removed,
+            RemovalState::ToldBy(sender) if is_removed(sender) || self.in_quorum == Some(sender) => {
+                RemovalState::Member
+            }
+            RemovalState::Member if is_removed(self.own) && !self.is_needed => RemovalState::Removed,
             other => other,
         }
     }
@@ -54,11 +49,7 @@ pub(crate) struct OwnRemoval {
 
 impl OwnRemoval {
     pub(crate) fn open(folder: PathBuf) -> Self {
-        let removal = match read_removal_notice(&folder) {
-            _ if is_marked_removed(&folder) => RemovalState::Removed,
-            Some(sender) => RemovalState::ToldBy(sender),
-            None => RemovalState::Member,
-        };
+        let removal = RemovalState::read(&folder);
         Self { folder: Arc::new(folder), removal: watch::Sender::new(removal) }
     }
 
@@ -73,21 +64,36 @@ impl OwnRemoval {
         let _ = self.removal.subscribe().wait_for(|removal| *removal != RemovalState::Member).await;
     }
 
-    /// The coordinator whose word is the only evidence.
-    pub(crate) fn told_by(&self) -> Option<u64> {
-        match *self.removal.borrow() {
-            RemovalState::ToldBy(sender) if !is_marked_removed(&self.folder) => Some(sender),
-            _ => None,
+    /// An operator confirms a notice in the folder, without this process.
+    pub(crate) fn state(&self) -> RemovalState {
+        let removal = *self.removal.borrow();
+        match removal {
+            RemovalState::ToldBy(_) if RemovalState::read(&self.folder) == RemovalState::Removed => {
+                RemovalState::Removed
+            }
+            other => other,
         }
     }
 
     /// Handles the refusal of a session by the coordinator `from`.
-    pub(crate) fn on_notice(&self, from: u64, replica: &Replica) {
-        let state = replica.known();
-        self.change(|removal| removal.after_notice(from, &state).in_state(&state, replica.number(), true));
+    pub(crate) async fn on_notice(&self, from: u64, replica: &Replica) {
+        let (state, own) = (replica.known(), replica.number());
+        if self.is_known() || state.has_removed_coordinator(from) {
+            return;
+        }
+
+        let in_quorum = replica.shares_quorum_with(from).await.then_some(from);
+        if in_quorum.is_some() {
+            tracing::warn!(peer = from, lasting = true, "a recovered copy of that coordinator runs: stop it");
+        }
+        let evidence = Evidence { state: &replica.known(), own, is_needed: true, in_quorum };
+        self.change(|removal| match removal {
+            RemovalState::Member => evidence.judge(RemovalState::ToldBy(from)),
+            other => other,
+        });
     }
 
-    /// Follows the replicated state.
+    /// Follows the replicated state, and the quorum.
     pub(crate) async fn run(self, replica: Replica) {
         let own = replica.number();
         while *self.removal.borrow() != RemovalState::Removed {
@@ -95,7 +101,11 @@ impl OwnRemoval {
             let is_needed = !state.has_removed_coordinator(own)
                 || replica.members().voters.contains(&own)
                 || replica.belongs().await;
-            self.change(|removal| removal.in_state(&state, own, is_needed));
+            let in_quorum = match self.state().told_by() {
+                Some(sender) => replica.shares_quorum_with(sender).await.then_some(sender),
+                None => None,
+            };
+            self.change(|removal| Evidence { state: &state, own, is_needed, in_quorum }.judge(removal));
 
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -114,7 +124,7 @@ impl OwnRemoval {
     fn record(&self, removal: RemovalState) {
         let written = match removal {
             RemovalState::Member => {
-                tracing::warn!("the coordinator that has refused this one was removed itself: serving again");
+                tracing::warn!("the notice of this coordinator's removal has lapsed: serving again");
                 write_removal_notice(&self.folder, None)
             }
             RemovalState::ToldBy(peer) => {
@@ -135,33 +145,39 @@ impl OwnRemoval {
 
 #[cfg(test)]
 mod tests {
-    use super::RemovalState::{Member, Removed, ToldBy};
+    use pomona_link::coordinator_credentials::RemovalState::{Member, Removed, ToldBy};
+
     use super::*;
 
-    /// A state in which three coordinators have joined, and these remain.
-    fn with(remaining: &[u64]) -> ClusterState {
+    /// The verdict of coordinator 1, where three coordinators have joined and these remain.
+    fn judge(
+        removal: RemovalState,
+        remaining: &[u64],
+        is_needed: bool,
+        in_quorum: Option<u64>,
+    ) -> RemovalState {
         let coordinators = remaining.iter().map(|number| (*number, Default::default())).collect();
-        ClusterState { coordinators, last_coordinator: 3, ..ClusterState::default() }
+        let state = ClusterState { coordinators, last_coordinator: 3, ..ClusterState::default() };
+        Evidence { state: &state, own: 1, is_needed, in_quorum }.judge(removal)
     }
 
     #[test]
     fn a_notice_counts_unless_its_sender_is_known_as_removed() {
-        assert_eq!(Member.after_notice(2, &with(&[1, 2, 3])), ToldBy(2));
-        assert_eq!(Member.after_notice(4, &with(&[1])), ToldBy(4), "it has joined after a backup");
-        assert_eq!(Member.after_notice(2, &with(&[1, 3])), Member);
+        assert_eq!(judge(ToldBy(2), &[1, 2, 3], true, None), ToldBy(2));
+        assert_eq!(judge(ToldBy(4), &[1], true, None), ToldBy(4), "it has joined after a backup");
+        assert_eq!(judge(ToldBy(2), &[1, 3], true, None), Member);
     }
 
     #[test]
-    fn a_lagging_coordinator_serves_again_once_it_learns_that_the_sender_was_removed() {
-        assert_eq!(ToldBy(2).in_state(&with(&[1, 2, 3]), 1, true), ToldBy(2));
-        assert_eq!(ToldBy(2).in_state(&with(&[1, 3]), 1, true), Member);
+    fn a_notice_lapses_only_while_its_own_sender_is_in_the_quorum() {
+        assert_eq!(judge(ToldBy(2), &[1, 2, 3], true, Some(2)), Member);
+        assert_eq!(judge(ToldBy(2), &[1, 2, 3], true, Some(3)), ToldBy(2));
     }
 
     #[test]
     fn only_its_own_state_makes_a_removal_final() {
-        let state = with(&[2, 3]);
-        assert_eq!(ToldBy(2).in_state(&state, 1, true), Removed);
-        assert_eq!(Member.in_state(&state, 1, false), Removed);
-        assert_eq!(Member.in_state(&state, 1, true), Member, "a leader has to hand over first");
+        assert_eq!(judge(ToldBy(2), &[2, 3], true, Some(2)), Removed);
+        assert_eq!(judge(Member, &[2, 3], false, None), Removed);
+        assert_eq!(judge(Member, &[2, 3], true, None), Member, "a leader has to hand over first");
     }
 }

@@ -47,7 +47,7 @@ async fn resume(replica: &Replica) {
             if replica.has_failed() && has_room() {
                 backoff = MAX_BACKOFF.min(2 * backoff);
                 if let Err(error) = replica.reopen().await {
-                    tracing::warn!(?error, "this coordinator cannot write yet");
+                    tracing::warn!(?error, lasting = true, "this coordinator cannot write yet");
                 }
             }
         }
@@ -59,7 +59,7 @@ async fn follow_leader(replica: &Replica) {
     loop {
         next_stop(replica).await;
         if let Err(error) = replica.copy_leaders_state().await {
-            tracing::warn!(%error, "cannot copy the leader's state, so keys here may be out of date");
+            tracing::warn!(%error, lasting = true, "cannot copy the leader's state, so keys here may be out of date");
         }
         sleep(PEER_INTERVAL).await;
     }

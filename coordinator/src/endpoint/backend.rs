@@ -144,7 +144,7 @@ impl CoordinatorBackend {
                 match pomona_dispatch::fetch_text(&connected.session, name).await {
                     Ok(bundle) => return Ok(bundle),
                     Err(error) => {
-                        tracing::warn!(node = connected.name, %error, "failed to fetch the tokenizer")
+                        tracing::warn!(node = connected.name, %error, lasting = true, "failed to fetch the tokenizer")
                     }
                 }
             }

@@ -58,6 +58,7 @@ impl Gatherer {
     async fn keep_gathering(&self) {
         let mut unread: Vec<(Source, io::Error)> = Vec::new();
         loop {
+            let _logged = self.ledger.call(pomona_ledger::Ledger::check_room).await;
             tokio::time::sleep(ROUND_INTERVAL).await;
             let members = self.sources().concat();
             for (source, _) in unread {

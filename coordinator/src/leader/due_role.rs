@@ -39,7 +39,7 @@ pub(super) async fn commit(replica: &Replica) -> Result<(), RaftError> {
     if record.key.is_none() {
         let role = MachineRole::Rack;
         if let Reply::Refused(why) = replica.write(Command::SetRole { node, role }).await? {
-            tracing::warn!(why, "command refused");
+            tracing::warn!(why, lasting = true, "command refused");
         }
     }
     clear(replica);

@@ -75,7 +75,9 @@ pub(crate) async fn renew(renewing: Renewing, admission: &Admission, joins: &Sem
             RenewAnswer::Renewed { .. } => {
                 tracing::info!(node = %renewal.node, "renewed a node's expired certificate")
             }
-            RenewAnswer::Refused(why) => tracing::warn!(node = %renewal.node, why, "renewal refused"),
+            RenewAnswer::Refused(why) => {
+                tracing::warn!(node = %renewal.node, why, lasting = true, "renewal refused")
+            }
         }
         answer
     };

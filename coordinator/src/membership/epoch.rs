@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use pomona_common::durable;
-use pomona_decide::{Command, Reply};
+use pomona_decide::{ClusterState, Command, Reply};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
@@ -16,6 +16,28 @@ const DUE_MARKER: &str = "epoch-due";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// An older coordinator has to be updated first.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
+/// Seconds in which running nodes dial a restored coordinator, and are admitted again.
+const RETURN_S: u64 = 10;
+/// The start of 2026, before which no epoch skipped numbers.
+const NUMBERS_BEGIN_S: u64 = 1_767_225_600;
+/// Far more coordinators than can join in a second.
+const NUMBERS_PER_SECOND: u64 = 10;
+/// A copy's clock may be ahead by this much. A node that names a later epoch is not believed.
+const MAX_COPY_LEAD_S: u64 = 24 * 3600;
+
+/// A bound on the numbers that coordinators got before this epoch, also in states that a restore has lost. It follows
+/// from the time, because the same backup may be restored twice.
+pub(crate) fn last_number_before(epoch: u64) -> u64 {
+    epoch.saturating_sub(NUMBERS_BEGIN_S).saturating_mul(NUMBERS_PER_SECOND)
+}
+
+/// The command after which a node follows this cluster again, if it has followed a copy with a later epoch. A lone
+/// coordinator may be that copy itself, and the two would outrank each other in turn.
+pub(crate) fn outrank_copy(state: &ClusterState, copy_epoch: u64, now_s: u64) -> Option<Command> {
+    let is_due =
+        state.coordinators.len() > 1 && state.epoch < copy_epoch && copy_epoch <= now_s + MAX_COPY_LEAD_S;
+    is_due.then(|| Command::BeginEpoch { now_s: now_s.max(copy_epoch + 1) })
+}
 
 /// Records that an epoch is due, if this coordinator runs on a copy.
 pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
@@ -30,6 +52,12 @@ pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
 pub(crate) fn was_restored(replica: &Replica) -> bool {
     // In this order: the marker goes only after the epoch is committed.
     replica.folder().join(DUE_MARKER).exists() || replica.known().epoch > 0
+}
+
+/// Whether machines that joined after the backup may still be about to return.
+pub(crate) fn is_just_restored(replica: &Replica) -> bool {
+    replica.folder().join(DUE_MARKER).exists()
+        || pomona_clocks::wall_s().abs_diff(replica.known().epoch) < RETURN_S
 }
 
 /// Commits an epoch that is due, as soon as there is a leader.
@@ -54,4 +82,55 @@ pub(crate) async fn begin(replica: Replica, stop: CancellationToken) {
     }
     // A marker that stays costs one more epoch.
     let _ = fs::remove_file(marker);
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_decide::apply;
+
+    use super::*;
+
+    const NOW_S: u64 = 1_800_000_000;
+
+    #[test]
+    fn two_restores_of_one_backup_give_up_each_others_numbers_and_keep_the_members() {
+        let backup = ClusterState {
+            coordinators: [(2, Default::default())].into(),
+            last_coordinator: 2,
+            ..ClusterState::default()
+        };
+        let [mut first, second] = [NOW_S, NOW_S + 1].map(|epoch| {
+            let mut state = backup.clone();
+            apply(&mut state, &Command::SkipCoordinatorNumbers { last: last_number_before(epoch) });
+            state
+        });
+
+        let next = first.last_coordinator + 1;
+        assert!(!first.has_removed_coordinator(next) && second.has_removed_coordinator(next + 4));
+        assert_eq!([1, 2, 3].map(|number| first.has_removed_coordinator(number)), [true, false, true]);
+        assert_eq!((Vec::from_iter(first.removed_coordinators()), first.since()), (vec![1], 22));
+
+        assert_eq!(apply(&mut first, &Command::RemoveCoordinator(1)), Reply::Unchanged);
+        assert!(matches!(apply(&mut first, &Command::RemoveCoordinator(99)), Reply::Refused(_)), "a typo");
+        assert_eq!(last_number_before(0), 0, "a cluster that was never restored counts on");
+    }
+
+    #[test]
+    fn only_a_plausible_later_epoch_of_a_copy_is_outranked() {
+        let cluster = |count: u64, epoch| {
+            let coordinators = (1..=count).map(|number| (number, Default::default())).collect();
+            ClusterState { coordinators, epoch, ..ClusterState::default() }
+        };
+        let ahead = NOW_S + 60;
+        assert_eq!(
+            outrank_copy(&cluster(3, 0), ahead, NOW_S),
+            Some(Command::BeginEpoch { now_s: ahead + 1 })
+        );
+
+        for (count, own, copy) in
+            [(3, 0, 0), (3, NOW_S, NOW_S), (3, NOW_S, NOW_S - 1), (3, 0, u64::MAX), (1, 0, ahead)]
+        {
+            assert_eq!(outrank_copy(&cluster(count, own), copy, NOW_S), None);
+        }
+    }
 }

@@ -16,7 +16,7 @@ pub(crate) fn former_node(state: &ClusterState, number: u64) -> Option<NodeId> {
     let others = || state.coordinators.values().filter_map(|other| other.joined_as);
     keyless.retain(|(id, _)| others().all(|(joined, _)| joined != **id));
     keyless.retain(|(id, _)| !state.former_coordinators.contains(*id));
-    let any_removed = (1..=state.last_coordinator).any(|other| state.has_removed_coordinator(other));
+    let any_removed = state.removed_coordinators().next().is_some();
     if keyless.len() > 1 || any_removed {
         keyless.retain(|(_, node)| node.name == own.name);
     }

@@ -8,8 +8,8 @@ use pomona_decide::{Admits, Command, Reply};
 use pomona_link::{Joining, Proofs, join};
 use tokio::sync::Semaphore;
 
-use crate::membership::Admission;
 use crate::membership::certificate::certify;
+use crate::membership::{Admission, epoch};
 
 /// Serves one machine that wants to join.
 pub(crate) async fn serve(joining: Joining, admission: &Admission, joins: &Semaphore) {
@@ -61,6 +61,15 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
             "this token is not open here: it was used, revoked, has expired, or is damaged; create another with `pomona token create`",
         );
     };
+    let last = epoch::last_number_before(state.epoch);
+    if token.admits == Admits::Coordinator
+        && last > state.last_coordinator
+        // A cluster with an older coordinator refuses the command, and counts on as that version does.
+        && let Err(error) = replica.write(Command::SkipCoordinatorNumbers { last }).await
+    {
+        return refused(&format!("the cluster cannot write now, try again: {error}"));
+    }
+
     let key = join::fingerprint_of(&request.public_key);
     let command = Command::ConsumeToken {
         token: request.token,

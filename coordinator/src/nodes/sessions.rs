@@ -120,7 +120,7 @@ impl Sessions {
             && older.instance != connected.instance
             && older.is_alive()
         {
-            tracing::warn!(node = %id, name = older.name, "a second process uses this node's identity");
+            tracing::warn!(node = %id, name = older.name, lasting = true, "a second process uses this node's identity");
             return Err(LinkError::Refused(duplicate_message()));
         }
         self.stopped.lock().remove(&id);
@@ -159,5 +159,54 @@ impl Drop for Registered<'_> {
         drop(nodes);
         self.sessions.update_offer();
         self.sessions.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use pomona_link::{Purpose, Role, Session};
+
+    use super::*;
+    use crate::nodes::connected::Hello;
+    use crate::test_port::Port;
+
+    const NODE: NodeId = NodeId::from_bits(1);
+
+    async fn process(port: &Port, instance: u64, heard: Instant) -> (Session, Arc<Connected>) {
+        let (own, accepted) = port.connect(Role::Node(NODE), Purpose::Control).await;
+        let hello = Hello { name: "mini".into(), version: String::new(), instance, models: Vec::new() };
+        let mut connected = Connected::new(accepted, hello);
+        connected.since = heard;
+        (own, Arc::new(connected))
+    }
+
+    #[tokio::test]
+    async fn a_node_that_dials_again_or_restarts_is_no_duplicate() {
+        let port = Port::open();
+        // In the future, so that it stays recent on a slow machine.
+        let recent = Instant::now() + Duration::from_secs(3600);
+        let silent = Instant::now().checked_sub(Duration::from_secs(3)).unwrap();
+
+        for (case, heard, is_closed, instance, is_refused) in [
+            ("the same process dials again", recent, false, 1, false),
+            ("a restart after a crash", silent, false, 2, false),
+            ("a restart after a stop", recent, true, 2, false),
+            ("a copy of its disk", recent, false, 2, true),
+        ] {
+            let sessions = Sessions::default();
+            let (_first_end, first) = process(&port, 1, heard).await;
+            let (_second_end, second) = process(&port, instance, recent).await;
+            let _registered = sessions.register(NODE, first.clone()).unwrap();
+            if is_closed {
+                first.session.close("stopped");
+            }
+
+            let outcome = sessions.register(NODE, second.clone());
+            assert_eq!(outcome.is_err(), is_refused, "{case}");
+            let expected = if is_refused { &first } else { &second };
+            assert!(Arc::ptr_eq(&sessions.get(NODE).unwrap(), expected), "{case}");
+        }
     }
 }

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
+use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::{Audience, KnobSet, ModelDigests, ModelName, ModelRecord, limits};
+use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
 
@@ -99,8 +100,16 @@ impl Snapshot {
 
     /// The length from which it refuses a model's prompts now.
     pub(crate) fn admitted_context(&self, model: &ModelName) -> Option<u32> {
-        let usable = self.capacity.as_ref().and_then(|capacity| capacity.context(model));
-        self.facts.gpu_limits.bounded(model, usable)
+        self.facts.gpu_limits.bounded(model, self.usable_context(model))
+    }
+
+    /// Its refusal of a request that exceeds the [admitted context](Self::admitted_context).
+    pub(crate) fn refusal_of_length(&self, request: &Request) -> Option<Failure> {
+        self.facts.gpu_limits.refusal(request, self.usable_context(&request.model))
+    }
+
+    fn usable_context(&self, model: &ModelName) -> Option<u32> {
+        self.capacity.as_ref()?.context(model)
     }
 
     /// The node's running copy or load of a model.
@@ -170,7 +179,10 @@ impl Snapshot {
 
     pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
-        facts.gpu_limits.lengths.retain(|model, _| self.stored_as(model).is_some());
+        let GpuLimits { lengths, memory } = &mut facts.gpu_limits;
+        for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
+            lengths.retain(|model, _| self.stored_as(model).is_some());
+        }
         self.facts = Arc::new(facts);
     }
 

@@ -60,6 +60,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         facts_and_waits(),
         device_messages(),
         removals_and_gpu_limits(),
+        limits_and_quorums(),
     ]
     .concat()
 }
@@ -367,10 +368,14 @@ fn speed_messages() -> Vec<Vec<u8>> {
 }
 
 fn removals_and_gpu_limits() -> Vec<Vec<u8>> {
-    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into() };
+    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into(), ranges: [].into() };
     let gpu_limits = GpuLimits {
-        lengths: [(model().name, LengthLimit { tokens: 8, left_s: 300 })].into(),
-        memory: Some(MemoryLimit { percent: 75, left_s: 1800 }),
+        lengths: [(
+            model().name,
+            LengthLimit { tokens: 8, left_s: 300, is_first: false, longest_answered: None },
+        )]
+        .into(),
+        memory: Some(MemoryLimit { percent: 75, left_s: 1800, lengths: [].into() }),
     };
     let too_long = Failure::DeviceFailed { detail: "d".into(), too_long: Some((9, 8)) };
 
@@ -383,6 +388,31 @@ fn removals_and_gpu_limits() -> Vec<Vec<u8>> {
         framed(3, &GenerationEvent::Failed(too_long)),
         framed(3, &GenerationEvent::Failed(Failure::SlowReader)),
     ]
+}
+
+fn limits_and_quorums() -> Vec<Vec<u8>> {
+    let limit = LengthLimit { tokens: 8, left_s: 300, is_first: true, longest_answered: Some(20) };
+    let memory = MemoryLimit { percent: 75, left_s: 1800, lengths: [(model().name, limit)].into() };
+    let gpu_limits = GpuLimits { memory: Some(memory), ..GpuLimits::default() };
+    let refusal = gpu_limits.refusal_at(&model().name, 9).map(Failure::GpuLimited);
+    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into(), ranges: [(4, 1000)].into() };
+    let facts = CoordinatorFacts { removed, quorum: [1, 3].into(), ..CoordinatorFacts::default() };
+
+    let mut frames = vec![
+        framed(1, &CoordinatorMessage::Facts(Box::new(facts))),
+        framed(
+            0,
+            &NodeMessage::Facts(Box::new(NodeFacts {
+                gpu_limits,
+                copy_epoch: Some(7),
+                ..NodeFacts::default()
+            })),
+        ),
+        framed(5, &EngineCommand::MemoryShare(75)),
+        framed(6, &EngineEvent::LimitedContexts([(model().name, 8)].into())),
+    ];
+    frames.extend(refusal.map(|refusal| framed(3, &GenerationEvent::Failed(refusal))));
+    frames
 }
 
 fn facts_and_waits() -> Vec<Vec<u8>> {

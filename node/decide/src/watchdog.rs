@@ -226,4 +226,28 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn work_that_waits_for_a_load_a_pause_or_memory_is_no_hang() {
+        let (normal, pause) = (ShedLevel::Normal, ShedLevel::Pause);
+        for (class, shed_level, pace, is_short, loads, is_wedged) in [
+            (Class::Interactive, normal, 100, false, true, false),
+            (Class::Batch, pause, 100, false, false, false),
+            (Class::Batch, normal, 0, false, false, false),
+            (Class::Batch, normal, 100, true, false, false),
+            (Class::Background, normal, 100, true, false, false),
+            (Class::Batch, normal, 5, false, false, true),
+            (Class::Background, pause, 0, false, false, true),
+            (Class::Interactive, pause, 0, true, false, true),
+        ] {
+            let works = !may_stand(class, shed_level, pace, is_short);
+            let seen = EngineObservation { works, loads, can_sing: false };
+
+            let (_, verdict) = ticks(&mut Watchdog::default(), seen, |watchdog, _| {
+                watchdog.heard();
+                watchdog.progress(7);
+            });
+            assert_eq!(verdict != Verdict::Fine, is_wedged, "{class:?} {shed_level:?} {pace} {seen:?}");
+        }
+    }
 }

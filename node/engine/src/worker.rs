@@ -203,6 +203,10 @@ impl Worker {
                 self.budget.make_automatic(memory_bytes);
                 self.update_budget();
             }
+            EngineCommand::MemoryShare(percent) => {
+                self.budget.set_share(percent);
+                self.update_budget();
+            }
             EngineCommand::Pace(percent) => self.scheduler.set_pace(percent),
             EngineCommand::AgentPace(percent) => self.scheduler.set_agent_pace(percent),
             EngineCommand::Short(is_short) => self.set_memory_pressure(is_short),

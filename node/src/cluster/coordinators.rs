@@ -23,6 +23,8 @@ const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
 /// Time for which requests wait for the last coordinator after it fell silent. It may only have stalled.
 const STALL_GRACE: Duration = Duration::from_secs(8);
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LAPSED_CERTIFICATE: &str = "this machine's certificate expired more than two weeks ago by its clock, so it has to \
+    join again: run `pomona token create` on an operator's machine, and the line that it prints here";
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -44,6 +46,8 @@ struct Inner {
     woke: Mutex<Option<(Instant, u64)>>,
     /// Whether a coordinator said last that this node is revoked.
     is_revoked: AtomicBool,
+    /// Whether the certificate was too old for a renewal at the last dial.
+    has_lapsed_certificate: AtomicBool,
     /// Addresses whose last dial failed because of a clock.
     wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
     /// Addresses whose last dial was refused because another process has this node's identity.
@@ -84,6 +88,7 @@ impl Coordinators {
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
+            has_lapsed_certificate: AtomicBool::new(false),
             wrong_clocks: Mutex::default(),
             duplicate_refusals: Mutex::default(),
             removals: watch::Sender::new(removals),
@@ -112,8 +117,8 @@ impl Coordinators {
         self.0.removals.send_if_modified(|removals| {
             let has_forgotten = removals.contains(number) && removals.follow_operator();
             // An operator cannot overrule the coordinators that still run.
-            for (from, facts) in facts.iter().filter(|_| has_forgotten) {
-                removals.learn(*from, &facts.removed);
+            if has_forgotten {
+                removals.review(&facts);
             }
             has_forgotten
         });
@@ -245,10 +250,19 @@ impl Coordinators {
 
     /// Says in a client's error why no coordinator was asked.
     pub(crate) fn why_none(&self) -> String {
-        match self.is_duplicate() {
-            true => format!("the coordinators refuse this machine, as {}", duplicate_message()),
-            false => "no coordinator is reachable".to_owned(),
+        if self.is_duplicate() {
+            return format!("the coordinators refuse this machine, as {}", duplicate_message());
         }
+        self.lapsed_certificate().unwrap_or("no coordinator is reachable").to_owned()
+    }
+
+    pub(crate) fn note_certificate(&self, has_lapsed: bool) {
+        self.0.has_lapsed_certificate.store(has_lapsed, Ordering::Relaxed);
+    }
+
+    /// Says what to do, if this node has no session because its certificate can no longer be renewed.
+    pub(crate) fn lapsed_certificate(&self) -> Option<&'static str> {
+        (self.0.has_lapsed_certificate.load(Ordering::Relaxed) && !self.any()).then_some(LAPSED_CERTIFICATE)
     }
 
     /// A coordinator that a wrong clock keeps this node from.
@@ -294,9 +308,26 @@ impl Coordinators {
 
     pub(crate) fn learn_facts(&self, peer: Role, facts: CoordinatorFacts) {
         if let Some(number) = peer.coordinator() {
-            self.0.removals.send_modify(|removals| removals.learn(number, &facts.removed));
             self.0.facts.lock().insert(number, facts);
+            self.review_removals();
         }
+    }
+
+    fn review_removals(&self) {
+        let mut copies = Vec::new();
+        let facts = self.0.facts.lock();
+        self.0.removals.send_modify(|removals| copies = removals.review(&facts));
+        drop(facts);
+
+        // The real owner of the number is dialled only while no session has that number.
+        for copy in copies.into_iter().filter_map(|number| self.session(number)) {
+            tracing::warn!(address = %copy.remote_address(), lasting = true, "leaving a recovered copy of a coordinator");
+            copy.close("this node follows the real coordinator with that number");
+        }
+    }
+
+    pub(crate) fn copy_epoch(&self) -> Option<u64> {
+        self.0.removals.borrow().copy_epoch()
     }
 
     /// Whether a coordinator in reach sees a model only on nodes whose owners decline other people's requests.
@@ -438,6 +469,7 @@ impl SessionGuard {
         shared.contexts.lock().remove(&self.peer);
         shared.facts.lock().remove(&self.peer);
         shared.paths.lock().ended(self.peer);
+        self.coordinators.review_removals();
         Some(session)
     }
 }

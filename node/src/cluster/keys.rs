@@ -206,7 +206,7 @@ impl Keys {
                 // Disks may be slow, and requests ask what is known.
                 let written = tokio::task::spawn_blocking(write).await;
                 if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
-                    tracing::error!(%error, "failed to save API keys: check the disk");
+                    tracing::error!(%error, lasting = true, "failed to save API keys: check the disk");
                     self.kept().is_written = false;
                 }
             }

@@ -1,19 +1,22 @@
 //! The coordinators that this node refuses, kept on disk: a removed one may return after the node has restarted.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use pomona_common::protocol::coordinator_facts::RemovedCoordinators;
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::{ClusterId, StateFolder};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, read_json, write_json};
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct OnDisk {
     cluster: Option<ClusterId>,
     removed: RemovedCoordinators,
+    /// Kept, because the saved instructions still have that epoch after a restart.
+    copy_epoch: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -31,33 +34,44 @@ impl Removals {
         let on_disk: OnDisk = read_json(&file)?;
 
         let is_saved = on_disk.cluster == Some(cluster);
-        let removed = if is_saved { on_disk.removed } else { RemovedCoordinators::default() };
-        Ok(Self { file: Some(file), known: OnDisk { cluster: Some(cluster), removed }, is_saved })
+        let known = if is_saved { on_disk } else { OnDisk { cluster: Some(cluster), ..OnDisk::default() } };
+        Ok(Self { file: Some(file), known, is_saved })
     }
 
     pub(crate) fn contains(&self, number: u64) -> bool {
-        self.known.removed.numbers.contains(&number)
+        self.known.removed.contains(number)
     }
 
-    /// Adds what the coordinator `from` says, and saves a change at once. Removals are rare.
-    pub(crate) fn learn(&mut self, from: u64, said: &RemovedCoordinators) {
-        let before = self.known.removed.clone();
-        self.known.removed.learn(from, said);
+    /// The epoch of a copy of the cluster that this node has followed.
+    pub(crate) fn copy_epoch(&self) -> Option<u64> {
+        self.known.copy_epoch
+    }
 
-        if let Some(file) = self.file.as_ref().filter(|_| self.known.removed != before) {
+    /// Follows the facts of the connected coordinators, and returns those that are copies. Saves a change at once:
+    /// removals are rare.
+    pub(crate) fn review(&mut self, connected: &BTreeMap<u64, CoordinatorFacts>) -> Vec<u64> {
+        let before = self.known.clone();
+        let copies = self.known.removed.review(connected);
+        self.known.copy_epoch = copies.epoch.max(before.copy_epoch);
+
+        if let Some(file) = self.file.as_ref().filter(|_| self.known != before) {
             let written = write_json(file, &self.known);
             self.is_saved = written.is_ok();
             if let Err(error) = written {
                 tracing::error!(%error, "failed to save the list of removed coordinators: check the disk");
             }
         }
+        copies.connected
     }
 
     /// Empties the list if [`forget_removals`] has deleted its file, and returns whether it did.
     pub(crate) fn follow_operator(&mut self) -> bool {
         let is_deleted = self.is_saved && self.file.as_ref().is_some_and(|file| !file.exists());
         if is_deleted {
-            (self.known.removed, self.is_saved) = (RemovedCoordinators::default(), false);
+            // The forgotten notices may be a copy's, whose epoch this node still follows.
+            let forgotten = std::mem::take(&mut self.known.removed);
+            self.known.copy_epoch = self.known.copy_epoch.max(Some(forgotten.epoch));
+            self.is_saved = false;
         }
         is_deleted
     }
@@ -81,7 +95,8 @@ mod tests {
         let state = StateFolder::new(folder.path());
         std::fs::create_dir(state.node())?;
         let open = |cluster| Removals::open(&state, ClusterId::from_bits(cluster));
-        open(1)?.learn(2, &RemovedCoordinators { epoch: 0, numbers: [1].into() });
+        let removed = RemovedCoordinators { numbers: [1].into(), ..RemovedCoordinators::default() };
+        open(1)?.review(&[(2, CoordinatorFacts { removed, ..CoordinatorFacts::default() })].into());
 
         let mut restarted = open(1)?;
         assert!(!restarted.follow_operator() && restarted.contains(1));

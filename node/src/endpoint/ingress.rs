@@ -203,7 +203,7 @@ impl Ingress {
             return LocalModel::Expected;
         }
 
-        let context = view.capacity.context(model);
+        let context = view.gpu_limits.bounded(model, view.capacity.context(model));
         drop(view);
         if ContextFit::of(request, context).is_poor() && self.coordinators.context(model) > context {
             return LocalModel::Small;

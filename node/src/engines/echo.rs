@@ -224,6 +224,7 @@ impl<W: Write> Echo<W> {
             EngineCommand::Slos(_)
             | EngineCommand::Short(_)
             | EngineCommand::AutomaticBudget { .. }
+            | EngineCommand::MemoryShare(_)
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)
             | EngineCommand::FetchKv { .. }

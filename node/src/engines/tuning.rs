@@ -125,4 +125,23 @@ mod tests {
         assert!(!has_running_trial(&node, &BTreeSet::from(["a".parse()?])));
         Ok(())
     }
+
+    #[test]
+    fn one_end_that_may_have_another_cause_drops_no_variant() -> Result<(), Box<dyn std::error::Error>> {
+        let state = tempfile::tempdir()?;
+        let (node, tuning) = (state.path().join("node"), state.path().join("tuning"));
+        fs::create_dir(&tuning)?;
+        for shape in ["a", "b"] {
+            fs::write(tuning.join(format!("{shape}.json")), record(shape, None))?;
+        }
+        fs::write(tuning.join(STEP_FILE), r#"{"shape":"a","variants":["folded-attention"]}"#)?;
+        let verdicts = || Vec::from_iter(records(state.path()).iter().map(|record| record.verdicts.len()));
+
+        assert!(!blame_last_step(&node, false));
+        assert_eq!(verdicts(), [0, 0]);
+
+        assert!(blame_last_step(&node, false));
+        assert_eq!(verdicts(), [1, 0]);
+        Ok(())
+    }
 }

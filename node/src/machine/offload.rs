@@ -188,7 +188,7 @@ impl Offload {
             if written.as_ref() != Some(&state) || has_failed {
                 let outcome = files::write_json_unsynced(&folder.join(STATE_FILE), &state);
                 if !has_failed && let Err(error) = &outcome {
-                    tracing::warn!(%error, "failed to write {STATE_FILE}; `pomona why` will be out of date");
+                    tracing::warn!(%error, lasting = true, "failed to write {STATE_FILE}; `pomona why` will be out of date");
                 }
                 has_failed = outcome.is_err();
                 written = Some(state);

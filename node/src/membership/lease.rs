@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::files;
+use crate::store;
 use crate::store::vault::{self, Vault};
 use crate::supervisor::Supervisor;
 
@@ -271,13 +272,17 @@ fn destroy(folder: &Path, vault: &Vault) -> io::Result<()> {
     files::remove(&folder.join(DELETION_MARKER))
 }
 
-/// Removes one entry, files overwritten first. With `follow`, also empties the folder behind a link.
+/// Removes one entry, files overwritten first. With `follow`, also removes the models behind a link, whose
+/// other entries belong to the disk's owner.
 fn remove(path: &Path, follow: bool) -> io::Result<()> {
     let kind = fs::symlink_metadata(path)?.file_type();
     if kind.is_symlink() {
         if follow && path.is_dir() {
             for entry in fs::read_dir(path)? {
-                remove(&entry?.path(), false)?;
+                let entry = entry?.path();
+                if store::is_of_model(&entry) {
+                    remove(&entry, false)?;
+                }
             }
         }
         return fs::remove_file(path);
@@ -350,14 +355,21 @@ mod tests {
         fs::create_dir_all(&home)?;
         fs::write(home.join("letter"), "mine")?;
         for linked in LINKABLE_FOLDERS {
-            fs::create_dir_all(disk.join("a__b"))?;
+            for (folder, file) in
+                [("a__b", "model.safetensors"), ("c.fetch.partial", "config.json"), ("photos", "1.jpg")]
+            {
+                fs::create_dir_all(disk.join(folder))?;
+                fs::write(disk.join(folder).join(file), "bytes")?;
+            }
+            fs::write(disk.join("notes"), "mine")?;
             fs::create_dir_all(&node)?;
             std::os::unix::fs::symlink(&disk, node.join(linked))?;
             std::os::unix::fs::symlink(&home, node.join("home"))?;
             std::os::unix::fs::symlink(home.join("letter"), node.join("letter"))?;
             destroy(&node, &Vault::at(&node))?;
             assert_eq!(fs::read_dir(&node)?.count(), 0);
-            assert_eq!(fs::read_dir(&disk)?.count(), 0, "{linked}");
+            assert_eq!(fs::read_dir(&disk)?.count(), 2, "{linked}");
+            assert!(disk.join("photos/1.jpg").exists() && fs::read_to_string(disk.join("notes"))? == "mine");
             assert_eq!(fs::read_to_string(home.join("letter"))?, "mine");
         }
         Ok(())
@@ -413,6 +425,44 @@ mod tests {
         fs::write(tuning.join("shape.json"), "{}")?;
         destroy(&node, &Vault::at(&node))?;
         assert!(!tuning.exists());
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_that_is_prolonged_within_the_grace_does_not_end() -> io::Result<()> {
+        for (ends_s, has_ended) in [(Some(u64::MAX), false), (None, false), (Some(0), true)] {
+            let folder = tempfile::tempdir()?;
+            let lease = Lease::open(folder.path(), Arc::new(Vault::at(folder.path())));
+            lease.learn(1, Some(0));
+            let mut ended = std::pin::pin!(lease.ended());
+
+            let grace = EXPIRY_POLL_INTERVAL * EXPIRY_GRACE_POLLS;
+            assert!(tokio::time::timeout(grace - EXPIRY_POLL_INTERVAL / 2, &mut ended).await.is_err());
+
+            lease.learn(2, ends_s);
+            assert_eq!(tokio::time::timeout(10 * grace, &mut ended).await.is_ok(), has_ended, "{ends_s:?}");
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_revocation_wipes_only_a_rented_machine() -> io::Result<()> {
+        for (was_rented, has_joined_anew, is_wiped) in
+            [(false, false, false), (true, true, false), (true, false, true)]
+        {
+            let folder = tempfile::tempdir()?;
+            let lease = Lease::open(folder.path(), Arc::new(Vault::at(folder.path())));
+            if was_rented {
+                lease.note_rented();
+            }
+            if has_joined_anew {
+                forget(folder.path())?;
+            }
+
+            lease.on_revoked();
+            let ended = tokio::time::timeout(Duration::from_secs(600), lease.ended()).await;
+            assert_eq!(ended.is_ok(), is_wiped, "{was_rented} {has_joined_anew}");
+        }
         Ok(())
     }
 }

@@ -85,6 +85,7 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
         | PullError::Collision(_)
         | PullError::NeedsOperator(_)
         | PullError::Tokenizer(_)
+        | PullError::Template { .. }
         | PullError::Unloadable(_)
         | PullError::Unsupported(_) => false,
         _ => true,

@@ -9,7 +9,6 @@ use std::time::Duration;
 use pomona_api::StopSignal;
 use pomona_common::machine::device_failure::{DeviceFailure, is_lost_compiler};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Failure, ModelName, Request};
 use pomona_node_decide::turns::Target;
 use tokio::sync::{mpsc, watch};
@@ -223,7 +222,7 @@ impl Actor {
         events: mpsc::Sender<GenerationEvent>,
         stop_signal: StopSignal,
     ) {
-        // A planned model that this node had given up returns with its first request.
+        // A planned model that this node had given up, or failed to load a while ago, returns with a request.
         if self.models.on_request(&request) {
             self.reconcile();
             self.publish();
@@ -236,6 +235,8 @@ impl Actor {
             let _ = events.try_send(GenerationEvent::Failed(refusal));
             return;
         }
+        // A client that was told when to return may come before the tick that ends the limit.
+        self.limit_memory();
         self.settings.restrict(&mut request);
         let sequence = self.sequences.add(request, events, stop_signal);
         self.kills.on_server_work();
@@ -245,17 +246,24 @@ impl Actor {
     /// The first reason for which this node does not take a request.
     fn refusal(&self, request: &Request) -> Option<Failure> {
         let engine = self.engine.process();
-        let context = self.status.capacity().context(&request.model);
-        let context = self.device_failures.gpu_limits().bounded(&request.model, context);
         // Without an engine the answer is not known yet.
         let has_disk_cache = engine.is_none_or(|engine| self.settings.has_disk_cache(engine));
         self.models
             .refusal_of(request)
             .or_else(|| engine?.refusal(request))
             .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
-            .or_else(|| ContextFit::of(request, context).refusal())
+            .or_else(|| self.refusal_of_length(request))
             .or_else(|| self.settings.refusal(request, &self.shared.machine))
             .or_else(|| self.sequences.refusal(request.class))
+    }
+
+    fn refusal_of_length(&self, request: &Request) -> Option<Failure> {
+        let context = self.status.capacity().context(&request.model);
+        self.device_failures.gpu_limits().refusal(request, context)
+    }
+
+    fn limit_memory(&mut self) {
+        self.settings.limit_memory(&self.device_failures.gpu_limits(), self.engine.process());
     }
 
     fn on_demand(&mut self, demand: Demand) {
@@ -293,6 +301,7 @@ impl Actor {
             self.kills.on_engine_start(engine.pid());
             self.settings.on_engine_start(engine, &self.shared.machine);
             self.health = Health::default();
+            self.limit_memory();
             self.reconcile();
         }
         self.publish();
@@ -334,8 +343,7 @@ impl Actor {
         let has_models = self.has_models();
         let is_running_batch = self.status.is_running_batch();
         self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
-        let (limit, used) = (self.device_failures.gpu_limits().memory, self.status.memory_use());
-        self.settings.limit_memory(limit, used, self.engine.process(), &self.shared.machine);
+        self.limit_memory();
         let has_agents = self.sequences.has_agents();
         let agent_pace = self.settings.pace_agents(self.engine.process(), &self.shared.machine, has_agents);
         self.sequences.set_agent_pace(agent_pace);

@@ -1,13 +1,15 @@
 //! Follows the failures of the GPU that end engines: the next engine's limits, and the fate of the lost sequences.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use pomona_common::failure::GpuRefusal;
 use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault, is_out_of_memory};
 use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::launch_limits::{Launch, LaunchLimits, SMALLEST_QUERIES};
 use pomona_common::{Failure, ModelName, Request, RequestId};
 use pomona_node_decide::gpu_backoff::GpuBackoff;
-use tokio::time::Instant;
 
 use crate::engines::device_record::DeviceRecord;
 
@@ -21,9 +23,10 @@ pub(super) struct DeviceFailures {
     reported: Option<DeviceFailure>,
     record: Option<DeviceRecord>,
     backoff: GpuBackoff,
+    /// The contexts that a smaller budget leaves the running engine.
+    limited_contexts: BTreeMap<ModelName, u32>,
     /// The suspects of the last lack of memory.
     short_of_memory: Vec<RequestId>,
-    began: Instant,
 }
 
 impl DeviceFailures {
@@ -37,8 +40,8 @@ impl DeviceFailures {
             reported: None,
             record: None,
             backoff: GpuBackoff::default(),
+            limited_contexts: BTreeMap::new(),
             short_of_memory: Vec::new(),
-            began: Instant::now(),
         }
     }
 
@@ -47,7 +50,11 @@ impl DeviceFailures {
     }
 
     pub(super) fn gpu_limits(&self) -> GpuLimits {
-        self.backoff.limits(self.began.elapsed())
+        self.backoff.limits(&self.limited_contexts, now())
+    }
+
+    pub(super) fn on_limited_contexts(&mut self, contexts: BTreeMap<ModelName, u32>) {
+        self.limited_contexts = contexts;
     }
 
     pub(super) fn on_reported(&mut self, failure: DeviceFailure) {
@@ -55,7 +62,17 @@ impl DeviceFailures {
     }
 
     pub(super) fn on_answer(&mut self, model: &ModelName, tokens: u32) {
-        self.backoff.note_success(model, tokens);
+        self.backoff.note_success(model, tokens, now());
+    }
+
+    /// Whether the length of a running sequence explains a kill by the system. The next engine then takes less memory.
+    pub(super) fn blame_length(&mut self, running: &[RunningSequence<'_>]) -> bool {
+        let is_explained =
+            running.iter().any(|one| self.backoff.is_unproven(&one.request.model, one.request.length()));
+        if is_explained {
+            self.backoff.note_lack_of_memory(now());
+        }
+        is_explained
     }
 
     /// Counts the failure that was reported, if there is one. `running` are the engine's sequences.
@@ -82,7 +99,7 @@ impl DeviceFailures {
             // The step may have had drafts beyond the request's length, and a repeat has to be refused.
             let tokens =
                 if cause.has_answered { launch.keys } else { launch.keys.min(cause.request.length()) };
-            self.backoff.refuse_length(&cause.request.model, tokens, self.began.elapsed());
+            self.backoff.refuse_length(&cause.request.model, tokens, now());
         }
         Some(loss)
     }
@@ -93,8 +110,13 @@ impl DeviceFailures {
         loss.is_repeat = suspects.iter().any(|id| self.short_of_memory.contains(id));
 
         self.short_of_memory = suspects;
-        self.backoff.note_lack_of_memory(self.began.elapsed());
+        self.backoff.note_lack_of_memory(now());
     }
+}
+
+/// Includes sleep: the cause of a limit has passed when a laptop wakes the next morning.
+fn now() -> Duration {
+    pomona_clocks::read().boot
 }
 
 /// A sequence that the engine had when it ended.
@@ -214,9 +236,12 @@ impl DeviceLoss {
             }
             DeviceFault::LostCompiler => Failure::StepFailed { detail },
             DeviceFault::Other | DeviceFault::Watchdog => {
-                let bound = limits.bounded(model, None).filter(|_| self.is_hopeless(lost));
-                let too_long = bound.map(|bound| (lost.request.length().max(bound), bound));
-                Failure::DeviceFailed { detail, too_long }
+                // An answer may have grown past the limit.
+                let tokens = lost.request.length().max(limits.bounded(model, None).unwrap_or(0));
+                match limits.refusal_at(model, tokens).filter(|_| self.is_hopeless(lost)) {
+                    Some(refusal) => Failure::GpuLimited(GpuRefusal { has_ended_engine: true, ..refusal }),
+                    None => Failure::DeviceFailed { detail, too_long: None },
+                }
             }
         }
     }
@@ -286,8 +311,16 @@ mod tests {
         }
 
         let loss = node.lose(WATCHDOG, &[8], KEYS);
-        let exceeded = Failure::ContextExceeded { tokens: 80_000, context: KEYS };
-        assert_eq!(node.failure(&loss, LONG).for_clients(), exceeded);
+        assert!(matches!(
+            node.failure(&loss, LONG),
+            Failure::GpuLimited(GpuRefusal {
+                tokens: 80_000,
+                limit: KEYS,
+                should_shorten: true,
+                has_ended_engine: true,
+                ..
+            })
+        ));
         assert!(matches!(node.failure(&loss, SHORT), Failure::ModelNotLoaded { .. }));
     }
 
@@ -303,10 +336,22 @@ mod tests {
 
         let retry = node.lose(NO_MEMORY, &[128], KEYS);
         assert_eq!((retry.blame(LONG), retry.kill_cause(), node.bound()), (Blame::Final, None, Some(KEYS)));
-        assert!(matches!(node.failure(&retry, LONG), Failure::DeviceFailed { too_long: Some(_), .. }));
+        assert!(matches!(node.failure(&retry, LONG), Failure::GpuLimited(_)));
 
         node.long.id = RequestId::from_bits(9);
         assert!(node.lose(NO_MEMORY, &[128], 50_000).kill_cause().is_some());
+    }
+
+    #[test]
+    fn only_a_prompt_that_has_never_succeeded_explains_a_kill_by_the_system() {
+        let Node { mut failures, long, short, .. } = Node::new();
+        let running = |request| [RunningSequence { sequence: LONG, request, has_answered: false }];
+
+        assert!(!failures.blame_length(&running(&short)) && failures.gpu_limits().is_empty());
+        assert!(failures.blame_length(&running(&long)) && failures.gpu_limits().memory.is_some());
+
+        failures.on_answer(&long.model, long.length());
+        assert!(!failures.blame_length(&running(&long)));
     }
 
     #[test]

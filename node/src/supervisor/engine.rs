@@ -96,7 +96,7 @@ impl Engine {
     pub(super) fn new(program: EngineProgram, timeouts: ProgressTimeouts, folder: PathBuf) -> Self {
         // An unreadable lease counts as lent, to be safe.
         let lease = GpuLease::read(&folder).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the GPU lease; assuming that an adopted server has the GPU");
+            tracing::error!(%error, lasting = true, "cannot read the GPU lease; assuming that an adopted server has the GPU");
             Some(GpuLease::default())
         });
         Self {

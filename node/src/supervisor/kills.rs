@@ -108,9 +108,11 @@ impl Kills {
     }
 
     /// Counts an engine that has ended by itself, because its GPU had no memory.
-    pub(super) fn on_lack_of_memory(&mut self, model: &ModelName, cause: String) {
+    pub(super) fn on_lack_of_memory(&mut self, suspect: Option<&ModelName>, cause: String) {
         self.count += 1;
-        self.blame(model, cause);
+        if let Some(model) = suspect {
+            self.blame(model, cause);
+        }
     }
 
     /// Counts a kill that was found after its process had ended.

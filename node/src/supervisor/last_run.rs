@@ -83,7 +83,7 @@ impl LastRun {
         let running =
             Running { tally: tally.clone(), began_ms: pomona_clocks::wall_ms(), suspect: suspect.clone() };
         if let Err(error) = write_json(&self.path, &running) {
-            tracing::warn!(%error, "failed to write the engine's run marker");
+            tracing::warn!(%error, lasting = true, "failed to write the engine's run marker");
         }
         // Only once: a full disk does not get emptier by trying every second.
         self.written = Some(running);

@@ -122,7 +122,7 @@ impl Models {
             (self.has_left_plan, self.awaits_plan) = (false, false);
             self.turns.queue_for(self.planned.clone(), request.class, now);
         }
-        returns
+        self.loads.forget_old_failure(model) || returns
     }
 
     /// Ends the turns that are over, and returns whether anything has changed. `activity` is also told whether the model

@@ -13,7 +13,6 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
 use pomona_node_decide::pace::is_agent;
 use pomona_node_decide::turns::{Activity, RunningRequest};
@@ -340,7 +339,7 @@ impl Sequences {
             let request = &active.request;
             let failure = match loss {
                 // A prompt that waited behind the one at fault must not end the next engine.
-                _ if survives => ContextFit::of(request, limits.bounded(&request.model, None)).refusal(),
+                _ if survives => limits.refusal(request, None),
                 Some(loss) => Some(loss.failure_of(&active.as_running(*sequence), limits)),
                 None => Some(Failure::EngineLost),
             };

@@ -2,15 +2,14 @@
 //! decides which work is shed.
 
 mod features;
-mod memory_cut;
 mod overrides;
 
 use std::sync::Arc;
 
-use pomona_common::machine::gpu_limits::MemoryLimit;
+use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::protocol_versions::AGENT_PACE_SINCE;
+use pomona_common::protocol_versions::{AGENT_PACE_SINCE, GPU_LIMITS_SINCE};
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
 use pomona_node_decide::turns::Target;
@@ -24,8 +23,6 @@ use super::view::EngineView;
 use crate::cluster::instructions::Instructions;
 
 pub(crate) use features::Features;
-use memory_cut::MemoryCut;
-pub(super) use memory_cut::MemoryUse;
 use overrides::Overrides;
 
 /// Seconds after which refused batch work may be retried: no shed level ends sooner.
@@ -34,6 +31,7 @@ const SHEDDING_RETRY_S: u32 = 30;
 const SHORT_RETRY_S: u32 = 10;
 /// The pace of a new engine, in percent.
 const FULL_PACE: u32 = 100;
+const WHOLE_BUDGET: u32 = 100;
 
 pub(super) struct Settings {
     /// The configuration's knobs and service levels, which the cluster's replace.
@@ -41,8 +39,8 @@ pub(super) struct Settings {
     slos: SloSet,
     overrides: Overrides,
     automatic_kv_budget: bool,
-    /// Set for some time after the GPU has run out of memory.
-    memory_cut: Option<MemoryCut>,
+    /// Share of its memory budget that the engine was last told, in percent.
+    memory_share: u32,
     instructions: watch::Receiver<Instructions>,
     features: Features,
     pacer: Pacer,
@@ -76,7 +74,7 @@ impl Settings {
             knobs,
             slos,
             automatic_kv_budget,
-            memory_cut: None,
+            memory_share: WHOLE_BUDGET,
             instructions,
             features,
             pacer: Pacer::default(),
@@ -100,6 +98,7 @@ impl Settings {
     pub(super) fn on_engine_start(&mut self, engine: &EngineProcess, machine: &MachineNow) {
         self.pace = FULL_PACE;
         self.agent_pace = FULL_PACE;
+        self.memory_share = WHOLE_BUDGET;
         self.is_short = false;
         self.features.start(engine);
         self.send_budget(engine, machine);
@@ -116,33 +115,20 @@ impl Settings {
         self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
-        let mut knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
-        if let Some(cut) = self.memory_cut.filter(|_| !self.automatic_kv_budget) {
-            knobs.kv_budget_bytes = cut.of(knobs.kv_budget_bytes);
-        }
+        let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
         let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
         engine.send(EngineCommand::Knobs(knobs));
         engine.send(EngineCommand::Slos(Box::new(slos)));
     }
 
-    /// Follows the limit after a lack of memory. `used` is the memory of the latest engine.
-    pub(super) fn limit_memory(
-        &mut self,
-        limit: Option<MemoryLimit>,
-        used: Option<MemoryUse>,
-        engine: Option<&EngineProcess>,
-        machine: &MachineNow,
-    ) {
-        let percent = limit.map(|limit| limit.percent);
-        if percent == self.memory_cut.map(|cut| cut.percent) {
-            return;
-        }
+    /// Sends the share of its memory budget that the engine has under these limits.
+    pub(super) fn limit_memory(&mut self, limits: &GpuLimits, engine: Option<&EngineProcess>) {
+        let share = limits.memory.as_ref().map_or(WHOLE_BUDGET, |limit| limit.percent);
+        let engine =
+            engine.filter(|engine| share != self.memory_share && engine.protocol() >= GPU_LIMITS_SINCE);
 
-        let usual = self.memory_cut.and_then(|cut| cut.usual).or(used);
-        self.memory_cut = percent.map(|percent| MemoryCut { percent, usual });
-        if let Some(engine) = engine {
-            self.send_budget(engine, machine);
-            self.send_instructions(Some(engine));
+        if engine.is_some_and(|engine| engine.send(EngineCommand::MemoryShare(share))) {
+            self.memory_share = share;
         }
     }
 
@@ -258,8 +244,7 @@ impl Settings {
             return;
         }
         match machine.usable_memory() {
-            Some(real) => {
-                let memory_bytes = self.memory_cut.map_or(real, |cut| cut.machine_memory(real));
+            Some(memory_bytes) => {
                 engine.send(EngineCommand::AutomaticBudget { memory_bytes });
             }
             None => tracing::warn!(

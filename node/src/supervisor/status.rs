@@ -8,7 +8,6 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::machine::speed::ModelSpeeds;
 use tokio::time::Instant;
 
-use super::settings::MemoryUse;
 use super::view::EngineView;
 
 pub(super) struct EngineStatus {
@@ -43,13 +42,6 @@ impl EngineStatus {
 
     pub(super) fn capacity(&self) -> &NodeCapacity {
         &self.capacity
-    }
-
-    /// `None` until the engine has reported.
-    pub(super) fn memory_use(&self) -> Option<MemoryUse> {
-        let budget = self.capacity.engine.as_ref()?.budget;
-        let weights = self.report()?.models.values().map(|model| model.weight_bytes).sum();
-        Some(MemoryUse { weights, budget: budget.kv.saturating_add(budget.scratch) })
     }
 
     pub(super) fn configured_kv_bytes(&self) -> u64 {

@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::{ModelRecord, durable};
 use pomona_link::{Endpoint, Identity, LinkError, Purpose, Session, TransferThrottle, any_port_toward};
+use pomona_store::StoreError;
 use tokio::task::JoinSet;
 
 use super::blocking;
@@ -53,7 +54,7 @@ pub enum FetchError {
     #[error("`{0}` does not match the catalogue's digest, and was removed")]
     OtherContents(String),
     #[error("the received files are not a valid model")]
-    Store(#[from] pomona_store::StoreError),
+    Store(#[from] StoreError),
     #[error(transparent)]
     Collision(#[from] NameCollision),
 }
@@ -154,12 +155,21 @@ fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Resu
             let place = models.join(record.name.as_folder());
             Ok(durable::replace_folder(folder, &place)?)
         }
+        // Too many open files, say, is no evidence against the files. A full disk is freed at once.
+        Err(error) if matches!(&error, StoreError::Io { source, .. } if !is_lasting(source.kind())) => {
+            Err(error.into())
+        }
         found => {
             fs::remove_dir_all(folder)?;
             found?;
             Err(FetchError::OtherContents(record.name.to_string()))
         }
     }
+}
+
+fn is_lasting(error: io::ErrorKind) -> bool {
+    use io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
+    matches!(error, StorageFull | QuotaExceeded | NotFound | InvalidData | UnexpectedEof)
 }
 
 /// Opens sessions with the sources and gets the manifest.

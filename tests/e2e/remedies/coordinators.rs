@@ -106,3 +106,22 @@ fn a_dialled_node_is_found_at_another_address() {
     run(&mut desk, &command.replace("HOST", &address));
     undialled.goes(&hosted);
 }
+
+#[test]
+fn a_full_ledger_is_named_until_its_old_months_are_moved() {
+    let mut office = machine();
+    let month = office.path("coordinator/ledger/2020-03");
+    office.start_coordinator();
+    eventually("it leads", SOON, || crate::coordinators::leads(&office));
+    assert!(!office.pomona(&["status"]).1.contains("ledger"));
+
+    std::fs::create_dir_all(&month).unwrap();
+    std::fs::File::create(month.join("00000001.jsonl")).unwrap().set_len(8 << 30).unwrap();
+    let (_, out, errors) = office.pomona(&["report"]);
+    assert!((out + &errors).contains("the ledger is full"));
+    Doctor.shows(&office, "is full, so reports lack new usage");
+    let warning = STATUS.shows(&office, "is full, so reports lack new usage");
+
+    std::fs::rename(month, office.path("2020-03")).unwrap();
+    warning.goes(&office);
+}

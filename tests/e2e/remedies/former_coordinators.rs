@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::warning::{STATUS, View, machine, run};
 use crate::coordinators::{add_coordinator, founder, leads, three, voters};
 
-const REMOVAL_WARNING: &str = "was removed, so it refuses all requests";
+pub(super) const REMOVAL_WARNING: &str = "was removed, so it refuses all requests";
 
 /// A node with an operator's grant.
-fn operators_node(at: &Machine) -> Machine {
+pub(super) fn operators_node(at: &Machine) -> Machine {
     let mut node = machine();
     node.join(at, &["token", "create", "--name", "mini", "--operator", "ann"]);
     node.start_node("echo");
@@ -18,16 +18,19 @@ fn operators_node(at: &Machine) -> Machine {
     node
 }
 
-fn status_of_key(port: u16, key: &str) -> u16 {
+pub(super) fn status_of_key(port: u16, key: &str) -> u16 {
     Client { port, key }.call("GET", "/v1/models", &Value::Null).0
 }
 
-fn await_refusal_by(node: &Machine, number: u64) {
-    eventually("the node knows of the removal", SOON, || {
-        let saved = std::fs::read(node.path("node/removed-coordinators.json")).unwrap_or_default();
-        let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
-        saved["removed"]["numbers"].as_array().is_some_and(|numbers| numbers.contains(&number.into()))
-    });
+/// Whether the node has saved that this coordinator was removed.
+pub(super) fn refuses(node: &Machine, number: u64) -> bool {
+    let saved = std::fs::read(node.path("node/removed-coordinators.json")).unwrap_or_default();
+    let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
+    saved["removed"]["numbers"].as_array().is_some_and(|numbers| numbers.contains(&number.into()))
+}
+
+pub(super) fn await_refusal_by(node: &Machine, number: u64) {
+    eventually("the node knows of the removal", SOON, || refuses(node, number));
 }
 
 /// Coordinator 1 is off while it is removed, and while the returned key is revoked. Then come a node and the others.
@@ -113,7 +116,6 @@ fn a_given_up_majority_changes_nothing_until_an_operator_chooses_it() {
         node.pomona(&["key", "revoke", "leaver"]);
         status_of_key(third.coordinator, &key) == 401
     });
-    let warning = View::Doctor.shows(&first, REMOVAL_WARNING);
     for old in [&first, &second] {
         STATUS.shows(old, REMOVAL_WARNING);
         assert_eq!(status_of_key(old.coordinator, &key), 503);
@@ -122,6 +124,8 @@ fn a_given_up_majority_changes_nothing_until_an_operator_chooses_it() {
 
     third.kill();
     second.stop();
+    STATUS.shows(&first, "If the others are lost for good");
+    let warning = View::Doctor.shows(&first, REMOVAL_WARNING);
     for command in &warning.commands()[1..] {
         run(&mut first, command);
     }

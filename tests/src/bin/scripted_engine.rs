@@ -140,6 +140,7 @@ impl<W: Write> Scripted<W> {
             | EngineCommand::Knobs(_)
             | EngineCommand::Pace(_)
             | EngineCommand::AgentPace(_)
+            | EngineCommand::MemoryShare(_)
             | EngineCommand::Slos(_)
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)

@@ -12,7 +12,8 @@ use crate::python;
 use crate::report::{Report, TestTime};
 
 /// Tests and the programs that they start; no documentation has examples that run.
-const TARGETS: [&str; 4] = ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine"];
+const TARGETS: [&str; 5] =
+    ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine", "--bin=failing-gpu"];
 /// Selects the profile in which a hung test ends after ten minutes.
 pub(super) const FIRST_TIER_PROFILE: [&str; 2] = ["--profile", "first-tier"];
 const SHOWN_FAILURES: usize = 3;

@@ -8,6 +8,7 @@ use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_node::device_record::DeviceRecord;
 use pomona_node::engine_check::Outcome;
 use pomona_store::links::DanglingLink;
@@ -48,8 +49,7 @@ pub(super) struct Facts {
     /// The endpoints' certificate, or why there is none; `None` without TLS.
     pub(super) tls: Option<Result<Certificate, String>>,
     pub(super) is_coordinator: bool,
-    pub(super) has_removed_coordinator: bool,
-    pub(super) has_removal_notice: bool,
+    pub(super) removal: RemovalState,
     pub(super) has_unfinished_update: bool,
     pub(super) has_unfinished_restore: bool,
     /// Where the coordinator's last start found the one that it is a copy of.

@@ -6,6 +6,7 @@ use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelRecord, ModelTask};
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_node::pull::{Served, withdraw_next_version};
 use pomona_node::store::{is_being_promoted, next_folder, recorded, scan};
 
@@ -36,7 +37,7 @@ pub(super) fn served(config: &Config) -> Served {
     let identity = machine.is_member().then(|| admin::get(config, &WHOAMI).ok());
     Served {
         models,
-        is_read_only: machine.has_former_coordinator()
+        is_read_only: machine.removal() != RemovalState::Member
             || identity.flatten().is_some_and(|identity| !identity.is_operator),
     }
 }

@@ -6,7 +6,7 @@ use pomona_admin::shell_word;
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{PreviewConfig, Snapshot};
+use pomona_node::pull::{PreviewConfig, Snapshot, broken_template};
 use pomona_node::store::folder_of_name;
 use serde_json::Value;
 
@@ -48,6 +48,14 @@ pub(super) fn of_ignored_files(models: &Path, name: &ModelName) {
     for (file, fault) in pomona_store::ignored_files(&folder_of_name(models, &name.next_version())) {
         tables::inform(&format!(
             "warning: {file} of {name} is not JSON ({fault}), so its settings are ignored: correct it, and pull again"
+        ));
+    }
+}
+
+pub(super) fn of_template(models: &Path, name: &ModelName) {
+    if let Some(fault) = broken_template(&folder_of_name(models, &name.next_version())) {
+        tables::inform(&format!(
+            "warning: chats with {name} will fail, as {fault}: correct it, and pull again"
         ));
     }
 }

@@ -12,7 +12,6 @@ use pomona_text::ModelText;
 use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
-type Cell = Arc<OnceCell<Arc<ModelText>>>;
 /// A model as it was stored: files that no digest covers name its start and end tokens, so that two models with the same
 /// tokenizer and template may end at different ones.
 type Key = (ModelName, u64, [String; 3]);
@@ -27,14 +26,39 @@ pub struct TextCache {
 }
 
 #[derive(Debug, Default)]
+struct Cell {
+    text: OnceCell<Arc<ModelText>>,
+    /// The number of failed loads, and the latest failure.
+    failures: Mutex<(u64, Option<Failure>)>,
+}
+
+impl Cell {
+    /// Requests that have waited for a failed load share its failure: each of them would wait as long again.
+    async fn get_or_load(
+        &self,
+        load: impl Future<Output = Result<Arc<ModelText>, Failure>>,
+    ) -> Result<Arc<ModelText>, Failure> {
+        let failed_before = self.failures.lock().0;
+        let text = self.text.get_or_try_init(|| async {
+            let (failed, latest) = self.failures.lock().clone();
+            if let Some(failure) = latest.filter(|_| failed > failed_before) {
+                return Err(failure);
+            }
+            load.await.inspect_err(|failure| *self.failures.lock() = (failed + 1, Some(failure.clone())))
+        });
+        text.await.cloned()
+    }
+}
+
+#[derive(Debug, Default)]
 struct Kept {
     /// With the number of the request that used it last.
-    cells: BTreeMap<Key, (Cell, u64)>,
+    cells: BTreeMap<Key, (Arc<Cell>, u64)>,
     requests: u64,
 }
 
 impl Kept {
-    fn cell(&mut self, key: Key) -> Cell {
+    fn cell(&mut self, key: Key) -> Arc<Cell> {
         self.requests += 1;
         let (cell, used) = self.cells.entry(key).or_default();
         *used = self.requests;
@@ -64,7 +88,7 @@ impl TextCache {
         let ModelDigests { weights, tokenizer, template } = model.digests.clone();
         let key = (model.name.clone(), model.created_s, [weights, tokenizer, template]);
         let cell = self.kept().cell(key);
-        let text = cell.get_or_try_init(|| async {
+        let text = cell.get_or_load(async {
             let bundle = load().await?;
             check(model, &bundle)?;
             let alike = self.with_tokenizer(&model.digests.tokenizer);
@@ -83,14 +107,14 @@ impl TextCache {
             }
             Ok(Arc::new(built))
         });
-        text.await.cloned()
+        text.await
     }
 
     /// The text side of some model with this tokenizer.
     fn with_tokenizer(&self, digest: &str) -> Option<Arc<ModelText>> {
         let kept = self.kept();
         let mut alike = kept.cells.iter().filter(|((_, _, [_, tokenizer, _]), _)| tokenizer == digest);
-        alike.find_map(|(_, (cell, _))| cell.get().cloned())
+        alike.find_map(|(_, (cell, _))| cell.text.get().cloned())
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
@@ -175,6 +199,24 @@ mod tests {
             cache.get(&other, || async { Ok(bundle(1)) }).await?;
         }
         assert_eq!(cache.kept().cells.len(), MAX_TOKENIZERS);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn waiters_share_one_failure_and_a_later_request_loads_again()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let (cache, record, loads) = (TextCache::default(), record("a", 1)?, Mutex::new(0));
+        let absent = || async {
+            *loads.lock() += 1;
+            tokio::task::yield_now().await;
+            Err(Failure::NodeLost)
+        };
+
+        let outcomes = futures_util::future::join_all((0..6).map(|_| cache.get(&record, absent))).await;
+        assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(Failure::NodeLost))));
+        assert_eq!(*loads.lock(), 1);
+
+        cache.get(&record, || async { Ok(bundle(0)) }).await?;
         Ok(())
     }
 }

@@ -2,16 +2,11 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
-use pomona_common::failure::InvalidCode;
+use pomona_common::failure::{GpuRefusal, InvalidCode};
+use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::{BatchDialect, Failure};
 use pomona_keys::Denied;
 use serde_json::{Value, json};
-
-pub(crate) const MALFORMED_CALL: &str = "the model produced a malformed tool call: send the request again";
-pub(crate) const FORBIDDEN_CALL: &str =
-    "the model only called a tool that `tool_choice` forbids: send the request again, or leave that tool out";
-pub(crate) const NO_ANSWER: &str =
-    "the model ended within its reasoning, and gave no answer: send the request again";
 
 /// Why a request is not answered.
 #[derive(Debug)]
@@ -30,19 +25,34 @@ pub(crate) enum Refusal {
 impl Refusal {
     /// Whether the cluster is at fault, and not the request or its key.
     pub(crate) fn is_outage(&self) -> bool {
-        matches!(self, Refusal::Failed(failure) if !is_clients_fault(failure))
+        matches!(self, Refusal::Failed(failure) if outcome_of(failure) != RequestOutcome::Rejected)
     }
 }
 
-pub(crate) fn is_clients_fault(failure: &Failure) -> bool {
-    matches!(
-        failure,
-        Failure::Invalid { .. }
-            | Failure::UnknownModel { .. }
-            | Failure::TooLarge { .. }
-            | Failure::ContextExceeded { .. }
-            | Failure::SlowReader
-    )
+/// How a failure is counted. Alerts watch [`RequestOutcome::Failed`], so only the cluster's own faults belong there.
+pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
+    match failure {
+        Failure::Overloaded { .. } => RequestOutcome::Overloaded,
+        Failure::GpuLimited(GpuRefusal { should_shorten: true, .. })
+        | Failure::Invalid { .. }
+        | Failure::UnknownModel { .. }
+        | Failure::TooLarge { .. }
+        | Failure::ContextExceeded { .. }
+        | Failure::SlowReader
+        | Failure::BadAnswer(_) => RequestOutcome::Rejected,
+        Failure::GpuLimited(GpuRefusal { should_shorten: false, .. })
+        | Failure::ModelNotLoaded { .. }
+        | Failure::EngineLost
+        | Failure::NodeLost
+        | Failure::TimedOut { .. }
+        | Failure::Internal { .. }
+        | Failure::NoCloud { .. }
+        | Failure::CloudLost { .. }
+        | Failure::StepFailed { .. }
+        | Failure::Unreachable { .. }
+        | Failure::DuplicateNode { .. }
+        | Failure::DeviceFailed { .. } => RequestOutcome::Failed,
+    }
 }
 
 impl From<Failure> for Refusal {
@@ -103,6 +113,12 @@ pub enum RetryCause {
     ModelNotLoaded,
     /// The nodes that were asked have too little memory. It needs a usable context of so many tokens.
     TooSmall(u32),
+    /// The nodes that were asked refuse its length for a while. The fields are those of [`GpuRefusal`].
+    GpuLimit {
+        tokens: u32,
+        is_first: bool,
+        has_ended_engine: bool,
+    },
     NodeLost,
     /// The engine died, stalled or failed a step, which the request may have caused.
     Interrupted,
@@ -119,10 +135,8 @@ impl RetryCause {
             Failure::ContextExceeded { tokens, context } => {
                 Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
             }
-            Failure::Internal { detail }
-                if [MALFORMED_CALL, FORBIDDEN_CALL, NO_ANSWER].contains(&detail.as_str()) =>
-            {
-                None
+            &Failure::GpuLimited(GpuRefusal { tokens, is_first, has_ended_engine, .. }) => {
+                Some(Self::GpuLimit { tokens, is_first, has_ended_engine })
             }
             Failure::NodeLost | Failure::SlowReader => Some(Self::NodeLost),
             Failure::EngineLost
@@ -132,7 +146,7 @@ impl RetryCause {
             | Failure::CloudLost { .. }
             | Failure::NoCloud { .. }
             | Failure::Internal { .. } => Some(Self::Interrupted),
-            Failure::Invalid { .. } | Failure::TooLarge { .. } => None,
+            Failure::Invalid { .. } | Failure::TooLarge { .. } | Failure::BadAnswer(_) => None,
         }
     }
 
@@ -271,12 +285,17 @@ impl From<&Failure> for ErrorReply {
         };
         let retry_after_s = match failure {
             Failure::Overloaded { retry_after_s, .. } => Some(*retry_after_s),
+            Failure::GpuLimited(refusal) if !refusal.should_shorten => Some(refusal.retry_after_s),
             _ => None,
         };
         let (message, anthropic_message) = match *failure {
             Failure::ContextExceeded { tokens, context } => {
                 (openai_context_message(tokens, context), Some(anthropic_context_message(tokens, context)))
             }
+            Failure::GpuLimited(GpuRefusal { tokens, limit, should_shorten: true, .. }) => (
+                format!("{} That maximum is temporary: {failure}.", openai_context_message(tokens, limit)),
+                Some(format!("{}, which is temporary: {failure}", anthropic_context_message(tokens, limit))),
+            ),
             Failure::Invalid { code: InvalidCode::ContextLengthExceeded, .. } => {
                 (failure.to_string(), Some(format!("prompt is too long: {failure}")))
             }
@@ -373,8 +392,13 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         }
         Failure::Invalid { code, .. } => (StatusCode::BAD_REQUEST, "invalid_request_error", code.as_str()),
         Failure::UnknownModel { .. } => (StatusCode::NOT_FOUND, "invalid_request_error", "model_not_found"),
-        Failure::TooLarge { .. } | Failure::ContextExceeded { .. } => {
+        Failure::TooLarge { .. }
+        | Failure::ContextExceeded { .. }
+        | Failure::GpuLimited(GpuRefusal { should_shorten: true, .. }) => {
             (StatusCode::BAD_REQUEST, "invalid_request_error", InvalidCode::ContextLengthExceeded.as_str())
+        }
+        Failure::GpuLimited(GpuRefusal { should_shorten: false, .. }) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "gpu_limited")
         }
         Failure::ModelNotLoaded { .. } => {
             (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "model_not_loaded")
@@ -392,7 +416,9 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         Failure::StepFailed { .. } | Failure::DeviceFailed { .. } => {
             (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "step_failed")
         }
-        Failure::Internal { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error"),
+        Failure::Internal { .. } | Failure::BadAnswer(_) => {
+            (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error")
+        }
     }
 }
 
@@ -410,7 +436,52 @@ pub fn json_response(status: StatusCode, body: &Value) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
+    use pomona_common::failure::AnswerFault;
+
     use super::*;
+
+    #[test]
+    fn a_gpus_limit_is_a_503_with_a_time_or_a_context_error_that_names_it() {
+        let reply = |should_shorten| {
+            let (tokens, limit, retry_after_s) = (70_000, 512, 300);
+            let refusal = GpuRefusal {
+                tokens,
+                limit,
+                retry_after_s,
+                is_first: true,
+                should_shorten,
+                has_ended_engine: false,
+            };
+            ErrorReply::from(&Failure::GpuLimited(refusal))
+        };
+
+        let waiting = reply(false).respond(Dialect::OpenAi);
+        assert_eq!(waiting.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(waiting.headers()[header::RETRY_AFTER], "300");
+        assert!(!reply(false).message.contains("context"), "clients compact at that word");
+
+        let shortening = reply(true);
+        assert_eq!((shortening.status.as_u16(), shortening.code), (400, "context_length_exceeded"));
+        for (dialect, numbers) in [
+            (Dialect::OpenAi, "maximum context length is 512 tokens"),
+            (Dialect::Anthropic, "prompt is too long: 70000 tokens > 512 maximum"),
+        ] {
+            let body = shortening.body(dialect).to_string();
+            assert!(body.contains(numbers) && body.contains("during the next 5 min"), "{body}");
+        }
+    }
+
+    #[test]
+    fn a_models_mistake_keeps_its_500_and_is_no_failure_of_the_cluster() {
+        for fault in [AnswerFault::MalformedCall, AnswerFault::ForbiddenCall, AnswerFault::OnlyReasoning] {
+            let failure = Failure::BadAnswer(fault);
+            let reply = ErrorReply::from(&failure);
+
+            assert_eq!((reply.status.as_u16(), reply.code, reply.retry_cause), (500, "internal_error", None));
+            assert_eq!(outcome_of(&failure), RequestOutcome::Rejected);
+        }
+        assert_eq!(outcome_of(&Failure::internal("a bug")), RequestOutcome::Failed);
+    }
 
     #[test]
     fn context_errors_have_the_wording_of_each_protocol() {

@@ -141,7 +141,7 @@ async fn serve(listener: TcpListener, router: Router, tls: Option<Tls>, stopped:
                 Ok((socket, _)) => socket,
                 Err(error) => {
                     // Out of file descriptors, most likely: wait for some to close.
-                    tracing::warn!(%error, "failed to accept a connection");
+                    tracing::warn!(%error, lasting = true, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }

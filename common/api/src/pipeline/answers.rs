@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
+use pomona_common::failure::AnswerFault;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
 use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{Accounting, AnswerSource, Failure, Request, Reuse, TextPart};
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
 use crate::backend::context_limit::in_tokens;
-use crate::http::error;
 use crate::pipeline::answers::choice::{Choice, Cut};
 use crate::pipeline::answers::deadline::Deadline;
 pub(crate) use crate::pipeline::answers::event::{AnswerUpdate, Ending, Event, Scored};
@@ -357,7 +357,7 @@ fn deadline(running: &Running, choices: usize) -> Deadline {
 
 /// No protocol can take a call back, and some clients would complete its arguments and run it.
 fn broken_call() -> Failure {
-    Failure::internal(error::MALFORMED_CALL)
+    Failure::BadAnswer(AnswerFault::MalformedCall)
 }
 
 async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {

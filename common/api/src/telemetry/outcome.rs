@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pomona_common::Class;
 use pomona_common::protocol::request_outcome::RequestOutcome;
-use pomona_common::{Class, Failure};
 
 use crate::access::Caller;
-use crate::http::error::{Refusal, is_clients_fault};
+use crate::http::error::{Refusal, outcome_of};
 use crate::telemetry::ingress_stats::IngressStats;
 
 /// The outcome of a request under way. Its handler and its stream share it, and it is counted when both have ended.
@@ -50,13 +50,5 @@ impl Drop for Pending {
         if let Some(stats) = &self.stats {
             stats.count_outcome(self.class, self.outcome);
         }
-    }
-}
-
-pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
-    match failure {
-        Failure::Overloaded { .. } => RequestOutcome::Overloaded,
-        _ if is_clients_fault(failure) => RequestOutcome::Rejected,
-        _ => RequestOutcome::Failed,
     }
 }

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use super::CHATS;
 use super::reciter::{RESUMED, Reciter, text_of};
-use crate::http::error::NO_ANSWER;
+
+const NO_ANSWER: &str = "ended within its reasoning";
 use crate::request::completion::Protocol;
 
 const UNCLOSED: &str = "<think>One, two and";

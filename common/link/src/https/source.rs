@@ -177,7 +177,7 @@ where
             Ok(pem) => store(file.clone(), pem).await,
             Err(error) => {
                 if backoff >= QUIET_BACKOFF && logged.as_ref() != Some(&error) {
-                    tracing::warn!(%error, "failed to renew the TLS certificate; retrying");
+                    tracing::warn!(%error, lasting = true, "failed to renew the TLS certificate; retrying");
                     logged = Some(error);
                 }
                 sleep(backoff).await;

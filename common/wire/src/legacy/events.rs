@@ -1,6 +1,6 @@
 //! The events of an answer as older releases know them.
 
-use pomona_common::protocol_versions::{DEVICE_FAILURES_SINCE, PREFILLS_SINCE};
+use pomona_common::protocol_versions::{DEVICE_FAILURES_SINCE, GPU_LIMITS_SINCE, PREFILLS_SINCE};
 use pomona_common::{Failure, GenerationEvent, TextPart};
 
 use super::release::Release;
@@ -13,12 +13,7 @@ pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64)
     }
 
     let event = match event {
-        GenerationEvent::Failed(failure) if protocol < DEVICE_FAILURES_SINCE => {
-            GenerationEvent::Failed(match failure {
-                Failure::SlowReader => Failure::internal(failure.to_string()),
-                other => other.for_clients(),
-            })
-        }
+        GenerationEvent::Failed(failure) => GenerationEvent::Failed(failure_for(failure, protocol)),
         event => event,
     };
 
@@ -45,8 +40,29 @@ pub fn event_for(event: GenerationEvent, protocol: u16, kv_bytes_per_token: u64)
     }
 }
 
+fn failure_for(failure: Failure, protocol: u16) -> Failure {
+    let knows_device_failures = protocol >= DEVICE_FAILURES_SINCE;
+    match failure {
+        Failure::GpuLimited(refusal) if protocol < GPU_LIMITS_SINCE => {
+            let (tokens, context) = (refusal.tokens, refusal.limit);
+            match refusal.has_ended_engine && knows_device_failures {
+                true => {
+                    Failure::DeviceFailed { detail: refusal.to_string(), too_long: Some((tokens, context)) }
+                }
+                false => Failure::ContextExceeded { tokens, context },
+            }
+        }
+        Failure::DeviceFailed { .. } if !knows_device_failures => {
+            failure_for(failure.for_clients(), protocol)
+        }
+        Failure::SlowReader if !knows_device_failures => Failure::internal(failure.to_string()),
+        other => other,
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use pomona_common::failure::GpuRefusal;
     use pomona_common::protocol::prefill::PrefillProgress;
 
     use super::*;
@@ -72,6 +88,26 @@ mod tests {
             let event = GenerationEvent::Failed(failure);
             assert_eq!(event_for(event.clone(), 29, 0), event);
             assert_eq!(event_for(event, 28, 0), GenerationEvent::Failed(older));
+        }
+    }
+
+    #[test]
+    fn peers_of_0_6_0_get_a_gpus_limit_as_their_own_nodes_send_it() {
+        let refusal = |has_ended_engine| GpuRefusal {
+            tokens: 9,
+            limit: 8,
+            retry_after_s: 300,
+            is_first: true,
+            should_shorten: false,
+            has_ended_engine,
+        };
+        let exceeded = Failure::ContextExceeded { tokens: 9, context: 8 };
+        let ended = Failure::DeviceFailed { detail: refusal(true).to_string(), too_long: Some((9, 8)) };
+
+        for (has_ended_engine, of_0_6_0) in [(false, exceeded.clone()), (true, ended)] {
+            let failure = Failure::GpuLimited(refusal(has_ended_engine));
+            let sent = [30, 29, 28].map(|protocol| failure_for(failure.clone(), protocol));
+            assert_eq!(sent, [failure, of_0_6_0, exceeded.clone()]);
         }
     }
 

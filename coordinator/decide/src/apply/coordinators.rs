@@ -51,13 +51,23 @@ pub(super) fn admit(state: &mut ClusterState, name: &str, joined_as: (NodeId, Ke
             limits::COORDINATORS
         ));
     }
-    state.last_coordinator += 1;
+    state.last_coordinator = state.last_coordinator.saturating_add(1);
     let record = CoordinatorRecord {
         name: printable(name),
         joined_as: Some(joined_as),
         ..CoordinatorRecord::default()
     };
     state.coordinators.insert(state.last_coordinator, record);
+    Reply::Done
+}
+
+pub(super) fn skip_numbers(state: &mut ClusterState, last: u64) -> Reply {
+    if last <= state.last_coordinator {
+        return Reply::Unchanged;
+    }
+
+    state.skipped_coordinators.insert((state.last_coordinator + 1, last));
+    state.last_coordinator = last;
     Reply::Done
 }
 
@@ -77,7 +87,7 @@ pub(super) fn retire(state: &mut ClusterState, number: u64, heir: Option<NodeId>
 
 pub(super) fn remove(state: &mut ClusterState, number: u64) -> Reply {
     if !state.coordinators.contains_key(&number) {
-        let was = (1..=state.last_coordinator).contains(&number);
+        let was = state.removed_coordinators().any(|removed| removed == number);
         return if was {
             Reply::Unchanged
         } else {

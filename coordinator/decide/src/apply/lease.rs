@@ -203,4 +203,24 @@ mod tests {
         assert_eq!(apply(&mut state, &consume), Reply::Done);
         assert_eq!(state.leases.of_nodes[&NODE], Lease::until(90_000, 600));
     }
+
+    #[test]
+    fn a_lease_that_was_prolonged_or_lifted_meanwhile_does_not_revoke_its_node() {
+        let mut state = rented();
+        state.leases.of_nodes.insert(NODE, Lease::until(10_000, 600));
+        let over = due(&state, 10_000);
+        assert!(matches!(over[..], [Command::EndLease { .. }]), "{over:?}");
+
+        for lease in [Some(Lease::until(20_000, 600)), None] {
+            let mut changed = state.clone();
+            let set = Command::SetLease { node: NODE, lease, now_s: 9_999 };
+            assert_eq!(apply(&mut changed, &set), Reply::Done);
+            apply(&mut changed, &over[0]);
+            assert!(changed.nodes.contains_key(&NODE) && changed.revoked.is_empty(), "{lease:?}");
+            assert!(due(&changed, 10_000).is_empty(), "{lease:?}");
+        }
+
+        assert_eq!(apply(&mut state, &over[0]), Reply::Done);
+        assert!(state.revoked.contains_key(&NODE));
+    }
 }

@@ -516,3 +516,37 @@ fn slow_answers_only_tighten_batch() {
     }
     assert!(world.passed.is_empty(), "{:?}", world.passed);
 }
+
+#[test]
+fn a_model_is_spare_only_while_another_node_keeps_it_for_the_team() {
+    const OTHER: NodeId = NodeId::from_bits(2);
+    let spare = |world: &World, other: &NodeSignals| {
+        let mut signals = BTreeMap::from([(NODE, world.node.clone()), (OTHER, other.clone())]);
+        world.watch.advise(&world.state, &mut signals, Duration::from_secs(world.now_s), world.now_s);
+        signals[&NODE].spare.clone()
+    };
+    let holder =
+        NodeSignals { loaded: [model("large")].into(), report_age: ReportAge::NOW, ..NodeSignals::default() };
+    let mut world = World::new();
+
+    world.run(290);
+    assert_eq!(spare(&world, &holder), None, "a new leader does not know what people use");
+
+    world.run(20);
+    assert_eq!(spare(&world, &holder), Some(model("large")));
+
+    for other in [
+        NodeSignals { loaded: BTreeSet::new(), ..holder.clone() },
+        NodeSignals { audience: pomona_common::Audience::Owner(OTHER), ..holder.clone() },
+        NodeSignals { report_age: ReportAge { age_ms: 9000, ..ReportAge::NOW }, ..holder.clone() },
+    ] {
+        assert_eq!(spare(&world, &other), None, "{other:?}");
+    }
+
+    world
+        .state
+        .placement
+        .availability
+        .insert(OTHER, crate::Availability::Draining { until_s: world.now_s + 600 });
+    assert_eq!(spare(&world, &holder), None, "the other node is about to leave");
+}

@@ -113,7 +113,7 @@ impl Holders {
             Err(_) => return,
         };
         if let Err(error) = deleted {
-            tracing::warn!(?holder, %error, "cannot delete unused batch data");
+            tracing::warn!(?holder, %error, lasting = true, "cannot delete unused batch data");
         }
     }
 }

@@ -253,3 +253,68 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
     assert!(read(cluster.blobs.open(&blob).await.unwrap()) == content);
     cluster.blobs.replica.stop().await;
 }
+
+#[tokio::test]
+async fn a_coordinator_deletes_its_blobs_at_its_own_removal_and_not_at_another_ones() {
+    let cluster = Cluster::start(&[("mini", MachineRole::Rack)]).await;
+    for number in [2_u8, 3] {
+        let id = TokenId::from_bits(number.into());
+        let token = TokenRecord {
+            verifier: TokenVerifier([number; 32]),
+            admits: Admits::Coordinator,
+            name: String::new(),
+            expires_s: 60,
+            used_by: None,
+        };
+        cluster.write(Command::MakeToken { id, token, now_s: 0 }).await;
+        let consume = Command::ConsumeToken {
+            token: id,
+            node: NodeId::from_bits(number.into()),
+            name: format!("studio-{number}"),
+            key: KeyPrint([number; 32]),
+            approved: true,
+            now_s: 0,
+        };
+        cluster.write(consume).await;
+    }
+    cluster.add_file(1, cluster.commit(b"only copy").await.unwrap()).await;
+    cluster.write(Command::RemoveCoordinator(2)).await;
+
+    // The second copy shows that a round has run since the removal.
+    let _mini = cluster.connect(1, |_| None).await;
+    let mut rounds = Box::pin(super::upkeep::run(&cluster.blobs));
+    let copied = async {
+        while cluster.files()[1] == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        () = &mut rounds => panic!("it took another coordinator's removal for its own"),
+        outcome = tokio::time::timeout(TIMEOUT, copied) => outcome.unwrap(),
+    }
+    assert_eq!(cluster.files()[0], 1);
+
+    let removal = cluster.write(Command::RemoveCoordinator(1));
+    let ((), ended) = tokio::join!(removal, tokio::time::timeout(TIMEOUT, rounds));
+    ended.unwrap();
+    assert_eq!(cluster.files(), [0, 1, 0]);
+    cluster.blobs.replica.stop().await;
+}
+
+#[tokio::test]
+async fn a_blob_is_not_lost_while_its_holder_awaits_a_new_approval() {
+    let cluster = Cluster::start(&[("air", MachineRole::Laptop)]).await;
+    let (node, air) = (NodeId::from_bits(1), cluster.connect(1, |_| None).await);
+    let blob = cluster.add_file(1, cluster.commit(b"results").await.unwrap()).await;
+    drop(air);
+    cluster.lose_copy(0, blob);
+
+    cluster.write(Command::DoubtNode(node)).await;
+    let away = cluster.blobs.open(&blob).await;
+    assert!(matches!(away, Err(BlobError::Unavailable(_))), "{away:?}");
+
+    cluster.write(Command::RevokeNode { node, now_s: 1 }).await;
+    let lost = cluster.blobs.open(&blob).await;
+    assert!(matches!(lost, Err(BlobError::Lost)), "{lost:?}");
+    cluster.blobs.replica.stop().await;
+}

@@ -51,7 +51,7 @@ pub(super) async fn run(blobs: &Blobs) {
         tokio::time::sleep(POLL_INTERVAL).await;
         if blobs.replica.known().has_removed_coordinator(blobs.replica.number()) {
             if let Err(error) = blobs.holders.folder().clear().await {
-                tracing::warn!(%error, "cannot delete the batch data of this removed coordinator");
+                tracing::warn!(%error, lasting = true, "cannot delete the batch data of this removed coordinator");
             }
             return;
         }

@@ -115,7 +115,7 @@ impl Context {
         if !models.is_empty()
             && let Err(error) = self.replica().write(Command::UseModels { models, now_s }).await
         {
-            tracing::debug!(%error, "failed to record model demand");
+            tracing::debug!(%error, lasting = true, "failed to record model demand");
         }
     }
 
@@ -155,7 +155,9 @@ impl Context {
                 Ok(Reply::Done | Reply::Unchanged) => return Ok(()),
                 Ok(Reply::Refused(why)) => return Err(RunError::Refused(why)),
                 Err(error) if !self.replica().is_leader() => return Err(error.into()),
-                Err(error) => tracing::warn!(%error, "cannot commit the progress of a batch; retrying"),
+                Err(error) => {
+                    tracing::warn!(%error, lasting = true, "cannot commit the progress of a batch; retrying")
+                }
             }
             sleep(PROPOSAL_RETRY_DELAY).await;
         }

@@ -20,7 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(context: Arc<Context>, id: BatchId) {
     let (mut pause, mut sealed) = (INITIAL_PAUSE, 0);
-    let mut unavailable_since = None;
+    let (mut unavailable_since, mut failing_since) = (None, None);
     while let Err(error) = Box::pin(attempt(&context, id)).await {
         let Some(job) = context.job(id) else {
             return;
@@ -29,13 +29,15 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
             continue;
         };
         if let Some(failure) = lasting_failure(&error)
+            // A laptop may wake long after the job's expiry, and meet one passing error.
+            && (job.segments.is_empty() || failing_since.get_or_insert_with(Instant::now).elapsed() >= MAX_PAUSE)
             && let Some(outcome) = outcome_without_results(&job, failure, settled_s())
             && results::end(&context, (id, &job), outcome, [None, None]).await.is_ok()
         {
             return;
         }
         if std::mem::replace(&mut sealed, job.sealed) != job.sealed {
-            pause = INITIAL_PAUSE;
+            (pause, failing_since) = (INITIAL_PAUSE, None);
         }
         let batch = id.public(job.spec.dialect);
         tracing::warn!(batch, %error, retry_in = ?pause, "a batch is paused");

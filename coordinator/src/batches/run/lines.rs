@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::attempt::run_line;
 use super::context::{Context, RunError};
+use super::gpu_waits::{GpuWaits, LineRefusal};
 use super::members::Room;
 use super::queue::{Line, Queue};
 use super::recorder::Recorder;
@@ -58,6 +59,7 @@ pub(super) struct Lines {
     entries: Vec<Entry>,
     models: Vec<String>,
     queue: Queue,
+    gpu_waits: GpuWaits,
     running: JoinSet<Result<Attempt, RunError>>,
     began: Instant,
     /// The window when the last line was offered.
@@ -103,6 +105,7 @@ impl Lines {
             entries: index.entries,
             models: index.models,
             queue,
+            gpu_waits: GpuWaits::default(),
             running: JoinSet::new(),
             began: Instant::now(),
             window: 0,
@@ -121,6 +124,10 @@ impl Lines {
         while !self.should_stop() {
             if Instant::now() >= next_review {
                 Box::pin(self.review()).await;
+                // After the review, which would take a queued probe for a line that lacks a slot.
+                for probe in self.gpu_waits.take_probes(self.began.elapsed()) {
+                    self.queue.add(probe);
+                }
                 next_review = Instant::now() + REVIEW_INTERVAL;
             }
             while !recorder.is_full() && self.start_line() {}
@@ -149,7 +156,8 @@ impl Lines {
         let state = self.context.replica().known();
         let job = state.batches.jobs.get(&self.id);
         let is_due = job.is_none_or(|job| job.status.has_ended() || due_outcome(job, settled_s()).is_some());
-        is_due || self.failure.is_some() || (self.queue.is_empty() && self.running.is_empty())
+        let is_done = self.queue.is_empty() && self.gpu_waits.is_empty() && self.running.is_empty();
+        is_due || self.failure.is_some() || is_done
     }
 
     /// Starts the next line, if there is one and it is this job's turn.
@@ -212,6 +220,13 @@ impl Lines {
             }
             LineOutcome::Retry { cause, after, result } => match cause {
                 RetryCause::TooSmall(tokens) => self.on_too_small(line, (tokens, attempt.is_steered), result),
+                RetryCause::GpuLimit { tokens, is_first, has_ended_engine } => {
+                    self.queue.on_done(line);
+                    // A GPU may fail at a prompt before its engine has said anything.
+                    let has_run = attempt.has_started || has_ended_engine;
+                    let refusal = LineRefusal { tokens, is_first, has_run };
+                    (!self.gpu_waits.keep(line, refusal, now)).then_some(result)
+                }
                 RetryCause::Interrupted => (!self.queue.on_interrupted(line, now)).then_some(result),
                 RetryCause::ModelNotLoaded if attempt.has_started && !line.on_unloaded() => {
                     self.queue.on_done(line);
@@ -232,6 +247,7 @@ impl Lines {
             }
         };
         if let Some(result) = result {
+            self.gpu_waits.on_result(line).into_iter().for_each(|waiting| self.queue.add(waiting));
             self.last_result = now;
             if !self.queue.is_held(now) {
                 self.refusal = None;
@@ -338,7 +354,7 @@ impl Lines {
             quiet: self.began.elapsed().saturating_sub(self.last_result),
             is_granted: self.progress.values().any(|count| count.load(Ordering::Relaxed) > 0),
             refusal: self.refusal.clone(),
-            set_aside: set_aside.filter(|_| !self.queue.has_runnable()),
+            set_aside: set_aside.or_else(|| self.gpu_waits.reason()).filter(|_| !self.queue.has_runnable()),
         };
         let reason = stall::reason(signs, || self.evident_reason());
         self.context.backend.job_waits.set(self.number, reason);

@@ -86,9 +86,7 @@ impl Members {
                 same.any(|record| before.contains(record))
             });
             if let Some(engine) = capacity.as_ref().and_then(|capacity| capacity.engine.as_ref()) {
-                let snapshot = connected.snapshot();
-                let admitted = |model: &ModelName| Some((model.clone(), snapshot.admitted_context(model)?));
-                member.contexts.extend(engine.contexts.keys().filter_map(admitted));
+                member.contexts.extend(engine.contexts.clone());
             }
             member.inventory = inventory;
             member.is_present = true;

@@ -158,6 +158,11 @@ impl Queue {
         waiting
     }
 
+    /// Queues a line that has waited elsewhere.
+    pub(super) fn add(&mut self, line: Line) {
+        self.push_back(line, Duration::ZERO);
+    }
+
     /// `due` applies to a line that was interrupted.
     fn push_back(&mut self, line: Line, due: Duration) {
         if line.interruptions > 0 {

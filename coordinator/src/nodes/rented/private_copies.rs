@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{ModelName, ModelRecord, NodeId};
+use pomona_common::{Audience, ModelName, ModelRecord, NodeId};
 use pomona_decide::ClusterState;
 use pomona_raft::Replica;
 
@@ -25,8 +25,12 @@ pub(crate) async fn delete(replica: Replica, sessions: Arc<Sessions>, node: Arc<
     let mut cleared: BTreeSet<ModelName> = BTreeSet::new();
     loop {
         let due = deletable(&replica.known(), |holder, record| {
-            let session = sessions.get(holder);
-            session.is_some_and(|session| session.is_alive() && session.snapshot().stores(record))
+            sessions.get(holder).filter(|session| session.is_alive()).is_some_and(|session| {
+                let reported = session.snapshot();
+                reported.stores(record)
+                    && !reported.has_failed(&record.name)
+                    && reported.audience == Audience::Team
+            })
         });
         cleared.retain(|model| due.contains(model));
         let mut pause = POLL_INTERVAL;
@@ -41,7 +45,7 @@ pub(crate) async fn delete(replica: Replica, sessions: Arc<Sessions>, node: Arc<
                 }
                 Err(error) => {
                     if is_stored {
-                        tracing::warn!(node = node.name, %model, error, "a rented node keeps a private model");
+                        tracing::warn!(node = node.name, %model, error, lasting = true, "a rented node keeps a private model");
                     }
                     pause = RETRY_INTERVAL;
                 }

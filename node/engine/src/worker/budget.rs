@@ -2,23 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::EngineKnobs;
-use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget};
+use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, kv_floor};
+use pomona_common::{EngineKnobs, ModelName};
 use pomona_sched::{PrefillCost, RowCost, Scheduler, usable_context};
 
 use crate::runtime::backend::Backend;
 use crate::runtime::memory::{BudgetRule, GpuMemory};
 use crate::worker::models::Models;
 
+type Contexts = BTreeMap<ModelName, u32>;
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget {
     rule: BudgetRule,
     gpu: Option<GpuMemory>,
+    /// Share of the usual budget, which the node lowers for a while after a lack of memory.
+    percent: u32,
 }
 
 impl Budget {
     pub(crate) fn new(backend: &Backend) -> Self {
-        Self { rule: BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes), gpu: GpuMemory::of(backend) }
+        let rule = BudgetRule::Fixed(EngineKnobs::default().kv_budget_bytes);
+        Self { rule, gpu: GpuMemory::of(backend), percent: 100 }
     }
 
     /// Derives the budget from so many bytes of RAM from now on.
@@ -33,8 +38,21 @@ impl Budget {
         }
     }
 
+    pub(crate) fn set_share(&mut self, percent: u32) {
+        self.percent = percent;
+    }
+
     /// The budget beside so many bytes of weights.
     pub(crate) fn beside(&self, weights: u64) -> MemoryBudget {
+        let floor = match self.rule {
+            BudgetRule::Automatic { memory } => kv_floor(memory),
+            BudgetRule::Fixed(_) => 0,
+        };
+        self.usual(weights).share(self.percent, floor)
+    }
+
+    /// The same without a temporary share. Contexts and lasting choices follow from this one.
+    fn usual(&self, weights: u64) -> MemoryBudget {
         self.rule.budget(self.gpu, weights)
     }
 
@@ -53,21 +71,40 @@ impl Budget {
     }
 
     pub(crate) fn capacity(&self, weights: u64, models: &Models, scheduler: &Scheduler) -> EngineCapacity {
-        let mut contexts = BTreeMap::new();
-        for (model, _) in models.weights() {
-            let of_input = models.encoder_config(model).map_or(u32::MAX, |config| config.spec.max_tokens);
-            if let Some(context) = scheduler.usable_context(model) {
-                contexts.insert(model.clone(), context.min(of_input));
-            }
-        }
         EngineCapacity {
             budget: self.beside(weights),
             gpu_limit: self.gpu.map(|gpu| gpu.bytes),
             cached: scheduler.kv_allocated() - scheduler.kv_running() + scheduler.reserve(),
             peak: mlx_rs::memory::peak_memory().unwrap_or(0) as u64,
-            contexts,
+            contexts: contexts(self.usual(weights), models, scheduler),
         }
     }
+
+    /// The contexts that a share makes shorter; `None` with the whole budget.
+    pub(crate) fn limited_contexts(
+        &self,
+        weights: u64,
+        models: &Models,
+        scheduler: &Scheduler,
+    ) -> Option<Contexts> {
+        (self.percent < 100).then(|| {
+            let usual = contexts(self.usual(weights), models, scheduler);
+            let mut limited = contexts(self.beside(weights), models, scheduler);
+            limited.retain(|model, context| usual.get(model) > Some(context));
+            limited
+        })
+    }
+}
+
+fn contexts(budget: MemoryBudget, models: &Models, scheduler: &Scheduler) -> Contexts {
+    let mut contexts = BTreeMap::new();
+    for (model, _) in models.weights() {
+        let of_input = models.encoder_config(model).map_or(u32::MAX, |config| config.spec.max_tokens);
+        if let Some(context) = scheduler.context_within(model, budget.kv) {
+            contexts.insert(model.clone(), context.min(of_input));
+        }
+    }
+    contexts
 }
 
 /// Gives a budget, with the other knobs, to the scheduler and the models.
@@ -95,7 +132,7 @@ pub(crate) struct Room {
 impl Room {
     /// Checks that weights of this size leave room for a sequence.
     pub(crate) fn check(self, cost: RowCost, weights: u64) -> anyhow::Result<()> {
-        let Budget { rule, gpu } = self.budget;
+        let Budget { rule, gpu, .. } = self.budget;
         rule.check(gpu, cost, weights, self.loaded).map_err(anyhow::Error::msg)
     }
 
@@ -104,7 +141,7 @@ impl Room {
         if self.check(cost, weights).is_err() {
             return 0;
         }
-        usable_context(cost, self.budget.beside(weights + self.loaded).kv)
+        usable_context(cost, self.budget.usual(weights + self.loaded).kv)
     }
 }
 

@@ -182,7 +182,12 @@ impl Worker {
     }
 
     pub(super) fn send_capacity(&self) -> Result<(), Disconnected> {
-        let capacity = self.budget.capacity(self.weight_bytes(), &self.models, &self.scheduler);
+        let weights = self.weight_bytes();
+        if let Some(contexts) = self.budget.limited_contexts(weights, &self.models, &self.scheduler) {
+            self.events.send(EngineEvent::LimitedContexts(contexts))?;
+        }
+
+        let capacity = self.budget.capacity(weights, &self.models, &self.scheduler);
         self.events.send(EngineEvent::Capacity(capacity))
     }
 

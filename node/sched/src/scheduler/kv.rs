@@ -14,6 +14,12 @@ impl Scheduler {
         self.contexts.get(model).map(|trained| held.min(*trained))
     }
 
+    /// The usable context that a model would have with this many bytes of KV budget.
+    pub fn context_within(&self, model: &ModelName, budget: u64) -> Option<u32> {
+        let held = crate::kv_cache::usable_context(self.cache.cost(model), budget);
+        self.contexts.get(model).map(|trained| held.min(*trained))
+    }
+
     /// Number of a prompt's first tokens that are in the prefix cache.
     pub fn cached_prefix(&self, model: &ModelName, tokens: &[u32], caching: &Caching) -> u32 {
         self.cache.cached_prefix(caching.prompt(model, tokens))

@@ -22,7 +22,9 @@ impl Ingress {
         for (number, session) in self.nearest_coordinators().await {
             match pomona_dispatch::fetch_text(&session, model).await {
                 Ok(bundle) => return Some(bundle),
-                Err(error) => tracing::warn!(coordinator = number, %error, "failed to fetch the tokenizer"),
+                Err(error) => {
+                    tracing::warn!(coordinator = number, %error, lasting = true, "failed to fetch the tokenizer")
+                }
             }
         }
         None

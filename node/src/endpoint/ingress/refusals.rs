@@ -31,7 +31,7 @@ impl Refusals {
             return;
         }
         self.has_verdict |= target != IngressTarget::Here && !is_unplanned(&failure);
-        let is_full = matches!(failure, Failure::Overloaded { .. } | Failure::ContextExceeded { .. });
+        let is_full = matches!(failure, Failure::Overloaded { .. }) || failure.refuses_length();
         if (is_full || seek.is_optional()) && target != IngressTarget::Here {
             self.note_search(seek);
         }
@@ -55,7 +55,9 @@ impl Refusals {
     pub(super) fn into_failure(self) -> Option<Failure> {
         match self.soonest {
             // No coordinator has said that the cluster is too small as well.
-            Some(Failure::ContextExceeded { .. }) if self.is_coordinator_lost && self.searches.is_empty() => {
+            Some(failure)
+                if failure.refuses_length() && self.is_coordinator_lost && self.searches.is_empty() =>
+            {
                 Some(Failure::NodeLost)
             }
             soonest => soonest,

@@ -176,6 +176,7 @@ impl Adapter {
             | EngineCommand::MayTune(_)
             | EngineCommand::ReportSpeeds
             | EngineCommand::AgentPace(_)
+            | EngineCommand::MemoryShare(_)
             | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Slos(slos) => {

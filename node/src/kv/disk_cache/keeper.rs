@@ -122,10 +122,15 @@ impl Keeper {
             let allowed = Vec::from_iter(scopes.borrow_and_update().iter().copied());
             let stored = models.borrow_and_update().clone();
             let cutoff_s = settled_s().saturating_sub(self.bounds.max_age_s());
-            let swept =
-                tokio::task::spawn_blocking(move || sweep(&folder, &allowed, &stored, cutoff_s)).await;
+            let store_folder = store.folder().to_owned();
+            let swept = tokio::task::spawn_blocking(move || {
+                // On a disk that is not mounted every model looks removed too.
+                let stored = store_folder.is_dir().then_some(stored.as_slice());
+                sweep(&folder, &allowed, stored, cutoff_s)
+            });
+            let swept = swept.await;
             if let Ok(Err(error)) = swept {
-                tracing::error!(%error, "failed to delete blocks of the disk cache: check the disk");
+                tracing::error!(%error, lasting = true, "failed to delete blocks of the disk cache: check the disk");
             }
             tokio::select! {
                 Ok(()) = scopes.changed() => {}
@@ -137,9 +142,9 @@ impl Keeper {
 }
 
 /// Continues after an error, and returns the first one.
-fn sweep(folder: &Path, scopes: &[u64], models: &[ModelRecord], cutoff_s: u64) -> io::Result<()> {
+fn sweep(folder: &Path, scopes: &[u64], models: Option<&[ModelRecord]>, cutoff_s: u64) -> io::Result<()> {
     let of_keys = blocks::retain_scopes(folder, scopes).map(drop);
-    let of_models = retain_models(folder, models);
+    let of_models = models.map_or(Ok(()), |models| retain_models(folder, models));
     let of_age = blocks::expire(folder, cutoff_s).map(drop);
     of_keys.and(of_models).and(of_age)
 }

@@ -1,9 +1,12 @@
 //! Passes the engine's events, and its end, to the parts that they concern.
 
-use pomona_common::ModelName;
+use std::collections::BTreeMap;
+
+use pomona_common::failure::GpuRefusal;
 use pomona_common::machine::device_failure::DeviceFault;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{Failure, FinishReason, ModelName};
 use pomona_node_decide::reload::Remedy;
 
 use super::Actor;
@@ -62,6 +65,7 @@ impl Actor {
             }
             // The event that follows either publishes the view.
             EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
+            EngineEvent::LimitedContexts(contexts) => self.device_failures.on_limited_contexts(contexts),
             EngineEvent::Speeds(speeds) => self.status.on_speeds(speeds),
             EngineEvent::Serves(pid) => {
                 self.check_server();
@@ -97,20 +101,30 @@ impl Actor {
             .is_some_and(|loss| loss.fault() == DeviceFault::LostCompiler || loss.is_out_of_memory());
         let in_trial = self.ended_in_trial();
         let has_dropped_variant = !clears_variants && self.blame_variants(&exit);
-        let suspect = if in_trial || has_dropped_variant {
+        let mut suspect = if in_trial || has_dropped_variant {
             Suspect::Trial
         } else if self.models.is_loading_second() {
             Suspect::NewVersion
         } else {
             Suspect::Model(self.models.suspect(self.status.report(), true))
         };
-        if matches!(suspect, Suspect::Model(_)) {
-            self.engine.count_crash(&exit, loss.as_ref(), self.sequences.are_any_answering());
-        }
-        if let Suspect::Model(Some(model)) = suspect
-            && let Some(cause) = loss.as_ref().and_then(DeviceLoss::kill_cause).filter(|_| !exit.is_kill())
-        {
-            self.kills.on_lack_of_memory(model, cause);
+        let was_answering = self.sequences.are_any_answering();
+        if let Suspect::Model(model) = suspect {
+            self.engine.count_crash(&exit, loss.as_ref(), was_answering);
+
+            let is_due_to_request = match &loss {
+                Some(loss) => loss.is_due_to_request(was_answering),
+                None => {
+                    exit.memory_signal().is_some()
+                        && self.device_failures.blame_length(&self.sequences.running())
+                }
+            };
+            // The kills gate would take the model off this machine, although it serves everybody's shorter prompts.
+            let model = model.filter(|_| !is_due_to_request);
+            suspect = Suspect::Model(model);
+            if let Some(cause) = loss.as_ref().and_then(DeviceLoss::kill_cause).filter(|_| !exit.is_kill()) {
+                self.kills.on_lack_of_memory(model, cause);
+            }
         }
         let counted = self.kills.on_engine_exit(&exit, suspect);
         tracing::warn!(
@@ -122,8 +136,8 @@ impl Actor {
             "engine ended"
         );
 
+        self.device_failures.on_limited_contexts(BTreeMap::new());
         let limits = self.device_failures.gpu_limits();
-        self.settings.limit_memory(limits.memory, self.status.memory_use(), None, &self.shared.machine);
         self.status.on_engine_exit();
         self.models.on_engine_exit();
         self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
@@ -225,6 +239,27 @@ impl Actor {
             let slo = self.settings.interactive_slo();
             self.sequences.account(sequence, accounting, &slo, &self.shared.prompts);
         }
+        if let Some(failure) = self.refusal_by_limit(sequence, &event) {
+            event = GenerationEvent::Failed(failure);
+        }
         self.sequences.deliver(sequence, event, engine);
+    }
+
+    /// The failure that replaces an event in which the engine takes a smaller budget for the model's context.
+    fn refusal_by_limit(&self, sequence: u64, event: &GenerationEvent) -> Option<Failure> {
+        let request = self.sequences.request(sequence)?;
+        match event {
+            GenerationEvent::Failed(Failure::ContextExceeded { .. }) => self.refusal_of_length(request),
+            // A job can wait for the whole answer, and would otherwise keep the cut one.
+            GenerationEvent::Finished { reason: FinishReason::Length, accounting }
+                if request.hints.is_job_line && accounting.completion_tokens < request.max_tokens =>
+            {
+                let reached = accounting.prompt_tokens.saturating_add(accounting.completion_tokens);
+                let refusal = self.device_failures.gpu_limits().refusal_at(&request.model, reached)?;
+                // No GPU has failed at this line, so it must not count as a failed probe.
+                Some(Failure::GpuLimited(GpuRefusal { is_first: true, ..refusal }))
+            }
+            _ => None,
+        }
     }
 }

@@ -270,6 +270,13 @@ impl Loads {
         self.failed.retain(|model, _| self.reloading.contains(model));
     }
 
+    /// Lets a requested model be loaded again if its failure is old, and returns whether it was. Spoiled weights have
+    /// their own rule.
+    pub(super) fn forget_old_failure(&mut self, model: &ModelName) -> bool {
+        let is_old = self.failed_at.get(model).is_some_and(|at| at.elapsed() >= FAILURE_MEMORY);
+        is_old && !self.reloading.contains(model) && self.failed.remove(model).is_some()
+    }
+
     pub(super) fn forget_outdated_failures(&mut self) {
         let stored = self.stored();
         let is_unchanged = |model: &ModelName| {
@@ -289,5 +296,54 @@ impl Loads {
         view.loading.clone_from(&self.loading);
         view.failed.clone_from(&self.failed);
         view.failed_loads = self.failed_lately();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_cluster_config::Config;
+    use tokio::task::JoinSet;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    fn empty(folder: &std::path::Path, tasks: &mut JoinSet<()>) -> Loads {
+        let store = Store::open(folder.to_owned(), tasks, CancellationToken::new());
+        let config = Config::load("", &BTreeMap::<String, String>::new()).unwrap();
+        Loads::new(store, ModelSettings::new(&config))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_load_refuses_no_other_model_and_does_not_outlast_a_new_target() {
+        let (folder, mut tasks) = (tempfile::tempdir().unwrap(), JoinSet::new());
+        let mut loads = empty(folder.path(), &mut tasks);
+        let [failed, other] = ["a", "b"].map(|name| name.parse::<ModelName>().unwrap());
+
+        loads.on_failed(failed.clone(), "no memory".to_owned());
+        assert_eq!((loads.failure(&failed), loads.failure(&other)), (Some("no memory"), None));
+        assert!(!loads.is_untried(&failed) && loads.is_untried(&other));
+
+        loads.forget_failures();
+        assert!(loads.failure(&failed).is_none() && loads.is_untried(&failed));
+        assert_eq!(loads.failed_lately(), BTreeSet::from([failed]));
+
+        tokio::time::advance(FAILURE_MEMORY).await;
+        assert!(loads.failed_lately().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_tries_a_failed_load_again_after_some_minutes_but_no_spoiled_model() {
+        let (folder, mut tasks) = (tempfile::tempdir().unwrap(), JoinSet::new());
+        let mut loads = empty(folder.path(), &mut tasks);
+        let [failed, spoiled] = ["a", "b"].map(|name| name.parse::<ModelName>().unwrap());
+        loads.on_spoiled(&spoiled);
+        for model in [&failed, &spoiled] {
+            loads.on_failed(model.clone(), "no memory".to_owned());
+        }
+        assert!(!loads.forget_old_failure(&failed));
+
+        tokio::time::advance(FAILURE_MEMORY).await;
+        assert!(loads.forget_old_failure(&failed) && loads.is_untried(&failed));
+        assert!(!loads.forget_old_failure(&spoiled));
     }
 }

@@ -40,6 +40,9 @@ impl EngineNames {
             EngineEvent::Capacity(capacity) => {
                 self.split_off_second(&mut capacity.contexts);
             }
+            EngineEvent::LimitedContexts(contexts) => {
+                self.split_off_second(contexts);
+            }
             EngineEvent::Speeds(speeds) => {
                 self.split_off_second(speeds);
             }

@@ -1,12 +1,13 @@
 //! Findings about what runs on this machine, and about the states of the cluster's nodes.
 
-use pomona_admin::attention::cluster::CONFIRM_REMOVAL;
+use pomona_admin::attention::cluster::{CONFIRM_REMOVAL, own_removal};
 use pomona_admin::attention::machines::of_state;
 use pomona_admin::node_state::engine_crashes;
 use pomona_admin::shell_word;
 use pomona_admin::status::NodeStatus;
 use pomona_common::StateFolder;
 use pomona_coordinator::COPY_REMEDY;
+use pomona_link::coordinator_credentials::RemovalState;
 
 use super::{COORDINATOR_HERE, Finding, Level, finding};
 use crate::inspect::doctor::facts::Facts;
@@ -16,13 +17,21 @@ const NODE: &str = "node";
 /// A part of Pomona that this machine has, and that does not work for the cluster.
 pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     let start = format!("start it with `{}`", facts.setup.start_command());
-    if facts.has_removed_coordinator {
-        let remedy = facts.setup.removed_coordinator_remedy();
-        return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
-    }
-    if facts.has_removal_notice {
-        let found = "another coordinator says that it was removed, so it refuses all requests";
-        return Some(finding(Level::Bad, COORDINATOR_HERE, found, CONFIRM_REMOVAL));
+    match facts.removal {
+        RemovalState::Removed => {
+            let remedy = facts.setup.removed_coordinator_remedy();
+            return Some(finding(Level::Bad, COORDINATOR_HERE, "it was removed from the cluster", remedy));
+        }
+        RemovalState::ToldBy(_) => {
+            let found = "another coordinator says that it was removed, so it refuses all requests";
+            let remedy = facts
+                .status
+                .as_ref()
+                .and_then(|status| own_removal(status.as_ref().ok()?))
+                .map_or(CONFIRM_REMOVAL.into(), |item| item.remedy);
+            return Some(finding(Level::Bad, COORDINATOR_HERE, found, remedy));
+        }
+        RemovalState::Member => {}
     }
     if let Some(address) = facts.original_coordinator {
         let found = format!("it did not start, as its state folder is a copy of the one at {address}");

@@ -2,6 +2,7 @@
 
 use pomona_common::MachineRole;
 use pomona_common::machine::awake::Duties;
+use pomona_link::coordinator_credentials::RemovalState;
 
 use super::{Finding, Level, finding, good};
 use crate::inspect::doctor::facts::{Facts, SleepPrevention};
@@ -59,7 +60,7 @@ fn duties(facts: &Facts) -> Duties {
     let is_open = facts.ports.iter().any(|(_, address, _)| !address.ip().is_loopback());
     Duties {
         role: own.map(|own| own.role),
-        is_coordinator: facts.is_coordinator && !facts.has_removed_coordinator,
+        is_coordinator: facts.is_coordinator && facts.removal != RemovalState::Removed,
         is_shared: facts.is_plain_node() || has_others || is_open,
         has_work: false,
     }

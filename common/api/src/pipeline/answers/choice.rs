@@ -1,12 +1,12 @@
 //! The state of one of a request's answers: its tokens become deltas until something cuts it.
 
 use futures_util::stream::AbortHandle;
+use pomona_common::failure::AnswerFault;
 use pomona_common::{Accounting, Energy, Failure, Request, Reuse};
 use pomona_text::{AnswerText, ModelText};
 use tokio::time::Instant;
 
 use crate::backend::stop_handle::StopHandle;
-use crate::http::error::{FORBIDDEN_CALL, NO_ANSWER};
 use crate::pipeline::answers::check::AnswerCheck;
 use crate::pipeline::answers::continuation::Continuation;
 use crate::pipeline::answers::reader::{Delta, Piece, Reader};
@@ -174,10 +174,10 @@ impl Choice {
     /// Checks an answer that the model has ended. Agents take an empty one for the end of their task.
     pub(crate) fn check_answer(&mut self, output: Option<&Output>) -> Result<(), Failure> {
         if self.reader.has_only_dropped_calls() {
-            return Err(Failure::internal(FORBIDDEN_CALL));
+            return Err(Failure::BadAnswer(AnswerFault::ForbiddenCall));
         }
         if self.owes_answer {
-            return Err(Failure::internal(NO_ANSWER));
+            return Err(Failure::BadAnswer(AnswerFault::OnlyReasoning));
         }
         match (self.check.take(), output) {
             (Some(check), Some(output)) => check.finish(output),

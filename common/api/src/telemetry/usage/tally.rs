@@ -15,7 +15,7 @@ use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
 use crate::access::{KeyReservation, LineSink};
 use crate::http::error;
 use crate::telemetry::ingress_stats::{Budget, IngressStats};
-use crate::telemetry::outcome::{PendingOutcome, outcome_of};
+use crate::telemetry::outcome::PendingOutcome;
 
 /// Data of the request.
 #[derive(Debug, Clone)]
@@ -201,7 +201,7 @@ impl Tally {
             missed.extend(is_missed.then_some(budget));
         }
         let (outcome, code) = match &progress.failed {
-            Some(failure) => (outcome_of(failure), error::code(failure)),
+            Some(failure) => (error::outcome_of(failure), error::code(failure)),
             None if is_whole => (RequestOutcome::Finished, "finished"),
             None => (RequestOutcome::Left, "left"),
         };
