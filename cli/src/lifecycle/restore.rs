@@ -327,8 +327,9 @@ mod tests {
 
         let (left, damaged) = (files(&config.state)?, folder.path().join("damaged"));
         let mut bytes = fs::read(&file)?;
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 0xff;
+        let mut archive = ZipArchive::new(File::open(&file)?)?;
+        let last = archive.by_index(archive.len() - 1)?;
+        bytes[(last.data_start().context("no data")? + last.compressed_size() / 2) as usize] ^= 0xff;
         fs::write(&damaged, bytes)?;
         assert!(restore((&config, None), &damaged, true).is_err());
         assert_eq!(files(&config.state)?, left, "a refused restore changes nothing");

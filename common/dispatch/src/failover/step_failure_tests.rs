@@ -149,8 +149,14 @@ async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hopeless_prompt_ends_engines_on_two_nodes_at_most_and_gets_the_error_at_which_agents_compact() {
-    let too_long = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 900, context: 800 });
-    assert_eq!(answer(&[Node::Hopeless]).await, (vec![], too_long.clone(), vec![0]));
+    let (tokens, too_long, asked) = answer(&[Node::Hopeless]).await;
+    assert_eq!((tokens, asked), (vec![], vec![0]));
+    assert!(matches!(
+        too_long,
+        GenerationEvent::Failed(Failure::GpuLimited(refusal))
+            if refusal.should_shorten && (refusal.tokens, refusal.limit) == (900, 800)
+    ));
+
     assert_eq!(answer(&[Node::Hopeless; 4]).await, (vec![], too_long, vec![0, 1]));
     assert_eq!(answer(&[Node::Hopeless, Node::Healthy]).await.1, finished());
 }
