@@ -43,7 +43,7 @@ def short_requests_outlive_killed_ones(product: Product) -> str:
     with serving(product, **WATCHDOG) as node:
         for prompt in (LONG_PROMPT, LONG_PROMPT, [3, *LONG_PROMPT]):
             error = refusal(node, prompt)
-            assert "context_length_exceeded" in error, error
+            assert "status 503" in error and "gpu_limited" in error, error
             assert node.log().count("engine ended") == ATTEMPTS, node.log().count("engine ended")
             assert "crashing" not in node.command("status")
 

@@ -19,7 +19,8 @@ const MEMORY_LIMIT_DURATION: Duration = Duration::from_secs(30 * 60);
 /// Limits are kept after their expiry, so that a recurrence is noticed.
 #[derive(Debug, Clone, Default)]
 pub struct GpuBackoff {
-    lengths: BTreeMap<ModelName, RefusedLength>,
+    /// By model, and by whether the length was unproven: one long prompt's history must not count against the others.
+    lengths: BTreeMap<(ModelName, bool), RefusedLength>,
     memory: Option<SmallerBudget>,
     /// Tokens of each model's longest finished sequence.
     longest_answered: BTreeMap<ModelName, u32>,
@@ -38,6 +39,8 @@ struct SmallerBudget {
     step: usize,
     until: Duration,
     is_first: bool,
+    /// Length of the sequence that lacked memory first.
+    tokens: u32,
 }
 
 impl GpuBackoff {
@@ -46,14 +49,15 @@ impl GpuBackoff {
         self.lengths.retain(|_, refused| now < refused.until + RECURRENCE_WINDOW);
 
         let lasting = |lasts: Duration| RefusedLength { tokens, lasts, until: now + lasts };
-        let refused = match self.lengths.get(model) {
+        let key = (model.clone(), self.is_unproven(model, tokens));
+        let refused = match self.lengths.get(&key) {
             Some(before) if now < before.until => {
                 RefusedLength { tokens: tokens.min(before.tokens), ..*before }
             }
             Some(before) => lasting(MAX_REFUSAL.min(2 * before.lasts)),
             None => lasting(INITIAL_REFUSAL),
         };
-        self.lengths.insert(model.clone(), refused);
+        self.lengths.insert(key, refused);
     }
 
     /// Admits a length again that an answer has reached. After a limit's expiry, that shows that its cause has passed.
@@ -61,11 +65,14 @@ impl GpuBackoff {
         let longest = self.longest_answered.entry(model.clone()).or_default();
         *longest = tokens.max(*longest);
 
-        match self.lengths.get_mut(model).filter(|refused| refused.tokens <= tokens) {
-            Some(refused) if now < refused.until => refused.tokens = tokens.saturating_add(1),
-            Some(_) => drop(self.lengths.remove(model)),
-            None => {}
-        }
+        self.memory.take_if(|memory| now >= memory.until && memory.tokens <= tokens);
+        self.lengths.retain(|(of, _), refused| {
+            let is_reached = of == model && refused.tokens <= tokens;
+            if is_reached {
+                refused.tokens = tokens.saturating_add(1);
+            }
+            !is_reached || now < refused.until
+        });
     }
 
     /// Whether a sequence is longer than agents' usual prompts, and than all that have succeeded here.
@@ -73,8 +80,8 @@ impl GpuBackoff {
         tokens >= USUAL_PROMPT_TOKENS && self.longest_answered.get(model) < Some(&tokens)
     }
 
-    /// Makes the memory budget a step smaller.
-    pub fn note_lack_of_memory(&mut self, now: Duration) {
+    /// Makes the memory budget a step smaller. `tokens` is the length of the longest sequence that ran.
+    pub fn note_lack_of_memory(&mut self, tokens: u32, now: Duration) {
         self.memory = Some(match self.memory {
             Some(before) if now < before.until => {
                 SmallerBudget { step: (before.step + 1).min(MEMORY_PERCENTS.len() - 1), ..before }
@@ -83,6 +90,7 @@ impl GpuBackoff {
                 step: 0,
                 until: now + MEMORY_LIMIT_DURATION,
                 is_first: before.is_none_or(|before| now >= before.until + RECURRENCE_WINDOW),
+                tokens,
             },
         });
     }
@@ -95,10 +103,11 @@ impl GpuBackoff {
             (model.clone(), LengthLimit { tokens, left_s, is_first, longest_answered })
         };
 
-        let lengths = self.lengths.iter().filter_map(|(model, refused)| {
+        // Of a model's two limits the later entry counts, which is the one at the shorter length.
+        let lengths = self.lengths.iter().rev().filter_map(|((model, _), refused)| {
             Some(entry(model, refused.tokens, left_s(refused.until)?, refused.lasts == INITIAL_REFUSAL))
         });
-        let memory = self.memory.and_then(|SmallerBudget { step, until, is_first }| {
+        let memory = self.memory.and_then(|SmallerBudget { step, until, is_first, .. }| {
             let left_s = left_s(until)?;
             let lengths =
                 limited_contexts.iter().map(|(model, tokens)| entry(model, *tokens, left_s, is_first));
@@ -153,7 +162,7 @@ mod tests {
         let mut backoff = GpuBackoff::default();
         for (at, tokens) in [(0, 3000), (0, 900), (1, 520), (4, 2000)] {
             backoff.refuse_length(&model(), tokens, minutes(at));
-            backoff.note_lack_of_memory(minutes(at));
+            backoff.note_lack_of_memory(30_000, minutes(at));
         }
 
         assert_eq!(refusal(&backoff, 4), Some((520, 1, true)));
@@ -184,6 +193,33 @@ mod tests {
     }
 
     #[test]
+    fn a_passing_fault_does_not_inherit_the_recurred_limit_of_a_long_prompt() {
+        for tokens in [512, 30_000] {
+            let mut backoff = GpuBackoff::default();
+            backoff.note_success(&model(), 40_000, minutes(0));
+            for at in [0, 5, 15] {
+                backoff.refuse_length(&model(), 100_000, minutes(at));
+            }
+            backoff.refuse_length(&model(), tokens, minutes(16));
+
+            assert_eq!(refusal(&backoff, 16), Some((tokens, 5, true)));
+            assert_eq!(refusal(&backoff, 21), Some((100_000, 14, false)));
+        }
+    }
+
+    #[test]
+    fn a_lack_of_memory_after_a_success_at_that_length_is_a_new_event() {
+        for (reached, at, is_first) in [(29_999, 31, false), (30_000, 29, false), (30_000, 31, true)] {
+            let mut backoff = GpuBackoff::default();
+            backoff.note_lack_of_memory(30_000, minutes(0));
+            backoff.note_success(&model(), reached, minutes(at));
+            backoff.note_lack_of_memory(30_000, minutes(32));
+
+            assert_eq!(limits(&backoff, 32).memory.unwrap().lengths[&model()].is_first, is_first);
+        }
+    }
+
+    #[test]
     fn only_a_length_beyond_the_usual_and_the_answered_ones_is_unproven() {
         let mut backoff = GpuBackoff::default();
         assert_eq!([15_999, 16_000].map(|tokens| backoff.is_unproven(&model(), tokens)), [false, true]);
@@ -196,7 +232,7 @@ mod tests {
     fn the_memory_budget_shrinks_to_a_floor_and_returns() {
         let mut backoff = GpuBackoff::default();
         let seen = [0, 1, 2, 3, 33, 200].map(|at| {
-            backoff.note_lack_of_memory(minutes(at));
+            backoff.note_lack_of_memory(30_000, minutes(at));
             let memory = limits(&backoff, at).memory.unwrap();
             (memory.percent, memory.lengths[&model()].is_first)
         });

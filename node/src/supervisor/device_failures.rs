@@ -70,7 +70,7 @@ impl DeviceFailures {
         let is_explained =
             running.iter().any(|one| self.backoff.is_unproven(&one.request.model, one.request.length()));
         if is_explained {
-            self.backoff.note_lack_of_memory(now());
+            self.backoff.note_lack_of_memory(longest(running), now());
         }
         is_explained
     }
@@ -110,8 +110,12 @@ impl DeviceFailures {
         loss.is_repeat = suspects.iter().any(|id| self.short_of_memory.contains(id));
 
         self.short_of_memory = suspects;
-        self.backoff.note_lack_of_memory(now());
+        self.backoff.note_lack_of_memory(longest(running), now());
     }
+}
+
+fn longest(running: &[RunningSequence<'_>]) -> u32 {
+    running.iter().map(|one| one.request.length()).max().unwrap_or(0)
 }
 
 /// Includes sleep: the cause of a limit has passed when a laptop wakes the next morning.

@@ -35,6 +35,8 @@ pub(super) struct LineRefusal {
     pub(super) is_first: bool,
     /// Whether an engine had the line.
     pub(super) has_run: bool,
+    /// Whether the GPU failed at this very line. A smaller budget may also have cut its answer.
+    pub(super) has_ended_engine: bool,
 }
 
 impl GpuWaits {
@@ -42,7 +44,7 @@ impl GpuWaits {
     pub(super) fn keep(&mut self, line: Line, refusal: LineRefusal, now: Duration) -> bool {
         let wait = self.0.entry(line.model).or_default();
         let is_probe = wait.probe == Some(line.index);
-        if is_probe && refusal.has_run && !refusal.is_first {
+        if is_probe && refusal.has_ended_engine && !refusal.is_first {
             wait.failed_from = Some(refusal.tokens);
         }
         // The waiting lines follow a probe that ends, and get their own errors from the limit.
@@ -100,7 +102,7 @@ mod tests {
     const LENGTHS: [u32; 3] = [900, 700, 800];
 
     fn refusal(line: Line, is_first: bool, has_run: bool) -> LineRefusal {
-        LineRefusal { tokens: LENGTHS[line.index as usize], is_first, has_run }
+        LineRefusal { tokens: LENGTHS[line.index as usize], is_first, has_run, has_ended_engine: has_run }
     }
 
     /// All lines have ended an engine, and the returned probe is under way.
@@ -138,6 +140,15 @@ mod tests {
         assert!(waits.keep(probe, refusal(probe, true, true), PROBE_INTERVAL));
 
         assert!(waits.take_probes(PAUSE_AFTER_RUN).is_empty());
+        assert_eq!(waits.take_probes(PROBE_INTERVAL + PAUSE_AFTER_RUN), [probe]);
+    }
+
+    #[test]
+    fn a_probe_whose_answer_a_recurred_limit_cuts_fails_no_line() {
+        let (mut waits, probe) = probing(true);
+        let cut = LineRefusal { has_ended_engine: false, ..refusal(probe, false, true) };
+
+        assert!(waits.keep(probe, cut, PROBE_INTERVAL));
         assert_eq!(waits.take_probes(PROBE_INTERVAL + PAUSE_AFTER_RUN), [probe]);
     }
 

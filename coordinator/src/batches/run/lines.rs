@@ -224,7 +224,7 @@ impl Lines {
                     self.queue.on_done(line);
                     // A GPU may fail at a prompt before its engine has said anything.
                     let has_run = attempt.has_started || has_ended_engine;
-                    let refusal = LineRefusal { tokens, is_first, has_run };
+                    let refusal = LineRefusal { tokens, is_first, has_run, has_ended_engine };
                     (!self.gpu_waits.keep(line, refusal, now)).then_some(result)
                 }
                 RetryCause::Interrupted => (!self.queue.on_interrupted(line, now)).then_some(result),

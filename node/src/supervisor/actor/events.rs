@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::failure::GpuRefusal;
 use pomona_common::machine::device_failure::DeviceFault;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::protocol::generation::GenerationEvent;
@@ -255,9 +254,7 @@ impl Actor {
                 if request.hints.is_job_line && accounting.completion_tokens < request.max_tokens =>
             {
                 let reached = accounting.prompt_tokens.saturating_add(accounting.completion_tokens);
-                let refusal = self.device_failures.gpu_limits().refusal_at(&request.model, reached)?;
-                // No GPU has failed at this line, so it must not count as a failed probe.
-                Some(Failure::GpuLimited(GpuRefusal { is_first: true, ..refusal }))
+                self.device_failures.gpu_limits().refusal_at(&request.model, reached).map(Failure::GpuLimited)
             }
             _ => None,
         }
