@@ -58,8 +58,8 @@ pub struct CoordinatorStatus {
     pub stored_version: Option<u16>,
     /// Why it has stopped writing, if it has and tells so.
     pub stopped: Option<String>,
-    /// Whether it refuses all requests, because it takes itself for removed. `None` for the answering one, and unless it
-    /// is connected and tells so.
+    /// Whether the coordinator refuses all requests, because it takes itself for removed. `None` for the answering
+    /// coordinator, and for any that is not connected or is too old to say.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired: Option<bool>,
     /// The coordinator whose notice has retired it.

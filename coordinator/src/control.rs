@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use pomona_api::Backend;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol_versions::FACTS_SINCE;
@@ -55,7 +56,7 @@ pub(crate) async fn serve(
     let refused = || refusal(&backend.replica, id, session.peer().key);
     // A node that only measures the line, or checks its membership, sends no hello.
     let hello = tokio::select! {
-        hello = tokio::time::timeout(HELLO_TIMEOUT, accept_hello(&session)) => match hello {
+        hello = tokio::time::timeout(HELLO_TIMEOUT, accept_hello(&session, &backend.replica, peers)) => match hello {
             Ok(Ok(hello)) => Ok(hello),
             Ok(Err(error)) => {
                 follow_referral(&session, id, &backend.replica, peers);
@@ -294,9 +295,26 @@ fn facts_of_older_node(state: &ClusterState, id: NodeId, report: &NodeReport) ->
 }
 
 /// Accepts a node's control stream and its hello.
-async fn accept_hello(session: &Session) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
-    let (send, mut receive) = session.accept().await?;
-    match receive.expect(HELLO_TIMEOUT).await? {
+///
+/// A node that knows this coordinator as removed first asks for its quorum, with facts on a stream of their own.
+async fn accept_hello(
+    session: &Session,
+    replica: &Replica,
+    peers: &Peers,
+) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
+    let (mut send, mut receive) = session.accept().await?;
+    let mut first = receive.expect(HELLO_TIMEOUT).await?;
+    if matches!(first, NodeMessage::Facts(_)) {
+        let removed = RemovedCoordinators { epoch: replica.known().epoch, ..RemovedCoordinators::default() };
+        let facts =
+            CoordinatorFacts { removed, quorum: peers.quorum(replica), ..CoordinatorFacts::default() };
+        send.send(&CoordinatorMessage::Facts(Box::new(facts))).await?;
+
+        (send, receive) = session.accept().await?;
+        first = receive.expect(HELLO_TIMEOUT).await?;
+    }
+
+    match first {
         NodeMessage::Hello { name, version, instance, models } => {
             let hello = Hello { name, version, instance, models };
             Ok((hello, send, receive))

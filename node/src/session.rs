@@ -3,6 +3,7 @@
 
 mod paths;
 pub(crate) mod reconnect;
+mod removed;
 pub(crate) mod requests;
 pub(crate) mod saved_instructions;
 pub(crate) mod store_requests;
@@ -141,10 +142,7 @@ impl SessionContext {
         identity: Identity,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
-        if session.peer().role.coordinator().is_some_and(|number| coordinators.is_removed(number)) {
-            coordinators.refuse(&session);
-            return Err(LinkError::Closed(REMOVED.into()));
-        }
+        let rebuttal = removed::admit(&session, coordinators).await?;
 
         // Per session: its coordinator does not know of renewals by others.
         let renewed = self.credentials.are_fresh().then(pomona_clocks::wall);
@@ -160,6 +158,9 @@ impl SessionContext {
         };
         coordinators.answered(address, &session);
         live.mark_accepted(&session);
+        if let Some(facts) = rebuttal {
+            coordinators.return_to(session.peer().role, facts);
+        }
         self.send_initial_state(&mut control.send, coordinators).await?;
         tracing::info!(%address, coordinator = %session.peer().role, version, "session with coordinator");
         self.serve((&session, &mut live), &mut control, &identity, renewed, coordinators).await

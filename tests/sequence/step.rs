@@ -60,7 +60,7 @@ pub(crate) enum Kind {
     SignalCommand,
     /// A machine's GPU runs out of memory at one long prompt, and works again.
     FailGpu,
-    /// A coordinator's backup is recovered where it reaches nobody, and that copy then meets the cluster.
+    /// A coordinator's backup is recovered without a network, and that copy then connects to the cluster.
     RecoveredCopy,
 }
 

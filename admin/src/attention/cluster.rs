@@ -53,7 +53,8 @@ fn remedy_at(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>, 
     match coordinators.iter().find(|one| Some(one.number) == by) {
         Some(CoordinatorStatus { number, name, .. }) => format!(
             "stop the recovered copy of coordinator {number}, and start the real one on {name}; if that is lost, run \
-             `pomona coordinator remove {number}` {place}. To follow the recovered one instead, stop all others"
+             `pomona coordinator remove {number}` {place}, and `pomona node connect --forget-removals` on each node. To \
+             follow the recovered one instead, stop all others"
         ),
         None => format!(
             "start all other coordinators, and then run `pomona coordinator remove {retired}` {place}"

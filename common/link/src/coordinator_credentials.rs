@@ -96,7 +96,7 @@ pub enum RemovalState {
     Member,
     /// Only the coordinator with this number says that it was removed.
     ToldBy(u64),
-    /// Its own state or an operator confirms the removal.
+    /// The coordinator's own state or an operator confirms the removal.
     Removed,
 }
 

@@ -51,13 +51,17 @@ pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
 /// Whether the state may ever have been set back.
 pub(crate) fn was_restored(replica: &Replica) -> bool {
     // In this order: the marker goes only after the epoch is committed.
-    replica.folder().join(DUE_MARKER).exists() || replica.known().epoch > 0
+    is_due(replica) || replica.known().epoch > 0
+}
+
+/// Whether this coordinator was restored, and the cluster has not begun the new epoch yet.
+pub(crate) fn is_due(replica: &Replica) -> bool {
+    replica.folder().join(DUE_MARKER).exists()
 }
 
 /// Whether machines that joined after the backup may still be about to return.
 pub(crate) fn is_just_restored(replica: &Replica) -> bool {
-    replica.folder().join(DUE_MARKER).exists()
-        || pomona_clocks::wall_s().abs_diff(replica.known().epoch) < RETURN_S
+    is_due(replica) || pomona_clocks::wall_s().abs_diff(replica.known().epoch) < RETURN_S
 }
 
 /// Commits an epoch that is due, as soon as there is a leader.

@@ -6,6 +6,7 @@ use pomona_common::limits;
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_decide::{Admits, Command, Reply};
 use pomona_link::{Joining, Proofs, join};
+use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 
 use crate::membership::certificate::certify;
@@ -38,6 +39,16 @@ pub(crate) async fn serve(joining: Joining, admission: &Admission, joins: &Semap
     }
 }
 
+/// The error is the reason for the joining machine.
+async fn write(replica: &Replica, command: Command) -> Result<(), String> {
+    match replica.write(command).await {
+        // Unchanged: the answer to an earlier try of the same machine was lost.
+        Ok(Reply::Done | Reply::Unchanged) => Ok(()),
+        Ok(Reply::Refused(why)) => Err(why),
+        Err(error) => Err(format!("the cluster cannot write now, try again: {error}")),
+    }
+}
+
 async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -> JoinAnswer {
     let Admission { replica, authority, .. } = admission;
     let refused = |why: &str| JoinAnswer::Refused(why.to_owned());
@@ -49,6 +60,9 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
             "the coordinator at this address was removed from the cluster: give another with --coordinator",
         );
     }
+
+    // Before the state is read: the epoch may begin in between.
+    let due_epoch = epoch::is_due(replica).then(wall_s);
     // The token may have been made, used or revoked at another coordinator a moment ago.
     let state = match replica.read().await {
         Ok(state) => state,
@@ -61,13 +75,12 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
             "this token is not open here: it was used, revoked, has expired, or is damaged; create another with `pomona token create`",
         );
     };
-    let last = epoch::last_number_before(state.epoch);
+    let last = epoch::last_number_before(state.epoch.max(due_epoch.unwrap_or(0)));
     if token.admits == Admits::Coordinator
         && last > state.last_coordinator
-        // A cluster with an older coordinator refuses the command, and counts on as that version does.
-        && let Err(error) = replica.write(Command::SkipCoordinatorNumbers { last }).await
+        && let Err(why) = write(replica, Command::SkipCoordinatorNumbers { last }).await
     {
-        return refused(&format!("the cluster cannot write now, try again: {error}"));
+        return JoinAnswer::Refused(why);
     }
 
     let key = join::fingerprint_of(&request.public_key);
@@ -79,12 +92,10 @@ async fn answer(request: &JoinRequest, proofs: &Proofs, admission: &Admission) -
         approved: !admission.approve_manually,
         now_s: wall_s(),
     };
-    match replica.write(command).await {
-        // Unchanged: the answer to an earlier try of the same machine was lost.
-        Ok(Reply::Done | Reply::Unchanged) => {}
-        Ok(Reply::Refused(why)) => return JoinAnswer::Refused(why),
-        Err(error) => return refused(&format!("the cluster cannot write now, try again: {error}")),
+    if let Err(why) = write(replica, command).await {
+        return JoinAnswer::Refused(why);
     }
+
     let state = replica.known();
     let answer = match token.admits {
         Admits::Node(_) => certify(authority, &state, request.node, &request.public_key)

@@ -103,7 +103,7 @@ impl Snapshot {
         self.facts.gpu_limits.bounded(model, self.usable_context(model))
     }
 
-    /// Its refusal of a request that exceeds the [admitted context](Self::admitted_context).
+    /// The node's refusal of a request that exceeds the [admitted context](Self::admitted_context).
     pub(crate) fn refusal_of_length(&self, request: &Request) -> Option<Failure> {
         self.facts.gpu_limits.refusal(request, self.usable_context(&request.model))
     }

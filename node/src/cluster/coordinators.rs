@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal};
 use pomona_link::dial_back::Caller;
@@ -311,6 +311,25 @@ impl Coordinators {
             self.0.facts.lock().insert(number, facts);
             self.review_removals();
         }
+    }
+
+    /// Whether the facts of a coordinator that is known as removed show a connected one to be a recovered copy.
+    pub(crate) fn is_rebutted(&self, number: u64, said: &CoordinatorFacts) -> bool {
+        let mut facts = self.0.facts.lock().clone();
+        facts.insert(number, said.clone());
+
+        let copies = RemovedCoordinators::default().review(&facts).connected;
+        copies.iter().any(|copy| said.quorum.contains(copy))
+    }
+
+    /// Replaces a copy's notices by those of the coordinator that has rebutted them.
+    pub(crate) fn return_to(&self, peer: Role, said: CoordinatorFacts) {
+        let mut facts = self.0.facts.lock();
+        self.0.removals.send_modify(|removals| removals.replace(said.removed.clone()));
+        facts.extend(peer.coordinator().map(|number| (number, said)));
+        drop(facts);
+
+        self.review_removals();
     }
 
     fn review_removals(&self) {

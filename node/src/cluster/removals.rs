@@ -54,14 +54,25 @@ impl Removals {
         let copies = self.known.removed.review(connected);
         self.known.copy_epoch = copies.epoch.max(before.copy_epoch);
 
-        if let Some(file) = self.file.as_ref().filter(|_| self.known != before) {
+        if self.known != before {
+            self.save();
+        }
+        copies.connected
+    }
+
+    pub(crate) fn replace(&mut self, removed: RemovedCoordinators) {
+        self.known.removed = removed;
+        self.save();
+    }
+
+    fn save(&mut self) {
+        if let Some(file) = &self.file {
             let written = write_json(file, &self.known);
             self.is_saved = written.is_ok();
             if let Err(error) = written {
                 tracing::error!(%error, "failed to save the list of removed coordinators: check the disk");
             }
         }
-        copies.connected
     }
 
     /// Empties the list if [`forget_removals`] has deleted its file, and returns whether it did.

@@ -109,6 +109,27 @@ fn a_copys_notices_lapse_at_coordinators_and_nodes_when_the_real_one_returns() {
 }
 
 #[test]
+fn a_node_leaves_a_copy_that_keeps_running_beside_the_real_cluster() {
+    let mut real = three();
+    let node = operators_node(&real[0]);
+    let key = create_key(&real[0], "leaver", &[]);
+    let mut copy = recovered_copy(&mut real);
+    copy.start_coordinator();
+    // On a LAN, the node finds both over mDNS.
+    node.json(&["node", "connect", &copy.quic(), &real[1].quic()]);
+    await_refusal_by(&node, 2);
+    await_status("the node has the copy's keys", node.node, &key, 200);
+
+    real.iter_mut().for_each(Machine::start_coordinator);
+    eventually("the key is revoked", SOON, || real[1].pomona(&["key", "revoke", "leaver"]).0);
+
+    await_status("the node refuses the revoked key", node.node, &key, 401);
+    eventually("the node follows the real cluster", SOON, || {
+        !refuses(&node, 2) && voters(&node) == [1, 2, 3]
+    });
+}
+
+#[test]
 fn a_retired_coordinators_remedy_keeps_the_quorum_of_the_others() {
     let mut real = three();
     let key = create_key(&real[0], "team", &[]);
