@@ -114,22 +114,25 @@ def finish_canary(node: Node) -> None:
 
 
 def mlx_lm(product: Product, title: str, mac: Mac, context: int) -> Side:
+    sizes = (context, MEASURED_TURN_TOKENS, SHORT_ANSWER_TOKENS + DECODE_STEPS)
+    (start, end, *tokens), log = run_peer(product, mac, "peer.py", [title, *map(str, sizes)])
+    return Side(log[start:end], log[end : tokens[SHORT_ANSWER_TOKENS - 1]], log[end : tokens[-1]])
+
+
+def run_peer(product: Product, mac: Mac, script: str, arguments: list[str]) -> tuple[list[int], list[Evaluation]]:
+    """Runs a script of this folder on the device. Returns the positions in the log that it prints, and the log."""
     core = importlib.util.find_spec("mlx.core")
     assert core and core.origin, "the comparison needs the packages of xtask/mlx/oracle.txt"
     # Python loads MLX too late for the device's symbols, and keeps them private.
     preloads = preloading(product.libraries.device, Path(core.origin).parent / "lib/libmlx.so")
-    sizes = (context, MEASURED_TURN_TOKENS, SHORT_ANSWER_TOKENS + DECODE_STEPS)
 
     with tempfile.TemporaryDirectory(prefix="real-size-") as folder:
         device = Device(mac, Path(folder))
         peer = subprocess.run(
-            [sys.executable, "-B", Path(__file__).with_name("peer.py"), title, *map(str, sizes)],
+            [sys.executable, "-B", Path(__file__).with_name(script), *arguments],
             env=os.environ | device.variables | preloads,
             stdout=subprocess.PIPE,
             timeout=PATIENCE_S,
             check=True,
         )
-        log = device.take_evaluations()
-
-    start, end, *tokens = json.loads(peer.stdout.splitlines()[-1])
-    return Side(log[start:end], log[end : tokens[SHORT_ANSWER_TOKENS - 1]], log[end : tokens[-1]])
+        return json.loads(peer.stdout.splitlines()[-1]), device.take_evaluations()

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import tempfile
 import time
@@ -153,6 +154,35 @@ class Node:
         finally:
             self._process.kill()
 
+    @contextlib.contextmanager
+    def engine_held(self) -> Iterator[None]:
+        """Stops the engine meanwhile. Its clock runs fast, so requests that are sent together would arrive far apart."""
+        assert self._process, "the node has not started"
+        (engine,) = (child for child in children_of(self._process.pid) if is_engine(child))
+        os.kill(engine, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(engine, signal.SIGCONT)
+
+    @contextlib.contextmanager
+    def on_battery(self) -> Iterator[None]:
+        path = self.folder / "readings.json"
+        before = path.read_text()
+        path.write_text(json.dumps(json.loads(before) | {"on_battery": True}))
+        yield
+        path.write_text(before)
+
+    def batch_slots(self) -> int:
+        """Returns what the engine has reported last."""
+        (own,) = json.loads(self.command("--json", "nodes"))
+        return own["report"]["engine"]["knobs"]["batch"]["max_slots"]
+
+    def metric(self, name: str) -> float:
+        """Returns the sum over all its labels."""
+        with self.open("/metrics") as response:
+            return sum(map(float, re.findall(rf"^{name}{{.*}} (\S+)$", response.read().decode(), re.MULTILINE)))
+
     def log(self) -> str:
         path = self.folder / "node.log"
         return path.read_text(errors="replace") if path.exists() else ""
@@ -215,6 +245,20 @@ class Node:
                 raise TooLargeError(str(error)) from error
             return False
         return True
+
+
+def children_of(process: int) -> Iterator[int]:
+    for thread in Path(f"/proc/{process}/task").iterdir():
+        # The thread may have ended.
+        with contextlib.suppress(OSError):
+            yield from map(int, (thread / "children").read_text().split())
+
+
+def is_engine(process: int) -> bool:
+    try:
+        return Path(f"/proc/{process}/cmdline").read_text().endswith("pomona-engine\0")
+    except OSError:
+        return False
 
 
 @contextlib.contextmanager

@@ -34,7 +34,19 @@ def build(config: models.Config) -> nn.Module:
 
 
 def logged_lines() -> int:
-    return Path(os.environ["NULL_METAL_LOG"]).read_bytes().count(b"\n")
+    """Counts evaluations only, and no change of the wired limit."""
+    return Path(os.environ["NULL_METAL_LOG"]).read_bytes().count(b'{"waits"')
+
+
+def sampling_of(published: models.Model) -> dict[str, object]:
+    # Without values of its own, a model gets Pomona's temperature of 1 here too.
+    cut_offs = dict(published.sampling)
+    temperature, penalty = cut_offs.pop("temperature", 1.0), cut_offs.pop("repetition_penalty", None)
+    return {
+        "sampler": make_sampler(temperature, **cut_offs),
+        # mlx-lm's penalty covers the last 20 tokens, and Pomona's the whole text.
+        "logits_processors": make_logits_processors(repetition_penalty=penalty),
+    }
 
 
 def main(title: str, context: int, turn: int, answer: int) -> None:
@@ -54,20 +66,15 @@ def main(title: str, context: int, turn: int, answer: int) -> None:
         if done in (0, turn):
             marks.append(logged_lines())
 
-    # Without values of its own, a model gets Pomona's temperature of 1 here too.
-    cut_offs = dict(published.sampling)
-    temperature, penalty = cut_offs.pop("temperature", 1.0), cut_offs.pop("repetition_penalty", None)
-    # mlx-lm's penalty covers the last 20 tokens, and Pomona's the whole text.
     # The last token of a prompt runs as a decode step.
     tokens = generate_step(
         mx.array([1] * (turn + 1)),
         model,
         max_tokens=answer,
-        sampler=make_sampler(temperature, **cut_offs),
-        logits_processors=make_logits_processors(repetition_penalty=penalty),
         prompt_cache=cache,
         prefill_step_size=CHUNK_TOKENS,
         prompt_progress_callback=mark_prefill,
+        **sampling_of(published),
     )
     for _ in tokens:
         marks.append(logged_lines())

@@ -69,6 +69,7 @@ class Evaluation:
     dense_flops: float
     tiled_flops: float
     counted_values: int
+    copied_bytes: int
     seconds: float
     # Whether the host had waited for all earlier work, so that the GPU idled while this was built.
     starts_idle: bool

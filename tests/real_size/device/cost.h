@@ -1,5 +1,6 @@
 // Counts and modelled time of one evaluation. Each launch takes the longer of its arithmetic and its memory traffic,
-// with the tiles of MLX's products and the rounds of its sorts. Views and MLX's implicit copies are free.
+// with the tiles of MLX's products and the rounds of its sorts. Views are free, and so are MLX's implicit copies but
+// for those of partial updates.
 #pragma once
 
 #include <cmath>
@@ -32,12 +33,16 @@ class Cost {
   double tiled_flops = 0;
   // Values written in rows of the width NULL_METAL_COUNTED_WIDTH, but for those of quantised products.
   long counted_values = 0;
+  // Bytes of the arrays that are copied because they are partly updated while something else reads them.
+  long copied_bytes = 0;
   double seconds = 0;
 
   // Takes each node after its inputs.
   void add(const array& node) {
     const std::string_view name = node.primitive().name();
     const std::vector<array>& inputs = node.inputs();
+    for (const array& input : inputs) readers_[input.id()]++;
+    if (name == "SliceUpdate") updated_.emplace_back(inputs[0].id(), inputs[0].nbytes());
     if (is_view(name)) {
       if (!inputs.empty()) view_bytes_[node.id()] = std::min<double>(stored_bytes(inputs[0]), node.nbytes());
       return;
@@ -51,6 +56,17 @@ class Cost {
     seconds += std::max(work.flops / chip().flops_per_s, work.bytes / chip().bytes_per_s) + count * LAUNCH_S;
   }
 
+  // Takes the end of the graph. MLX updates an array in place only if nothing else holds it, and a reader holds it until
+  // its launch has ended.
+  void add_copies() {
+    for (const auto& [id, bytes] : updated_) {
+      if (readers_[id] == 1) continue;
+      copied_bytes += bytes;
+      launches++;
+      seconds += 2.0 * bytes / chip().bytes_per_s + LAUNCH_S;
+    }
+  }
+
  private:
   struct Work {
     double flops;
@@ -61,9 +77,14 @@ class Cost {
   // From this many rows on, a quantised product is computed in whole tiles.
   static constexpr double MIN_TILED_ROWS = 13;
   static constexpr double PRODUCT_TILE_ROWS = 32;
+  // Arithmetic of a row below that, in rows of a tile. Fitted to the times of 2 to 33 rows on an M3 Max (mlx#3863).
+  static constexpr double UNTILED_ROW_FACTOR = 2.6;
 
   // Bytes behind each view; a broadcast has fewer than its shape says.
   std::unordered_map<std::uintptr_t, double> view_bytes_;
+  std::unordered_map<std::uintptr_t, int> readers_;
+  // Ids and bytes of the arrays that are partly updated.
+  std::vector<std::pair<std::uintptr_t, size_t>> updated_;
 
   static bool is_view(std::string_view name) {
     static const std::unordered_set<std::string_view> views{
@@ -125,7 +146,8 @@ class Cost {
       product_rows += rows;
       chunk_rows = std::max<long>(chunk_rows, rows);
     }
-    const double computed = rows < MIN_TILED_ROWS ? rows : whole_tiles(rows, PRODUCT_TILE_ROWS);
+    const double untiled = rows == 1 ? rows : rows * UNTILED_ROW_FACTOR;
+    const double computed = rows < MIN_TILED_ROWS ? untiled : whole_tiles(rows, PRODUCT_TILE_ROWS);
     return 2 * computed * node.shape(-1) * node.inputs()[0].shape(-1);
   }
 
