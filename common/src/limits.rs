@@ -69,8 +69,10 @@ pub const FILL_RESPONSE_FIELDS: usize = 64;
 pub const STOP_STRINGS: usize = 32;
 /// Length of one stop string.
 pub const STOP_STRING_BYTES: usize = 256;
-/// Answers to one prompt (`n`).
-pub const CHOICES: u32 = 4;
+/// Answers of one request: its prompts times `n`.
+pub const CHOICES: u32 = 128;
+/// Answers of one request that run at once, so that it leaves slots to others.
+pub const CHOICES_IN_FLIGHT: usize = 4;
 /// Alternatives reported per token (`top_logprobs`).
 pub const TOP_LOGPROBS: u32 = 20;
 pub const LOGIT_BIAS_ENTRIES: usize = 1024;
@@ -123,7 +125,8 @@ pub const BATCH_MAX_WAIT: Duration = Duration::from_secs(3600);
 pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Open HTTP connections of one listener. More than requests, so that a refused one still gets its 429.
 pub const HTTP_CONNECTIONS: usize = 4096;
-/// Requests of one class that an endpoint answers at once. Each class has its own limit: batch cannot block the others.
+/// Requests of one class that an endpoint answers at once. Each class has its own limit, and so have editors: batch and
+/// scripts cannot block the others.
 pub const REQUESTS_OF_CLASS: usize = 512;
 /// Files and sockets that a process may open: all connections of two listeners, and what else it needs.
 pub const OPEN_FILES: u64 = 2 * HTTP_CONNECTIONS as u64 + 1024;
@@ -140,9 +143,9 @@ pub const STREAM_EVENTS: usize = 4096;
 pub const QUIC_HANDSHAKES: usize = 64;
 /// A QUIC handshake is finished within this time.
 pub const QUIC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Streams the peer may have open: one per request in flight, of each class as many as a queue takes, and the control
-/// stream and others of its kind.
-pub const QUIC_BIDI_STREAMS: u32 = 3 * QUEUE.capacity as u32 + 64;
+/// Streams the peer may have open: one per request in flight, of each class and of editors as many as a queue and the
+/// slots take, and the control stream and others of its kind.
+pub const QUIC_BIDI_STREAMS: u32 = 4 * QUEUE.capacity as u32 + 128;
 /// Flow-control window of one stream.
 pub const QUIC_STREAM_WINDOW: u32 = 1024 * 1024;
 /// Flow-control window of one connection.

@@ -132,3 +132,7 @@ pub const DEVICE_FAILURES_SINCE: u16 = 29;
 /// Temporary limits apart from contexts (`Failure::GpuLimited`, `EngineCommand::MemoryShare`,
 /// `EngineEvent::LimitedContexts`).
 pub const GPU_LIMITS_SINCE: u16 = 30;
+/// A removed coordinator tells a node whether it has a quorum.
+pub const QUORUM_SINCE: u16 = 30;
+/// Defaults of 32 slots for batch and 20 for interactive work, in `NodeMessage::Configured`.
+pub const FULL_TILES_SINCE: u16 = 30;

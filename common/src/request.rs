@@ -216,6 +216,18 @@ impl Request {
         self.class_reason == ClassReason::Default
     }
 
+    /// Whether it is an answer that is marked as interactive. Unmarked requests and embeddings must never keep it out.
+    pub fn is_editors(&self) -> bool {
+        let is_answer =
+            matches!(self.task, Task::Generate | Task::Score | Task::Forward(_) | Task::WarmUp { .. });
+        is_answer && self.class.is_editors(self.class_reason)
+    }
+
+    /// A key that sorts the most urgent request first: by class, and an editor's before others.
+    pub fn urgency(&self) -> impl Ord + use<> {
+        (self.class, !self.is_editors())
+    }
+
     /// Tokens of the prompt and of the answer so far.
     pub fn length(&self) -> u32 {
         u32::try_from(self.prompt.len() + self.resume.len()).unwrap_or(u32::MAX)

@@ -99,7 +99,10 @@ fn framed<M: Message>(kind: u8, message: &M) -> Vec<u8> {
 }
 
 fn knob_set() -> KnobSet {
-    KnobSet { version: 1, ..KnobSet::of(&EngineKnobs::default()) }
+    let mut set = KnobSet { version: 1, ..KnobSet::of(&EngineKnobs::default()) };
+    // The corpus has the defaults of the first release.
+    (set.interactive.max_slots, set.batch.max_slots) = (16, 10);
+    set
 }
 
 fn model() -> ModelRecord {

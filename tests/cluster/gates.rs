@@ -11,7 +11,7 @@ pub(crate) fn has_tripped(coordinator: &Machine, name: &str) -> bool {
 
 /// While a gate has tripped, giving batch more is refused, and recorded when forced.
 pub(crate) fn refuses_more(coordinator: &Machine, name: &str) {
-    let larger = ["knobs", "set", "batch.max_slots=20"];
+    let larger = ["knobs", "set", "batch.max_slots=40"];
     let (ok, _, errors) = coordinator.pomona(&larger);
     assert!(!ok && errors.contains(&format!("the {name} gate of")), "{errors}");
     let (ok, _, errors) = coordinator.pomona(&[&larger[..], &["--force"]].concat());

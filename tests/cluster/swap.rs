@@ -41,7 +41,7 @@ pub(crate) fn run(_: Scale) -> Value {
     let began = Instant::now();
     eventually("it clears", CLEAR_TIMEOUT, || !has_tripped(&coordinator, "swap"));
     let cleared_s = began.elapsed().as_secs_f64();
-    let (ok, _, errors) = coordinator.pomona(&["knobs", "set", "batch.max_slots=24"]);
+    let (ok, _, errors) = coordinator.pomona(&["knobs", "set", "batch.max_slots=44"]);
     assert!(ok, "{errors}");
     assert!(tripped_s > 85.0 && cleared_s > 55.0, "{tripped_s} {cleared_s}");
     let figures = json!({ "tripped_s": tripped_s, "cleared_s": cleared_s });

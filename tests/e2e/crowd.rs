@@ -1,4 +1,4 @@
-//! More batch streams than an endpoint takes: people and health checks are answered as ever, and the rest is told at once.
+//! More streams than an endpoint takes: people and health checks are answered as ever, and the rest is told at once.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,14 +10,14 @@ const STREAMS: usize = 700;
 /// Of one class at once, see `pomona_common::limits`.
 const TAKEN: usize = pomona_common::limits::REQUESTS_OF_CLASS;
 
-fn stream(port: u16, nth: usize) -> TcpStream {
+fn stream(port: u16, base: &str, nth: usize) -> TcpStream {
     let body = format!(
         "{{\"model\":\"{MODEL}\",\"stream\":true,\"max_tokens\":8000,\"messages\":[{{\"role\":\"user\",\"content\":\"{nth}\"}}]}}"
     );
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
     let head =
-        "POST /batch/v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json";
+        format!("POST {base}/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json");
     write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
     socket
 }
@@ -36,7 +36,8 @@ fn batch_flood_does_not_starve_other_classes() {
     let home = Cluster::start("echo:20");
     // After the start: the cluster has to raise its own limit, which is 256 on a Mac.
     pomona_probe::allow_open_files(2 * STREAMS as u64);
-    let mut sockets: Vec<TcpStream> = (0..STREAMS).map(|nth| stream(home.coordinator, nth)).collect();
+    let mut sockets: Vec<TcpStream> =
+        (0..STREAMS).map(|nth| stream(home.coordinator, "/batch/v1", nth)).collect();
     let statuses: Vec<(u16, bool)> = sockets.iter_mut().map(status).collect();
     let refused = statuses.iter().filter(|status| **status == (429, true)).count();
     let answered = statuses.iter().filter(|(status, _)| *status == 200).count();
@@ -55,4 +56,18 @@ fn batch_flood_does_not_starve_other_classes() {
         let batch = &home.json(&["nodes"])[0]["report"]["engine"]["classes"]["batch"];
         batch["running"].as_u64() > Some(0) && batch["finished"] == 0
     });
+}
+
+#[test]
+fn an_editor_is_answered_beside_more_unmarked_requests_than_an_endpoint_takes() {
+    let home = Cluster::start("echo:20");
+    pomona_probe::allow_open_files(2 * STREAMS as u64);
+
+    for port in [home.coordinator, home.node] {
+        let mut sockets: Vec<TcpStream> = (0..STREAMS).map(|nth| stream(port, "/v1", nth)).collect();
+        let statuses: Vec<(u16, bool)> = sockets.iter_mut().map(status).collect();
+        assert!(statuses.contains(&(429, true)), "{statuses:?}");
+
+        assert_eq!(status(&mut stream(port, "/interactive/v1", 0)).0, 200);
+    }
 }

@@ -325,6 +325,11 @@ fn valid_knobs_reach_every_node_and_invalid_ones_none() {
     });
     let note = "MLX_BATCH_MAX_BATCH_SIZE=3 does not take effect: the cluster's value of 5";
     eventually("`config` has the note", SOON, || rack.pomona(&["config"]).1.contains(note));
+
+    // A knob that the node's slots cap says so, and only such a one.
+    let said = |change: &str| coordinator.pomona(&["knobs", "set", change]).1;
+    assert!(said("batch.max_slots=64").contains("gives only 48 slots on rack"));
+    assert!(!said("batch.max_slots=48").contains("gives only"));
 }
 
 pub(crate) fn is_loaded(at: &Machine, name: &str) -> bool {

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+import batch_comparison
+import batches
 import cases
 import comparison
 import device_failures
@@ -34,7 +36,7 @@ TIGHTEST_MACS = [
     SMALLEST_RECOMMENDATION,
 ]
 # The modelled tables follow every change of the engine, so a difference from the manual is no failure.
-MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS)
+MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS, manual.BATCHES)
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,8 @@ class Plan:
         self._tables = {table: table.rows() for table in (manual.CONTEXTS, *MODELLED_TABLES)}
 
     def checks(self) -> list[Check]:
-        return [*self._cases(), *self._comparisons(), *self._rounds(), *self._contexts(), *self._recommendations()]
+        modelled = [*self._comparisons(), *self._rounds(), *self._batches()]
+        return [*self._cases(), *modelled, *self._contexts(), *self._recommendations()]
 
     def print_tables(self) -> None:
         for table in MODELLED_TABLES:
@@ -89,6 +92,12 @@ class Plan:
                 case(f"work: tiles of {title} on {mac}", work.attention_fills_its_tiles, title, mac)
                 for title, mac in (TIGHTEST_MACS if self._is_long else TIGHTEST_MACS[:1])
             ),
+            case("batches: full tiles", batches.a_job_fills_its_tiles),
+            case("batches: fixed text", batches.fixed_text_is_prefilled_once),
+            case("batches: a burst", batches.a_burst_is_batched),
+            case("batches: one row's draw", batches.one_row_leaves_the_others_draws_on_the_device),
+            case("batches: states of waiting rows", batches.no_step_copies_the_states_of_waiting_rows),
+            case("batches: an editor's steps", batches.an_editors_steps_have_ten_batch_rows),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),
             case("weights counted once on 32 GB", cases.weights_are_counted_once, 32, 100_000),
             case("EmbeddingGemma on M5", cases.embedding_gemma_embeds_on_m5),
@@ -122,6 +131,18 @@ class Plan:
     def _round(self, row: manual.Row) -> str:
         title, mac, depth, *_ = row
         row[3:] = drafts.round_figures(self._product, title, Mac.parse(mac), int(depth))
+        return manual.format_row(row)
+
+    def _batches(self) -> list[Check]:
+        rows = self._tables[manual.BATCHES] if self._is_long else []
+        return [Check(f"modelled: {row[2]} of {row[0]} on {row[1]}", partial(self._batch, row)) for row in rows]
+
+    def _batch(self, row: manual.Row) -> str:
+        title, mac, name, *_ = row
+        load = batch_comparison.LOADS[name]
+        found = batch_comparison.compare(self._product, title, Mac.parse(mac), load)
+        row[3:] = found.cells()
+        assert found.ratio >= load.min_ratio, manual.format_row(row)
         return manual.format_row(row)
 
     def _contexts(self) -> list[Check]:

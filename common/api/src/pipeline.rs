@@ -8,6 +8,7 @@
 //! 5. `answers` turns the backend's events into deltas, which `respond` sends in the protocol's format.
 
 pub(crate) mod admission;
+mod answer_plan;
 pub(crate) mod answers;
 mod as_text;
 pub(crate) mod fill;

@@ -9,6 +9,7 @@ mod fake;
 mod fill;
 mod images;
 mod limits;
+mod many_answers;
 mod ollama;
 mod origins;
 mod outcomes;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_api::GenerationStream;
-use pomona_common::{Class, Failure, Fallback, PerClass, Request, limits};
+use pomona_common::{Failure, Fallback, PerClass, Request, limits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -15,13 +15,17 @@ use crate::failover::start;
 use crate::retry::{Refused, fails_everywhere, max_backoff, retry};
 use crate::targets::Targets;
 
-/// Slots for requests held at one endpoint, by class: batch must not crowd out the rest.
+/// Slots for requests held at one endpoint, by class and for editors: batch and scripts must not crowd out the rest.
 #[derive(Debug)]
-pub struct Waiting(PerClass<Semaphore>);
+pub struct Waiting {
+    of_class: PerClass<Semaphore>,
+    of_editors: Semaphore,
+}
 
 impl Default for Waiting {
     fn default() -> Self {
-        Self(PerClass::from_fn(|_| Semaphore::new(limits::QUEUE.capacity)))
+        let slots = || Semaphore::new(limits::QUEUE.capacity);
+        Self { of_class: PerClass::from_fn(|_| slots()), of_editors: slots() }
     }
 }
 
@@ -43,12 +47,12 @@ impl Waiting {
     {
         let began = Instant::now();
         let machines = || start(targets, request, began);
-        self.hold_or_spill(request.class, list, machines, clouds).await
+        self.hold_or_spill(request, list, machines, clouds).await
     }
 
     async fn hold_or_spill<M, C>(
         &self,
-        class: Class,
+        request: &Request,
         list: &Fallback,
         machines: impl Fn() -> M,
         clouds: Result<impl Fn() -> C, &'static str>,
@@ -67,13 +71,13 @@ impl Waiting {
                 answered => answered,
             }
         };
-        self.hold(class, list.hold(), attempt).await
+        self.hold(request, list.hold(), attempt).await
     }
 
     /// Retries while all targets are at capacity, for at most `hold`.
     async fn hold<F>(
         &self,
-        class: Class,
+        request: &Request,
         hold: Duration,
         attempt: impl Fn() -> F,
     ) -> Result<GenerationStream, Failure>
@@ -81,7 +85,7 @@ impl Waiting {
         F: Future<Output = Result<GenerationStream, Refused>>,
     {
         let held = Mutex::new(Held {
-            slots: &self.0[class],
+            slots: if request.is_editors() { &self.of_editors } else { &self.of_class[request.class] },
             deadline: Instant::now() + hold,
             permit: None,
             overloaded: None,
@@ -90,7 +94,7 @@ impl Waiting {
             let outcome = attempt().await;
             outcome.map_err(|refused| held.lock().on_refusal(refused))
         };
-        retry(max_backoff(class), attempt).await
+        retry(max_backoff(request.class), attempt).await
     }
 }
 
@@ -192,7 +196,13 @@ mod tests {
 
     use pomona_common::failure::GpuRefusal;
 
+    use pomona_common::{Class, ClassReason};
+
     use super::*;
+
+    fn request(class: Class) -> Request {
+        Request { class, ..Request::new("m".parse().unwrap()) }
+    }
 
     fn full(retry_after_s: u32) -> Failure {
         Failure::Overloaded { detail: "full".into(), retry_after_s }
@@ -208,7 +218,7 @@ mod tests {
                 asked.set(asked.get() + 1);
                 Err(Refused::Final(full(7)))
             };
-            let outcome = waiting.hold(class, hold, ask).await;
+            let outcome = waiting.hold(&request(class), hold, ask).await;
             assert_eq!(outcome.err(), Some(full(7)));
             assert_eq!(began.elapsed(), hold, "{class}");
             assert!(tries.contains(&asked.get()), "{class}: {}", asked.get());
@@ -216,8 +226,9 @@ mod tests {
         // Another failure, and no time, are answered at once.
         let began = Instant::now();
         for (hold, failure) in [(hold, Failure::NodeLost), (Duration::ZERO, full(1))] {
-            let outcome =
-                waiting.hold(Class::Batch, hold, || async { Err(Refused::Final(failure.clone())) }).await;
+            let outcome = waiting
+                .hold(&request(Class::Batch), hold, || async { Err(Refused::Final(failure.clone())) })
+                .await;
             assert_eq!(outcome.err(), Some(failure));
         }
         assert_eq!(began.elapsed(), Duration::ZERO);
@@ -227,7 +238,7 @@ mod tests {
             asked.set(asked.get() + 1);
             Err(Refused::Final(if asked.get() == 1 { full(7) } else { Failure::NodeLost }))
         };
-        let outcome = waiting.hold(Class::Batch, hold, ask).await;
+        let outcome = waiting.hold(&request(Class::Batch), hold, ask).await;
         assert_eq!((outcome.err(), began.elapsed()), (Some(full(7)), hold));
     }
 
@@ -248,7 +259,7 @@ mod tests {
                 Err(no_cloud(asked))
             };
             let machines = || async { Err(Refused::Final(full(7))) };
-            let outcome = waiting.hold_or_spill(Class::Batch, &list, machines, Ok(cloud)).await;
+            let outcome = waiting.hold_or_spill(&request(Class::Batch), &list, machines, Ok(cloud)).await;
             let said = outcome.err().map(|failure| failure.to_string()).unwrap_or_default();
             assert_eq!(said.contains("cloud fallback also failed: HTTP 401"), times.end > 1, "{said}");
             assert!(times.contains(&count.get()), "{list}: {}", count.get());
@@ -266,7 +277,7 @@ mod tests {
             Err(full(1))
         };
         let machines = || async { Err(Refused::Final(too_old.clone())) };
-        let outcome = waiting.hold_or_spill(Class::Interactive, &list, machines, Ok(cloud)).await;
+        let outcome = waiting.hold_or_spill(&request(Class::Interactive), &list, machines, Ok(cloud)).await;
         assert_eq!((outcome.err().as_ref(), asked.get()), (Some(&too_old), 0));
     }
 
@@ -284,7 +295,7 @@ mod tests {
             (full(7), 7),
         ] {
             let machines = || async { Err(Refused::Final(machines.clone())) };
-            let outcome = waiting.hold_or_spill(Class::Batch, &list, machines, Ok(cloud)).await;
+            let outcome = waiting.hold_or_spill(&request(Class::Batch), &list, machines, Ok(cloud)).await;
             let Err(Failure::Overloaded { detail, retry_after_s }) = outcome else {
                 return Err("it is at capacity".into());
             };
@@ -298,11 +309,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn held_requests_are_bounded() {
         let waiting = Waiting::default();
-        let all = waiting.0[Class::Batch].try_acquire_many(limits::QUEUE.capacity as u32);
+        let all = waiting.of_class[Class::Batch].try_acquire_many(limits::QUEUE.capacity as u32);
         assert!(all.is_ok());
         let (began, hold) = (Instant::now(), Duration::from_secs(3));
         for (class, held) in [(Class::Batch, Duration::ZERO), (Class::Interactive, hold)] {
-            let outcome = waiting.hold(class, hold, || async { Err(Refused::Final(full(1))) }).await;
+            let outcome =
+                waiting.hold(&request(class), hold, || async { Err(Refused::Final(full(1))) }).await;
             assert!(outcome.is_err());
             assert_eq!(began.elapsed(), held, "{class}");
         }
@@ -368,6 +380,21 @@ mod tests {
         ] {
             assert_eq!(soonest_retry(better.clone(), worse.clone()), better);
             assert_eq!(soonest_retry(worse, better.clone()), better);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_editor_is_held_however_many_unmarked_requests_are() {
+        let waiting = Waiting::default();
+        let _all =
+            waiting.of_class[Class::Interactive].try_acquire_many(limits::QUEUE.capacity as u32).unwrap();
+        let (began, hold) = (Instant::now(), Duration::from_secs(3));
+
+        for (class_reason, held) in [(ClassReason::Default, Duration::ZERO), (ClassReason::Endpoint, hold)] {
+            let request = Request { class_reason, ..request(Class::Interactive) };
+            let outcome = waiting.hold(&request, hold, || async { Err(Refused::Final(full(1))) }).await;
+            assert!(outcome.is_err());
+            assert_eq!(began.elapsed(), held);
         }
     }
 }

@@ -21,6 +21,11 @@ pub enum Class {
 }
 
 impl Class {
+    /// Whether an answer that has this class for this reason counts as an editor's.
+    pub fn is_editors(self, reason: ClassReason) -> bool {
+        self == Self::Interactive && reason != ClassReason::Default
+    }
+
     /// All classes, the most urgent first.
     pub const ALL: [Class; 3] = [Class::Interactive, Class::Background, Class::Batch];
 

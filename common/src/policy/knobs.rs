@@ -5,9 +5,14 @@ use serde::{Deserialize, Serialize};
 use crate::policy::class::Class;
 use crate::policy::shedding::{ShedLevel, Shedding};
 
-/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its slots, so that four sequences still share a
-/// step's weights where ten did; a prefill chunk that takes a step about as long as one of decoding; one
-/// turn in ten.
+/// Batch slots that a machine offers whatever else it does. Those beyond them only use what is spare: memory that no
+/// conversation holds, steps without more urgent rows, and mains power.
+pub const BASE_BATCH_SLOTS: u32 = 10;
+/// Interactive slots by default before 0.7.0, when batch had [`BASE_BATCH_SLOTS`].
+const FORMER_INTERACTIVE_SLOTS: u32 = 16;
+
+/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its base slots; a prefill chunk that takes a step about as
+/// long as one of decoding; one turn in ten.
 const TIGHT_SLOTS_DIVISOR: u32 = 4;
 const TIGHT_PREFILL_CHUNK: u32 = 32;
 const TIGHT_STEP_SHARE: u32 = 10;
@@ -20,7 +25,7 @@ pub struct ClassKnobs {
     pub window_ms: u32,
     /// Sequences of this class that run at once, at most.
     pub max_slots: u32,
-    /// Slots that no other class may take.
+    /// Slots that no other class may take. Those of interactive are for editors; see [`EngineKnobs::editor_slots`].
     pub reserved_slots: u32,
     /// Prompt tokens of this class in one step, at most. It bounds how long decoding rows of the
     /// same class wait for their next token.
@@ -56,19 +61,19 @@ impl Default for ClassKnobs {
 }
 
 impl ClassKnobs {
-    /// The defaults of a class. A window of 50 ms and ten slots for batch are what mlx-batch-server ships. A chunk of
-    /// 128 tokens costs half as much a token as one of 32 on a CPU with OpenBLAS; its steps are sliced, so that urgent
-    /// work does not wait.
+    /// The defaults of a class. A window of 50 ms is what mlx-batch-server ships. Batch's 32 slots are one tile of
+    /// Metal's quantised products, which takes hardly longer than ten rows do. A chunk of 128 tokens costs half as much
+    /// a token as one of 32 on a CPU with OpenBLAS; its steps are sliced, so that urgent work does not wait.
     pub const fn of(class: Class) -> Self {
         match class {
             Class::Interactive => {
-                Self { window_ms: 0, max_slots: 16, reserved_slots: 4, prefill_chunk: 256, step_share: 100 }
+                Self { window_ms: 0, max_slots: 20, reserved_slots: 4, prefill_chunk: 256, step_share: 100 }
             }
             Class::Background => {
                 Self { window_ms: 0, max_slots: 8, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
             }
             Class::Batch => {
-                Self { window_ms: 50, max_slots: 10, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
+                Self { window_ms: 50, max_slots: 32, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
             }
         }
     }
@@ -127,6 +132,21 @@ impl KnobSet {
         Ok(())
     }
 
+    /// Whether the set of a node before 0.7.0 is this one, but for built-in defaults that have changed since. Such a node
+    /// does not tell its defaults from equal values of its operator.
+    pub fn may_be_meant_by(&self, older: &Self) -> bool {
+        let (mut meant, defaults) = (older.clone(), Self::default());
+        if older.interactive.max_slots == FORMER_INTERACTIVE_SLOTS
+            && self.interactive.max_slots == defaults.interactive.max_slots
+        {
+            meant.interactive.max_slots = self.interactive.max_slots;
+        }
+        if older.batch.max_slots == BASE_BATCH_SLOTS && self.batch.max_slots == defaults.batch.max_slots {
+            meant.batch.max_slots = self.batch.max_slots;
+        }
+        meant == *self
+    }
+
     /// Every contradiction, in the user's terms.
     pub fn problems(&self) -> Vec<String> {
         let roomy = EngineKnobs { total_slots: 1024, ..EngineKnobs::default() };
@@ -156,7 +176,7 @@ impl Default for EngineKnobs {
     fn default() -> Self {
         Self {
             version: 0,
-            total_slots: 24,
+            total_slots: 52,
             kv_budget_bytes: 2 * 1024 * 1024 * 1024,
             slice_ms: 30,
             interactive: ClassKnobs::of(Class::Interactive),
@@ -207,10 +227,38 @@ impl EngineKnobs {
         knobs
     }
 
+    /// Slots that unmarked requests leave to editors: the reserved ones, but at most half of the class's.
+    pub fn editor_slots(&self) -> u32 {
+        self.interactive.reserved_slots.min(self.interactive.max_slots.min(self.total_slots) / 2)
+    }
+
+    /// The value that a knob such as `batch.max_slots` really has, if `total_slots` keeps it below its own.
+    pub fn capped_value(&self, name: &str) -> Option<u32> {
+        let class = Class::ALL.into_iter().find(|class| name == format!("{class}.max_slots"))?;
+        let others = Class::ALL.into_iter().filter(|other| *other != class);
+        let reserved: u32 = others.map(|other| self.class(other).reserved_slots).sum();
+        let open = self.total_slots.saturating_sub(reserved);
+
+        (open < self.class(class).max_slots).then_some(open)
+    }
+
+    /// These knobs with at most [`BASE_BATCH_SLOTS`] for batch.
+    #[must_use]
+    pub fn with_base_batch_slots(&self) -> Self {
+        let mut knobs = self.clone();
+        knobs.batch.max_slots = knobs.batch.max_slots.min(BASE_BATCH_SLOTS);
+        knobs.batch.reserved_slots = knobs.batch.reserved_slots.min(BASE_BATCH_SLOTS);
+        knobs
+    }
+
     /// These knobs while the node sheds batch work.
     #[must_use]
     pub fn shed(&self, shedding: Shedding) -> Self {
-        let mut knobs = self.clone();
+        if shedding.shed_level == ShedLevel::Normal {
+            return self.clone();
+        }
+
+        let mut knobs = self.with_base_batch_slots();
         let batch = &mut knobs.batch;
         if shedding.shed_level == ShedLevel::Tighten {
             batch.max_slots = (batch.max_slots / TIGHT_SLOTS_DIVISOR).max(1);
@@ -228,13 +276,17 @@ impl EngineKnobs {
         knobs
     }
 
-    /// These knobs with `percent` of batch's slots, rounded up, so that the machine stays cool. At 0 batch is paused
-    /// and none is admitted.
+    /// These knobs at a pace of `percent`. Below 100 batch has that share of its base slots, rounded up, so that the
+    /// machine stays cool. At 0 batch is paused and none is admitted.
     #[must_use]
     pub fn paced(&self, percent: u32) -> Self {
-        let mut knobs = self.clone();
+        if percent >= 100 {
+            return self.clone();
+        }
+
+        let mut knobs = self.with_base_batch_slots();
         let slots = &mut knobs.batch.max_slots;
-        *slots = (*slots * percent.min(100)).div_ceil(100);
+        *slots = (*slots * percent).div_ceil(100);
         knobs.batch.reserved_slots = knobs.batch.reserved_slots.min(knobs.batch.max_slots);
         knobs
     }
@@ -329,15 +381,14 @@ mod tests {
                 let shed = knobs.shed(Shedding { shed_level, frees_memory });
                 assert_eq!(shed.interactive, knobs.interactive);
                 assert_eq!(shed.background, knobs.background);
-                assert_eq!(shed.batch == knobs.batch, shed_level < ShedLevel::Tighten, "{shed_level}");
-                let keeps_slots = shed.batch.max_slots == knobs.batch.max_slots;
-                assert_eq!(
-                    keeps_slots,
-                    shed_level != ShedLevel::Tighten && !(frees_memory && shed_level > ShedLevel::Tighten)
-                );
+                let slots = match shed_level {
+                    ShedLevel::Normal => 32,
+                    ShedLevel::Tighten => 2,
+                    _ if frees_memory && shed_level >= ShedLevel::Pause => 0,
+                    _ => 10,
+                };
+                assert_eq!(shed.batch.max_slots, slots, "{shed_level}");
                 assert_eq!(shed.batch.is_paused(), shed_level >= ShedLevel::Pause, "{shed_level}");
-                let gives_back = frees_memory && shed_level >= ShedLevel::Pause;
-                assert_eq!(shed.batch.max_slots == 0, gives_back, "{shed_level}");
             }
         }
     }
@@ -346,7 +397,7 @@ mod tests {
     fn paced_machine_has_fewer_batch_slots() {
         let knobs = EngineKnobs::default();
         let slots = |percent| knobs.paced(percent).batch.max_slots;
-        assert_eq!([0, 1, 10, 11, 99, 100, 900].map(slots), [0, 1, 1, 2, 10, 10, 10]);
+        assert_eq!([0, 1, 10, 11, 99, 100, 900].map(slots), [0, 1, 1, 2, 10, 32, 32]);
         assert_eq!(knobs.paced(1).interactive, knobs.interactive);
         assert_eq!(knobs.paced(100), knobs);
     }
@@ -358,5 +409,25 @@ mod tests {
         knobs.batch.step_share = 0;
         knobs.total_slots = 0;
         assert_eq!(knobs.problems().len(), 3);
+    }
+
+    #[test]
+    fn editors_keep_the_reserved_slots_but_at_most_half() {
+        let kept = |max_slots, total_slots| {
+            let mut knobs = EngineKnobs { total_slots, ..EngineKnobs::default() };
+            knobs.interactive.max_slots = max_slots;
+            knobs.editor_slots()
+        };
+        assert_eq!([kept(20, 52), kept(4, 52), kept(1, 52), kept(20, 6)], [4, 2, 0, 3]);
+    }
+
+    #[test]
+    fn only_slots_beyond_the_total_are_capped() {
+        let mut knobs = EngineKnobs::default();
+        let names = ["interactive.max_slots", "background.max_slots", "batch.max_slots", "batch.window_ms"];
+        assert_eq!(names.map(|name| knobs.capped_value(name)), [None; 4]);
+
+        knobs.total_slots = 16;
+        assert_eq!(names.map(|name| knobs.capped_value(name)), [Some(16), None, Some(12), None]);
     }
 }

@@ -1,10 +1,39 @@
-//! When the knobs that the cluster agrees on may not be changed.
+//! What a change of the knobs that the cluster agrees on starts from, and when they may not be changed.
 
 use pomona_common::policy::gate::Gate;
+use pomona_common::protocol_versions::FULL_TILES_SINCE;
 use pomona_common::{KnobSet, MachineRole, NodeId, Pools};
 
 use crate::records::gate_rules::Remedy;
 use crate::state::ClusterState;
+
+/// The knobs of a node's configuration.
+#[derive(Debug, Clone)]
+pub struct ConfiguredKnobs {
+    pub set: KnobSet,
+    /// Of the node, which tells its built-in defaults.
+    pub protocol: u16,
+}
+
+/// The different sets that nodes are configured with; the defaults without any node. Nodes that differ only in the
+/// built-in defaults of their versions have one set.
+pub fn distinct_sets(nodes: &[ConfiguredKnobs]) -> Vec<KnobSet> {
+    let (older, current): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.protocol < FULL_TILES_SINCE);
+    let mut sets: Vec<KnobSet> = Vec::new();
+    for node in current {
+        if !sets.contains(&node.set) {
+            sets.push(node.set.clone());
+        }
+    }
+
+    for node in older {
+        if !sets.iter().any(|set| set.may_be_meant_by(&node.set)) {
+            sets.push(node.set.clone());
+        }
+    }
+
+    if sets.is_empty() { vec![KnobSet::default()] } else { sets }
+}
 
 /// Why a set must not follow the one before now, if so: a gate forbids it. Forcing it is recorded.
 pub fn forbidden(state: &ClusterState, before: &KnobSet, after: &KnobSet) -> Option<String> {
@@ -80,5 +109,24 @@ mod tests {
         let why = forbidden(&state, &before, &larger);
         assert!(why.is_some_and(|why| why.starts_with("batch.window_ms: cannot increase")));
         assert_eq!(forbidden(&state, &larger, &before), None);
+    }
+
+    #[test]
+    fn built_in_defaults_of_two_versions_are_no_different_knobs() {
+        let node = |protocol, interactive, batch| {
+            let mut set = KnobSet::default();
+            (set.interactive.max_slots, set.batch.max_slots) = (interactive, batch);
+            ConfiguredKnobs { set, protocol }
+        };
+        let slots = |nodes: &[ConfiguredKnobs]| {
+            Vec::from_iter(distinct_sets(nodes).into_iter().map(|set| set.batch.max_slots))
+        };
+
+        assert_eq!(slots(&[]), [32]);
+        assert_eq!(slots(&[node(29, 16, 10), node(30, 20, 32)]), [32]);
+        assert_eq!(slots(&[node(29, 16, 12), node(30, 20, 12)]), [12]);
+        assert_eq!(slots(&[node(29, 16, 10), node(30, 20, 10)]), [10]);
+        assert_eq!(slots(&[node(30, 20, 10), node(30, 20, 32)]), [10, 32]);
+        assert_eq!(slots(&[node(29, 16, 12), node(30, 20, 32)]), [32, 12]);
     }
 }

@@ -10,6 +10,7 @@
 pub mod apply;
 mod batch_command;
 mod batch_quota;
+pub mod batch_slots;
 pub mod command;
 pub mod coordinators;
 pub mod dispatch;

@@ -3,7 +3,7 @@
 use pomona_admin::Changed;
 use pomona_admin::knobs::{self as api, KnobChange, Knobs};
 use pomona_common::KnobSet;
-use pomona_decide::knob_sets::forbidden;
+use pomona_decide::knob_sets::{ConfiguredKnobs, distinct_sets, forbidden};
 use pomona_decide::{ClusterState, Command};
 
 use super::versioned::{base_set, history, next_revision, reject_problems};
@@ -63,17 +63,12 @@ fn before(admin: &Admin, state: &ClusterState) -> Vec<KnobSet> {
     if let Some(agreed) = state.knobs.current() {
         return vec![agreed.clone()];
     }
-    let mut before: Vec<KnobSet> = Vec::new();
+
     let nodes = admin.backend.sessions.all().into_values();
-    for configured in nodes.filter_map(|connected| connected.snapshot().configured.clone()) {
+    let configured = nodes.filter_map(|connected| {
         // Configured knobs were not agreed on, so their version means nothing.
-        let configured = KnobSet { version: 0, ..configured };
-        if !before.contains(&configured) {
-            before.push(configured);
-        }
-    }
-    if before.is_empty() {
-        before.push(KnobSet::default());
-    }
-    before
+        let set = KnobSet { version: 0, ..connected.snapshot().configured.clone()? };
+        Some(ConfiguredKnobs { set, protocol: connected.session.version() })
+    });
+    distinct_sets(&Vec::from_iter(configured))
 }

@@ -61,6 +61,8 @@ pub(crate) struct Requests {
     backend: Arc<CoordinatorBackend>,
     /// By class, so that batch requests, which wait for long, do not block others.
     answers: PerClass<Semaphore>,
+    /// Apart from the other interactive ones, of which a script may have many.
+    editors_answers: Semaphore,
     texts: Semaphore,
     admin_calls: Semaphore,
     batch_calls: Semaphore,
@@ -72,6 +74,7 @@ impl Requests {
             node,
             backend,
             answers: PerClass::from_fn(|_| Semaphore::new(MAX_ANSWERS)),
+            editors_answers: Semaphore::new(MAX_ANSWERS),
             texts: Semaphore::new(MAX_TOKENIZER_FETCHES),
             admin_calls: Semaphore::new(MAX_ADMIN_CALLS),
             batch_calls: Semaphore::new(MAX_BATCH_CALLS),
@@ -114,7 +117,10 @@ impl Requests {
         request: StreamRequest,
         (send, receive): (FrameSender, FrameReceiver),
     ) -> Result<(), LinkError> {
-        let answers = &self.answers[class_of(&request)];
+        let answers = match &request {
+            StreamRequest::Run(request) if request.is_editors() => &self.editors_answers,
+            _ => &self.answers[class_of(&request)],
+        };
         match request {
             StreamRequest::Run(request) => {
                 let permit = answers.try_acquire();

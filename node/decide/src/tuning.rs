@@ -30,6 +30,10 @@ impl PowerState {
             has_charge: conditions.battery.value().is_some(),
         }
     }
+
+    pub fn is_on_battery(&self) -> bool {
+        self.supply == Some(Supply::Battery)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -6,6 +6,8 @@ mod noise;
 pub(crate) mod penalties;
 mod top_k;
 
+use std::cmp::Ordering;
+
 use pomona_common::Sampling;
 use pomona_common::protocol::generation::TokenLogprob;
 
@@ -35,17 +37,42 @@ fn report(logits: &[f32], chosen: u32, top: u32) -> TokenLogprob {
     let sum: f64 = logits.iter().map(|l| f64::from(l - max).exp()).sum();
     let log_sum = sum.ln() as f32;
     let logprob = |token: usize| logits[token] - max - log_sum;
-    let mut order: Vec<usize> = (0..logits.len()).collect();
-    let top = (top as usize).min(order.len());
-    if top > 0 && top < order.len() {
-        order.select_nth_unstable_by(top - 1, |a, b| logits[*b].total_cmp(&logits[*a]));
-    }
-    order.truncate(top);
-    order.sort_unstable_by(|a, b| logits[*b].total_cmp(&logits[*a]).then(a.cmp(b)));
+    let top = likeliest_tokens(logits, top as usize).into_iter();
     TokenLogprob {
         logprob: logprob(chosen as usize),
-        top: order.into_iter().map(|token| (token as u32, logprob(token))).collect(),
+        top: top.map(|token| (token, logprob(token as usize))).collect(),
     }
+}
+
+/// The order of tokens from the likeliest on. Of equal logits the earlier token is first.
+fn by_logit(logits: &[f32]) -> impl Fn(&u32, &u32) -> Ordering + Copy {
+    |a, b| logits[*b as usize].total_cmp(&logits[*a as usize]).then(a.cmp(b))
+}
+
+/// The `count` likeliest tokens in that order, found in one pass over the vocabulary.
+fn likeliest_tokens(logits: &[f32], count: usize) -> Vec<u32> {
+    if count == 0 {
+        return Vec::new();
+    }
+
+    let mut tokens = Vec::new();
+    // The least logit of the best tokens so far, which most others do not exceed.
+    let mut least = None;
+    for (token, logit) in (0..).zip(logits) {
+        if least.is_some_and(|least| logit.total_cmp(&least).is_le()) {
+            continue;
+        }
+        tokens.push(token);
+        if tokens.len() == 2 * count {
+            tokens.select_nth_unstable_by(count - 1, by_logit(logits));
+            tokens.truncate(count);
+            least = Some(logits[tokens[count - 1] as usize]);
+        }
+    }
+
+    tokens.sort_unstable_by(by_logit(logits));
+    tokens.truncate(count);
+    tokens
 }
 
 #[cfg(test)]
@@ -106,5 +133,21 @@ mod tests {
         assert_eq!(top.iter().map(|t| t.0).collect::<Vec<_>>(), [2, 1, 0, 3]);
         let mass: f32 = top.iter().map(|t| t.1.exp()).sum();
         assert!((mass - 1.0).abs() < 1e-5);
+    }
+
+    #[test]
+    fn one_pass_finds_the_tokens_that_a_whole_sort_finds() {
+        let with_ties = Vec::from_iter((0..500).map(|token| (draw::mix(token) % 40) as f32));
+        let rising = Vec::from_iter((0..500).map(|token| token as f32));
+        let mut masked = vec![f32::NEG_INFINITY; 500];
+        masked[321] = 0.0;
+
+        for logits in [with_ties, rising, masked] {
+            let mut sorted = Vec::from_iter(0..500);
+            sorted.sort_by(by_logit(&logits));
+            for count in [0, 1, 20, 250, 500, 900] {
+                assert_eq!(likeliest_tokens(&logits, count), sorted[..count.min(500)], "{count}");
+            }
+        }
     }
 }

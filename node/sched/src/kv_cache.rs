@@ -1,14 +1,17 @@
 //! All KV rows of an engine under one budget: those of running sequences, and those that are cached for later prompts.
 //!
-//! Short rows run in shared slabs, and are copied in and out. A long row has a slab of its own: it stays as the cache
+//! Short rows run in shared slabs, and are copied in and out; `groups.rs` has those with recurrent states.
+//! A long row has a slab of its own: it stays as the cache
 //! entry when its answer ends, and the next turn takes it back. Any row, running or not, is a source of prefixes for
 //! prompts with the same model and salt. Recurrent states and sliding windows go back to checkpoints only.
 
 mod checkpoints;
 mod disk;
 mod eviction;
+mod groups;
 mod placement;
 mod row;
+mod spare;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,11 +24,12 @@ pub(crate) use checkpoints::Cut;
 pub use disk::copy::{CopiedTurn, CopyPlan, CopyVerdict, MAX_UNCOPIED_TOKENS, StoredPrefix, plan_copy};
 pub use disk::{BLOCK_TOKENS, KvSource, SavePlan, restore_target};
 use eviction::Reclaim;
-pub(crate) use placement::{Placement, Prompt};
+pub(crate) use placement::{Placement, Prompt, RowOwner};
 use row::Row;
+pub(crate) use row::common_prefix;
 
 /// Longest row of a shared slab, in tokens.
-const MAX_SHARED_CAPACITY: u32 = 4096;
+pub(crate) const MAX_SHARED_CAPACITY: u32 = 4096;
 /// Long rows hold a multiple of this many tokens. Growing copies the row, layer by layer.
 const LONG_CAPACITY_STEP: u32 = 2048;
 /// Divisor of the budget that running long rows leave to short ones, so that an editor finds memory beside agents.
@@ -34,6 +38,8 @@ const SHORT_RESERVE_DIVISOR: u64 = 16;
 pub(crate) const MIN_PREFIX_TOKENS: u32 = 16;
 /// The same for recurrent states and checkpoints, which take many megabytes.
 const MIN_STATE_TOKENS: u32 = 256;
+/// The same where other prompts are known to share the prefix, so that one checkpoint serves them all.
+pub(crate) const MIN_BRANCH_TOKENS: u32 = 32;
 /// Spare rows of a mostly idle slab are freed at once beyond this size.
 const MAX_SPARE_BYTES: u64 = 512 << 20;
 
@@ -41,7 +47,7 @@ const MAX_SPARE_BYTES: u64 = 512 << 20;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RowSize {
     capacity: u32,
-    bytes: u64,
+    pub(crate) bytes: u64,
     pub(crate) is_own: bool,
     /// Bytes that the vision tower needs beside it.
     pub(crate) reserve: u64,
@@ -52,6 +58,11 @@ impl RowSize {
     pub(crate) fn of_stage(cost: RowCost, tokens: u32) -> Self {
         let capacity = tokens.next_multiple_of(CAPACITY_STEP);
         Self { capacity, bytes: cost.of(capacity.into()), is_own: true, reserve: 0 }
+    }
+
+    /// Bytes that the row takes on top while it moves to another slab.
+    pub(crate) fn copy_bytes(self) -> u64 {
+        if self.is_own { 0 } else { self.bytes }
     }
 }
 
@@ -108,11 +119,6 @@ pub fn usable_context(cost: RowCost, budget: u64) -> u32 {
 pub fn budget_for_context(cost: RowCost, tokens: u32) -> u64 {
     let row = cost.of(tokens.next_multiple_of(CAPACITY_STEP).into());
     row + row.div_ceil(SHORT_RESERVE_DIVISOR - 1)
-}
-
-/// Whether shared slabs may have unused rows. A step that updates only some recurrent states of a slab copies all.
-fn has_spare_rows(cost: RowCost) -> bool {
-    cost.state == 0
 }
 
 fn long_limit(budget: u64) -> u64 {
@@ -248,7 +254,9 @@ impl KvCache {
             0 => MIN_PREFIX_TOKENS,
             _ => MIN_STATE_TOKENS,
         };
-        let is_kept = row.len() >= least && (row.size().is_own || self.copy_out(id, now));
+        let (is_long_enough, is_own) = (row.len() >= least, row.size().is_own);
+        let is_kept =
+            (is_long_enough || self.holds_uncached_branch(id)) && (is_own || self.copy_out(id, now));
         match self.rows.get_mut(&id).filter(|_| is_kept) {
             Some(row) => row.is_running = false,
             None => self.remove(id),
@@ -265,6 +273,7 @@ impl KvCache {
             is_peer && other.tokens.starts_with(&row.tokens) && other.reusable(tokens) == tokens
         };
         if self.rows.values().any(covers)
+            || !self.may_take(id, cost.of(tokens.into()), now)
             || !self.reclaim(cost.of(tokens.into()), Reclaim::All { source: None }, now)
         {
             return false;
@@ -292,12 +301,15 @@ impl KvCache {
         if let Some(moved) = self.pool.vacate(model, slot) {
             self.set_slot(moved, slot);
         }
-        if matches!(slot.slab, SlabId::Shared(_)) {
-            let (cost, (_, used)) = (self.cost(model), self.pool.rows(model, slot.slab));
-            if !has_spare_rows(cost) {
-                self.pool.resize(model, slot.slab, used, slot.capacity, cost);
+        match slot.slab {
+            SlabId::Shared(_) => {
+                self.pool.shrink(25, MAX_SPARE_BYTES);
             }
-            self.pool.shrink(25, MAX_SPARE_BYTES);
+            SlabId::Group(_) => {
+                let (_, used) = self.pool.rows(model, slot.slab);
+                self.pool.resize(model, slot.slab, used, slot.capacity, self.cost(model));
+            }
+            SlabId::Own(_) => {}
         }
     }
 

@@ -16,6 +16,8 @@ pub type CheckpointId = u64;
 pub enum SlabId {
     /// Running rows of this capacity, which attend together.
     Shared(u32),
+    /// Running short rows with recurrent states that take part in the same steps, named after the first of them.
+    Group(RowId),
     /// One long or cached row.
     Own(RowId),
 }
@@ -149,7 +151,7 @@ impl KvPool {
         slab.used.swap_remove(slot.row as usize);
         let moved = *slab.used.get(slot.row as usize)?;
         let copy = KvOp::Copy {
-            from: KvSlot::shared(slot.capacity, slab.used.len() as u32),
+            from: KvSlot { row: slab.used.len() as u32, ..slot },
             to: slot,
             tokens: slot.capacity,
         };

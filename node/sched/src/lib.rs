@@ -19,7 +19,10 @@
 //! ([`Scheduler::overlaps_slices`]).
 //!
 //! **Editors.** For 30 seconds after a request that is marked as interactive, the steps of unmarked requests run in slices
-//! too. Their answers still take part in every step of marked requests on the same model.
+//! too. Their answers still take part in every step of marked requests on the same model. They have the
+//! head of the queue, and slots that unmarked requests leave free.
+//!
+//! **Bursts.** Without an editor, `n` long prompts get `2n²` slices between two steps of answers, for at most 750 ms.
 //!
 //! **Pace.** Batch, and separately unmarked requests, may be limited to a share of the time ([`Scheduler::set_pace`],
 //! [`Scheduler::set_agent_pace`]). A marked interactive request ends any rest.
@@ -31,14 +34,15 @@
 //!
 //! Of long prompts the one with the least left goes first, but none is passed by more tokens than it has left itself.
 //! Steps for first tokens pass others at most four times in a row. Between two tokens of an interactive row lie at most
-//! one chunk of short prompts, two slices of long ones, one of each less urgent class, and the steps of other models in
+//! one chunk of short prompts, two slices of long ones (more in a burst), one of each less urgent class, and the steps of other models in
 //! their turn. Less urgent classes get the turns that their knobs name. Property tests hold this. A part of a model that
 //! is being loaded comes on top, see the engine.
 //!
 //! **Admission** reserves a row for the prompt and the next 1,024 tokens. An answer that fills its row is cached, and
 //! continued in a larger one before anything else is admitted. When a more urgent class needs their slot or memory,
 //! batch sequences return to the queue; they lose no token. Small sequences overtake one that waits for memory.
-//! A batch sequence waits while another one prefills a long prefix that they share, and then copies it.
+//! A batch sequence waits while another one prefills a prefix that they share, and then copies it. Batch rows beyond ten
+//! use only spare memory, and no more than ten ride in a more urgent step.
 //!
 //! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup or the model's drafter
 //! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier. Drafts beyond

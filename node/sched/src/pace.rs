@@ -132,7 +132,8 @@ mod tests {
                 }
             }
             prop_assert!(most >= (10 * percent).div_ceil(100), "{most}");
-            prop_assert!(most <= (20 * percent).div_ceil(100).min((500 + 5 * percent).div_ceil(100)), "{most}");
+            let paced = (20 * percent).div_ceil(100).min((500 + 5 * percent).div_ceil(100));
+            prop_assert!(if percent == 100 { most == 20 } else { most <= paced }, "{most}");
             // The longest rest bounds how slow it gets.
             let slowest = takes.as_secs_f64() / (takes + MAX_REST).as_secs_f64();
             let wanted = (f64::from(percent) / 100.0).max(slowest);

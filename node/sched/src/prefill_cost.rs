@@ -23,6 +23,8 @@ pub struct PrefillCost {
     pub overlaps_slices: bool,
     /// Tokens below which a chunk wastes much of its experts' work; 0 without experts, and on a CPU.
     pub expert_chunk: u32,
+    /// Rows in whose multiples products with weights are computed; 1 on a CPU.
+    pub tile_rows: u32,
 }
 
 impl Default for PrefillCost {
@@ -37,6 +39,7 @@ impl Default for PrefillCost {
             idle_slices: 1,
             overlaps_slices: false,
             expert_chunk: 0,
+            tile_rows: 1,
         }
     }
 }
@@ -80,6 +83,12 @@ impl PrefillCost {
         spare.checked_div(self.pair_bytes * keys).map_or(u32::MAX, round_down)
     }
 
+    /// The part of a chunk that fills whole tiles together with so many decoding rows. Prompts keep at least half of it.
+    pub(crate) fn beside_answers(self, chunk: u32, answers: u32) -> u32 {
+        let given_up = [answers, answers % self.tile_rows].into_iter().find(|rows| *rows <= chunk / 2);
+        chunk - given_up.filter(|_| self.tile_rows > 1).unwrap_or(0)
+    }
+
     /// Time of a token with this context, in tokens without context.
     pub(crate) fn relative(self, context: u32) -> f64 {
         1.0 + f64::from(context) / f64::from(self.context_unit.max(1))
@@ -89,4 +98,21 @@ impl PrefillCost {
 /// A power of two, so that steps of the same size repeat and their times can be compared.
 pub(crate) fn round_down(tokens: u64) -> u32 {
     1 << tokens.clamp(MIN_CHUNK_TOKENS.into(), 1 << 16).ilog2()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decoding_rows_count_towards_the_tiles_of_a_chunk() {
+        let metal = PrefillCost { tile_rows: 32, ..PrefillCost::default() };
+        let chunks = [(128, 0), (128, 5), (128, 32), (64, 40), (16, 31)];
+
+        assert_eq!(
+            chunks.map(|(chunk, answers)| metal.beside_answers(chunk, answers)),
+            [128, 123, 96, 56, 16]
+        );
+        assert_eq!(PrefillCost::default().beside_answers(128, 5), 128);
+    }
 }

@@ -11,7 +11,9 @@ mod compose;
 mod disk;
 mod images;
 mod kv;
+mod prefixes;
 mod progress;
+mod slots;
 mod speculation;
 mod stages;
 mod turns;
@@ -28,6 +30,7 @@ pub use self::admission::Admission;
 pub use self::chunking::MAX_STAGE_CHUNK;
 pub use self::images::PendingImages;
 pub use self::progress::PrefillSoFar;
+use self::slots::SlotClaim;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;
@@ -259,8 +262,10 @@ impl Scheduler {
     /// Checks that the queue has room for a new sequence. Returns the longest time that it may wait there.
     fn check_queue(&self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
         // Less urgent sequences do not count: they may stand still for long.
-        let ahead = self.waiting.up_to(new.class);
-        let waiting: usize = ahead.iter().map(BTreeSet::len).sum();
+        let claim = SlotClaim::of(new.class, new.is_unmarked, &new.caching);
+        let ahead = self.waiting.up_to(new.class).iter().flatten();
+        let waiting =
+            ahead.filter(|(_, id)| claim != SlotClaim::Editor || self.sequences[id].is_editors()).count();
         // A sequence that was started elsewhere has waited there.
         let queue = if new.begun {
             QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() }
@@ -268,7 +273,7 @@ impl Scheduler {
             self.queues[new.class]
         };
         // Sequences that find a free slot do not wait.
-        let slots = admission::slots_left(self, new.class) as usize;
+        let slots = slots::slots_left(self, claim) as usize;
         if waiting >= queue.capacity + slots {
             return Err(Refusal::QueueFull {
                 capacity: queue.capacity,
@@ -363,12 +368,15 @@ impl Scheduler {
             }
             sequence.is_ahead = false;
             if work.emits {
+                let was_prompt = sequence.phase != Phase::Decode;
                 sequence.phase = Phase::Decode;
                 sequence.tokens.push(emitted(work.id));
                 sequence.left = sequence.left.saturating_sub(1);
                 sequence.caching.computes_whole_prompt = false;
                 if work.fills_place() && sequence.left > 0 {
                     admission::readmit(self, work.id, true);
+                } else if was_prompt && sequence.left > 0 {
+                    self.cache.begin_decoding(row, self.now);
                 }
             } else {
                 sequence.phase = Phase::Prefill { done };
@@ -392,6 +400,11 @@ impl Scheduler {
                 sequence.passed = sequence.passed.saturating_add(step.prefill());
             }
         }
+    }
+
+    /// Whether an editor has a request here, or is expected to send one.
+    fn has_editor(&self) -> bool {
+        self.now < self.editor_active_until || self.sequences.values().any(Sequence::is_editors)
     }
 
     pub(crate) fn tier(&self, sequence: &Sequence) -> Tier {

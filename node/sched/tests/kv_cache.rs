@@ -1,5 +1,6 @@
 //! The KV cache under agents' conversations at their real sizes, and under random ones.
 
+mod jobs;
 mod memory;
 mod world;
 

@@ -338,6 +338,12 @@ impl World {
     }
 }
 
+/// `.cargo/config.toml` sets the seed for the whole workspace.
+#[test]
+fn property_tests_are_seeded() {
+    assert_ne!(ProptestConfig::default().rng_seed, proptest::test_runner::RngSeed::Random);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -551,7 +557,8 @@ proptest! {
                 let ((at, kept), (before, other_kept)) = (came[*first as usize], came[*second as usize]);
                 let passes = before < at;
                 prop_assert!(!passes || (kept && !other_kept && at - before <= Duration::from_secs(300)));
-                prop_assert!(passes || kept || !other_kept || before - at > Duration::from_secs(300));
+                // At exactly five minutes the keys are equal, and the earlier request goes first.
+                prop_assert!(passes || kept || !other_kept || before - at >= Duration::from_secs(300));
             }
         }
     }
@@ -606,10 +613,10 @@ fn batch_window_delays_the_first_request_and_admits_later_ones() {
 fn a_full_window_closes_at_once() {
     let mut scheduler = Scheduler::new(EngineKnobs::default());
     scheduler.add_model(name(0), 1, 4096);
-    for id in 0..10 {
+    for id in 0..32 {
         scheduler.submit(sequence(id, Class::Batch), Duration::ZERO).unwrap();
     }
-    assert_eq!(admit(&mut scheduler, Duration::from_millis(1)).len(), 10);
+    assert_eq!(admit(&mut scheduler, Duration::from_millis(1)).len(), 32);
 }
 
 #[test]

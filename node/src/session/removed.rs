@@ -2,14 +2,11 @@
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
-use pomona_common::protocol_versions::GPU_LIMITS_SINCE;
+use pomona_common::protocol_versions::QUORUM_SINCE;
 use pomona_link::{LinkError, Session};
 
 use super::{REMOVED, WELCOME_TIMEOUT};
 use crate::cluster::coordinators::Coordinators;
-
-/// Coordinators answer the question for their quorum since the same protocol.
-const QUORUM_SINCE: u16 = GPU_LIMITS_SINCE;
 
 /// Returns the facts that rebut a notice of this coordinator's removal, if there is such a notice.
 ///

@@ -254,7 +254,7 @@ impl Actor {
             .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
             .or_else(|| self.refusal_of_length(request))
             .or_else(|| self.settings.refusal(request, &self.shared.machine))
-            .or_else(|| self.sequences.refusal(request.class))
+            .or_else(|| self.sequences.refusal(request))
     }
 
     fn refusal_of_length(&self, request: &Request) -> Option<Failure> {

@@ -409,8 +409,8 @@ mod tests {
         let mut sequences = sequences();
         for _ in 0..limits::KV_PENDING_TRANSFERS / 2 {
             assert!(sequences.may_fetch_kv(Class::Batch));
-            assert_eq!(sequences.refusal(Class::Batch), None);
             let batch = Request { class: Class::Batch, ..request() };
+            assert_eq!(sequences.refusal(&batch), None);
             let active = add(&mut sequences, batch);
             active.mark_submitted();
             active.kv_fetch = Some(CancellationToken::new().drop_guard());

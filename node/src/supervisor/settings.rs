@@ -51,6 +51,7 @@ pub(super) struct Settings {
     agent_pace: u32,
     /// Whether it was last told that memory is short.
     is_short: bool,
+    is_on_battery: bool,
     tuning_permit: TuningPermit,
 }
 
@@ -82,6 +83,7 @@ impl Settings {
             agent_pacer: paces_agents.then(AgentPacer::default),
             agent_pace: FULL_PACE,
             is_short: false,
+            is_on_battery: false,
             tuning_permit: TuningPermit::default(),
         }
     }
@@ -115,7 +117,10 @@ impl Settings {
         self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
-        let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        let mut knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        if self.is_on_battery {
+            knobs = knobs.with_base_batch_slots();
+        }
         let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
         engine.send(EngineCommand::Knobs(knobs));
         engine.send(EngineCommand::Slos(Box::new(slos)));
@@ -148,6 +153,7 @@ impl Settings {
     ) {
         let pace = self.next_pace(machine, is_running_batch);
         let may_tune = self.may_tune(machine);
+        self.follow_supply(machine);
         let Some(engine) = engine else {
             return;
         };
@@ -160,6 +166,17 @@ impl Settings {
             // Without a target nothing is written: the folder may be about to be deleted.
             self.features.permit_tuning(engine, may_tune && has_models);
         }
+    }
+
+    fn follow_supply(&mut self, machine: &MachineNow) {
+        let is_on_battery = machine.power_state().is_some_and(|power| power.is_on_battery());
+        if is_on_battery == self.is_on_battery {
+            return;
+        }
+
+        self.is_on_battery = is_on_battery;
+        // The knobs are sent again as after new instructions.
+        self.instructions.mark_changed();
     }
 
     /// Sends the share of the engine's time for agents, and returns it if they are paced.

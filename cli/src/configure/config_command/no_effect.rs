@@ -128,6 +128,10 @@ fn of_other_setting(key: &str, config: &Config, machine: &MachineFacts) -> Optio
         "node.pace_agents" if config.laptop.pace_agents && machine.lacks_power_budget => {
             "this machine has no power budget, which `pomona node comfort --watts WATTS` sets"
         }
+        _ if key.ends_with(".max_slots") => {
+            let slots = config.knobs.capped_value(key.strip_prefix("engine.")?)?;
+            return Some(format!("engine.total_slots leaves it {slots} slots, so raise that too"));
+        }
         _ if key.ends_with(".draft_model") && !config.speculation => "engine.speculation is false",
         _ => return of_missing_model(key, config, machine.catalogue.as_ref()?),
     };
@@ -189,6 +193,11 @@ mod tests {
         ] {
             assert_eq!(said(file, key, &rack), "", "{key}");
         }
+        let unagreed = MachineFacts::default();
+        assert!(
+            said("engine.batch.max_slots = 64", "engine.batch.max_slots", &unagreed).contains("48 slots")
+        );
+        assert_eq!(said("engine.batch.max_slots = 48", "engine.batch.max_slots", &unagreed), "");
         assert!(said("engine.kind = 'none'", "engine.tune", &rack).contains("`none`"));
         assert!(said("engine.speculation = false", "models.a.draft_model", &rack).contains("speculation"));
     }

@@ -2,7 +2,8 @@
 
 use tokio::sync::oneshot;
 
-#[derive(Debug)]
+/// The default one belongs to no answer.
+#[derive(Debug, Default)]
 pub struct StopHandle(Option<oneshot::Sender<()>>);
 
 /// Resolves when the answer has to stop.

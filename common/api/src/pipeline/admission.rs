@@ -7,17 +7,18 @@ use axum::http::HeaderMap;
 use pomona_common::failure::InvalidCode;
 use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
-use pomona_common::{Class, ClassReason, Failure, ModelRecord, Pools, Request, RequestId, Sampling, Slo};
+use pomona_common::{Class, ClassReason, Failure, ModelRecord, Pools, RequestId, Sampling, Slo};
+use tracing::Span;
 use tracing::field::display;
-use tracing::{Instrument, Span};
 
 use crate::access::Caller;
 use crate::backend::naming::find_model;
 use crate::backend::{Backend, origin_of};
 use crate::http::error::Refusal;
+use crate::pipeline::answer_plan::starter;
 use crate::pipeline::fill;
 use crate::pipeline::resolve::{Resolved, resolve};
-use crate::pipeline::running::{Resuming, Running};
+use crate::pipeline::running::Running;
 use crate::pipeline::start::Start;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
@@ -65,12 +66,12 @@ pub(crate) async fn begin<B: Backend>(
         }
     };
     let ingress_stats = backend.ingress_stats();
-    let permit = ingress_stats.permit(class);
+    let permit = ingress_stats.answer_permit(class, class_reason);
     let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
     ingress_stats.count(class, class_reason);
     tracing::debug!(reason = class_reason.as_str(), "request admitted");
     let lane = (class, body_bytes + request.stored_bytes);
-    let (streams, works, asked, unseen_images, resolved) = loop {
+    let (streams, plans, asked, unseen_images, resolved) = loop {
         let resolved = resolve(&**backend, request, &model, lane, caller).await;
         let (prepared, resolved) = resolved.inspect_err(note_refusal)?;
         request = prepared;
@@ -89,10 +90,10 @@ pub(crate) async fn begin<B: Backend>(
             longest: u32::MAX,
         };
         match start.generate(&**backend, reservation.as_ref()).await {
-            Ok((streams, works)) => {
+            Ok((streams, plans)) => {
                 let asked = start.info(&streams, began, backend.slo(class));
                 let unseen_images = start.unseen_images(&streams);
-                break (streams, works, asked, unseen_images, resolved);
+                break (streams, plans, asked, unseen_images, resolved);
             }
             // The request has only notes by now, so a second round is the last.
             Err(refusal) => check_retry_with_notes(refusal, &resolved).inspect_err(note_refusal)?,
@@ -116,8 +117,8 @@ pub(crate) async fn begin<B: Backend>(
         model,
         text: resolved.text,
         streams,
-        works,
-        resume: resumer(backend.clone()),
+        plans,
+        start: starter(backend.clone()),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
 }
@@ -157,16 +158,6 @@ async fn sampling_for<B: Backend>(backend: &B, request: &CompletionRequest, mode
 
 fn reporter<B: Backend>(backend: Arc<B>) -> Box<dyn Fn() -> Vec<Reported> + Send + Sync> {
     Box::new(move || backend.reports())
-}
-
-fn resumer<B: Backend>(backend: Arc<B>) -> Box<dyn Fn(Request) -> Resuming + Send + Sync> {
-    // The response's body is polled outside the request's span.
-    let span = Span::current();
-    Box::new(move |work| {
-        let backend = backend.clone();
-        let for_clouds = Err("a cloud cannot continue a partial response");
-        Box::pin(async move { backend.generate(work, for_clouds).await }.instrument(span.clone()))
-    })
 }
 
 pub(crate) fn class_of(

@@ -11,8 +11,9 @@ pub(crate) mod reader;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, FuturesUnordered, SelectAll};
+use futures_util::{FutureExt, StreamExt};
 use pomona_common::failure::AnswerFault;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
 use pomona_common::protocol::prefill::PrefillProgress;
@@ -23,11 +24,12 @@ use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
 use crate::backend::context_limit::in_tokens;
+use crate::pipeline::answer_plan::Starting;
 use crate::pipeline::answers::choice::{Choice, Cut};
 use crate::pipeline::answers::deadline::Deadline;
 pub(crate) use crate::pipeline::answers::event::{AnswerUpdate, Ending, Event, Scored};
 use crate::pipeline::answers::reader::Delta;
-use crate::pipeline::running::{Resuming, Running};
+use crate::pipeline::running::Running;
 use crate::request::conversation::arguments as arguments_of;
 
 /// Time to wait for the accounting of a stopped generation: an engine notices the stop after its current step.
@@ -36,14 +38,19 @@ const ACCOUNTING_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 type Events = BoxStream<'static, (usize, Option<GenerationEvent>)>;
+/// An answer's number, with the outcome of its start.
+type Started = (usize, Result<GenerationStream, Failure>);
 
 /// Dropping it cancels all answers.
 pub(crate) struct Answers {
     pub(crate) running: Running,
     events: SelectAll<Events>,
     choices: Vec<Choice>,
+    /// Number of answers that have been started, in order.
+    started: usize,
+    starting: FuturesUnordered<BoxFuture<'static, Started>>,
     /// An answer that waits for its continuation.
-    resuming: Option<(usize, Resuming)>,
+    resuming: Option<(usize, Starting)>,
     /// Updates that were not returned yet.
     ready: VecDeque<AnswerUpdate>,
     deadline: Deadline,
@@ -54,24 +61,27 @@ pub(crate) struct Answers {
 
 impl Answers {
     pub(crate) fn new(mut running: Running) -> Self {
-        let mut events = SelectAll::new();
-        let mut choices = Vec::new();
-        for (index, stream) in std::mem::take(&mut running.streams).into_iter().enumerate() {
-            let (cancel, registration) = AbortHandle::new_pair();
-            events.push(Abortable::new(numbered(index, stream.events), registration).boxed());
-            choices.push(Choice::new(&running, index, stream.stop_handle, cancel));
-        }
-        Self {
+        running.tally.expect_late_prompts(running.plans.iter().map(|plan| plan.charged_tokens).sum());
+        let streams = std::mem::take(&mut running.streams);
+        let choices = Vec::from_iter((0..running.plans.len()).map(|index| Choice::new(&running, index)));
+        let mut answers = Self {
             deadline: deadline(&running, choices.len()),
+            started: streams.len(),
+            starting: FuturesUnordered::new(),
             resuming: None,
             running,
-            events,
+            events: SelectAll::new(),
             choices,
             ready: VecDeque::new(),
             has_slot: false,
             has_text: false,
             is_done: false,
+        };
+
+        for (index, stream) in streams.into_iter().enumerate() {
+            answers.attach(index, stream);
         }
+        answers
     }
 
     /// Accounting of finished answers.
@@ -138,10 +148,11 @@ impl Answers {
             // One answer is resumed at a time.
             let is_resuming = self.resuming.is_some();
             let accounting_deadline = cut.min().filter(|_| !is_resuming);
+            let has_streams = !self.events.is_empty() || self.starting.is_empty();
             tokio::select! {
                 // Received events go before late ones.
                 biased;
-                event = self.events.next(), if !is_resuming => match event {
+                event = self.events.next(), if !is_resuming && has_streams => match event {
                     Some((index, event)) => {
                         if let Some(event) = &event {
                             self.deadline.observe(index, event);
@@ -149,9 +160,14 @@ impl Answers {
                         }
                         self.on_event(index, event);
                     }
-                    None => self.fail(Failure::NodeLost),
+                    None if self.starting.is_empty() => self.fail(Failure::NodeLost),
+                    None => {}
                 },
-                (index, stream) = resumed(&mut self.resuming) => self.on_resumed(index, stream),
+                Some((index, stream)) = self.starting.next() => self.on_started(index, stream),
+                (index, stream) = resumed(&mut self.resuming) => {
+                    self.resuming = None;
+                    self.on_started(index, stream);
+                }
                 () = until(accounting_deadline) => {
                     if let Some((_, index)) = accounting_deadline {
                         self.end_cut(index, None);
@@ -305,19 +321,39 @@ impl Answers {
         choice.cancel.abort();
         choice.end_first_part(of_reasoning);
         self.deadline = deadline(&self.running, self.choices.len());
-        self.resuming = Some((index, (self.running.resume)(rest)));
+        let plan = self.running.plans[index].again(rest);
+        self.resuming = Some((index, (self.running.start)(plan)));
     }
 
-    fn on_resumed(&mut self, index: usize, stream: Result<GenerationStream, Failure>) {
-        self.resuming = None;
-        let stream = match stream {
-            Ok(stream) => stream,
-            Err(failure) => return self.on_event(index, Some(GenerationEvent::Failed(failure))),
+    /// Starts the next answer that waits for its turn, if any.
+    fn start_next(&mut self) {
+        let index = self.started;
+        let Some(plan) = self.running.plans.get(index) else {
+            return;
         };
+
+        self.started += 1;
+        let starting = (self.running.start)(plan.clone());
+        self.starting.push(starting.map(move |stream| (index, stream)).boxed());
+    }
+
+    fn on_started(&mut self, index: usize, stream: Result<GenerationStream, Failure>) {
+        match stream {
+            Ok(stream) => {
+                self.running.source = stream.source.clone();
+                // A continuation or a restart must not charge the prompt again.
+                let charged = std::mem::take(&mut self.running.plans[index].charged_tokens);
+                self.running.tally.note_late_prompt(charged);
+                self.attach(index, stream);
+            }
+            Err(failure) => self.on_event(index, Some(GenerationEvent::Failed(failure))),
+        }
+    }
+
+    fn attach(&mut self, index: usize, stream: GenerationStream) {
         let (cancel, registration) = AbortHandle::new_pair();
-        let events = Abortable::new(numbered(index, stream.events), registration);
-        self.events.push(events.boxed());
-        self.running.source = stream.source;
+        self.events.push(Abortable::new(numbered(index, stream.events), registration).boxed());
+
         let choice = &mut self.choices[index];
         (choice.stop_handle, choice.cancel) = (stream.stop_handle, cancel);
     }
@@ -344,6 +380,7 @@ impl Answers {
     fn fail(&mut self, failure: Failure) {
         self.is_done = true;
         self.events.clear();
+        self.starting.clear();
         self.resuming = None;
         self.running.tally.failed(&failure);
         self.emit(Event::Failed(failure));
@@ -360,7 +397,7 @@ fn broken_call() -> Failure {
     Failure::BadAnswer(AnswerFault::MalformedCall)
 }
 
-async fn resumed(resuming: &mut Option<(usize, Resuming)>) -> (usize, Result<GenerationStream, Failure>) {
+async fn resumed(resuming: &mut Option<(usize, Starting)>) -> Started {
     match resuming {
         Some((index, stream)) => (*index, stream.await),
         None => std::future::pending().await,

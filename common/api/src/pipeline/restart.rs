@@ -14,7 +14,7 @@ impl Restarts {
     /// finished may come from the same weights.
     pub(super) async fn after(&mut self, failure: Failure, mut running: Running) -> Result<Answers, Failure> {
         // A job runs its line again itself, and charges only the last attempt.
-        let is_job_line = running.works.iter().any(|work| work.hints.is_job_line);
+        let is_job_line = running.plans.iter().any(|plan| plan.work.hints.is_job_line);
         if !failure.is_spoiled_answer() || self.0 == limits::RETRIES || is_job_line {
             return Err(failure);
         }
@@ -22,8 +22,8 @@ impl Restarts {
         tracing::warn!("starting a spoiled answer again");
 
         running.tally.start_again();
-        for work in running.works.clone() {
-            let started = (running.resume)(work);
+        for plan in &running.plans[..running.plans.len().min(limits::CHOICES_IN_FLIGHT)] {
+            let started = (running.start)(plan.again(plan.work.clone()));
             let stream = started.await.inspect_err(|failure| running.tally.failed(failure))?;
             running.source = stream.source.clone();
             running.streams.push(stream);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::stall::StallDetector;
-use pomona_common::{Accounting, AnswerSource, Class, Failure, ModelRecord, Request, RequestId};
+use pomona_common::{Accounting, AnswerSource, Class, ModelRecord, RequestId};
 use pomona_text::{AnswerParser, ModelText};
 use serde_json::Value;
 
 use crate::backend::GenerationStream;
+use crate::pipeline::answer_plan::{AnswerPlan, Starter};
 use crate::pipeline::resolve::ResolvedPrompt;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Prompt};
@@ -18,9 +18,6 @@ use crate::telemetry::ingress_stats::{IngressStats, RequestPermit};
 use crate::telemetry::reported::Reported;
 use crate::telemetry::stall::Stall;
 use crate::telemetry::usage::{Cost, Tally};
-
-/// An answer that is being started again.
-pub(crate) type Resuming = BoxFuture<'static, Result<GenerationStream, Failure>>;
 
 pub(crate) struct Running {
     pub(crate) id: RequestId,
@@ -38,11 +35,11 @@ pub(crate) struct Running {
     pub(crate) model: ModelRecord,
     /// None of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
+    /// Of the first answers.
     pub(crate) streams: Vec<GenerationStream>,
-    /// What each answer was started with.
-    pub(crate) works: Vec<Request>,
-    /// Starts the rest of an answer.
-    pub(crate) resume: Box<dyn Fn(Request) -> Resuming + Send + Sync>,
+    /// Of all answers.
+    pub(crate) plans: Vec<AnswerPlan>,
+    pub(crate) start: Starter,
     pub(crate) tally: Tally,
     /// Time limit for getting a slot.
     pub(crate) waits: Duration,
@@ -96,7 +93,8 @@ impl Running {
 
     /// The id of a call, in nine letters and digits: Mistral's templates take no other.
     pub(crate) fn call_id(&self, choice: usize, nth: usize) -> String {
-        format!("{:06x}{choice:x}{:02x}", self.id.bits() & 0xff_ffff, nth & 0xff)
+        let request = (self.id.bits() as usize ^ (choice >> 4)) & 0xff_ffff;
+        format!("{request:06x}{:x}{:02x}", choice & 0xf, nth & 0xff)
     }
 
     /// Records the wait for the first byte.

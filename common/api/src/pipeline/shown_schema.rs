@@ -1,7 +1,9 @@
 //! Shows the model the schema of its answer. A grammar only masks tokens, so descriptions would stay unknown.
 //!
 //! The schema is appended to the last message. A message of its own would make some templates drop the reasoning of a
-//! tool loop, and a place in the system prompt would change the cached prefix.
+//! tool loop, and a place in the system prompt would change the cached prefix. Before a job's row it would be cached, but
+//! granite-4.0-350m then got 10 or 11 of the questions of `tests/e2e/real_models.rs` right instead of 15, in each of nine
+//! forms.
 
 use pomona_text::Message;
 

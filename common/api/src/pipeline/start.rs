@@ -1,4 +1,4 @@
-//! Reserves a request's tokens and starts one [`Request`] for each prompt and choice.
+//! Reserves a request's tokens, plans one [`Request`] for each prompt and choice, and starts the first few.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,10 +12,10 @@ use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 use tracing::Span;
 
 use crate::access::{Caller, KeyReservation};
-use crate::backend::context_limit::in_tokens;
 use crate::backend::vision_lookup::require_blind;
 use crate::backend::{Backend, GenerationStream};
 use crate::http::error::Refusal;
+use crate::pipeline::answer_plan::AnswerPlan;
 use crate::pipeline::as_text::{Context, as_text};
 use crate::pipeline::fill;
 use crate::pipeline::random::random;
@@ -41,64 +41,73 @@ pub(super) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Starts all answers to all prompts; also returns the work of each.
+    /// Starts the first answers; also returns the plans of all.
     pub(super) async fn generate<B: Backend>(
         &mut self,
         backend: &B,
         reservation: Option<&KeyReservation>,
-    ) -> Result<(Vec<GenerationStream>, Vec<Request>), Refusal> {
-        let prompts = &self.resolved.prompts;
+    ) -> Result<(Vec<GenerationStream>, Vec<AnswerPlan>), Refusal> {
         if let Some(reservation) = reservation {
             self.reserve(reservation)?;
         }
+        let mut plans = self.plan()?;
+        if let Some(first) = plans.first() {
+            Span::current().record("task", first.work.task.name());
+        }
+
+        let mut streams = Vec::new();
+        for plan in plans.iter_mut().take(limits::CHOICES_IN_FLIGHT) {
+            let stream = plan.clone().start(backend).await?;
+            // A node has come back, and must not answer without images that it could see.
+            if self.resolved.is_vision_unknown && stream.source.node().is_some() {
+                require_blind(backend, self.model).await?;
+            }
+            streams.push(stream);
+            let charged = std::mem::take(&mut plan.charged_tokens);
+            if let Some(reservation) = reservation {
+                reservation.note_prompt(charged.into());
+            }
+        }
+        Ok((streams, plans))
+    }
+
+    fn plan(&self) -> Result<Vec<AnswerPlan>, Failure> {
         let seed = if self.request.seeded { self.request.sampling.seed } else { random() as u64 };
-        let mut streams: Vec<GenerationStream> = Vec::new();
-        let mut works = Vec::new();
-        for (nth, prompt) in prompts.iter().enumerate() {
-            let mut text = self.text(nth, prompt)?;
+        let mut plans = Vec::new();
+        for (nth, prompt) in self.resolved.prompts.iter().enumerate() {
+            let text = self.text(nth, prompt)?.map(Arc::new);
+            let for_clouds = text.clone().and_then(|text| self.check_clouds(prompt).map(|()| text));
+
             for choice in 0..self.request.choices {
                 // Answers to one prompt differ; the first of them is the one that `n = 1` would give.
                 let seed = seed.wrapping_add(u64::from(choice));
-                let index = streams.len() as u32;
-                if let Ok(text) = &mut text {
-                    text.choice = index;
-                    text.seed = self.request.seeded.then_some(seed);
-                }
-                let work = self.work(self.task(text.as_ref().ok()), prompt, index, seed);
-                let for_clouds = match &text {
-                    Ok(_) if self.is_spilled => Err("the request already spilled over from another cluster"),
-                    // A cloud would bill every attempt of a line that runs again.
-                    Ok(_) if self.caller.is_line() => Err("lines of a batch job stay in the cluster"),
-                    // The text has notes in the places of images.
-                    Ok(_) if prompt.has_new_image => {
-                        Err("the last message has an image, which stays in the cluster")
-                    }
-                    Ok(text) => Ok(text),
-                    Err(why) => Err(*why),
-                };
-                if works.is_empty() {
-                    Span::current().record("task", work.task.name());
-                }
-                works.push(work.clone());
-                let stream = if fill::is_cache_fill(self.request) {
-                    backend.fill_cache(work).await
-                } else {
-                    backend.generate(work, for_clouds).await
-                };
-                let stream = stream.map_err(|failure| in_tokens(failure, prompt.tokens))?;
-                // A node has come back, and must not answer without images that it could see.
-                if self.resolved.is_vision_unknown && stream.source.node().is_some() {
-                    require_blind(backend, self.model).await?;
-                }
-                streams.push(stream);
-                // The request's answers share the prompt, which is computed once unless it is scored.
-                if let Some(reservation) = reservation.filter(|_| choice == 0 || self.request.scores_prompt())
-                {
-                    reservation.note_prompt(prompt.tokens.into());
-                }
+                let is_charged = choice == 0 || self.request.scores_prompt();
+                plans.push(AnswerPlan {
+                    work: self.work(self.task(text.as_ref().ok()), prompt, plans.len() as u32, seed),
+                    for_clouds: for_clouds.clone(),
+                    seed: self.request.seeded.then_some(seed),
+                    is_cache_fill: fill::is_cache_fill(self.request),
+                    prompt_tokens: prompt.tokens,
+                    charged_tokens: if is_charged { prompt.tokens } else { 0 },
+                });
             }
         }
-        Ok((streams, works))
+        Ok(plans)
+    }
+
+    /// Says why no cloud may answer a prompt, if so.
+    fn check_clouds(&self, prompt: &ResolvedPrompt) -> Result<(), &'static str> {
+        if self.is_spilled {
+            Err("the request already spilled over from another cluster")
+        } else if self.caller.is_line() {
+            // A cloud would bill every attempt of a line that runs again.
+            Err("lines of a batch job stay in the cluster")
+        } else if prompt.has_new_image {
+            // The text has notes in the places of images.
+            Err("the last message has an image, which stays in the cluster")
+        } else {
+            Ok(())
+        }
     }
 
     /// Images of the request that some of its answers are made without.
@@ -119,7 +128,7 @@ impl Start<'_> {
             class_reason: self.class.1,
             began,
             prompt_tokens: self.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
-            choices: streams.len() as u32,
+            choices: self.resolved.prompts.len() as u32 * self.request.choices,
             slo,
             line: self.caller.line(),
         }
@@ -215,9 +224,9 @@ impl Start<'_> {
     }
 
     /// An adopted server gets the request as text, and scores a prompt itself.
-    fn task(&self, text: Option<&TextRequest>) -> Task {
+    fn task(&self, text: Option<&Arc<TextRequest>>) -> Task {
         match text {
-            Some(text) if self.model.digests.is_adopted() => Task::Forward(Arc::new(text.clone())),
+            Some(text) if self.model.digests.is_adopted() => Task::Forward(text.clone()),
             _ if self.request.scores_prompt() => Task::Score,
             _ => Task::Generate,
         }

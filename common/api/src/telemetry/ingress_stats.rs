@@ -22,17 +22,32 @@ const REFUSAL_LOG_INTERVAL_S: u64 = 60;
 #[derive(Debug, Default)]
 pub struct IngressStats {
     counted: Mutex<Counted>,
-    /// Requests under way, by class.
-    under_way: PerClass<AtomicUsize>,
+    /// Requests under way by class, but for those of editors.
+    under_way: PerClass<Arc<AtomicUsize>>,
+    editors_under_way: Arc<AtomicUsize>,
 }
 
 /// A place among the requests that an endpoint answers at once.
 #[derive(Debug)]
-pub(crate) struct RequestPermit(Arc<IngressStats>, Class);
+pub(crate) struct RequestPermit(Arc<AtomicUsize>);
+
+impl RequestPermit {
+    fn take(under_way: &Arc<AtomicUsize>, class: Class) -> Result<Self, Failure> {
+        let before = under_way.fetch_add(1, Ordering::Relaxed);
+        let permit = Self(under_way.clone());
+        if before < limits::REQUESTS_OF_CLASS {
+            return Ok(permit);
+        }
+        Err(Failure::Overloaded {
+            detail: format!("this endpoint has {before} {class} requests in flight"),
+            retry_after_s: FULL_RETRY_S,
+        })
+    }
+}
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        self.0.under_way[self.1].fetch_sub(1, Ordering::Relaxed);
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -93,16 +108,16 @@ impl Budget {
 
 impl IngressStats {
     /// Admits one more request of a class, independent of others.
-    pub(crate) fn permit(self: &Arc<Self>, class: Class) -> Result<RequestPermit, Failure> {
-        let before = self.under_way[class].fetch_add(1, Ordering::Relaxed);
-        let permit = RequestPermit(self.clone(), class);
-        if before < limits::REQUESTS_OF_CLASS {
-            return Ok(permit);
+    pub(crate) fn permit(&self, class: Class) -> Result<RequestPermit, Failure> {
+        RequestPermit::take(&self.under_way[class], class)
+    }
+
+    /// The same for a request with answers, among which editors have a limit of their own.
+    pub(crate) fn answer_permit(&self, class: Class, reason: ClassReason) -> Result<RequestPermit, Failure> {
+        match class.is_editors(reason) {
+            true => RequestPermit::take(&self.editors_under_way, class),
+            false => self.permit(class),
         }
-        Err(Failure::Overloaded {
-            detail: format!("this endpoint has {before} {class} requests in flight"),
-            retry_after_s: FULL_RETRY_S,
-        })
     }
 
     pub(crate) fn count(&self, class: Class, reason: ClassReason) {

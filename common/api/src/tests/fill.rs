@@ -111,7 +111,7 @@ async fn bad_requests_and_models_without_marks_are_refused_with_the_cause() {
         (json!({ "model": "m" }), "`m` cannot fill in the middle"),
         (json!({ "input_suffix": null }), "`input_suffix` is missing"),
         (json!({ "input_extra": [{ "filename": "f" }] }), "`input_extra` must be"),
-        (json!({ "n_cmpl": 9 }), "`n_cmpl` must be"),
+        (json!({ "n_cmpl": 129 }), "`n_cmpl` must be"),
         (json!({ "grammar": "root" }), "`grammar` is not supported"),
         (json!({ "top_n_sigma": 1 }), "`top_n_sigma` is not supported"),
         (json!({ "repeat_penalty": 1.2, "repeat_last_n": 8 }), "`repeat_last_n` is not supported"),

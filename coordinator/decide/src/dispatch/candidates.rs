@@ -8,6 +8,7 @@ use pomona_common::{Class, NodeId, Request, Task};
 use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge};
 
 use super::cluster::{Cluster, NodeSnapshot};
+use crate::batch_slots::batch_slots;
 use crate::fallback::RequestScope;
 
 /// Cached prefixes of the request's prompt, from [`Affinity::hits`](pomona_routing::Affinity::hits).
@@ -72,7 +73,7 @@ impl Cluster<'_> {
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let loaded = engine.models.get(&request.model)?;
         let of_class = sequences_of_class(request, engine);
-        let slots = engine.knobs.class(request.class).max_slots;
+        let slots = open_slots(request, engine);
         let shed_level = state.shedding(node.id).shed_level;
         let hit = hits.get(&node.id);
         let cached = hit.map_or(0, |hit| hit.tokens);
@@ -117,10 +118,23 @@ impl Cluster<'_> {
     }
 }
 
+/// Slots of its class that a request may take.
+fn open_slots(request: &Request, engine: &EngineReport) -> u32 {
+    match request.class {
+        Class::Interactive if request.has_default_class() => {
+            engine.knobs.interactive.max_slots - engine.knobs.editor_slots()
+        }
+        Class::Batch => batch_slots(engine),
+        class => engine.knobs.class(class).max_slots,
+    }
+}
+
 /// Reported sequences of the request's class, of all models.
 fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
     let class = engine.classes.get(&request.class);
-    let reported = class.map_or(0, |class| class.running + class.waiting);
+    // An editor passes the queue.
+    let reported =
+        class.map_or(0, |class| class.running + if request.is_editors() { 0 } else { class.waiting });
     // The report may still count the warm-up that has just ended.
     reported.saturating_sub(request.seek.node().is_some().into())
 }

@@ -10,8 +10,9 @@ use pomona_common::machine::report::{NodeReport, Thermal};
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::unit::Reading;
 use pomona_common::{Audience, Bytes, Class, ModelName, Watts};
-
 use pomona_routing::ReportAge;
+
+use crate::batch_slots::batch_slots;
 
 /// What a node's last report says about its stress and its work.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -100,7 +101,7 @@ impl NodeSignals {
                 (signals.running, signals.waiting) = (batch.running, batch.waiting);
             }
             signals.stands = engine.standing() > 0 && !engine.knobs.batch.is_paused();
-            let of_batch = engine.knobs.batch.max_slots.saturating_sub(signals.batch());
+            let of_batch = batch_slots(engine).saturating_sub(signals.batch());
             signals.free_slots = signals.free_slots.min(of_batch);
             let weights = engine.models.iter();
             signals.weights = weights.map(|(name, model)| (name.clone(), model.weight_bytes)).collect();

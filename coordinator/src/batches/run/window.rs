@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::KeyTerms;
 use pomona_common::{Audience, BatchOwner, Class, ModelName, NodeId};
+use pomona_decide::batch_slots::batch_slots;
 use pomona_decide::{ClusterState, RequestScope};
 
 use super::shares::{Demand, Destination};
@@ -60,7 +61,7 @@ fn capacities(
         let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));
         Some(match is_closed {
             true => Capacity::Closed(reported.min(connected.in_flight.load(Ordering::Relaxed))),
-            false => Capacity::Open(engine.knobs.batch.max_slots),
+            false => Capacity::Open(batch_slots(engine)),
         })
     });
     nodes.collect()

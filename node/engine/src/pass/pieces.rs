@@ -63,7 +63,7 @@ impl Pass {
             let results = attended[first..].iter().cloned();
             match whole.slab {
                 SlabId::Own(_) if whole.len > 1 => pieces.queue.extend(results),
-                SlabId::Own(_) | SlabId::Shared(_) => pieces.urgent.extend(results),
+                SlabId::Own(_) | SlabId::Shared(_) | SlabId::Group(_) => pieces.urgent.extend(results),
             }
         }
         ops::joined(&attended, 0)

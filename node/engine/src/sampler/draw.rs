@@ -8,7 +8,7 @@ use std::f64::consts::LOG2_E;
 
 use pomona_common::Sampling;
 
-use super::likeliest;
+use super::{by_logit, likeliest, likeliest_tokens};
 
 /// Tokens that `top_p` sorts at first. Eight times as many follow each time.
 const INITIAL_SORT_LEN: usize = 64;
@@ -39,15 +39,14 @@ pub(super) fn draw(logits: &[f32], sampling: &Sampling, position: u32) -> u32 {
 
 /// The tokens that `top_k`, `min_p` and `top_p` keep, applied in this order.
 fn filter(logits: &[f32], sampling: &Sampling, first: u32) -> Vec<u32> {
-    let by_logit = |a: &u32, b: &u32| logits[*b as usize].total_cmp(&logits[*a as usize]).then(a.cmp(b));
+    let by_logit = by_logit(logits);
     let max = f64::from(logits[first as usize]);
     let weight = |token: &u32| (f64::from(logits[*token as usize]) - max).exp();
-    let mut tokens: Vec<u32> = (0..logits.len() as u32).collect();
     let top_k = sampling.top_k as usize;
-    if (1..tokens.len()).contains(&top_k) {
-        tokens.select_nth_unstable_by(top_k - 1, by_logit);
-        tokens.truncate(top_k);
-    }
+    let mut tokens = match (1..logits.len()).contains(&top_k) {
+        true => likeliest_tokens(logits, top_k),
+        false => (0..logits.len() as u32).collect(),
+    };
     if sampling.min_p > 0.0 {
         tokens.retain(|token| weight(token) >= f64::from(sampling.min_p));
     }

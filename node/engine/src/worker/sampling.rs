@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
+
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use pomona_sched::RowWork;
@@ -12,10 +14,57 @@ use super::lane::unconstrained;
 use crate::runtime::backend::Backend;
 use crate::runtime::ops;
 use crate::sampler;
-use crate::sampler::device::Draw;
+use crate::sampler::device::{self, Draw};
 use crate::worker::running::{Output, Outputs, Sampled};
 use crate::worker::sequence::Sequence;
 use crate::worker::sequences::Sequences;
+
+/// The tokens that the device has drawn in a pass.
+#[derive(Debug)]
+pub(crate) struct Drawn {
+    pub(crate) tokens: Array,
+    /// The positions of the logits that they belong to, in ascending order.
+    positions: Vec<u32>,
+    /// Whether no position is left to the host.
+    pub(crate) is_complete: bool,
+}
+
+impl Drawn {
+    /// Draws from the `[positions, vocab]` logits of those rows that do not need the host; `None` without any.
+    pub(crate) fn of(
+        logits: &Array,
+        rows: &[&RowWork],
+        sequences: &Sequences,
+        engine_backend: &Backend,
+        model_backend: &Backend,
+    ) -> Result<Option<Self>, Exception> {
+        let (mut positions, mut all_draws, mut first) = (Vec::new(), Vec::new(), 0);
+        for row in rows {
+            let end = first + 1 + row.drafts.len() as u32;
+            if let Some(draws) = draws(&[row], 0, sequences, engine_backend) {
+                positions.extend(first..end);
+                all_draws.extend(draws);
+            }
+            first = end;
+        }
+        if positions.is_empty() {
+            return Ok(None);
+        }
+
+        let is_complete = positions.len() == first as usize;
+        let logits = match is_complete {
+            true => logits.clone(),
+            false => logits.take_axis(Array::from_slice(&positions, &[positions.len() as i32]), 0)?,
+        };
+        let tokens = device::sample(&logits, &all_draws, model_backend)?;
+        Ok(Some(Self { tokens, positions, is_complete }))
+    }
+
+    fn token_at(&self, position: usize) -> Option<u32> {
+        let index = self.positions.binary_search(&(position as u32)).ok()?;
+        Some(self.tokens.as_slice::<u32>()[index])
+    }
+}
 
 /// How the device draws the tokens of these rows and those after their drafts, `ahead` positions later; `None` if one of
 /// them needs the host.
@@ -72,7 +121,7 @@ pub(crate) fn penalize(
 /// A row has one position, and one more for each draft.
 pub(crate) fn sample(
     rows: &[&RowWork],
-    drawn: Option<&Array>,
+    drawn: Option<&Drawn>,
     logits: &Array,
     sequences: &mut Sequences,
 ) -> Outputs {
@@ -90,9 +139,9 @@ pub(crate) fn sample(
     outputs
 }
 
-fn sample_at(sequence: &mut Sequence, at: usize, drawn: Option<&Array>, logits: &Array) -> Sampled {
-    if let Some(drawn) = drawn {
-        return Sampled::plain(drawn.as_slice::<u32>()[at]);
+fn sample_at(sequence: &mut Sequence, at: usize, drawn: Option<&Drawn>, logits: &Array) -> Sampled {
+    if let Some(token) = drawn.and_then(|drawn| drawn.token_at(at)) {
+        return Sampled::plain(token);
     }
     let vocab = logits.dim(-1) as usize;
     sample_on_host(sequence, &logits.as_slice::<f32>()[at * vocab..(at + 1) * vocab])
@@ -124,9 +173,9 @@ fn ends_with(sequence: &Sequence, token: u32) -> bool {
 
 /// Chooses the next token from its logits, and advances the grammar past it.
 fn sample_on_host(sequence: &mut Sequence, logits: &[f32]) -> Sampled {
-    let mut logits = logits.to_vec();
+    let mut logits = Cow::Borrowed(logits);
     if let Some(constraint) = &mut sequence.constraint
-        && let Err(error) = constraint.mask(&mut logits)
+        && let Err(error) = constraint.mask(logits.to_mut())
     {
         sequence.failure = Some(unconstrained(error));
     }

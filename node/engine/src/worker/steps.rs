@@ -26,6 +26,7 @@ use crate::runtime::timeline;
 use crate::worker::failure::{FailedStep, StepError};
 use crate::worker::models::Models;
 use crate::worker::running::{Finished, Outcome, Output, Outputs, Running, UnreadDrafts, not_loaded};
+use crate::worker::sampling::Drawn;
 use crate::worker::sequences::Sequences;
 use crate::worker::vision::FeatureCache;
 use crate::worker::{encodings, sampling, scores};
@@ -53,8 +54,7 @@ pub(crate) struct Steps {
 struct Head {
     /// Those of the rows that emit.
     logits: Option<Array>,
-    /// Their tokens, if the device has drawn them.
-    drawn: Option<Array>,
+    drawn: Option<Drawn>,
     check: FiniteCheck,
 }
 
@@ -146,11 +146,11 @@ impl Steps {
         };
         commit_accepted(&mut running, &outputs, lane)?;
         let finished = timeline::now();
-        if let Some(drawn) = &head.drawn
+        if let Some(Drawn { tokens, is_complete: true, .. }) = &head.drawn
             && rows.len() == step.rows.len()
             && self.queues_next(step, lane, scheduler)
         {
-            self.queued = QueuedStep::after(step, drawn, None, lane, sequences, scheduler, &self.backend)?;
+            self.queued = QueuedStep::after(step, tokens, None, lane, sequences, scheduler, &self.backend)?;
         }
         running.ahead = timeline::now() - finished;
         Ok(running.finish(step, outputs, sequences))
@@ -163,7 +163,8 @@ impl Steps {
         }
         // More urgent work waits for the whole queued step, and a throttled machine rests after each.
         let is_short = self.layers_of_slice(step, step.rows.len(), scheduler) >= lane.decoder.layer_count();
-        let rests = scheduler.rests_after(step);
+        // In a burst, its tokens would lie unread while the prompts run.
+        let rests = scheduler.rests_after(step) || scheduler.is_in_burst();
         // Drafts continue the last token, so the host has to read it first.
         let drafts = step.drafted() > 0 || scheduler.expects_drafts(step);
         step.rows.iter().all(|row| row.emits && row.len == 1) && is_short && !rests && !drafts

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::eviction::Reclaim;
-use super::row::{Checkpoint, Rank, Row};
-use super::{KvCache, MIN_STATE_TOKENS, Prompt};
+use super::row::{Checkpoint, Rank, Row, serves};
+use super::{KvCache, MIN_BRANCH_TOKENS, MIN_STATE_TOKENS, Prompt};
 use crate::image_span::end_before;
 use crate::kv_pool::RowId;
 
@@ -13,8 +13,6 @@ const MAX_CHECKPOINTS_PER_ROW: usize = 8;
 const CHECKPOINT_BUDGET_DIVISOR: u64 = 4;
 /// Distance of periodic checkpoints, in tokens. They bound what an edited history or a trimmed row loses.
 const CHECKPOINT_INTERVAL: u32 = 8192;
-/// A checkpoint serves the positions up to this far behind it: computing them is cheaper than another one.
-const MIN_CHECKPOINT_DISTANCE: u32 = 32;
 /// Tokens with which templates begin an answer, at most: the next turn may have others there.
 pub(super) const GENERATION_PROMPT_TOKENS: u32 = 16;
 
@@ -29,10 +27,10 @@ impl Cut {
     pub(crate) fn is_boundary(self) -> bool {
         self.rank == Rank::Boundary
     }
-}
 
-pub(super) fn serves(checkpoint: u32, position: u32) -> bool {
-    (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
+    fn least_position(self) -> u32 {
+        if self.rank == Rank::Branch { MIN_BRANCH_TOKENS } else { MIN_STATE_TOKENS }
+    }
 }
 
 impl Row {
@@ -86,10 +84,11 @@ impl KvCache {
             .step_by(CHECKPOINT_INTERVAL as usize);
         let wanted = boundaries.iter().copied().map(cut(Rank::Boundary));
         let wanted = wanted
-            .chain((branch >= row.len() + MIN_STATE_TOKENS).then_some(branch).map(cut(Rank::Branch)))
+            .chain((branch >= row.len() + MIN_BRANCH_TOKENS).then_some(branch).map(cut(Rank::Branch)))
             .chain(periodic.map(cut(Rank::Periodic)));
         let mut cuts: Vec<Cut> = Vec::new();
-        for cut in wanted.filter(|cut| (row.len().max(MIN_STATE_TOKENS)..prompt).contains(&cut.position)) {
+        for cut in wanted.filter(|cut| (row.len().max(cut.least_position())..prompt).contains(&cut.position))
+        {
             let saved = row.checkpoints.iter().map(|saved| saved.position);
             let mut others = saved.chain(cuts.iter().map(|other| other.position));
             if !others.any(|other| serves(other, cut.position)) {
@@ -119,7 +118,7 @@ impl KvCache {
             Rank::Periodic => Reclaim::Cold { source: None },
             Rank::Branch | Rank::Boundary => Reclaim::All { source: None },
         };
-        if !self.reclaim(bytes, reclaim, now) {
+        if !self.may_take(id, bytes, now) || !self.reclaim(bytes, reclaim, now) {
             return;
         }
         if let Some(row) = self.rows.get_mut(&id) {
@@ -127,6 +126,13 @@ impl KvCache {
             let id = self.pool.save_checkpoint(&row.model, row.slot, position, bytes);
             row.checkpoints.push(Checkpoint { id, position, rank });
         }
+    }
+
+    /// Whether a row has a checkpoint for other prompts that no cached row has.
+    pub(super) fn holds_uncached_branch(&self, id: RowId) -> bool {
+        let cached = || self.rows.values().filter(|row| !row.is_running).flat_map(|row| &row.checkpoints);
+        let mut branches = self.rows[&id].checkpoints.iter().filter(|saved| saved.rank == Rank::Branch);
+        branches.any(|branch| cached().all(|saved| saved.id != branch.id))
     }
 
     pub(super) fn drop_checkpoint(&mut self, id: RowId, index: usize) {

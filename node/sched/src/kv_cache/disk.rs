@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use pomona_common::ModelName;
 
-use super::checkpoints::{GENERATION_PROMPT_TOKENS, serves};
-use super::row::{Rank, Row, common_prefix};
+use super::checkpoints::GENERATION_PROMPT_TOKENS;
+use super::row::{Rank, Row, common_prefix, serves};
 use super::{KvCache, MAX_SHARED_CAPACITY, MIN_STATE_TOKENS, Prompt, RowSize};
 use crate::image_span::end_before;
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};

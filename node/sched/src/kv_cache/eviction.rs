@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pomona_common::Class;
+
 use super::row::{Rank, Row};
 use super::{KvCache, LONG_CAPACITY_STEP, SHORT_RESERVE_DIVISOR};
 use crate::kv_pool::RowId;
@@ -45,9 +47,24 @@ impl KvCache {
             victim.map(|victim| cache.evict(victim, deficit, now)).is_some()
         };
         let is_other = |id| Some(id) != source;
-        if self.pool.shrink(50, 0) || evict(self, &|id, row| is_other(id) && row.expiry() <= now) {
+        let protects = self.is_batch_full();
+        let is_open = |row: &Row| !(protects && row.is_protected(now));
+        if self.pool.shrink(50, 0)
+            || evict(self, &|id, row| is_other(id) && row.expiry() <= now && is_open(row))
+        {
             return true;
         }
+
+        // Whatever a full batch has cached goes before any protected row.
+        if protects
+            && matches!(reclaim, Reclaim::All { .. })
+            && (self.pool.shrink(100, 0)
+                || evict(self, &|id, row| is_other(id) && is_open(row))
+                || evict(self, &|_, row| row.class == Class::Batch))
+        {
+            return true;
+        }
+
         match reclaim {
             Reclaim::Cold { .. } => false,
             Reclaim::All { .. } => {
@@ -142,10 +159,13 @@ impl KvCache {
         loop {
             let short = self.cached().filter(|(_, row)| !row.is_long());
             let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
+            // The lines of a job must not push people's conversations out by their number.
+            let of_batch = || self.least_valuable(&|_, row| row.class == Class::Batch && !row.is_long());
+            let of_full_batch = || self.is_batch_full().then(of_batch).flatten();
             let victim = if short.map(bytes).sum::<u64>() > short_limit {
-                self.least_valuable(&|_, row| !row.is_long())
+                of_full_batch().or_else(|| self.least_valuable(&|_, row| !row.is_long()))
             } else if self.cached().count() > MAX_CACHED_ROWS {
-                self.least_valuable(&|_, _| true)
+                of_full_batch().or_else(|| self.least_valuable(&|_, _| true))
             } else {
                 None
             };

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{Class, ModelName};
 
 use super::eviction::Reclaim;
-use super::row::{Row, common_prefix};
-use super::{KvCache, LONG_CAPACITY_STEP, MAX_SHARED_CAPACITY, MIN_PREFIX_TOKENS, RowSize, has_spare_rows};
+use super::row::{Row, common_prefix, serves};
+use super::{
+    KvCache, LONG_CAPACITY_STEP, MAX_SHARED_CAPACITY, MIN_BRANCH_TOKENS, MIN_PREFIX_TOKENS, RowSize,
+};
 use crate::image_span::{ImageSpan, end_before};
 use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
 use crate::row_cost::RowCost;
@@ -49,7 +51,11 @@ impl Prompt<'_> {
             ring_start: 0,
             has_valid_state: true,
             checkpoints: Vec::new(),
+            class: Class::Interactive,
+            is_editors: false,
+            is_chat: false,
             is_running: true,
+            is_decoding: false,
             last_message_end: 0,
             question_end: 0,
             used: now,
@@ -67,6 +73,17 @@ impl Prompt<'_> {
         let hits = hits.into_iter().filter(|hit| hit.reusable >= least);
         hits.max_by_key(|hit| (hit.reusable, hit.is_next_turn, hit.common))
     }
+}
+
+/// The sequence that gets a row.
+#[derive(Debug, Clone)]
+pub(crate) struct RowOwner {
+    pub(crate) class: Class,
+    pub(crate) is_editors: bool,
+    /// False if it had a row before.
+    pub(crate) is_new: bool,
+    /// Numbers of leading tokens that it has in common with the sequences that wait behind it.
+    pub(crate) shared_with_waiting: Vec<u32>,
 }
 
 /// The row that a prompt got.
@@ -127,37 +144,43 @@ impl KvCache {
         hit.reusable
     }
 
-    /// Remembers a new prompt, and returns the longest prefix that it shares with another conversation: a system prompt
-    /// or template, found without configuration.
-    fn branch_point(&mut self, prompt: Prompt<'_>, hits: &[Hit]) -> u32 {
-        let in_rows = hits.iter().max_by_key(|hit| hit.common);
+    /// Remembers a new prompt, and returns the prefix that it shares with other conversations: a system prompt, template or
+    /// instruction, found without configuration.
+    fn branch_point(&mut self, prompt: Prompt<'_>, hits: &[Hit], waiting: &[u32]) -> u32 {
         let Some(model) = self.models.get_mut(prompt.model) else {
             return 0;
         };
         let head = &prompt.tokens[..prompt.tokens.len().saturating_sub(1).min(HISTORY_TOKENS)];
         let recent = model.history.iter().filter(|(salt, _)| *salt == prompt.salt);
-        let in_history = recent.map(|(_, tokens)| common_prefix(tokens, head)).max();
+        let mut shared = Vec::from_iter(recent.map(|(_, tokens)| common_prefix(tokens, head)));
+        shared.extend(hits.iter().map(|hit| hit.common).chain(waiting.iter().copied()));
+
         if model.history.len() == HISTORY_PROMPTS {
             model.history.pop_front();
         }
         model.history.push_back((prompt.salt, head.to_vec()));
-        match in_rows {
-            Some(hit) if hit.is_next_turn && hit.reusable > 0 => 0,
-            _ => in_history.max(in_rows.map(|hit| hit.common)).unwrap_or(0),
+
+        if hits.iter().max_by_key(|hit| hit.common).is_some_and(|hit| hit.is_next_turn && hit.reusable > 0) {
+            return 0;
         }
+        // Some prompts go on alike for a few tokens by chance, and a checkpoint there would serve only those.
+        let longest = shared.iter().copied().max().unwrap_or(0);
+        let near =
+            shared.into_iter().filter(|common| *common >= MIN_BRANCH_TOKENS && serves(*common, longest));
+        near.min().unwrap_or(longest)
     }
 
-    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds_beside) beside the running ones. A prompt `is_new`
-    /// unless its sequence had a row before.
+    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds_beside) beside the running ones.
     pub(crate) fn place(
         &mut self,
         prompt: Prompt<'_>,
         size: RowSize,
-        is_new: bool,
+        owner: &RowOwner,
         now: Duration,
     ) -> Placement {
         let hits: Vec<Hit> = self.hits(prompt).collect();
-        let branch = if is_new { self.branch_point(prompt, &hits) } else { 0 };
+        let branch =
+            if owner.is_new { self.branch_point(prompt, &hits, &owner.shared_with_waiting) } else { 0 };
         let hit = prompt.best_of(hits);
         let id = match hit.filter(|hit| self.should_take_over(*hit, size)) {
             Some(hit) => self.take_over(hit, size, now),
@@ -172,6 +195,9 @@ impl KvCache {
         (row.question_end, row.last_message_end) = prompt.message_ends();
         row.was_continued = hit.is_some_and(|hit| hit.is_next_turn);
         row.is_superseded = false;
+        (row.class, row.is_editors) = (owner.class, owner.is_editors);
+        row.is_chat = !prompt.boundaries.is_empty();
+        row.is_decoding = false;
         row.rank_checkpoints(prompt.boundaries);
         Placement { row: id, cached: row.len(), branch }
     }
@@ -251,15 +277,15 @@ impl KvCache {
     ) -> KvSlot {
         let slab = match size.is_own {
             true => SlabId::Own(id),
+            false if self.cost(model).state > 0 => SlabId::Group(id),
             false => SlabId::Shared(size.capacity),
         };
         let (rows, used) = self.pool.rows(model, slab);
         if rows == used {
             // Growing rewrites the slab, so it doubles where that costs no warm row.
             let doubled = rows.clamp(1, MAX_SLAB_GROWTH);
-            let has_room = has_spare_rows(self.cost(model))
-                && doubled > 1
-                && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);
+            let has_room =
+                doubled > 1 && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);
             let added = if has_room { doubled } else { 1 };
             self.reclaim(u64::from(added) * size.bytes, Reclaim::All { source }, now);
             self.pool.resize(model, slab, rows + added, size.capacity, self.cost(model));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{Class, ModelName};
 
 use super::{MAX_SHARED_CAPACITY, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, SlabId};
@@ -26,11 +26,16 @@ pub(super) struct Checkpoint {
     pub(super) rank: Rank,
 }
 
+/// A checkpoint serves the positions up to this far behind it: computing them is cheaper than another one.
+const MIN_CHECKPOINT_DISTANCE: u32 = 32;
 /// The engine may pad a chunk to a multiple of this many tokens.
 const MAX_PADDING: u32 = 64;
 /// Extra lifetime of rows that are long or were continued: an editor's completions, one a second, must not evict a
 /// conversation while its user reads the answer.
 const CONVERSATION_LIFETIME: Duration = Duration::from_secs(600);
+/// Time for which a chat that is short, or also on disk, is protected from batch rows beyond the base slots. Without a
+/// limit, a day's chats would keep every nightly job at those slots.
+const CHAT_PROTECTION: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone)]
 pub(super) struct Row {
@@ -46,7 +51,14 @@ pub(super) struct Row {
     pub(super) has_valid_state: bool,
     /// In ascending order of their positions.
     pub(super) checkpoints: Vec<Checkpoint>,
+    /// Class of the sequence that has it, or had it last.
+    pub(super) class: Class,
+    pub(super) is_editors: bool,
+    /// Whether that sequence is a chat.
+    pub(super) is_chat: bool,
     pub(super) is_running: bool,
+    /// Whether it has begun to decode in a [group](SlabId::Group), which others may then join.
+    pub(super) is_decoding: bool,
     /// A prompt that shares this many tokens is the next turn: it needs nothing that follows them.
     pub(super) last_message_end: u32,
     /// A prompt that shares this many tokens probably belongs to the same conversation.
@@ -95,6 +107,13 @@ impl Row {
         }
     }
 
+    /// Whether a person would miss this cached row: it was used lately, or is the only copy of a long conversation.
+    pub(super) fn is_protected(&self, now: Duration) -> bool {
+        let lifetime = if self.is_chat { CHAT_PROTECTION } else { CONVERSATION_LIFETIME };
+        let is_missed = now < self.used + lifetime || (self.is_long() && !self.is_on_disk);
+        self.class != Class::Batch && !self.is_superseded && is_missed
+    }
+
     /// Whether its first `len` tokens can be continued without a checkpoint.
     pub(super) fn can_truncate(&self, len: u32) -> bool {
         if self.is_running && !self.cost.is_truncatable(self.slot.capacity) {
@@ -132,7 +151,11 @@ impl Row {
     }
 }
 
+pub(super) fn serves(checkpoint: u32, position: u32) -> bool {
+    (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
+}
+
 /// Number of leading tokens that are equal.
-pub(super) fn common_prefix(a: &[u32], b: &[u32]) -> u32 {
+pub(crate) fn common_prefix(a: &[u32], b: &[u32]) -> u32 {
     a.iter().zip(b).take_while(|(a, b)| a == b).count() as u32
 }

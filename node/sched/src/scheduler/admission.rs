@@ -2,23 +2,28 @@
 //! idle class with a batch window first collects requests; while it runs, new ones join at once.
 //!
 //! A sequence that waits for memory is overtaken only by those that fit beside it, so it gets its row at the latest when
-//! the sequences that ran before it have ended.
+//! the sequences that ran before it have ended. Batch rows beyond the base slots enter only while nothing more urgent
+//! runs, and only into spare memory, which they give back when others need it.
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{BASE_BATCH_SLOTS, Class, ModelName};
 
 use crate::caching::FollowUp;
-use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowSize};
+use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowOwner, RowSize};
 use crate::scheduler::Scheduler;
+use crate::scheduler::prefixes::{shared_with_waiting, waits_for_prefix};
+use crate::scheduler::slots::{self, SlotClaim};
 use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
 /// Longest wait of a long prompt for memory. The answer of another agent can hold it for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
-/// Shortest common prefix for which a batch sequence waits, in tokens.
-const AWAITED_PREFIX_TOKENS: u32 = 256;
-/// A shorter rest of that prefix is computed again, so that short prompts still enter together.
-const AWAITED_REST_TOKENS: u32 = 64;
+/// Checkpoints that a chat's turn usually takes: at its system prompt, its question and its last message.
+const CHECKPOINTS_OF_TURN: u64 = 3;
+/// Running unmarked sequences from which memory is kept for an editor. An agent and its side request get all of it.
+const MIN_CROWD: usize = 2;
+/// Tokens of that memory: an inline completion with its context.
+const EDITOR_ROW_TOKENS: u32 = 4096;
 /// Batch windows of a class that are kept until the next report.
 const MAX_KEPT_WINDOWS: usize = 1024;
 
@@ -69,7 +74,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
         }
         let before = admitted.len();
         // Admissions and preemptions change the queue, so this walks a copy.
-        let queue: Vec<SequenceId> = scheduler.waiting[class].iter().map(|(_, id)| *id).collect();
+        let queue = slots::queue(scheduler, class);
         let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
         for id in queue {
             match judge(scheduler, id, blocked, scheduler.reserve()) {
@@ -122,7 +127,7 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
         if !is_open(scheduler, class, scheduler.now) {
             continue;
         }
-        for &(_, id) in &scheduler.waiting[class] {
+        for id in slots::queue(scheduler, class) {
             match judge(scheduler, id, blocked, reserve) {
                 Verdict::Enters { .. } => return Some(id),
                 Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
@@ -142,10 +147,13 @@ fn is_open(scheduler: &Scheduler, class: Class, now: Duration) -> bool {
 /// Judges a waiting sequence behind the first one that is `blocked` by memory, beside a reserve of this size.
 fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, reserve: u64) -> Verdict {
     let sequence = &scheduler.sequences[&id];
-    let class = sequence.class;
-    let slots = scheduler.paced_knobs().class(class).max_slots;
-    if scheduler.sequence_counts(Some(class), None).running >= slots {
-        return Verdict::ClassIsFull;
+    let (class, claim) = (sequence.class, SlotClaim::of_sequence(sequence));
+    if slots::left_in_class(scheduler, claim) == 0 {
+        return match claim {
+            // Those behind it may have a claim to more slots.
+            SlotClaim::Unmarked | SlotClaim::Brief => Verdict::Skipped { keeps_claim: false },
+            SlotClaim::Editor | SlotClaim::Class(_) => Verdict::ClassIsFull,
+        };
     }
     if class == Class::Batch && waits_for_prefix(scheduler, id) {
         // It keeps its claim on memory meanwhile.
@@ -155,6 +163,9 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     let Some(size) = row_size(scheduler, id, reserve) else {
         return Verdict::Skipped { keeps_claim: false };
     };
+    if class == Class::Batch && slots::are_base_slots_taken(scheduler) && !is_spare(scheduler, size) {
+        return Verdict::ClassIsFull;
+    }
     // It may overtake a blocked sequence only with memory that this one does not need.
     if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
         return Verdict::WaitsForMemory { size, awaits_saves: false };
@@ -162,11 +173,22 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     if scheduler.waits_for_saves(id, size) {
         return Verdict::WaitsForMemory { size, awaits_saves: true };
     }
-    match find_room(scheduler, class, size, reserve) {
+    match find_room(scheduler, sequence, size, reserve) {
         Ok(victims) => Verdict::Enters { size, victims },
         Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
+        Err(Shortage::Slot) if matches!(claim, SlotClaim::Unmarked | SlotClaim::Brief) => {
+            Verdict::Skipped { keeps_claim: false }
+        }
         Err(Shortage::Slot) => Verdict::NoSlot,
     }
+}
+
+/// Whether a batch row beyond the base slots takes nothing from others. Its prefill would slow their answers down.
+fn is_spare(scheduler: &Scheduler, size: RowSize) -> bool {
+    let is_urgent = |sequence: &Sequence| sequence.class != Class::Batch && !sequence.caching.is_one_off();
+    !scheduler.has_editor()
+        && !scheduler.running().any(|(_, sequence)| is_urgent(sequence))
+        && scheduler.cache.has_spare(size.bytes + size.copy_bytes(), scheduler.now)
 }
 
 /// When the window of a class ends, if it is open and its batch is not full yet.
@@ -195,30 +217,6 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
 
 fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> bool {
     scheduler.sequence_counts(Some(class), Some(model)).running > 0
-}
-
-/// Whether a running batch sequence is about to prefill a prefix of this one. Requests that arrive together with one
-/// system prompt would otherwise compute it in every slot.
-fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
-    let sequence = &scheduler.sequences[&id];
-    let is_new = sequence.admitted == 0 && sequence.queue_key != RESUMED_QUEUE_KEY;
-    is_new
-        && !sequence.caching.computes_whole_prompt
-        && scheduler.running().any(|(_, other)| prefills_prefix_of(other, sequence))
-}
-
-/// Whether a running sequence is batch, and has yet to prefill tokens that a waiting one could then reuse.
-fn prefills_prefix_of(running: &Sequence, waiting: &Sequence) -> bool {
-    let Some(done) = running.prefilled() else {
-        return false;
-    };
-    // A nearer checkpoint is awaited too: recurrent states can be copied only there.
-    let end = done + running.readable(done).min(AWAITED_REST_TOKENS);
-    let prefix = running.tokens.get(..end.max(AWAITED_PREFIX_TOKENS) as usize);
-    running.class == Class::Batch
-        && running.model == waiting.model
-        && running.caching.salt == waiting.caching.salt
-        && prefix.is_some_and(|prefix| waiting.tokens.starts_with(prefix))
 }
 
 /// Size of the row that a waiting sequence needs beside a reserve; `None` if it exceeds the usable context.
@@ -281,18 +279,20 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
 /// memory allows.
 fn find_room(
     scheduler: &Scheduler,
-    class: Class,
+    sequence: &Sequence,
     size: RowSize,
     reserve: u64,
 ) -> Result<Vec<SequenceId>, Shortage> {
+    let (class, claim) = (sequence.class, SlotClaim::of_sequence(sequence));
     let reserve = reserve.max(promised_reserve(scheduler, class));
-    let mut victims = Vec::new();
     let mut candidates = preemption_order(scheduler, class);
+    let mut victims = take_spare_rows(scheduler, sequence, size, &mut candidates);
+    let editors_row = row_kept_for_editor(scheduler, sequence, size);
     // One more is preempted in each round, until there are both a slot and the memory.
     loop {
         let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
-        let usage = staying.chain([size]).collect();
-        let shortage = if free_slots(scheduler, class) + victims.len() as u32 == 0 {
+        let usage = staying.chain([size]).chain(editors_row).collect();
+        let shortage = if slots::free_slots(scheduler, claim, victims.len() as u32) == 0 {
             Shortage::Slot
         } else if !scheduler.cache.holds_beside(usage, reserve) {
             Shortage::Memory
@@ -304,36 +304,44 @@ fn find_room(
     Ok(victims)
 }
 
-/// Slots this class may still take: those that are free and not reserved for another class.
-fn free_slots(scheduler: &Scheduler, class: Class) -> u32 {
-    let paced = scheduler.paced_knobs();
-    let reserved: u32 = Class::ALL
-        .iter()
-        .filter(|other| **other != class)
-        .map(|other| {
-            let running = scheduler.sequence_counts(Some(*other), None).running;
-            paced.class(*other).reserved_slots.saturating_sub(running)
-        })
-        .sum();
-    let running = scheduler.sequence_counts(None, None).running;
-    scheduler.knobs.total_slots.saturating_sub(running + reserved)
+/// The row that a crowd of short unmarked requests leaves to an editor, which cannot preempt them. Long rows always
+/// leave a share of the budget.
+fn row_kept_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: RowSize) -> Option<RowSize> {
+    let is_unmarked = |one: &Sequence| SlotClaim::of_sequence(one) == SlotClaim::Unmarked;
+    let is_crowd = scheduler.running().filter(|(_, one)| is_unmarked(one)).count() >= MIN_CROWD;
+    let is_kept = is_crowd && is_unmarked(sequence) && !size.is_own;
+
+    is_kept.then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
 }
 
-/// Number of slots open to new sequences of a class, within its own limit and beside the other classes.
-pub(crate) fn slots_left(scheduler: &Scheduler, class: Class) -> u32 {
-    let paced = scheduler.paced_knobs();
-    let of_class = paced.class(class);
-    if of_class.is_paused() {
-        return 0;
+/// Takes candidates for preemption from beyond the base slots, until a sequence's row evicts no protected one.
+fn take_spare_rows(
+    scheduler: &Scheduler,
+    sequence: &Sequence,
+    size: RowSize,
+    candidates: &mut Vec<SequenceId>,
+) -> Vec<SequenceId> {
+    let has_spare_rows = |candidates: &[SequenceId]| candidates.len() > BASE_BATCH_SLOTS as usize;
+    if !has_spare_rows(candidates) {
+        return Vec::new();
     }
-    let running = |class| scheduler.sequence_counts(Some(class), None).running;
-    // Batch is preempted for them.
-    let held = match class {
-        Class::Interactive | Class::Background => running(Class::Batch),
-        Class::Batch => 0,
-    };
-    let left = of_class.max_slots.saturating_sub(running(class));
-    left.min(free_slots(scheduler, class) + held)
+
+    let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
+    // Its checkpoints need memory too.
+    let checkpoints =
+        CHECKPOINTS_OF_TURN * scheduler.cache.cost(&sequence.model).checkpoint(sequence.known());
+    let mut missing = scheduler.cache.shortfall(prompt, size.bytes + checkpoints, scheduler.now);
+
+    let mut victims = Vec::new();
+    while missing > 0
+        && has_spare_rows(candidates)
+        && let Some(victim) = candidates.pop()
+    {
+        let freed = scheduler.sequences[&victim].row.map_or(0, |row| scheduler.cache.size_of(row).bytes);
+        missing = missing.saturating_sub(freed);
+        victims.push(victim);
+    }
+    victims
 }
 
 /// Running sequences that may be preempted for `class`, the first to go last: only batch, and only for a more urgent
@@ -387,6 +395,7 @@ fn enter(
     blocked: Option<SequenceId>,
     now: Duration,
 ) -> Option<Admission> {
+    let shared_with_waiting = shared_with_waiting(scheduler, id);
     let sequence = scheduler.sequences.get_mut(&id)?;
     let class = sequence.class;
     let cache = &mut scheduler.cache;
@@ -394,9 +403,10 @@ fn enter(
     scheduler.turnover[class].left(now);
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
     let is_first = sequence.admitted == 0;
+    let owner = RowOwner { class, is_editors: sequence.is_editors(), is_new: is_first, shared_with_waiting };
     let Placement { row, cached, branch } = match sequence.stage {
         Some(stage) => cache.place_stage(prompt, stage.cost, size, now),
-        None => cache.place(prompt, size, is_first, now),
+        None => cache.place(prompt, size, &owner, now),
     };
     if is_first {
         sequence.keeps_row = match sequence.caching.follow_up {

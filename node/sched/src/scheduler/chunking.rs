@@ -44,6 +44,10 @@ impl Scheduler {
         }
     }
 
+    pub(super) fn prefill_cost(&self, model: &ModelName) -> PrefillCost {
+        self.chunks.get(model).map(|chunks| chunks.cost).unwrap_or_default()
+    }
+
     /// Records the time of one layer of a step: later chunks are sized so that a layer fits its slices.
     pub fn note_layer(&mut self, step: &Step, took: Duration) {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {

@@ -1,11 +1,13 @@
 //! The rows of the next step.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{BASE_BATCH_SLOTS, Class, ModelName};
 
 use crate::draft_depth::Drafting;
+use crate::kv_pool::SlabId;
 use crate::scheduler::admission::window_left;
 use crate::scheduler::turns::{self, NewStep, Turn};
 use crate::scheduler::{Decision, Scheduler};
@@ -55,15 +57,14 @@ fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
 /// Gives each prompt of a new step its share of the chunk, and each answer one token.
 fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
     let running = in_order_of_admission(scheduler, &step.model);
-    let shares = share_chunk(&prompts(scheduler, &step, &running));
+    let answers = answers(scheduler, &step, &running);
+    let shares = share_chunk(&prompts(scheduler, &step, &running, answers.len() as u32));
     let mut rows = Vec::new();
     let mut paused = Vec::new();
     for (id, sequence) in running {
         let work = match (sequence.prefilled(), shares.get(&id)) {
             (Some(done), Some(share)) => row(scheduler, id, sequence, done, sequence.step_len(done, *share)),
-            (None, _) if step.takes(scheduler, id, sequence) => {
-                row(scheduler, id, sequence, sequence.known() - 1, 1)
-            }
+            (None, _) if answers.contains(&id) => row(scheduler, id, sequence, sequence.known() - 1, 1),
             _ => None,
         };
         match work {
@@ -77,8 +78,46 @@ fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
     Step { class: tier.class(), tier, model, rows, paused, drafting: Drafting::default() }
 }
 
-/// The prompts that take part in a step, in the order in which they share it.
-fn prompts(scheduler: &Scheduler, step: &NewStep, running: &[(SequenceId, &Sequence)]) -> Vec<Prompt> {
+/// The decoding sequences that take part in a step. Of batch, no more than its base slots ride with more urgent rows.
+fn answers(
+    scheduler: &Scheduler,
+    step: &NewStep,
+    running: &[(SequenceId, &Sequence)],
+) -> BTreeSet<SequenceId> {
+    let mut answers = BTreeSet::new();
+    let mut riders: BTreeMap<SlabId, Vec<(u32, SequenceId)>> = BTreeMap::new();
+    for &(id, sequence) in running {
+        if sequence.prefilled().is_some() || !step.takes(scheduler, id, sequence) {
+            continue;
+        }
+        match scheduler.kv_slot(id).filter(|_| sequence.class == Class::Batch && step.tier != Tier::Batch) {
+            Some(slot) => riders.entry(slot.slab).or_default().push((slot.row, id)),
+            None => answers.extend([id]),
+        }
+    }
+
+    // Neighbours attend together, and the states of a group are updated in place only as a whole.
+    let mut slabs = Vec::from_iter(riders);
+    slabs.sort_by_key(|(_, rows)| Reverse(rows.len()));
+    let mut room = BASE_BATCH_SLOTS as usize;
+    for (slab, mut rows) in slabs {
+        if rows.len() <= room || !matches!(slab, SlabId::Group(_)) {
+            rows.sort_unstable();
+            rows.truncate(room);
+            room -= rows.len();
+            answers.extend(rows.into_iter().map(|(_, id)| id));
+        }
+    }
+    answers
+}
+
+/// The prompts that take part in a step beside so many `answers`, in the order in which they share it.
+fn prompts(
+    scheduler: &Scheduler,
+    step: &NewStep,
+    running: &[(SequenceId, &Sequence)],
+    answers: u32,
+) -> Vec<Prompt> {
     let mut prefilling = Vec::new();
     for &(id, sequence) in running {
         if let Some(done) = sequence.prefilled()
@@ -104,6 +143,7 @@ fn prompts(scheduler: &Scheduler, step: &NewStep, running: &[(SequenceId, &Seque
                 scheduler.chunk_in_pieces(sequence)
             }
         };
+        let chunk = scheduler.prefill_cost(&step.model).beside_answers(chunk, answers);
         prompts.push(Prompt { id, left: sequence.readable(done).min(sequence.ready_tokens(done)), chunk });
     }
     prompts

@@ -4,6 +4,9 @@
 //! it has earned a whole one; a turn is a step, or one slice of a step that was interrupted. A tier that only decodes,
 //! on the model that runs, needs no step of its own: its rows ride along, except with a stage. Within a tier, slices
 //! of the vision tower alternate with steps.
+//!
+//! Several long prompts are a burst. Without an editor they earn more turns, so that their answers begin soon after each
+//! other and share their steps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +24,9 @@ const TURN_COST: u32 = 100;
 /// Credit that long interactive prompts earn by each step of short ones and of answers: two slices, so that beside one
 /// stream on a CPU both have about half of the time.
 const LONG_PROMPTS_SHARE: u32 = 2 * TURN_COST;
+/// Time from the start of a step of answers after which a burst's prompts get no further turn before the next. It leaves
+/// a quarter of a second for the last slice and for other classes.
+const MAX_BURST_GAP: Duration = Duration::from_millis(750);
 /// Slices of the vision tower that earn others as much as one step of a long prompt. Such a step takes half a slice to a
 /// whole one for each layer, and models have 32 layers or more.
 const TOWER_SLICES_PER_STEP: u32 = 16;
@@ -40,6 +46,30 @@ pub(crate) struct Turns {
     has_encoded: bool,
     /// Interactive slices of the tower that have earned others nothing yet.
     tower_slices: u32,
+    burst: BurstTurns,
+}
+
+/// Turns of long prompts beyond their usual share, between two steps of answers.
+#[derive(Debug, Clone, Default)]
+struct BurstTurns {
+    left: u32,
+    until: Duration,
+    are_used: bool,
+}
+
+impl BurstTurns {
+    /// Those that a step of answers earns which begins `now`. With the usual two, `n` prompts get `2n²` slices.
+    fn earned(prompts: u32, answering_models: u32, now: Duration) -> Self {
+        let left = 2 * (prompts * prompts).saturating_sub(1);
+        Self { left, until: now + MAX_BURST_GAP / answering_models.max(1), are_used: false }
+    }
+
+    fn take(&mut self, now: Duration) -> bool {
+        let is_due = self.left > 0 && now < self.until;
+        self.left -= u32::from(is_due);
+        self.are_used |= is_due;
+        is_due
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +97,8 @@ pub(crate) struct NewStep {
     pub(crate) model: ModelName,
     /// The less urgent tiers whose decoding rows take part.
     rides: [bool; Tier::COUNT],
+    /// Whether prompts wait for the next step, because answers have waited long for this one.
+    is_for_answers: bool,
 }
 
 impl NewStep {
@@ -76,7 +108,7 @@ impl NewStep {
         let is_due = match sequence.phase {
             Phase::Waiting => false,
             Phase::Decode => tier == self.tier || self.rides[tier.index()],
-            Phase::Prefill { .. } => tier == self.tier && !sequence.is_stalled(),
+            Phase::Prefill { .. } => tier == self.tier && !self.is_for_answers && !sequence.is_stalled(),
         };
         is_due && !scheduler.is_parked(id)
     }
@@ -99,6 +131,7 @@ struct ModelWork {
     model: ModelName,
     /// Whether one of its sequences still waits for its first token.
     owes_first_token: bool,
+    has_answers: bool,
 }
 
 impl Claim {
@@ -121,10 +154,15 @@ impl Claim {
             let prefills = matches!(sequence.phase, Phase::Prefill { .. });
             claim.decodes_only &= !prefills;
             match claim.models.iter_mut().find(|work| work.model == sequence.model) {
-                Some(work) => work.owes_first_token |= prefills,
-                None => {
-                    claim.models.push(ModelWork { model: sequence.model.clone(), owes_first_token: prefills })
+                Some(work) => {
+                    work.owes_first_token |= prefills;
+                    work.has_answers |= !prefills;
                 }
+                None => claim.models.push(ModelWork {
+                    model: sequence.model.clone(),
+                    owes_first_token: prefills,
+                    has_answers: !prefills,
+                }),
             }
         }
         claim
@@ -140,6 +178,10 @@ impl Claim {
 
     fn only_decodes_on(&self, model: &ModelName) -> bool {
         self.decodes_only && self.models.iter().all(|work| work.model == *model)
+    }
+
+    fn has_answers_on(&self, model: &ModelName) -> bool {
+        self.models.iter().any(|work| work.model == *model && work.has_answers)
     }
 
     fn owes_first_token(&self) -> bool {
@@ -182,14 +224,29 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     // An interactive request without its first token may overtake the tiers and models that are due.
     let first_token = top.class() == Class::Interactive && claims.of(top).owes_first_token();
     let rests = top.class() == Class::Interactive && scheduler.agent_rest(now).is_some();
+    let burst_prompts = if rests { 0 } else { burst_prompts(scheduler, &claims, top) };
     let turns = &mut scheduler.turns;
     turns.drop_unused_credit(&claims, top);
-    let tier = if rests { turns.tier_in_rest()? } else { turns.tier(top, first_token) };
+    if burst_prompts == 0 {
+        turns.burst.left = 0;
+    }
+
+    let tier = if rests {
+        turns.tier_in_rest()?
+    } else if !first_token && !turns.is_any_due(top) && turns.burst.take(now) {
+        Tier::LongPrompts
+    } else {
+        turns.tier(top, first_token)
+    };
     let claim = claims.of(tier);
     let encoding = turns.encoding(claim);
+    let mut have_answers_waited = false;
     if tier == top && turns.counts_for_others(top, claim, encoding.is_some()) {
         turns.earn_credit(&claims, top, &scheduler.knobs);
+        let earned = BurstTurns::earned(burst_prompts, claim.models.len() as u32, now);
+        have_answers_waited = std::mem::replace(&mut turns.burst, earned).are_used && burst_prompts > 0;
     }
+
     if let Some(id) = encoding {
         return Some(Turn::Encode(tier, id));
     }
@@ -198,7 +255,25 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     }
     let model = turns.model(tier, claim, first_token && tier == top)?;
     let rides = turns.take_rides(&claims, tier, &model);
-    Some(Turn::Begin(NewStep { tier, model, rides }))
+    let is_for_answers = have_answers_waited && claim.has_answers_on(&model);
+    Some(Turn::Begin(NewStep { tier, model, rides, is_for_answers }))
+}
+
+/// Number of long prompts that wait behind answers, unless an editor is active.
+fn burst_prompts(scheduler: &Scheduler, claims: &Claims, top: Tier) -> u32 {
+    if top != Tier::Interactive || !claims.of(Tier::LongPrompts).has_steps() || scheduler.has_editor() {
+        return 0;
+    }
+
+    let ready = scheduler.running().filter(|(_, sequence)| !sequence.is_stalled());
+    ready.filter(|(_, sequence)| scheduler.tier(sequence) == Tier::LongPrompts).count() as u32
+}
+
+impl Scheduler {
+    /// Whether the prompts of a burst run between this step of answers and the next.
+    pub fn is_in_burst(&self) -> bool {
+        self.turns.burst.left > 0
+    }
 }
 
 impl Turns {
@@ -247,6 +322,10 @@ impl Turns {
             }
         }
         rides
+    }
+
+    fn is_any_due(&self, top: Tier) -> bool {
+        Tier::ALL.into_iter().any(|tier| tier > top && self.credit[tier.index()] >= TURN_COST)
     }
 
     /// The tier that runs: the top one, or a less urgent one that has earned its turn.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::{Class, EngineKnobs, ModelName};
-use pomona_sched::{Caching, Decision, NewSequence, Refusal, RowCost, Scheduler, SequenceId};
+use pomona_sched::{Caching, Decision, NewSequence, Refusal, RowCost, Scheduler, SequenceId, Step};
 
 use super::memory::Memory;
 
@@ -21,6 +21,9 @@ pub(crate) struct World {
     /// Tokens from the cache when each sequence first got a slot.
     pub(crate) cached: BTreeMap<SequenceId, u32>,
     pub(crate) prefilled: u64,
+    /// Whether the next sequences are unmarked.
+    pub(crate) is_unmarked: bool,
+    pub(crate) last_step: Option<Step>,
     last_id: SequenceId,
 }
 
@@ -38,6 +41,8 @@ impl World {
             running: BTreeMap::new(),
             cached: BTreeMap::new(),
             prefilled: 0,
+            is_unmarked: false,
+            last_step: None,
             last_id: 0,
         }
     }
@@ -56,7 +61,7 @@ impl World {
             class,
             tokens: tokens.to_vec(),
             max_new,
-            is_unmarked: false,
+            is_unmarked: self.is_unmarked,
             begun: false,
             caching: Caching { boundaries: boundaries.to_vec(), ..Caching::default() },
         };
@@ -87,6 +92,7 @@ impl World {
         let (Decision::Begin(step) | Decision::Resume(step)) = self.scheduler.compose(self.now) else {
             return;
         };
+        self.last_step = Some(step.clone());
         let is_interrupted = is_interrupted && step.is_interruptible();
         for row in &step.rows {
             self.memory.compute(row, &self.running[&row.id], !is_interrupted);

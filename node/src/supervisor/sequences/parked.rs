@@ -10,9 +10,9 @@ use crate::supervisor::models::Models;
 use crate::supervisor::process::EngineProcess;
 
 impl Sequences {
-    /// Why a request of this class cannot wait here, if so. Less urgent classes do not count.
-    pub(in crate::supervisor) fn refusal(&self, class: Class) -> Option<Failure> {
-        let ahead = self.parked(|request| request.class <= class).len();
+    /// Why a request cannot wait here, if so. Less urgent requests do not count.
+    pub(in crate::supervisor) fn refusal(&self, new: &Request) -> Option<Failure> {
+        let ahead = self.parked(|request| request.urgency() <= new.urgency()).len();
         (ahead >= limits::QUEUE.capacity).then(|| Failure::Overloaded {
             detail: "this node's queue is full of requests that wait for their models".into(),
             retry_after_s: 5,

@@ -1,4 +1,4 @@
-//! Warns of this machine's settings that the cluster's knobs and service levels replace.
+//! Warns of this machine's settings that the cluster's knobs and service levels replace, or that its slots cap.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,12 @@ impl Overrides {
         let defaults = agreed_values(Some(&KnobSet::default()), Some(&SloSet::default()));
         let mut configured = agreed_values(Some(&KnobSet::of(knobs)), Some(slos));
         configured.retain(|key, value| defaults.get(key) != Some(value));
+
+        for setting in configured.keys() {
+            if let Some(slots) = knobs.capped_value(setting.trim_start_matches("engine.")) {
+                tracing::warn!(%setting, slots, "engine.total_slots leaves fewer slots than this setting asks for: raise it too");
+            }
+        }
         Self { configured, agreed: BTreeMap::new() }
     }
 

@@ -64,10 +64,11 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    pub(crate) fn new(running: &Running, index: usize, stop_handle: StopHandle, cancel: AbortHandle) -> Self {
+    /// An answer that has no stream yet.
+    pub(crate) fn new(running: &Running, index: usize) -> Self {
         let request = &running.request;
         let (stops, is_single) = (request.stops.clone(), request.tools.is_single);
-        let work = running.works.get(index).filter(|_| running.text.is_some());
+        let work = running.plans.get(index).map(|plan| &plan.work).filter(|_| running.text.is_some());
         Self {
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
@@ -82,8 +83,8 @@ impl Choice {
             continuation: work.map(|work| Continuation::new(request.thinking_budget, work.clone())),
             owes_answer: false,
             first_part: None,
-            stop_handle,
-            cancel,
+            stop_handle: StopHandle::default(),
+            cancel: AbortHandle::new_pair().0,
             cut: None,
             energy: None,
             reuse: Reuse::default(),

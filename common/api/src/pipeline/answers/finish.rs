@@ -97,6 +97,7 @@ impl Answers {
         }
 
         self.emit(Event::End(index, ending));
+        self.start_next();
         if self.choices.iter().all(|choice| choice.accounting.is_some()) {
             self.is_done = true;
             self.emit(Event::Complete);

@@ -58,7 +58,7 @@ pub(super) fn response_id(running: &Running) -> String {
 }
 
 pub(super) fn response(running: &Running, repeated: &Value, status: &str, output: &[Value]) -> Value {
-    let started = running.works.first();
+    let started = running.plans.first().map(|plan| &plan.work);
     let sampling: &Sampling = started.map_or(&running.request.sampling, |first| &first.sampling);
     let tier = match running.class {
         Class::Batch => "flex",

@@ -43,6 +43,8 @@ pub(crate) struct Tally {
     log: UsageLog,
     progress: Mutex<Progress>,
     outcome: Option<PendingOutcome>,
+    /// Prompt tokens of the answers that have not started.
+    unstarted_tokens: u32,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +74,16 @@ impl Tally {
         if let Some(line) = &info.line {
             line.note_progress();
         }
-        Self { at_ms: wall_ms(), info, reservation, stats, log, progress: Mutex::default(), outcome: None }
+        Self {
+            at_ms: wall_ms(),
+            info,
+            reservation,
+            stats,
+            log,
+            progress: Mutex::default(),
+            outcome: None,
+            unstarted_tokens: 0,
+        }
     }
 
     /// Has the end of the answers decide the request's outcome, since a stream outlives its handler.
@@ -82,6 +93,19 @@ impl Tally {
 
     pub(crate) fn model(&self) -> &ModelName {
         &self.info.model
+    }
+
+    /// Notes that so many prompt tokens belong to answers that start later than the first ones.
+    pub(crate) fn expect_late_prompts(&mut self, tokens: u32) {
+        self.unstarted_tokens = tokens;
+    }
+
+    /// Notes that such an answer has started.
+    pub(crate) fn note_late_prompt(&mut self, tokens: u32) {
+        self.unstarted_tokens -= tokens;
+        if let Some(reservation) = &self.reservation {
+            reservation.note_prompt(tokens.into());
+        }
     }
 
     /// Charges the prompts at an engine's first sign, and not at all for a request that ends while it is parked.
@@ -212,7 +236,7 @@ impl Tally {
         let known: u64 = progress.finished.iter().map(|(one, _)| u64::from(one.completion_tokens)).sum();
         let rest = progress.tokens.saturating_sub(known);
         let cut_off = (rest > 0 && !is_whole).then_some(AnswerRecord::CutOff {
-            prompt_tokens: self.info.prompt_tokens,
+            prompt_tokens: self.info.prompt_tokens.saturating_sub(self.unstarted_tokens),
             completion_tokens: rest,
         });
         let answer = |(accounting, energy): &(Accounting, Option<Energy>)| {

@@ -16,6 +16,9 @@ const FORCED_IDLE_SLICES: u32 = 8;
 /// of its tiles.
 const EXPERT_CHUNK_TOKENS: u32 = 1024;
 
+/// Rows of a tile in Metal's products with quantised weights (`qmm` in `backend/metal/quantized.cpp`).
+const QUANTIZED_TILE_ROWS: u32 = 32;
+
 impl Backend {
     /// The costs from which the scheduler sizes the chunks of a model's prompts.
     pub fn prefill_cost(&self, config: &DecoderConfig) -> PrefillCost {
@@ -28,6 +31,8 @@ impl Backend {
             context_unit: context_unit(config),
             idle_slices: if forces_attention { FORCED_IDLE_SLICES } else { GPU_IDLE_SLICES },
             expert_chunk: if config.experts.is_some() { EXPERT_CHUNK_TOKENS } else { 0 },
+            // Padded prompts would undo it.
+            tile_rows: if self.prompt_padding == 1 { QUANTIZED_TILE_ROWS } else { 1 },
             ..memory
         }
     }

@@ -178,3 +178,22 @@ fn a_cancel_within_a_verification_leaves_valid_rows() {
         assert!(continued.cached > prompt_len, "{tiny}: {}", continued.cached);
     }
 }
+
+#[test]
+fn rows_that_draw_on_the_host_and_on_the_device_answer_together_as_alone() {
+    for tiny in ["untied_biased", "qwen3_5"] {
+        let folder = with_long_context(tiny);
+        // More rows than one slab of states holds, of which some end early.
+        let requests = Vec::from_iter((0..14).map(|seed: u32| {
+            let top_logprobs = (seed % 5 == 1).then_some(2);
+            let sampling = Sampling { seed: seed.into(), top_k: 20, top_logprobs, ..Sampling::default() };
+            Request { class: Class::Batch, max_tokens: 4 + seed, ..request(&letters(40 + seed), sampling) }
+        }));
+
+        let together = Engine::new(folder.path(), false, true).run(requests.clone());
+        let mut engine = Engine::new(folder.path(), false, true);
+        for (request, answer) in requests.into_iter().zip(together) {
+            answer.assert_equals(&engine.run(vec![request])[0], tiny);
+        }
+    }
+}

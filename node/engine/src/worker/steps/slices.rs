@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use pomona_sched::{Scheduler, SequenceId, Step};
 
@@ -10,11 +9,11 @@ use super::{Head, Steps, emitting_rows, pieces};
 use crate::checks::finite::FiniteCheck;
 use crate::pass::Pass;
 use crate::runtime::timeline;
-use crate::sampler::device::{self, Draw};
 use crate::worker::failure::StepError;
 use crate::worker::lane::Lane;
 use crate::worker::models::Models;
 use crate::worker::running::{EncoderStep, Outcome, Outputs, Running, UnreadDrafts, not_loaded};
+use crate::worker::sampling::Drawn;
 use crate::worker::sequences::Sequences;
 use crate::worker::{encodings, sampling};
 
@@ -106,13 +105,13 @@ impl Steps {
         let drafts = |index: usize| Ok(drafts.of_row(rows[index]));
         let logits =
             logits.map(|logits| sampling::penalize(&logits, &rows, drafts, sequences)).transpose()?;
-        let on_device = logits.as_ref().zip(sampling::draws(&rows, 0, sequences, &self.backend));
-        let sample =
-            |(logits, draws): (&Array, Vec<Draw>)| device::sample(logits, &draws, &lane.decoder.backend);
-        let drawn = on_device.map(sample).transpose()?;
+        let draw = |logits| Drawn::of(logits, &rows, sequences, &self.backend, &lane.decoder.backend);
+        let drawn = logits.as_ref().map(draw).transpose()?.flatten();
 
         // Without logits, the last layer only has to write its KV.
-        let results = needs_states.then(|| pass.x()).into_iter().chain(drawn.as_ref().or(logits.as_ref()));
+        let for_host = logits.as_ref().filter(|_| !drawn.as_ref().is_some_and(|drawn| drawn.is_complete));
+        let tokens = drawn.as_ref().map(|drawn| &drawn.tokens);
+        let results = needs_states.then(|| pass.x()).into_iter().chain(tokens).chain(for_host);
         timeline::wait(pass.written(&lane.kv).chain(results).chain(check.arrays()))?;
         Ok(Head { logits, drawn, check })
     }

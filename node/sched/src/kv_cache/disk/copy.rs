@@ -7,7 +7,8 @@ use pomona_common::ModelName;
 
 use super::{ANSWER_DIVISOR, BLOCK_TOKENS, SavePlan, further_tails};
 use crate::kv_cache::MIN_STATE_TOKENS;
-use crate::kv_cache::checkpoints::{GENERATION_PROMPT_TOKENS, serves};
+use crate::kv_cache::checkpoints::GENERATION_PROMPT_TOKENS;
+use crate::kv_cache::row::serves;
 use crate::row_cost::RowCost;
 
 /// Tokens of a busy conversation that a copy with states or windows may lack. A tail after every turn would wear the disk.

@@ -6,6 +6,9 @@ use std::time::Duration;
 use pomona_common::{Class, EngineKnobs, ModelName, Request, TextRequest};
 use tokio::time::Instant;
 
+/// With fewer slots, keeping one free would cost agents too much of a server.
+const MIN_SLOTS_FOR_EDITOR: u32 = 4;
+
 pub(super) struct Job {
     pub(super) request: Request,
     pub(super) text: TextRequest,
@@ -45,9 +48,9 @@ impl Queue {
         found.map(|(sequence, job)| (sequence, job.request)).collect()
     }
 
-    /// Number of waiting requests for the same model that start before a new one. Less urgent classes do not count.
+    /// Number of waiting requests for the same model that start before a new one. Less urgent ones do not count.
     pub(super) fn ahead_of(&self, request: &Request) -> u32 {
-        self.count(|one| one.model == request.model && one.class <= request.class)
+        self.count(|one| one.model == request.model && one.urgency() <= request.urgency())
     }
 
     pub(super) fn count(&self, is_it: impl Fn(&Request) -> bool) -> u32 {
@@ -56,7 +59,7 @@ impl Queue {
 
     /// Takes the next request that has a free slot, given the knobs, the `running` requests and the `slots` of each
     /// model's server. A server cannot stop what it has begun, so batch leaves the last of several slots free, and
-    /// those that its direct clients need.
+    /// those that its direct clients need. Only an editor takes the last of [`MIN_SLOTS_FOR_EDITOR`] or more.
     pub(super) fn next(
         &mut self,
         knobs: &EngineKnobs,
@@ -71,19 +74,24 @@ impl Queue {
         }
         for class in Class::ALL {
             let of_class = knobs.class(class);
-            if of_class.is_paused() || count(&|one| one.1 == class) >= of_class.max_slots {
+            let taken = count(&|one| one.1 == class);
+            if of_class.is_paused() || taken >= of_class.max_slots {
                 continue;
             }
-            let has_slot = |model: &ModelName| {
-                let Slots { all, others } = slots(model);
+            let has_slot = |request: &Request| {
+                let Slots { all, others } = slots(&request.model);
                 let kept = match class {
                     Class::Batch => others + u32::from(all > 1),
-                    Class::Interactive | Class::Background => 0,
+                    _ if request.is_editors() => 0,
+                    Class::Interactive | Class::Background => u32::from(all >= MIN_SLOTS_FOR_EDITOR),
                 };
-                count(&|one| one.0 == *model) + kept < all
+                let needs_editors_slot =
+                    class == Class::Interactive && taken + knobs.editor_slots() >= of_class.max_slots;
+                count(&|one| one.0 == request.model) + kept < all
+                    && (request.is_editors() || !needs_editors_slot)
             };
-            let next =
-                self.0.iter().find(|(_, job)| job.request.class == class && has_slot(&job.request.model));
+            let ready = self.0.iter().filter(|(_, job)| job.request.class == class && has_slot(&job.request));
+            let next = ready.min_by_key(|(_, job)| job.request.urgency());
             if let Some(sequence) = next.map(|(sequence, _)| *sequence) {
                 return self.0.remove(&sequence).map(|job| (sequence, job));
             }
@@ -94,7 +102,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{ShedLevel, Shedding, TextPrompt};
+    use pomona_common::{ClassReason, ShedLevel, Shedding, TextPrompt};
     use proptest::prelude::*;
 
     use super::*;
@@ -111,6 +119,29 @@ mod tests {
             first: None,
             texts: 0,
         })
+    }
+
+    #[test]
+    fn an_editor_starts_before_unmarked_requests_and_finds_a_slot_beside_them() {
+        let (knobs, mut queue, mut running) = (EngineKnobs::default(), Queue::default(), Vec::new());
+        let slots = |_: &ModelName| Slots { all: 4, others: 0 };
+        for sequence in 0..10 {
+            let mut unmarked = job("a", Class::Interactive).unwrap();
+            unmarked.request.class_reason = ClassReason::Default;
+            queue.push(sequence, unmarked);
+        }
+        while let Some((_, job)) = queue.next(&knobs, &running, slots) {
+            running.push((job.request.model, job.request.class));
+        }
+        assert_eq!(running.len(), 3);
+
+        let editor = job("a", Class::Interactive).unwrap();
+        assert_eq!(queue.ahead_of(&editor.request), 0);
+        queue.push(10, editor);
+        assert_eq!(queue.next(&knobs, &running, slots).unwrap().0, 10);
+
+        queue.push(11, job("a", Class::Interactive).unwrap());
+        assert_eq!(queue.next(&knobs, &[], slots).unwrap().0, 11);
     }
 
     proptest! {
