@@ -130,12 +130,19 @@ fn messages_are_accepted_only_from_authorised_roles() {
     assert_eq!(names, ["mini"], "nobody came in or was shut out");
 }
 
-/// A session begins with a hello.
+/// A session begins with a hello. Only the question for a quorum may precede that, and admits no node.
 async fn first_messages(member: &Member) {
     let key = member.membership.public_key().unwrap();
     for (message, _) in of_nodes(&key) {
         let mut talk = member.dial().await;
         talk.say(&message).await;
+        if matches!(message, NodeMessage::Facts(_)) {
+            let answer: CoordinatorMessage = talk.receive.expect(SOON).await.unwrap();
+            assert!(matches!(answer, CoordinatorMessage::Facts(_)), "{answer:?}");
+            (talk.send, talk.receive) = talk.session.open().await.unwrap();
+            talk.say(&message).await;
+        }
+
         let is_hello = matches!(message, NodeMessage::Hello { .. });
         assert_eq!(talk.ends(!is_hello).await, !is_hello, "{message:?} as the first message");
     }
