@@ -106,6 +106,8 @@ fn rack_stays_awake(world: &World, _: &[String]) {
 
 fn hosted_has_its_volume(world: &World, _: &[String]) {
     assert_stays_awake(world, "hosted");
-    let (has_succeeded, printed) = world.at("hosted").run("mountpoint .POMONA/node/models");
+    // The table of mounts has a folder's spelling of its latest lookup, so this has to be the node's own.
+    let (has_succeeded, printed) =
+        world.at("hosted").run("mountpoint .pomona/node/models && touch case && rm CASE");
     assert!(has_succeeded, "{printed}");
 }

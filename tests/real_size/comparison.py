@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import models
-from agent import MEASURED_TURN_TOKENS, answer, prefill_turn
+from agent import MEASURED_TURN_TOKENS, answer, finish_canary, prefill_turn
 from manual import Row
-from node import PATIENCE_S, WITHOUT_DISK_CACHE, Node, Product, new_node
+from node import PATIENCE_S, WITHOUT_DISK_CACHE, Product, new_node
 from simulator import (
     Device,
     Evaluation,
@@ -103,14 +103,6 @@ def pomona(product: Product, title: str, mac: Mac, context: int) -> Side:
         history.append(0)
         short, long = (answer(node, history, SHORT_ANSWER_TOKENS + steps) for steps in (0, DECODE_STEPS))
     return Side(prefill, short, long)
-
-
-def finish_canary(node: Node) -> None:
-    """Brings the next check of the weights forward, so that none falls into a short measurement."""
-    # A step after a rest starts the check.
-    node.idle(600)
-    node.complete([3])
-    node.idle(10)
 
 
 def mlx_lm(product: Product, title: str, mac: Mac, context: int) -> Side:
