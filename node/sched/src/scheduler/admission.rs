@@ -58,8 +58,8 @@ enum Verdict {
     Skipped {
         keeps_claim: bool,
     },
-    /// The limit of its class, which does not block the others.
-    ClassIsFull,
+    /// A limit for sequences with this claim, which does not block the others.
+    NoSlotFor(SlotClaim),
     NoSlot,
 }
 
@@ -76,7 +76,11 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
         // Admissions and preemptions change the queue, so this walks a copy.
         let queue = slots::queue(scheduler, class);
         let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
+        let mut closed = Vec::new();
         for id in queue {
+            if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
+                continue;
+            }
             match judge(scheduler, id, blocked, scheduler.reserve()) {
                 Verdict::Enters { size, victims } => {
                     for victim in victims {
@@ -96,7 +100,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     blocked.get_or_insert(id);
                 }
                 Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
-                Verdict::ClassIsFull => break,
+                Verdict::NoSlotFor(claim) => closed.push(claim),
                 Verdict::NoSlot => return admitted,
             }
         }
@@ -127,12 +131,16 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
         if !is_open(scheduler, class, scheduler.now) {
             continue;
         }
+        let mut closed = Vec::new();
         for id in slots::queue(scheduler, class) {
+            if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
+                continue;
+            }
             match judge(scheduler, id, blocked, reserve) {
                 Verdict::Enters { .. } => return Some(id),
                 Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
                 Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
-                Verdict::ClassIsFull => break,
+                Verdict::NoSlotFor(claim) => closed.push(claim),
                 Verdict::NoSlot => return None,
             }
         }
@@ -149,11 +157,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     let sequence = &scheduler.sequences[&id];
     let (class, claim) = (sequence.class, SlotClaim::of_sequence(sequence));
     if slots::left_in_class(scheduler, claim) == 0 {
-        return match claim {
-            // Those behind it may have a claim to more slots.
-            SlotClaim::Unmarked | SlotClaim::Brief => Verdict::Skipped { keeps_claim: false },
-            SlotClaim::Editor | SlotClaim::Class(_) => Verdict::ClassIsFull,
-        };
+        return Verdict::NoSlotFor(claim);
     }
     if class == Class::Batch && waits_for_prefix(scheduler, id) {
         // It keeps its claim on memory meanwhile.
@@ -164,7 +168,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
         return Verdict::Skipped { keeps_claim: false };
     };
     if class == Class::Batch && slots::are_base_slots_taken(scheduler) && !is_spare(scheduler, size) {
-        return Verdict::ClassIsFull;
+        return Verdict::NoSlotFor(claim);
     }
     // It may overtake a blocked sequence only with memory that this one does not need.
     if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
@@ -176,9 +180,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     match find_room(scheduler, sequence, size, reserve) {
         Ok(victims) => Verdict::Enters { size, victims },
         Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
-        Err(Shortage::Slot) if matches!(claim, SlotClaim::Unmarked | SlotClaim::Brief) => {
-            Verdict::Skipped { keeps_claim: false }
-        }
+        Err(Shortage::Slot) if claim == SlotClaim::Unmarked => Verdict::NoSlotFor(claim),
         Err(Shortage::Slot) => Verdict::NoSlot,
     }
 }

@@ -121,8 +121,10 @@ fn a_step_with_drafts_waits_for_the_device_once_unless_it_times_its_drafter() {
             before = (drafted, simulated::waits());
             worker.sequences.is_empty()
         });
+        // Before the first step, one row joins the other's slab.
+        waits.remove(0);
         let timed = waits.iter().take_while(|waits| **waits == 2).count();
-        assert!(timed <= 2 && waits.len() > 3 && waits[timed..].iter().all(|waits| *waits == 1), "{waits:?}");
+        assert!(timed <= 1 && waits.len() > 3 && waits[timed..].iter().all(|waits| *waits == 1), "{waits:?}");
     }
 }
 
