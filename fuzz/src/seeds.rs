@@ -98,11 +98,15 @@ fn framed<M: Message>(kind: u8, message: &M) -> Vec<u8> {
     [&[kind], frame.as_slice()].concat()
 }
 
+/// The defaults of the first release, which the corpus has.
+fn engine_knobs() -> EngineKnobs {
+    let mut knobs = EngineKnobs { total_slots: 24, ..EngineKnobs::default() };
+    (knobs.interactive.max_slots, knobs.batch.max_slots) = (16, 10);
+    knobs
+}
+
 fn knob_set() -> KnobSet {
-    let mut set = KnobSet { version: 1, ..KnobSet::of(&EngineKnobs::default()) };
-    // The corpus has the defaults of the first release.
-    (set.interactive.max_slots, set.batch.max_slots) = (16, 10);
-    set
+    KnobSet { version: 1, ..KnobSet::of(&engine_knobs()) }
 }
 
 fn model() -> ModelRecord {

@@ -28,11 +28,11 @@ use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
 use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
-    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, Histogram, KeyId, MachineRole, NodeId,
-    Pools, Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
+    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, Histogram, KeyId, KnobSet, MachineRole,
+    NodeId, Pools, Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
 };
 
-use super::{batch, cloud, framed, gate_counters, key, knob_set, model, text_request};
+use super::{batch, cloud, engine_knobs, framed, gate_counters, key, knob_set, model, text_request};
 use crate::targets::TOKENIZER;
 
 /// The corpus numbers the frames in this order, so new ones go last.
@@ -70,7 +70,11 @@ fn node_messages() -> Vec<Vec<u8>> {
     let millis = Histogram::new(1.0, 18);
     let class = ClassReport { window_ms: millis.clone(), ttft_ms: millis, ..ClassReport::default() };
     let report = NodeReport {
-        engine: Some(EngineReport { classes: [(Class::Batch, class)].into(), ..EngineReport::default() }),
+        engine: Some(EngineReport {
+            classes: [(Class::Batch, class)].into(),
+            knobs: engine_knobs(),
+            ..EngineReport::default()
+        }),
         ..NodeReport::default()
     };
     vec![
@@ -78,7 +82,7 @@ fn node_messages() -> Vec<Vec<u8>> {
         framed(0, &NodeMessage::Store { models: vec![model()] }),
         framed(0, &NodeMessage::Woke { slept_ms: 7_200_000 }),
         framed(0, &NodeMessage::Room { free_bytes: 64 << 30 }),
-        framed(0, &NodeMessage::Configured(Box::default())),
+        framed(0, &NodeMessage::Configured(Box::new(KnobSet::of(&engine_knobs())))),
         framed(
             0,
             &NodeMessage::KillCauses([(model().name, "jetsam ended it: per-process-limit".into())].into()),
@@ -191,7 +195,7 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
             2,
             &StreamRequest::TryKnobs(Box::new(Trial {
                 run: 1,
-                stage: TrialStage::Candidate(Default::default()),
+                stage: TrialStage::Candidate(KnobSet::of(&engine_knobs())),
             })),
         ),
     ]
