@@ -38,7 +38,7 @@ class Prompts:
     """Makes requests that share only their fixed text. A letter is a token."""
 
     def __init__(self) -> None:
-        self._random = random.Random(0)  # noqa: S311 - no secret
+        self._random = random.Random(0)
 
     def completion(self, prompt_tokens: int, answer_tokens: int) -> Json:
         prompt = [self._random.randrange(1, 90) for _ in range(prompt_tokens)]

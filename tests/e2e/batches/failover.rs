@@ -12,8 +12,8 @@ use crate::offload::{is_loaded, node};
 
 const PROMPT: &str = "Confidential-prompt";
 const KEY_NAME: &str = "night-shift";
-/// Lines take a second each, whatever the machine's speed.
-const LINES: usize = 240;
+/// Eight times the lines that are in flight on two nodes. Each takes a second, whatever the machine's speed.
+const LINES: usize = 768;
 const ENGINE: &str = "echo:100";
 const TOKENS: u32 = 10;
 
