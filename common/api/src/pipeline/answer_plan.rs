@@ -24,7 +24,7 @@ pub(crate) struct AnswerPlan {
     pub(crate) is_cache_fill: bool,
     /// Number of the prompt's tokens, or an estimate.
     pub(crate) prompt_tokens: u32,
-    /// Those that a key has yet to pay. The answers to one prompt share it, unless it is scored.
+    /// Prompt tokens that a key has yet to pay. The answers to one prompt share it, unless it is scored.
     pub(crate) charged_tokens: u32,
 }
 

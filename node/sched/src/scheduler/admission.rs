@@ -329,7 +329,7 @@ fn take_spare_rows(
     }
 
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
-    // Its checkpoints need memory too.
+    // The row's checkpoints need memory too.
     let checkpoints =
         CHECKPOINTS_OF_TURN * scheduler.cache.cost(&sequence.model).checkpoint(sequence.known());
     let mut missing = scheduler.cache.shortfall(prompt, size.bytes + checkpoints, scheduler.now);

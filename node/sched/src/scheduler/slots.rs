@@ -12,11 +12,11 @@ use crate::sequence::{RESUMED_QUEUE_KEY, Sequence, SequenceId};
 pub(super) enum SlotClaim {
     /// All of the interactive class.
     Editor,
-    /// Those of unmarked requests, and half of those that are kept for editors. A search has this claim.
+    /// The slots of unmarked requests, and half of those kept for editors. A search has this claim.
     Brief,
     /// The interactive slots that are not kept for editors.
     Unmarked,
-    /// Those of a less urgent class.
+    /// The slots of a less urgent class.
     Class(Class),
 }
 

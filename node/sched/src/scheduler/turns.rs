@@ -58,7 +58,7 @@ struct BurstTurns {
 }
 
 impl BurstTurns {
-    /// Those that a step of answers earns which begins `now`. With the usual two, `n` prompts get `2n²` slices.
+    /// The turns earned by a step of answers that begins `now`. With the usual two, `n` prompts get `2n²` slices.
     fn earned(prompts: u32, answering_models: u32, now: Duration) -> Self {
         let left = 2 * (prompts * prompts).saturating_sub(1);
         Self { left, until: now + MAX_BURST_GAP / answering_models.max(1), are_used: false }
