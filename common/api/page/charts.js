@@ -4,9 +4,11 @@ import { h } from "./dom.js";
 
 const WIDTH = 1000;
 const HEIGHT = 100;
+const MINUTE_S = 60;
 const DAY_S = 86_400;
 /** The share of its step that a bar fills. */
 const BAR_FILL = 0.72;
+const SECONDS = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 const CLOCK = new Intl.DateTimeFormat(undefined, { hour: "numeric", minute: "2-digit" });
 const DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
 
@@ -16,7 +18,7 @@ const DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" 
  * @property {number} endS
  * @property {number} stepS The width of a bar. A line breaks where a step has no point.
  * @property {(value: number) => string} format
- * @property {number | null} [limit] Drawn as a dashed line.
+ * @property {number | null} [limit] Drawn as a dashed line, with its value above the chart.
  * @property {string} [tone] A class that sets the colour.
  */
 
@@ -71,18 +73,26 @@ function unbrokenRuns(points, stepS) {
 function chart(label, points, { startS, endS, format, limit, tone = "accent" }, marks) {
   const highest = Math.max(0, ...points.map(([, value]) => value));
   const top = Math.max(highest, limit ?? 0);
-  const clock = endS - startS > 2 * DAY_S ? DAY : CLOCK;
+  const spanS = endS - startS;
+  const clock = spanS > 2 * DAY_S ? DAY : spanS < 2 * MINUTE_S ? SECONDS : CLOCK;
   /** @type {Scales} */
   const scales = {
-    x: (atS) => Math.round(10 * WIDTH * (atS - startS) / (endS - startS)) / 10,
+    x: (atS) => Math.round(10 * WIDTH * (atS - startS) / spanS) / 10,
     y: (value) => Math.round(10 * HEIGHT * (1 - value / (top || 1))) / 10,
     when: (atS) => clock.format(1000 * atS),
   };
+
+  const limitLabel = limit != null && `limit ${format(limit)}`;
   const summary = highest > 0 ? `${label}: at most ${format(highest)}` : `${label}: nothing so far`;
   return h(
     "figure",
-    { class: "chart", role: "img", "aria-label": summary },
-    h("span", {}, top > 0 ? format(top) : "Nothing so far"),
+    { class: "chart", role: "img", "aria-label": limitLabel ? `${summary}, ${limitLabel}` : summary },
+    h(
+      "div",
+      {},
+      h("span", {}, top > 0 ? format(top) : "Nothing so far"),
+      limitLabel && h("span", { class: "limit-label" }, limitLabel),
+    ),
     h(
       "svg",
       { class: tone, viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" },

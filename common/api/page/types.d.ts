@@ -258,10 +258,18 @@ interface PlannedModel {
   holders: { node: string; name: string; loaded: boolean | null; reason: string }[];
 }
 
+interface GateRule {
+  gate: string;
+  /** Of the limit, and of the gate's samples. */
+  unit: string;
+  trips_above: number;
+}
+
 interface GateEvent {
   name: string;
   gate: string;
   reason: string;
+  /** Oldest first. */
   samples: { ago_s: number; value: number }[];
 }
 
@@ -274,6 +282,7 @@ interface AdminData {
     clouds: { name: string; month: { money: string; requests: number }; approval: { monthly_money: string } | null }[];
   };
   "gates": {
+    rules: GateRule[];
     transitions: (GateEvent & { at_s: number; to: string })[];
     tickets: (GateEvent & { number: number; opened_s: number; closed: boolean; text: string })[];
   };

@@ -39,7 +39,7 @@ export const facts = (values) =>
   h("dl", {}, Object.entries(values).map(([name, value]) => value && [h("dt", {}, name), h("dd", {}, value)]));
 
 /**
- * A bar below a label, which has to state the values. The bar stays empty while either is unknown.
+ * A bar below a label, which has to state the values. Without a total there is no bar, which would read as zero.
  * @param {Child} label @param {number | null | undefined} used @param {number | null | undefined} total
  */
 export function gauge(label, used, total, tone = "") {
@@ -48,7 +48,8 @@ export function gauge(label, used, total, tone = "") {
     "div",
     { class: "gauge" },
     h("span", {}, label),
-    h("svg", { class: tone, "aria-hidden": "true" }, h("rect", { width: `${percent}%`, height: "100%" })),
+    total != null &&
+      h("svg", { class: tone, "aria-hidden": "true" }, h("rect", { width: `${percent}%`, height: "100%" })),
   );
 }
 
@@ -109,19 +110,6 @@ export function table(label, columns, rows, whenEmpty) {
 /** @param {string} text @param {string} subject */
 export const copyable = (text, subject) =>
   h("div", { class: "code" }, h("pre", {}, text), copyButton(text, subject, subject));
-
-/**
- * Draws the last `spanS` seconds before `endS`, with a dashed line at the limit.
- * @param {string} label @param {Point[]} points @param {{endS: number, spanS: number, limit?: number | null}} axes
- */
-export function sparkline(label, points, { endS, spanS, limit }) {
-  const top = 1.1 * Math.max(1, limit ?? 0, ...points.map(([, value]) => value));
-  /** @param {number} value */
-  const y = (value) => Math.round(100 - 100 * value / top);
-  const line = h("polyline", { points: points.map(([atS, value]) => `${spanS + atS - endS},${y(value)}`).join(" ") });
-  const props = { viewBox: `0 0 ${spanS} 100`, preserveAspectRatio: "none", role: "img", "aria-label": label };
-  return h("svg", { class: "spark", ...props }, limit != null && h("path", { d: `M0 ${y(limit)}H${spanS}` }), line);
-}
 
 /** @type {Record<string, string>} */
 const TONES = {

@@ -2,18 +2,22 @@
 
 import json
 import re
+import time
 
 from playwright.sync_api import FilePayload, Locator, Page, Route, expect
 
 from harness import (
+    HEIGHT_PX,
     MODEL,
     ORIGIN,
+    PHONE_PX,
     SETUP,
     TIMEOUT_S,
     audit,
     complete,
     pomona,
     press,
+    set_look,
     show,
 )
 
@@ -101,6 +105,59 @@ def requests_name_their_sender(page: Page) -> None:
     senders.select_option("laptop-4")
     expect(view.locator("tbody tr")).to_contain_text([f"laptop-4no key{MODEL}"])
     press(page, "Clear filters")
+
+
+def a_phone_shows_few_and_compact_requests(operator: Page) -> None:
+    """Needs more than three requests, and a cluster without jobs."""
+    page = operator.context.new_page()
+    page.goto(f"{ORIGIN}/#activity")
+    rows = page.get_by_role("region", name="Requests").locator("tbody tr")
+    expect(rows.nth(3)).to_be_visible()
+    expect(page.get_by_text("No job yet")).to_be_visible()
+
+    set_look(page, (PHONE_PX, "light"))
+    expect(rows).to_have_count(3)
+    expect(page.get_by_role("link", name="More requests")).to_be_visible()
+    expect(rows.first.get_by_role("cell")).to_have_count(10)
+    # With a line for each cell, even a request without details takes over 300 px.
+    heights = rows.evaluate_all("(rows) => rows.map((row) => row.offsetHeight)")
+    assert min(heights) < 200, heights
+    assert page.get_by_role("heading", name="Events").evaluate("(title) => title.offsetTop") < 2 * HEIGHT_PX
+    page.close()
+
+
+def gates_chart_their_readings_against_the_limit(operator: Page) -> None:
+    """The rules are the coordinator's own, and the events are made up."""
+    readings = {"swap": (500, 1300), "tail": (2, 3.5), "residency": (80, 90), "kills": (1, 1), "comfort": (99, 80)}
+    now_s = int(time.time())
+
+    def with_events(route: Route) -> None:
+        event = {"name": "mini-7", "reason": "made up", "at_s": now_s, "to": "tripped"}
+        transitions = [
+            event | {"gate": gate, "samples": [{"ago_s": 90, "value": first}, {"ago_s": 0, "value": last}]}
+            for gate, (first, last) in readings.items()
+        ]
+        ticket = transitions[0] | {"number": 1, "opened_s": now_s, "closed": False, "text": "Add memory."}
+        route.fulfill(json=route.fetch().json() | {"transitions": transitions, "tickets": [ticket]})
+
+    page = operator.context.new_page()
+    page.route("**/admin/gates", with_events)
+    page.goto(f"{ORIGIN}/#activity/events")
+    for event, top, limit in (
+        ("swap gate: tripped", "1,300 MB", "768 MB"),
+        ("tail gate: tripped", "3.5 x", "2.8 x"),
+        ("residency gate: tripped", "90 %", "82 %"),
+        ("kills gate: tripped", "2 kills", "1 kill"),
+        ("comfort gate: tripped", "100 %", "100 %"),
+        ("ticket 1", "1,300 MB", "768 MB"),
+    ):
+        chart = page.get_by_role("row", name=event).filter(has_text="made up").get_by_role("img")
+        expect(chart.locator("div span")).to_have_text([top, f"limit {limit}"])
+        expect(chart.locator(".limit")).to_have_count(1)
+        expect(chart.locator(".line:not(.dot)")).to_have_count(1)
+    audit(page)
+    page.unroute_all(behavior="wait")
+    page.close()
 
 
 def a_running_job_is_cancelled(page: Page) -> None:

@@ -49,6 +49,7 @@ def a_macs_page_has_its_details(page: Page) -> None:
     expect(fact(view, "Free disk")).to_contain_text(SIZE)
     expect(view.get_by_role("region", name="Models")).to_contain_text("loaded")
     expect(view.get_by_role("img", name=re.compile(r"Power against its budget: at most \d"))).to_be_visible()
+    expect(view.get_by_role("img", name="Swap in use:")).to_be_visible()
     events = view.get_by_role("region", name="Events")
     expect(events).to_contain_text("shedding")
     audit(page, "mac")

@@ -17,6 +17,7 @@ from harness import (
     PICTURES,
     SETUP,
     audit,
+    await_frame,
     complete,
     open_page,
     pomona,
@@ -99,8 +100,16 @@ def tools_get_their_settings(page: Page) -> None:
         "Open WebUI": [ORIGIN],
     }
     settings = page.get_by_role("region", name="Settings")
+    recipe = settings.locator("pre", has_text="ANTHROPIC_BASE_URL")
+    expect(settings.locator("pre", has_text="pomona launch claude")).to_be_visible()
+    expect(recipe).to_have_count(1)
+    expect(recipe).to_be_hidden()
     for tool, texts in expected.items():
         settings.get_by_role("combobox", name="Tool").select_option(tool)
+        await_frame(page)
+        folded = settings.locator("details:not([open]) summary")
+        if folded.count():
+            folded.press("Enter")
         expect(settings.get_by_role("button", name=f"Copy settings for {tool}", exact=True)).to_be_visible()
         for text in texts:
             expect(settings.locator("pre, p", has_text=text).first).to_be_visible()
@@ -169,7 +178,8 @@ def a_hot_laptop_hands_over(page: Page) -> None:
     pomona("fallback", "set", "batch=laptop,rack")
     view = show(page, "Overview")
     complete(50, tier="priority")
-    expect(view.get_by_role("region", name="Today")).to_contain_text(re.compile(r"in [1-9]\d* request.*\d\sm?s median"))
+    today = view.get_by_role("region", name="Today")
+    expect(today).to_contain_text(re.compile(r"in [1-9]\d* request.*\d\sm?s .*median"))
     expect(view.get_by_role("img", name="Tokens in 15 minutes: at most")).to_be_visible()
     laptop, mini = (view.locator("article", has_text=name) for name in ("laptop-4", "mini-7"))
     with ThreadPoolExecutor(STREAMS) as clients:

@@ -116,6 +116,19 @@ def prefills_show_on_the_map_and_the_macs_page(operator: Page) -> None:
     page.close()
 
 
+def only_power_with_a_budget_has_a_bar(operator: Page) -> None:
+    page = open_simulated(operator, lambda _: 0, HOUR)
+    nodes = [mac("macbook-1", "laptop", (0, 0, 0)), mac("mini-1", "rack", (0, 0, 0))]
+    feed(page, {"nodes": nodes, "flows": [], "moves": []}, HOUR)
+    for view in ("Overview", "Macs"):
+        gauges = show(page, view).locator(".gauge")
+        expect(gauges.filter(has_text=re.compile(r"of 30\sW")).locator("rect")).to_have_attribute("width", "20%")
+        without_budget = gauges.filter(has_text="no budget")
+        expect(without_budget).to_be_visible()
+        expect(without_budget.locator("svg")).to_have_count(0)
+    page.close()
+
+
 def cards_drop_publishers(operator: Page) -> None:
     page = open_simulated(operator, lambda _: 0, HOUR)
     loaded = ["a/coder", "b/coder", "mlx-community/Qwen3.5-9B-4bit", "tiny"]

@@ -87,6 +87,16 @@ function settings({ models, declined, contexts, output_limits }, own, teamUrl) {
   const fill = (text) =>
     withTarget(withContext(text, context, output_limits[model]), target).replaceAll("my-model", () => model);
   const filled = fill(code);
+  const recipe = [
+    hint(
+      needsRoot(target.origin) && filled.includes(target.origin) &&
+        `${name} has to trust the root certificate on this page.`,
+    ),
+    hint(context > 0 ? note?.replace(CONTEXT_ADVICE, "").trim() || false : note),
+    hint(file),
+    copyable(filled, `settings for ${name}`),
+    start && [hint("Start it with:"), copyable(fill(start), `the command for the settings of ${name}`)],
+  ];
 
   return h(
     "section",
@@ -99,19 +109,18 @@ function settings({ models, declined, contexts, output_limits }, own, teamUrl) {
       forOthers && choice("Runs on", { name: "machine", onchange }, [THIS_MACHINE, OTHER_MACHINE], chosen.machine),
     ),
     hint(context > 0 && `This model has a usable context of ${number(context)} tokens.`),
-    agent && [
-      hint(target.isLocal ? "This starts it in a terminal:" : "Where Pomona is installed, this starts it:"),
-      copyable(launchLine(agent, model, target), `the command that starts ${name}`),
-      hint(`${target.isLocal ? "Without that command" : "Elsewhere"}, save the settings below.`),
-    ],
-    hint(
-      needsRoot(target.origin) && filled.includes(target.origin) &&
-        `${name} has to trust the root certificate on this page.`,
-    ),
-    hint(context > 0 ? note?.replace(CONTEXT_ADVICE, "").trim() || false : note),
-    hint(file),
-    copyable(filled, `settings for ${name}`),
-    start && [hint("Start it with:"), copyable(fill(start), `the command for the settings of ${name}`)],
+    agent
+      ? [
+        hint(target.isLocal ? "This starts it in a terminal:" : "Where Pomona is installed, this starts it:"),
+        copyable(launchLine(agent, model, target), `the command that starts ${name}`),
+        h(
+          "details",
+          { class: "recipe" },
+          h("summary", {}, `${target.isLocal ? "Without that command" : "Elsewhere"}, save these settings`),
+          recipe,
+        ),
+      ]
+      : recipe,
   );
 }
 

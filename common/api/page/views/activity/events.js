@@ -2,10 +2,11 @@
 
 import { may } from "../../access.js";
 import { admin } from "../../api.js";
+import { lineChart } from "../../charts.js";
 import { h } from "../../dom.js";
 import { count, number, sentence, time, words } from "../../format.js";
 import { nameOf, poll, report, state } from "../../state.js";
-import { badge, button, empty, hint, sparkline, table } from "../../widgets.js";
+import { badge, button, empty, hint, table } from "../../widgets.js";
 import { more } from "./more.js";
 
 /** @typedef {{atS: number, names: string[], what: Child, why: Child}} Entry */
@@ -13,10 +14,11 @@ import { more } from "./more.js";
 /** @param {number} limit @param {Mac} [mac] Leaves out the events of other Macs. */
 export function eventTable(limit, mac) {
   const [shedding, gates, plans] = [poll("shedding"), poll("gates"), poll("plan/moves")];
+  const rules = gates.value?.rules ?? [];
   const entries = [
     ...(shedding.value ?? []).map(shedStep),
-    ...(gates.value?.transitions ?? []).map(transition),
-    ...(gates.value?.tickets ?? []).map(ticket),
+    ...(gates.value?.transitions ?? []).map((event) => transition(event, rules)),
+    ...(gates.value?.tickets ?? []).map((event) => ticket(event, rules)),
     ...(plans.value?.history ?? []).flatMap(placements),
     ...state.moves.map(movedAnswer),
   ].filter(({ names }) => !mac || names.includes(mac.name)).sort((a, b) => b.atS - a.atS);
@@ -42,16 +44,16 @@ const shedStep = ({ at_s, name, level, reason }) => ({
   why: reason,
 });
 
-/** @param {AdminData["gates"]["transitions"][number]} event @returns {Entry} */
-const transition = (event) => ({
+/** @param {AdminData["gates"]["transitions"][number]} event @param {GateRule[]} rules @returns {Entry} */
+const transition = (event, rules) => ({
   atS: event.at_s,
   names: [event.name],
   what: badge(words(`${event.gate} gate: ${event.to}`), event.to === "clear" ? "good" : "warn"),
-  why: evidence(event),
+  why: evidence(event, event.at_s, rules),
 });
 
-/** @param {AdminData["gates"]["tickets"][number]} ticket @returns {Entry} */
-function ticket(ticket) {
+/** @param {AdminData["gates"]["tickets"][number]} ticket @param {GateRule[]} rules @returns {Entry} */
+function ticket(ticket, rules) {
   const label = `ticket ${ticket.number}`;
   const close = () => report(admin("DELETE", `gates/tickets/${ticket.number}`), `Closed ${label}.`);
   const mayClose = !ticket.closed && may("DELETE", "gates/tickets/{number}");
@@ -59,7 +61,7 @@ function ticket(ticket) {
     atS: ticket.opened_s,
     names: [ticket.name],
     what: ticket.closed ? badge(`${label}, closed`, "") : badge(label, "bad"),
-    why: [evidence(ticket), hint(ticket.text), mayClose && button("Close", close, label)],
+    why: [evidence(ticket, ticket.opened_s, rules), hint(ticket.text), mayClose && button("Close", close, label)],
   };
 }
 
@@ -82,12 +84,22 @@ const movedAnswer = (move) => ({
   }`,
 });
 
-/** @param {GateEvent} event */
-function evidence({ reason, samples }) {
-  const label = `Readings: ${samples.map(({ value }) => number(value)).join(", ")}`;
+/**
+ * The reason, and a chart of the readings against the gate's limit.
+ * @param {GateEvent} event @param {number} endS The time of the event. @param {GateRule[]} rules
+ */
+function evidence({ gate, reason, samples }, endS, rules) {
   const spanS = Math.max(0, ...samples.map(({ ago_s }) => ago_s));
-  return [
-    reason,
-    spanS > 0 && sparkline(label, samples.map(({ ago_s, value }) => [-ago_s, value]), { endS: 0, spanS }),
-  ];
+  if (spanS === 0) return reason;
+
+  const rule = rules.find((rule) => rule.gate === gate);
+  // Each sample of this gate is a single kill, while its limit applies to their number.
+  const isCount = gate === "kills";
+  /** @param {number} value */
+  const format = (value) => isCount ? count(value, "kill") : number(value, rule?.unit);
+  /** @type {Point[]} */
+  const points = samples.map(({ ago_s, value }, nth) => [endS - ago_s, isCount ? nth + 1 : value]);
+  // Samples have no fixed step, so no pause between them breaks the line.
+  const axes = { startS: endS - spanS, endS, stepS: Infinity, format, limit: rule?.trips_above, tone: "interactive" };
+  return [reason, lineChart(`Readings of the ${words(gate)} gate`, points, axes)];
 }

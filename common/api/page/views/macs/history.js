@@ -1,4 +1,4 @@
-// A Mac's power, memory and tokens over the last hour or day.
+// A Mac's power, memory, swap and tokens over the last hour or day.
 
 import { may } from "../../access.js";
 import { lineChart } from "../../charts.js";
@@ -16,6 +16,9 @@ const MIN_STEP_S = 5;
 const MAX_POINTS = 144;
 
 let chosen = SPANS[0];
+
+/** @param {number} mib */
+const mebibytes = (mib) => size(mib * MIB);
 
 /** @param {Mac} mac @param {number} nowS */
 export function historyCharts({ id, comfort_watts }, nowS) {
@@ -38,10 +41,12 @@ export function historyCharts({ id, comfort_watts }, nowS) {
     h("div", { class: "mac-bar" }, h("h2", {}, "History"), h("div", { class: "actions" }, SPANS.map(spanButton))),
     h(
       "div",
-      { class: "grid" },
+      { class: "grid wide" },
       chart(power, "power", { format: (watts) => number(watts, "W"), limit: comfort_watts, tone: "energy" }),
-      chart("Free memory", "memory_available", { format: (mib) => size(mib * MIB), tone: "interactive" }),
       chart("Tokens a second", "token_rate", { format: (rate) => number(rate, "tok/s") }),
+      chart("Free memory", "memory_available", { format: mebibytes, tone: "interactive" }),
+      // The swap gate's limit is left out, because by default it applies to growth, not to the total.
+      chart("Swap in use", "swap", { format: mebibytes, tone: "interactive" }),
     ),
   ];
 }
