@@ -10,6 +10,7 @@ use pomona_common::NodeId;
 use pomona_decide::gates::Ticket;
 use serde::{Deserialize, Serialize};
 
+use crate::gates::OpenGate;
 use crate::network_check::Denial;
 use crate::status::Status;
 use crate::{Access, Endpoint, Route};
@@ -78,10 +79,20 @@ impl Attention {
         items.extend(cluster::not_ready(status));
         items.extend(cluster::last_copies(status));
         items.extend(clocks::wrong(status));
+
+        let open = facts.tickets.iter().filter(|ticket| !ticket.closed);
         for node in &status.nodes {
             items.extend(machines::of_node(node, now_s));
+            // A ticket says more than its gate.
+            let lacks_ticket = |gate: &&OpenGate| {
+                open.clone().all(|ticket| {
+                    ticket.node != gate.node || ticket.subject != (gate.gate, gate.model.clone())
+                })
+            };
+            items.extend(
+                node.gates.iter().filter(lacks_ticket).filter_map(|gate| machines::of_gate(&node.name, gate)),
+            );
         }
-        let open = facts.tickets.iter().filter(|ticket| !ticket.closed);
         items.extend(open.map(|ticket| machines::of_ticket(ticket, status)));
         let expires_s = facts.certificate_expires_s;
         items.extend(expires_s.and_then(|expires_s| machines::of_certificate(expires_s, now_s)));

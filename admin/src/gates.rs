@@ -2,8 +2,10 @@
 
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{ModelName, NodeId};
+use pomona_decide::ClusterState;
 use pomona_decide::gates::Sample;
 use pomona_decide::gates::rules::Remedy;
+use pomona_ledger::TicketSetup;
 use serde::{Deserialize, Serialize};
 
 use crate::{Access, Changed, Endpoint, Events, Route};
@@ -59,6 +61,21 @@ pub struct OpenGate {
     pub relocates: Option<ModelName>,
 }
 
+impl OpenGate {
+    pub fn of_node(state: &ClusterState, node: NodeId) -> impl Iterator<Item = Self> {
+        state.gates.of(node).map(move |((gate, model), open)| Self {
+            node,
+            name: state.nodes.get(&node).map(|record| record.name.clone()),
+            gate: *gate,
+            model: model.clone(),
+            stage: open.stage,
+            since_s: open.since_s,
+            reason: open.reason.clone(),
+            relocates: open.relocates.clone(),
+        })
+    }
+}
+
 /// Kills of a node's engine with one model within a week.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineKills {
@@ -83,6 +100,8 @@ pub struct GateTicket {
     pub text: String,
     pub reason: String,
     pub samples: Vec<Sample>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup: Option<TicketSetup>,
 }
 
 /// A change of a gate's stage.

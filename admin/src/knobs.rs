@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::KnobSet;
+use pomona_decide::knob_sets::KnobGroup;
 use serde::{Deserialize, Serialize};
 
 use crate::versioned::Version;
@@ -19,7 +20,11 @@ pub(crate) const ROUTES: &[Route] = &[SHOW.route, CHANGE.route];
 pub struct Knobs {
     /// False while nodes use the knobs of their configurations.
     pub agreed: bool,
+    /// The knobs in force; the built-in defaults where nodes differ.
     pub knobs: KnobSet,
+    /// The knobs of the connected nodes' configurations, until a version is agreed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub configured: Vec<KnobGroup>,
     pub history: Vec<Version>,
 }
 

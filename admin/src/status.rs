@@ -18,6 +18,7 @@ use pomona_decide::{Availability, Lease, Presence, ShedRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinators::CoordinatorStatus;
+use crate::gates::OpenGate;
 use crate::node_state::{NodeState, Reason, Stalled, StateInputs, node_state};
 use crate::placement::LastCopy;
 use crate::readiness::UnavailableModel;
@@ -161,6 +162,9 @@ pub struct NodeStatus {
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
+    /// Its gates that are not clear.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gates: Vec<OpenGate>,
     /// The node's power budget.
     pub comfort_watts: Option<Watts>,
     /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
@@ -283,6 +287,7 @@ impl NodeStatus {
             parked: BTreeMap::new(),
             loading: Vec::new(),
             gpu_limits: GpuLimits::default(),
+            gates: Vec::new(),
             comfort_watts: None,
             state: None,
             state_reason: None,

@@ -5,4 +5,6 @@ pub(crate) mod config_command;
 pub(crate) mod engines;
 pub(crate) mod import;
 pub(crate) mod listen;
+mod no_effect;
 pub(crate) mod tls;
+pub(crate) mod variables;

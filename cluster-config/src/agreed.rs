@@ -8,19 +8,7 @@ use pomona_common::{KnobSet, SloSet};
 pub fn agreed_values(knobs: Option<&KnobSet>, slos: Option<&SloSet>) -> BTreeMap<String, u32> {
     let mut values = BTreeMap::new();
     if let Some(set) = knobs {
-        values.insert("engine.slice_ms".to_owned(), set.slice_ms);
-        for (class, of) in
-            [("interactive", &set.interactive), ("background", &set.background), ("batch", &set.batch)]
-        {
-            let named = [
-                ("window_ms", of.window_ms),
-                ("max_slots", of.max_slots),
-                ("reserved_slots", of.reserved_slots),
-                ("prefill_chunk", of.prefill_chunk),
-                ("step_share", of.step_share),
-            ];
-            values.extend(named.map(|(name, value)| (format!("engine.{class}.{name}"), value)));
-        }
+        values.extend(set.values().into_iter().map(|(name, value)| (format!("engine.{name}"), value)));
     }
 
     if let Some(set) = slos {

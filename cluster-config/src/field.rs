@@ -15,7 +15,7 @@ use crate::reader::{Reader, origin};
 use crate::tls::Issuer;
 use crate::{Config, EngineKind};
 
-const WHOLE_NUMBER: &str = "a whole number, not negative";
+const WHOLE_NUMBER: &str = "a whole number from 0 up, without a unit";
 
 /// A setting's place in a [`Config`].
 pub(crate) enum Field<'a> {
@@ -186,5 +186,5 @@ fn kv_budget_mib(text: &str) -> Result<Option<u64>, String> {
     if text.trim() == "auto" {
         return Ok(None);
     }
-    parse(text, "auto or a whole number, not negative").map(Some)
+    parse(text, "auto or a whole number from 0 up, without a unit").map(Some)
 }

@@ -24,6 +24,8 @@ pub struct ModelDigests {
 const ADOPTED_PREFIX: &str = "adopted:";
 /// End of the digest of a reranker that answers `yes` or `no`.
 const YES_NO_SUFFIX: &str = ":yes-no";
+/// Precedes the mebibytes of a model's n-gram table at the end of its digest.
+const TABLE_MARK: &str = ":table-";
 
 impl ModelDigests {
     /// Digests of a model on another program's server. Its files are out of reach, so only its name identifies it:
@@ -56,6 +58,18 @@ impl ModelDigests {
         self.weights.ends_with(YES_NO_SUFFIX)
     }
 
+    /// Marks the digest of a chat model's weights with the size of its n-gram table, which stays on disk.
+    pub fn of_weights_with_table(digest: &str, table_bytes: u64) -> String {
+        let suffix = format!("{TABLE_MARK}{}", table_bytes.div_ceil(1 << 20));
+        String::from_iter(digest.chars().take(DIGEST_CHARS - suffix.len())) + &suffix
+    }
+
+    /// Bytes of the model's n-gram table, rounded up to a mebibyte. Older nodes cannot open a model that has one.
+    pub fn table_bytes(&self) -> Option<u64> {
+        let mebibytes: u32 = self.weights.rsplit_once(TABLE_MARK)?.1.parse().ok()?;
+        Some(u64::from(mebibytes) << 20)
+    }
+
     /// The model's task. Adopted servers do not tell theirs, so their models count as chat models.
     pub fn task(&self) -> ModelTask {
         let mark = self.weights.split_once(':').map(|(mark, _)| mark);
@@ -84,6 +98,11 @@ impl ModelRecord {
         self.digests.task()
     }
 
+    /// Bytes that its weights take on a disk.
+    pub fn disk_bytes(&self) -> u64 {
+        self.weight_bytes.saturating_add(self.digests.table_bytes().unwrap_or(0))
+    }
+
     /// Whether both have the same name and digests.
     pub fn is_same_version(&self, other: &Self) -> bool {
         self.name == other.name && self.digests == other.digests
@@ -94,9 +113,9 @@ impl ModelRecord {
         (!self.digests.is_adopted()).then(|| self.task())
     }
 
-    /// Whether it is a chat model whose weights Pomona has, as a draft model must be.
+    /// Whether it is a chat model whose weights Pomona has, without an n-gram table, as a draft model must be.
     pub fn can_draft(&self) -> bool {
-        self.known_task() == Some(ModelTask::Chat)
+        self.known_task() == Some(ModelTask::Chat) && self.digests.table_bytes().is_none()
     }
 
     /// Whether digests and sizes are possible: the sender may be wrong.
@@ -112,7 +131,7 @@ pub struct ModelRecord {
     /// Its name, what clients send as `model`.
     pub name: ModelName,
     pub digests: ModelDigests,
-    /// Bytes of its weight files.
+    /// Bytes of its weight files, without an n-gram table.
     pub weight_bytes: u64,
     /// Bytes of its weights as 32-bit floats: what a back end takes that dequantises.
     pub dequantized_bytes: u64,

@@ -4,6 +4,7 @@ pub mod awake;
 pub mod capacity;
 pub mod chip;
 pub mod conditions;
+pub mod description;
 pub mod device_failure;
 pub mod gate_counters;
 pub mod gpu_limits;

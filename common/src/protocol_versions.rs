@@ -136,3 +136,5 @@ pub const GPU_LIMITS_SINCE: u16 = 30;
 pub const QUORUM_SINCE: u16 = 30;
 /// Defaults of 32 slots for batch and 20 for interactive work, in `NodeMessage::Configured`.
 pub const FULL_TILES_SINCE: u16 = 30;
+/// Models with an n-gram table, such as Qwen 4.
+pub const NGRAM_TABLES_SINCE: u16 = 30;

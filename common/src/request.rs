@@ -144,6 +144,9 @@ pub struct Hints {
     pub loop_guard: bool,
     /// Nodes that are not asked, such as those where a [step failed](Failure::StepFailed).
     pub excluded: Vec<NodeId>,
+    /// The only nodes that are asked, as in an acceptance run. An empty list allows all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub only_nodes: Vec<NodeId>,
     /// Nodes that prefill the prompt together, in the order of their layers. The last one answers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stages: Vec<NodeId>,
@@ -174,6 +177,16 @@ pub struct Hints {
     /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
+}
+
+impl Hints {
+    /// The request header for [`Self::only_nodes`]: ids with commas between them.
+    pub const NODES_HEADER: &str = "x-pomona-nodes";
+
+    /// Whether a node may be asked.
+    pub fn allow(&self, node: NodeId) -> bool {
+        !self.excluded.contains(&node) && (self.only_nodes.is_empty() || self.only_nodes.contains(&node))
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -267,6 +280,7 @@ impl Request {
         boundaries.sort_unstable();
         boundaries.dedup();
         self.hints.excluded.truncate(MAX_EXCLUDED);
+        self.hints.only_nodes.truncate(limits::NODES);
         if self.hints.stages.len() > MAX_STAGES {
             self.hints.stages.clear();
         }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::coordinators::founder;
 use crate::offload::{is_loaded, node};
+use crate::operator_story::QUICK_RUN;
 
 const FAST_REPORTS: &str = "[probe]\ninterval_ms = 100\n";
 /// Budgets that no busy machine misses by chance.
@@ -158,7 +159,7 @@ fn start_long_run(coordinator: &Machine) -> Child {
 }
 
 #[test]
-fn tripped_gate_aborts_the_run_and_blocks_the_next() {
+fn a_tripped_gate_stops_only_runs_on_its_machine() {
     let mut coordinator = Machine::empty();
     coordinator.turn_off_copies_on_demand();
     coordinator.start_coordinator();
@@ -171,7 +172,8 @@ fn tripped_gate_aborts_the_run_and_blocks_the_next() {
     let mut request = greedy("Hi", 1);
     request["model"] = "other".into();
     eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));
-    let run = start_long_run(&coordinator);
+
+    let mut run = start_long_run(&coordinator);
     for kills in 0..2 {
         eventually("it answers", SOON, || post_to(other.node, "/v1/chat/completions", &request).0 == 200);
         send("KILL", other.engine_pid());
@@ -179,11 +181,49 @@ fn tripped_gate_aborts_the_run_and_blocks_the_next() {
             coordinator.json(&["gates"])["kills"][0]["at_s"][kills].is_u64()
         });
     }
-    let stopped = ticket(run, "Stopped")["summary"].to_string();
-    for said in [stopped, coordinator.pomona(&["accept"]).2] {
-        assert!(said.contains("the kills gate of fragile has tripped"), "{said}");
-    }
-    assert_eq!(coordinator.json(&["ticket", "show", "1"])["ticket"][0]["machine"], "fragile");
+    eventually("its own machine gets no run", SOON, || {
+        coordinator.pomona(&["accept", "--model=other"]).2.contains("the kills gate of fragile has tripped")
+    });
+    assert!(run.try_wait().unwrap().is_none());
+    send("INT", run.id());
+    ticket(run, "Stopped: it was interrupted");
+    ticket(start_at(&coordinator, &format!("--model {MODEL} --dry-run {QUICK_RUN}")), "Passed");
+
+    coordinator.json(&["node", "revoke", "fragile"]);
+    let of_gate = coordinator.json(&["ticket", "show", "1"]);
+    assert_eq!(of_gate["ticket"][0]["machine"], "fragile");
+    assert_eq!(of_gate["machines"][0]["pomona"], env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn only_the_machines_of_a_runs_start_get_its_load() {
+    let coordinator = founder();
+    let start_mini = |name| {
+        let machine = node(&coordinator, name, "rack", "echo:10", None);
+        eventually("it is loaded", SOON, || is_loaded(&coordinator, name));
+        machine
+    };
+    let ended = |name: &str| {
+        let classes = crate::sleep::seen(&coordinator, name)["report"]["engine"]["classes"].take();
+        classes["interactive"]["finished"].as_u64().unwrap_or(0)
+    };
+
+    let _first = start_mini("first");
+    let run = start_at(&coordinator, "--requests=10000 --clients=4 --tokens=2");
+    eventually("it has begun", SOON, || coordinator.pomona(&["ticket", "show"]).0);
+    let _second = start_mini("second");
+    let so_far = ended("first");
+    eventually("the run goes on", SOON, || ended("first") > so_far + 40);
+    send("INT", run.id());
+    ticket(run, "Stopped: it was interrupted");
+
+    // An answer of another machine would stop the run.
+    let named = ticket(start_at(&coordinator, &format!("--node second --clients=4 {QUICK_RUN}")), "Kept");
+    assert_eq!(
+        Vec::from_iter(named["machines"].as_array().unwrap().iter().map(|row| &row["name"])),
+        ["second"]
+    );
+    assert!(coordinator.pomona(&["accept", "--node=third"]).2.contains("no node is named `third`"));
 }
 
 #[test]

@@ -40,12 +40,18 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     let (ok, shown, _) = cluster.pomona(&["gates"]);
     assert!(ok && shown.contains("Ticket 1: ") && shown.contains("kills ("), "{shown}");
 
+    for command in ["status", "doctor"] {
+        let (ok, said, _) = cluster.pomona(&[command]);
+        assert!(ok && said.contains("the kills gate of"), "{said}");
+    }
+
     let name = event["name"].as_str().unwrap();
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);
     assert!(ok, "{errors}");
     eventually("all gates are clear", SOON, || {
         cluster.pomona(&["gates", "show"]).1.contains("All gates are clear.")
     });
+    assert!(!cluster.pomona(&["status"]).1.contains("gate"));
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);
     assert!(!ok && errors.contains("no kill of the engine"), "{errors}");
 }

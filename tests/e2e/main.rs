@@ -59,6 +59,7 @@ mod name_case;
 mod node_add;
 mod offload;
 mod ollama_clients;
+mod operator_story;
 mod operators;
 mod overview;
 mod own_models;

@@ -1,11 +1,13 @@
-//! Problems of single machines: their states, leases, disks, networks, tickets and certificates.
+//! Problems of single machines: their states, gates, leases, disks, networks, tickets and certificates.
 
 use std::time::Duration;
 
+use pomona_common::policy::gate::Gate;
 use pomona_decide::gates::Ticket;
 
 use super::Severity::{Bad, Warn};
 use super::{Item, Severity};
+use crate::gates::OpenGate;
 use crate::network_check::Denial;
 use crate::node_state::{NodeState, Reason};
 use crate::shell_word;
@@ -44,6 +46,32 @@ pub fn of_gpu(node: &NodeStatus) -> impl Iterator<Item = Item> {
         let remedy = format!("`pomona doctor` on {} has the GPU's message", node.name);
         Item::new(Warn, format!("{}: {clause}", node.name), remedy)
     })
+}
+
+/// The tripped gates of a node that raise an alert, as in `alerts.yml`.
+pub fn of_gates(node: &NodeStatus) -> impl Iterator<Item = Item> {
+    node.gates.iter().filter_map(|open| of_gate(&node.name, open))
+}
+
+pub(super) fn of_gate(name: &str, open: &OpenGate) -> Option<Item> {
+    let remedy = match open.gate {
+        Gate::Swap => {
+            "it takes no new batch work until it swaps less: close programs there, or give it a smaller model"
+        }
+        Gate::Tail => {
+            "its batch work waits or moves until interactive answers are in time: add a machine for batch work"
+        }
+        Gate::Residency => {
+            "its batch work is throttled until the engine takes less memory: give it fewer or smaller models"
+        }
+        Gate::Kills => {
+            "the model leaves once another machine has it: add one with more memory, or use a smaller model"
+        }
+        // A warm laptop is no problem: it sheds work as designed.
+        Gate::Comfort => return None,
+    };
+    let problem = format!("the {} gate of {name} has tripped: {}", open.gate, open.reason);
+    Some(Item::new(Warn, problem, remedy).on(open.node))
 }
 
 /// States that pass by themselves, or that an operator has chosen, are no problem.

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use pomona_common::MachineRole;
 use pomona_common::machine::report::NodeReport;
-use pomona_common::policy::gate::Gate;
+use pomona_common::policy::gate::{Gate, Stage};
 use pomona_decide::{Availability, Lease, Presence};
 use serde_json::json;
 
@@ -257,4 +257,43 @@ fn a_removed_coordinator_is_not_advised_to_start_the_others() {
 
     let items = cluster::coordinators(&status);
     assert_eq!(Vec::from_iter(items.iter().map(|item| &*item.remedy)), [cluster::CONFIRM_REMOVAL]);
+}
+
+#[test]
+fn every_tripped_gate_with_an_alert_needs_attention_once() {
+    for gate in Gate::ALL {
+        let mut mini = node(MINI, "mini");
+        mini.gates.push(OpenGate {
+            node: MINI,
+            name: None,
+            gate,
+            model: None,
+            stage: Stage::Tripped,
+            since_s: 0,
+            reason: "the reading".into(),
+            relocates: None,
+        });
+        let status = Status { nodes: vec![mini], ..Status::default() };
+        let ticket = |closed| Ticket {
+            number: 1,
+            node: MINI,
+            subject: (gate, None),
+            opened_s: 0,
+            closed,
+            text: String::new(),
+            reason: "the reading".into(),
+            samples: Vec::new(),
+        };
+        let severities = |tickets: &[Ticket]| {
+            let facts =
+                Facts { status: &status, tickets, certificate_expires_s: None, denial: None, now_s: NOW_S };
+            let items =
+                Attention::of(facts).items.into_iter().filter(|item| item.problem.contains("the reading"));
+            Vec::from_iter(items.map(|item| item.severity))
+        };
+
+        let expected = Vec::from_iter((gate != Gate::Comfort).then_some(Warn));
+        assert_eq!([severities(&[]), severities(&[ticket(true)])], [expected.clone(), expected], "{gate}");
+        assert_eq!(severities(&[ticket(false)]), [Warn], "{gate}");
+    }
 }

@@ -3,7 +3,7 @@
 use pomona_common::{MachineRole, Money};
 use pomona_ledger::{Machine, Summary, Totals};
 
-use crate::document::{Table, grouped, number, text};
+use crate::document::{Bar, Chart, Table, grouped, number, text};
 use crate::prices::{Item, PriceList};
 
 pub(crate) fn hours(seconds: f64) -> f64 {
@@ -46,6 +46,8 @@ pub(crate) fn cost_elsewhere(totals: &Totals, prices: &PriceList) -> Option<f64>
 /// What a month cost. Its parts are rounded to cents, so that they add up as shown.
 pub(crate) struct Bill<'a> {
     parts: [(&'static str, Option<f64>); 3],
+    /// The same tokens at the list's prices; `None` without tokens, or without a price for some.
+    elsewhere: Option<f64>,
     currency: &'a str,
 }
 
@@ -61,6 +63,7 @@ impl<'a> Bill<'a> {
         ];
         Self {
             parts: parts.map(|(name, cost)| (name, number(cost, 2).as_str().parse().ok())),
+            elsewhere: cost_elsewhere(&summary.total, prices).filter(|_| summary.total.tokens.total() > 0),
             currency: &prices.currency,
         }
     }
@@ -68,17 +71,58 @@ impl<'a> Bill<'a> {
     pub(crate) fn table(&self) -> Table {
         let total: Option<f64> = self.parts.iter().map(|(_, cost)| *cost).sum();
         let mut row = self.parts.map(|(name, cost)| (name, number(cost, 2))).to_vec();
-        row.extend([("total", number(total, 2)), ("currency", text(self.currency))]);
+        row.extend([
+            ("total", number(total, 2)),
+            ("total_elsewhere", number(self.elsewhere, 2)),
+            ("currency", text(self.currency)),
+        ]);
         Table::new("cost", [row])
     }
 
-    /// The sum of the known parts with the names of the others; `None` if no part is known to cost anything.
-    pub(crate) fn in_words(&self) -> Option<String> {
-        let sum: f64 = self.parts.iter().filter_map(|(_, cost)| *cost).sum();
-        let amount = format!("{} {}", grouped(format!("{sum:.2}")), self.currency);
-        let unknown = self.parts.iter().filter(|(_, cost)| cost.is_none());
-        let unknown = Vec::from_iter(unknown.map(|(name, _)| *name)).join(" and ");
-        let without = if unknown.is_empty() { "" } else { " without " };
-        (sum > 0.0).then(|| format!("{}{without}{unknown}", amount.trim_end()))
+    /// Compares the known parts with the cost elsewhere; `None` if neither is known to cost anything.
+    pub(crate) fn sentence(&self) -> Option<String> {
+        if self.known_sum() == 0.0 && self.elsewhere.is_none() {
+            return None;
+        }
+
+        let elsewhere =
+            self.elsewhere.map(|cost| format!(", and would have cost {} elsewhere", self.amount(cost)));
+        Some(format!(
+            "The work cost {} here{}{}.",
+            self.amount(self.known_sum()),
+            self.omissions(),
+            elsewhere.unwrap_or_default()
+        ))
+    }
+
+    pub(crate) fn chart(&self) -> Option<Chart> {
+        let bar = |label: String, cost: f64| Bar {
+            label,
+            value: (cost * 100.0).round() / 100.0,
+            is_alarming: false,
+        };
+        let bars = vec![
+            bar(format!("here{}", self.omissions()), self.known_sum()),
+            bar("elsewhere".into(), self.elsewhere?),
+        ];
+        let title =
+            if self.currency.is_empty() { "Cost".into() } else { format!("Cost in {}", self.currency) };
+        Some(Chart { title, bars })
+    }
+
+    fn known_sum(&self) -> f64 {
+        self.parts.iter().filter_map(|(_, cost)| *cost).sum()
+    }
+
+    /// Names the parts that are not known.
+    fn omissions(&self) -> String {
+        let unknown =
+            Vec::from_iter(self.parts.iter().filter(|(_, cost)| cost.is_none()).map(|(name, _)| *name));
+        if unknown.is_empty() { String::new() } else { format!(" without {}", unknown.join(" and ")) }
+    }
+
+    fn amount(&self, cost: f64) -> String {
+        let digits = if cost < 0.005 { "less than 0.01".to_owned() } else { grouped(format!("{cost:.2}")) };
+        format!("{digits} {}", self.currency).trim_end().to_owned()
     }
 }

@@ -68,6 +68,10 @@ pub fn number(value: impl Into<Option<f64>>, decimals: usize) -> Cell {
     value.map_or(Cell::Empty, |value| Cell::Number(format!("{:.decimals$}", value + 0.0)))
 }
 
+pub fn yes_no(value: Option<bool>) -> Cell {
+    value.map_or(Cell::Empty, |value| text(if value { "yes" } else { "no" }))
+}
+
 /// A number with commas between its thousands, from five digits on.
 pub fn grouped(number: impl fmt::Display) -> String {
     let mut text = number.to_string();

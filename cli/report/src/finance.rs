@@ -8,8 +8,10 @@ use crate::options::{self, Assumptions};
 use crate::prices::{ITEMS, PriceList};
 
 const MAX_BARS: usize = 10;
-const NOTES: [&str; 4] = [
+const NOTES: [&str; 6] = [
     "An empty cell was not measured, or has no price. Months are in UTC.",
+    "A token is about three quarters of a word. TTFT is the wait for an answer's first token: p50 is the median, and 95 % of the waits were within p95. Tok/s p50 is the median speed of an answer after that. These are of interactive requests, for which a person waits, except in the rows of other classes.",
+    "Total tok/s is the answers' tokens divided by the time that engines worked, for all classes.",
     "Energy is that of machines with a power sensor while they answered, without idle time. Metered is the share of tokens that it covers. Rent includes the energy of rented machines.",
     "A missed minute is one in which a request arrived that missed a budget, failed, or found no machine although it had a TTFT budget. Acceptance runs count too.",
     "Clouds cost what the coordinator's configuration says today, in the same currency. Elsewhere is the same tokens at the prices of the list.",
@@ -40,10 +42,11 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     notes.extend(senders.iter().any(|totals| totals.name == UNKNOWN).then(|| UNKNOWN_SENDER.to_owned()));
     notes.extend(price_notes(summary, prices));
     notes.extend(options::missing_inputs(summary, prices));
+    let charts = [chart("Tokens by key", &summary.keys), chart("Tokens by machine", &machines)];
     Document {
         title: format!("Pomona in {}{}", summary.month, if summary.is_over { "" } else { ", so far" }),
         summary: sentence(summary, &bill),
-        charts: vec![chart("Tokens by key", &summary.keys), chart("Tokens by machine", &machines)],
+        charts: bill.chart().into_iter().chain(charts).collect(),
         tables,
         notes,
     }
@@ -56,12 +59,12 @@ fn sentence(summary: &Summary, bill: &Bill<'_>) -> String {
         [why] => format!("; records may be missing, since {why}"),
         [why, ..] => format!("; records may be missing, since {why}, and for other reasons"),
     };
-    let cost = bill.in_words().map(|cost| format!(", cost: {cost}")).unwrap_or_default();
+    let cost = bill.sentence().map(|cost| cost + " ").unwrap_or_default();
     if requests + missed_minutes == 0 && cost.is_empty() {
         return format!("The ledger has no records of this month{caveat}.");
     }
     format!(
-        "Requests: {}, tokens: {}, missed minutes: {missed_minutes}{cost}{caveat}.",
+        "{cost}Requests: {}, tokens: {}, missed minutes: {missed_minutes}{caveat}.",
         grouped(requests),
         grouped(tokens.total())
     )
@@ -79,6 +82,8 @@ fn usage_row(totals: &Totals, prices: &PriceList) -> Row {
         ("completion_tokens", count(totals.tokens.completion)),
         ("ttft_p50_ms", number(totals.ttft_p50_ms, 0)),
         ("ttft_p95_ms", number(totals.ttft_p95_ms, 0)),
+        ("tok_s_p50", number(totals.tok_s_p50, 1)),
+        ("total_tok_s", number(totals.engine_ms.map(|ms| 1e3 * totals.tokens.completion as f64 / ms), 1)),
         ("missed_minutes", count(totals.missed_minutes)),
         ("energy_kwh", number(energy, 4)),
         ("metered_percent", number(metered, 0)),
@@ -118,7 +123,8 @@ fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
         ("used_hours", number(used, 2)),
         ("used_percent", number(used.map(|used| 100.0 * used / rented), 1)),
         ("rent", number(rent, 2)),
-        ("rent_per_request", number(rent.map(|rent| rent / totals.requests as f64), 4)),
+        ("rent_per_request", number(rent.map(|rent| rent / totals.requests as f64), 6)),
+        ("rent_per_million_tokens", number(rent.map(|rent| 1e6 * rent / totals.tokens.total() as f64), 4)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
     ]
 }

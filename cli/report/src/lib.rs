@@ -6,6 +6,7 @@ mod costs;
 pub mod document;
 pub mod encoding;
 pub mod finance;
+pub mod gate_ticket;
 pub mod options;
 pub mod prices;
 pub mod ticket;

@@ -1,27 +1,28 @@
-//! Tickets with their evidence: of acceptance runs, and of gates.
+//! The ticket of an acceptance run, with its evidence.
 
-use pomona_common::{Class, EngineKnobs, KnobSet};
-use serde_json::json;
+use pomona_common::machine::description::MachineDescription;
+use pomona_common::{Class, EngineKnobs};
 
 use crate::acceptance::{Check, Measurement, Plan, Run, Step, StoredStep};
-use crate::document::{Bar, Cell, Chart, Document, Row, Table, count, number, text, utc};
+use crate::document::{Bar, Cell, Chart, Document, Row, Table, count, heading, number, text, utc, yes_no};
 
 /// `None` if the run does not begin with a plan.
 pub fn of_run(run: &Run) -> Option<Document> {
     let StoredStep { at_s, step: Step::Planned { by, plan, .. }, .. } = run.steps.first()? else {
         return None;
     };
-    let version_after = match run.last()? {
-        Step::Kept { version } => count(*version),
-        Step::RolledBack => count(plan.baseline.version),
-        _ => Cell::Empty,
+    // Keeping a cluster's first change stores the configured knobs as the version before it.
+    let (version_before, version_after) = match run.last()? {
+        Step::Kept { version } => (version.saturating_sub(1), count(*version)),
+        Step::RolledBack => (plan.baseline.version, count(plan.baseline.version)),
+        _ => (plan.baseline.version, Cell::Empty),
     };
     let overview = vec![
         ("ticket", text(run.name())),
         ("opened", utc(*at_s)),
         ("by", text(by)),
         ("model", text(&plan.model.name)),
-        ("knob_version_before", count(plan.baseline.version)),
+        ("knob_version_before", count(version_before)),
         ("knob_version_after", version_after),
     ];
     let digests = &plan.model.digests;
@@ -32,7 +33,7 @@ pub fn of_run(run: &Run) -> Option<Document> {
         Table::new("budgets", run.checks().map(check_row)),
         Table::new("measurements", run.measurements().map(measurement_row)),
         Table::new("conditions", run.measurements().map(|measured| conditions_row(plan, measured))),
-        machines(plan),
+        machines(&plan.machines),
         Table::new("digests", digests.map(|(part, sum)| vec![("part", text(part)), ("sha256", text(sum))])),
         knobs(plan),
         Table::new("steps", run.steps.iter().map(step_row)),
@@ -50,14 +51,7 @@ fn verdict(run: &Run, plan: &Plan) -> String {
     let change = plan.change_text();
     match (run.last(), run.broken_budget()) {
         (Some(Step::Stopped { reason }), _) => format!("Stopped: {reason}."),
-        (_, Some(Check { budget, load, limit, baseline, candidate, .. })) => {
-            let [baseline, candidate] = [baseline, candidate].map(|value| number(*value, 1));
-            format!(
-                "Rolled back: with {change}, {load} had {} against the budget {budget}={limit} ({} before).",
-                candidate.as_str(),
-                baseline.as_str()
-            )
-        }
+        (_, Some(check)) => format!("Rolled back: with {change}, {}.", broken_budget(check)),
         (Some(Step::Kept { version }), _) => {
             format!("Kept: {change} broke no budget, and is version {version} of the knobs.")
         }
@@ -74,6 +68,20 @@ fn verdict(run: &Run, plan: &Plan) -> String {
     }
 }
 
+/// Says what was measured, and what the budget allows.
+fn broken_budget(check: &Check) -> String {
+    let Check { budget, load, limit, .. } = check;
+    let [before, value] = [check.baseline, check.candidate].map(|value| number(value, 1).readable());
+    let (found, allowed) = match budget.rsplit('.').next().unwrap_or_default() {
+        "loss_percent" => return format!("{load} throughput fell by {value} %; {budget} allows {limit} %"),
+        "ttft_ms" => (format!("a time to the first token of {value} ms (p95)"), "allows"),
+        "first_byte_ms" => (format!("a time to the first byte of {value} ms (p95)"), "allows"),
+        "tok_s" => (format!("only {value} tok/s in its slowest answers (p95)"), "asks for"),
+        _ => (format!("an engine that took {value} % of the memory"), "allows"),
+    };
+    format!("{load} had {found}, against {before} before; {budget} {allowed} {limit}")
+}
+
 fn notes(run: &Run, plan: &Plan) -> Vec<String> {
     let shape = plan.shape;
     let mut notes = vec![
@@ -81,6 +89,7 @@ fn notes(run: &Run, plan: &Plan) -> Vec<String> {
             "Each measurement has {} answers of {} tokens. Batch sends {} at once, with prompts of {} words; other classes send {}, with {}.",
             shape.requests, shape.tokens, shape.streams, shape.batch_prompt_words, shape.clients, shape.prompt_words
         ),
+        "The baseline is the knobs that were in force, and the candidate is the change. TTFT is the time to an answer's first token; p50 is the median, and 95 % of the answers were within p95.".into(),
         "Budgets of time and speed apply to p95; for tok/s that is the slow side. An empty cell was not measured.".into(),
     ];
     notes.extend(untried(run, plan));
@@ -105,7 +114,7 @@ fn notes(run: &Run, plan: &Plan) -> Vec<String> {
 fn untried(run: &Run, plan: &Plan) -> Vec<String> {
     let mut notes = Vec::new();
     if !plan.pools.is_any() {
-        notes.push("No laptop took part (see --laptops); knobs that are kept hold for laptops too.".into());
+        notes.push("No laptop took part (see --laptops); knobs that are kept hold for every machine.".into());
     }
     for [baseline, candidate] in Vec::from_iter(run.measurements()).as_chunks().0 {
         let (load, idle) = (candidate.load, plan.names(|id| !candidate.answered_by.contains(id)));
@@ -128,10 +137,6 @@ fn untried(run: &Run, plan: &Plan) -> Vec<String> {
         }
     }
     notes
-}
-
-fn yes_no(value: Option<bool>) -> Cell {
-    value.map_or(Cell::Empty, |value| text(if value { "yes" } else { "no" }))
 }
 
 fn side(measured: &Measurement) -> &'static str {
@@ -166,12 +171,15 @@ fn measurement_row(measured: &Measurement) -> Row {
 fn conditions_row(plan: &Plan, measured: &Measurement) -> Row {
     let knobs =
         EngineKnobs::default().with(if measured.is_candidate { &plan.candidate } else { &plan.baseline });
+    let beside = measured.load.beside.map(|class| knobs.class(class));
     let (knobs, conditions) = (knobs.class(measured.load.class), &measured.conditions);
     vec![
         ("load", text(measured.load)),
         ("knobs", text(side(measured))),
         ("window_ms", count(knobs.window_ms)),
         ("slots", count(knobs.max_slots)),
+        ("beside_window_ms", beside.map_or(Cell::Empty, |beside| count(beside.window_ms))),
+        ("beside_slots", beside.map_or(Cell::Empty, |beside| count(beside.max_slots))),
         ("peak_memory_percent", number(conditions.peak_memory_percent, 1)),
         ("other_requests", count(conditions.other_requests)),
         ("indexing", yes_no(conditions.indexing)),
@@ -179,8 +187,8 @@ fn conditions_row(plan: &Plan, measured: &Measurement) -> Row {
     ]
 }
 
-fn machines(plan: &Plan) -> Table {
-    let rows = plan.machines.iter().map(|machine| {
+pub(crate) fn machines(machines: &[MachineDescription]) -> Table {
+    let rows = machines.iter().map(|machine| {
         vec![
             ("name", text(&machine.name)),
             ("chip", text(&machine.chip)),
@@ -197,22 +205,11 @@ fn machines(plan: &Plan) -> Table {
 }
 
 fn knobs(plan: &Plan) -> Table {
-    let named = |set: &KnobSet| {
-        let mut values = vec![("slice_ms".to_owned(), count(set.slice_ms))];
-        for class in pomona_common::Class::ALL {
-            for (knob, value) in json!(set)[class.as_str()].as_object().into_iter().flatten() {
-                values.push((format!("{class}.{knob}"), number(value.as_f64(), 0)));
-            }
-        }
-        values.into_iter()
-    };
-    let rows = named(&plan.baseline).zip(named(&plan.candidate));
-    Table::new(
-        "knobs",
-        rows.map(|((knob, baseline), (_, candidate))| {
-            vec![("knob", text(knob)), ("baseline", baseline), ("candidate", candidate)]
-        }),
-    )
+    let pairs = plan.baseline.values().into_iter().zip(plan.candidate.values());
+    let rows = pairs.map(|((knob, baseline), (_, candidate))| {
+        vec![("knob", text(knob)), ("baseline", count(baseline)), ("candidate", count(candidate))]
+    });
+    Table::new("knobs", rows)
 }
 
 fn step_row(stored: &StoredStep) -> Row {
@@ -239,43 +236,5 @@ fn chart(check: &Check) -> Option<Chart> {
         bar("candidate", check.candidate?, !check.holds?),
         bar("budget", check.limit.into(), false),
     ];
-    Some(Chart { title: format!("{}: {}", check.load, check.budget.rsplit('.').next()?), bars })
-}
-
-/// A ticket that a gate opened.
-#[derive(Debug)]
-pub struct GateEvidence {
-    pub number: u64,
-    pub name: Option<String>,
-    pub gate: String,
-    pub model: Option<String>,
-    pub opened_s: u64,
-    pub closed: bool,
-    pub text: String,
-    pub reason: String,
-    /// Seconds before the ticket, and the value then.
-    pub samples: Vec<(u32, f64)>,
-}
-
-pub fn of_gate(ticket: GateEvidence) -> Document {
-    let overview = vec![
-        ("ticket", text(ticket.number)),
-        ("opened", utc(ticket.opened_s)),
-        ("machine", ticket.name.map_or(Cell::Empty, text)),
-        ("model", ticket.model.map_or(Cell::Empty, text)),
-        ("closed", yes_no(Some(ticket.closed))),
-    ];
-    let samples = ticket.samples.iter().map(|(ago_s, value)| (*ago_s, (value * 100.0).round() / 100.0));
-    let rows = samples
-        .clone()
-        .map(|(ago_s, value)| vec![("seconds_before", count(ago_s)), ("value", number(value, 2))]);
-    let bars =
-        samples.map(|(ago_s, value)| Bar { label: format!("{ago_s} s before"), value, is_alarming: false });
-    Document {
-        title: format!("Ticket {} of the {} gate", ticket.number, ticket.gate),
-        summary: ticket.text,
-        tables: vec![Table::new("ticket", [overview]), Table::new("samples", rows)],
-        charts: vec![Chart { title: ticket.gate, bars: bars.collect() }],
-        notes: vec![ticket.reason],
-    }
+    Some(Chart { title: format!("{}: {}", check.load, heading(check.budget.rsplit('.').next()?)), bars })
 }

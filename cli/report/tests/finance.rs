@@ -53,7 +53,12 @@ fn costs_follow_from_the_records_and_the_prices() {
     assert_eq!(column(&report["machines"], "energy_cost"), json!([6.0, null]));
     assert_eq!(report["cost"][0]["total"], 6.0 + 36.5 + 100.0);
     assert_eq!(report["title"], "Pomona in 2026-12, so far");
-    assert_eq!(report["summary"], "Requests: 3, tokens: 300,000,000, missed minutes: 0, cost: 142.50 €.");
+    assert_eq!(
+        report["summary"],
+        "The work cost 142.50 € here, and would have cost 399.00 € elsewhere. Requests: 3, tokens: 300,000,000, missed minutes: 0."
+    );
+    assert_eq!(report["rent"][0]["rent_per_million_tokens"], 0.365);
+    assert_eq!(report["total"][0]["total_tok_s"], 76.1);
     assert_eq!(report["total"][0]["metered_percent"], 67);
     assert_eq!(report["total"][0]["cloud_cost"], 100.0);
     assert_eq!(report["total"][0]["cost_elsewhere"], 3.0 * (50.0 + 3.0 + 80.0));
@@ -70,7 +75,7 @@ fn costs_follow_from_the_records_and_the_prices() {
 fn unpriced_usage_has_an_empty_cost() {
     let report = report(&PriceList::default());
     assert!(report["cost"][0]["total"].is_null());
-    assert!(report["summary"].to_string().contains("cost: 100.00 without energy and rent."));
+    assert!(report["summary"].to_string().contains("cost 100.00 here without energy and rent. Requests"));
     assert!(report["notes"].to_string().contains("name; a purchase price; a price of energy."));
     assert_eq!(column(&report["machines"], "cost_elsewhere"), json!([null, null]));
     assert_eq!(column(&report["rent_buy_or_wait"], "monthly_cost"), json!([200.0, null, null]));
@@ -121,5 +126,39 @@ fn names_of_senders_stay_text_in_a_spreadsheet() {
     let csv = pomona_report::finance::report(&summary, &PriceList::default(), &ASSUMPTIONS).csv().unwrap();
     for name in names {
         assert!(csv.contains(&format!("\n'{name},0,")), "{name}: {csv}");
+    }
+}
+
+#[test]
+fn times_and_speeds_are_of_interactive_requests_except_in_the_rows_of_other_classes() {
+    let mut builder = SummaryBuilder::new(Month::of(0), Vec::new(), [].into());
+    for (class, ms, requests) in [("interactive", 100, 1), ("background", 1000, 2), ("batch", 5000, 9)] {
+        let answers = [json!({ "completion_tokens": 11, "decode_ms": ms })];
+        let record = json!({
+            "at_ms": 0, "model": "m", "class": class, "outcome": "finished", "first_token_ms": ms, "answers": answers,
+        });
+        (0..requests).for_each(|_| builder.add(&serde_json::from_value(record.clone()).unwrap()));
+    }
+
+    let report =
+        pomona_report::finance::report(&builder.finish(0), &PriceList::default(), &ASSUMPTIONS).json();
+    for table in ["total", "keys", "senders", "models", "machines"] {
+        let figures = ["ttft_p50_ms", "ttft_p95_ms", "tok_s_p50"].map(|name| &report[table][0][name]);
+        assert_eq!(json!(figures), json!([100, 100, 100.0]), "{table}");
+    }
+    assert_eq!(column(&report["classes"], "ttft_p50_ms"), json!([1000, 5000, 100]));
+    assert_eq!(column(&report["classes"], "tok_s_p50"), json!([10.0, 2.0, 100.0]));
+}
+
+#[test]
+fn released_columns_keep_their_positions_in_a_spreadsheet() {
+    let csv = pomona_report::finance::report(&summary(), &PriceList::default(), &ASSUMPTIONS).csv().unwrap();
+    for header in [
+        "energy,rent,clouds,total,currency,total_elsewhere\r",
+        "name,requests,failed,prompt_tokens,cached_tokens,completion_tokens,ttft_p50_ms,ttft_p95_ms,missed_minutes,\
+         energy_kwh,metered_percent,energy_cost,cloud_cost,cost_elsewhere,joules,tok_s_p50,total_tok_s\r",
+        "name,rented_hours,used_hours,used_percent,rent,rent_per_request,cost_elsewhere,rent_per_million_tokens\r",
+    ] {
+        assert!(csv.contains(header), "{header}: {csv}");
     }
 }

@@ -22,6 +22,9 @@ pub(crate) struct Accept {
     /// Measure each class alone; skip the mixed load of interactive and batch requests.
     #[arg(long)]
     pub(crate) isolated: bool,
+    /// Send the load only to this node, by name or id. May be repeated.
+    #[arg(long = "node", value_name = "NODE", conflicts_with = "laptops")]
+    pub(crate) nodes: Vec<String>,
     /// Include laptops even if a rack or rented machine has the model.
     #[arg(long)]
     pub(crate) laptops: bool,

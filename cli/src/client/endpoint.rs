@@ -25,6 +25,7 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::host::start::start_command;
+use crate::terminal::tables;
 
 /// Guards against a hung endpoint only: a running one ends stalled answers itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -115,7 +116,32 @@ impl ModelList {
 }
 
 impl Endpoint {
-    pub(crate) fn new(config: &Config) -> Self {
+    /// The endpoint for the owner's own requests, which run on this machine first.
+    pub(crate) fn for_tools(config: &Config) -> Self {
+        Self::of_part(config, Machine::of(config).part_for_tools())
+    }
+
+    /// As [`Self::for_tools`]. Without a key that only the node needs, a chat goes to the coordinator, as up to 0.6.0.
+    pub(crate) fn for_chat(config: &Config) -> Self {
+        let own = Self::for_tools(config);
+        let is_open = |part| Machine::of(config).runs(part) && !needs_key(config, part);
+        if own.key.is_some() || is_open(own.server) || !is_open(Part::Coordinator) {
+            return own;
+        }
+
+        tables::inform(&format!(
+            "warning: this machine's node needs {API_KEY_VARIABLE}; without it, any machine of the cluster may answer"
+        ));
+        Self::of_part(config, Part::Coordinator)
+    }
+
+    fn of_part(config: &Config, part: Part) -> Self {
+        let base = format!("http://{}/v1", Machine::of(config).http(part));
+        Self { base, server: part, ..Self::of_cluster(config) }
+    }
+
+    /// The endpoint at which this machine answers for the whole cluster: its coordinator's, if it has one.
+    pub(crate) fn of_cluster(config: &Config) -> Self {
         let key = std::env::var(API_KEY_VARIABLE).ok();
         let keyless = key.is_none().then(|| keyless_node(config)).flatten();
         Self {
@@ -135,17 +161,16 @@ impl Endpoint {
     /// The endpoint with this machine's batch jobs: its node's, if its coordinator is stopped or was removed.
     pub(crate) fn for_batches(config: &Config) -> Self {
         let machine = Machine::of(config);
-        let endpoint = Self::new(config);
         let has_both = machine.has_coordinator() && machine.runs(Part::Node);
         if !has_both || has_serving_coordinator(config) {
-            return endpoint;
+            return Self::of_cluster(config);
         }
-        Self { base: format!("http://{}/v1", machine.http(Part::Node)), server: Part::Node, ..endpoint }
+        Self::of_part(config, Part::Node)
     }
 
     /// The endpoint of a cluster that does not know the user's key.
     pub(crate) fn without_key(config: &Config) -> Self {
-        Self { key: None, ..Self::new(config) }
+        Self { key: None, ..Self::of_cluster(config) }
     }
 
     /// Its URL without `/v1`.
@@ -289,9 +314,16 @@ fn keyless_node(config: &Config) -> Option<SocketAddr> {
         return None;
     }
     machine.running(Part::Node)?;
-    let [coordinator, node] = [Part::Coordinator, Part::Node].map(|part| running_config(config, part));
-    let is_better = coordinator.needs_keys(coordinator.coordinator_http) && !node.needs_keys(node.node_http);
-    is_better.then(|| node.own_node_http())
+    let is_better = needs_key(config, Part::Coordinator) && !needs_key(config, Part::Node);
+    is_better.then(|| machine.http(Part::Node))
+}
+
+fn needs_key(config: &Config, part: Part) -> bool {
+    let running = running_config(config, part);
+    running.needs_keys(match part {
+        Part::Coordinator => running.coordinator_http,
+        Part::Node => running.node_http,
+    })
 }
 
 fn has_serving_coordinator(config: &Config) -> bool {

@@ -3,7 +3,6 @@
 
 mod change;
 mod next_start;
-mod no_effect;
 mod show;
 
 use std::fs;

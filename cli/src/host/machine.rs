@@ -95,6 +95,12 @@ impl<'a> Machine<'a> {
         }
     }
 
+    /// The part whose endpoint serves the owner's own tools: the node, unless only a coordinator runs. The team's
+    /// endpoint does not prefer this machine.
+    pub(crate) fn part_for_tools(self) -> Part {
+        if self.runs(Part::Coordinator) && !self.runs(Part::Node) { Part::Coordinator } else { Part::Node }
+    }
+
     /// The process id of a running part, if its version publishes one.
     pub(crate) fn pid(self, part: Part) -> Option<u32> {
         self.running(part)?.pid

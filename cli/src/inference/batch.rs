@@ -2,6 +2,7 @@
 
 mod all_owners;
 mod answers;
+mod dependence;
 mod job;
 mod layout;
 mod object;
@@ -40,6 +41,7 @@ use crate::terminal::format::counted;
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 use answers::{ResultFile, Results, Written};
+use dependence::Dependence;
 use job::Job;
 use requests::Prompt;
 use source::Source;
@@ -75,15 +77,16 @@ pub(crate) fn run(
             if let Some(warning) = job.copies_warning() {
                 tables::inform(&warning);
             }
+            let (rows, advice) =
+                (counted(job.request_counts.total, "row"), Dependence::of(config, &job).advice());
             if let Some(delivery) = delivery {
-                let rows = counted(job.request_counts.total, "row");
-                tables::inform(&format!(
-                    "Job {} has {rows}. It goes on if you press Ctrl-C or close this machine.",
-                    job.id
-                ));
+                tables::inform(&format!("Job {} has {rows}. {advice}", job.id));
                 return delivery.deliver(client, job);
             }
-            tables::inform(&format!("The job runs. `pomona batch results {}` writes its answers.", job.id));
+            tables::inform(&format!(
+                "The job runs. {advice} `pomona batch results {}` writes its answers.",
+                job.id
+            ));
             show(&job, &job.id, json);
         }
         BatchCommand::Results { id, output, .. } => {

@@ -106,7 +106,7 @@ impl ChatRequest {
 
 pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     let image_urls = images::data_urls(&chat.options.images)?;
-    let endpoint = Endpoint::remote(config, &chat.remote)?.unwrap_or_else(|| Endpoint::new(config));
+    let endpoint = Endpoint::remote(config, &chat.remote)?.unwrap_or_else(|| Endpoint::for_chat(config));
     let model = match &chat.model {
         Some(name) => ChatModel::look_up(&endpoint, name)?,
         None => usual_model(config, &endpoint, "--model")?.into(),
@@ -118,7 +118,7 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
     // Before a download, which may take an hour.
     let image_urls = images::data_urls(&run.options.images)?;
-    let endpoint = Endpoint::remote(config, &run.remote)?.unwrap_or_else(|| Endpoint::new(config));
+    let endpoint = Endpoint::remote(config, &run.remote)?.unwrap_or_else(|| Endpoint::for_chat(config));
     let model = match &run.model {
         Some(typed) => find_or_pull(config, &endpoint, typed, progress)?,
         None => usual_model(config, &endpoint, "`pomona run MODEL`")?.into(),

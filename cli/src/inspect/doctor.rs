@@ -131,6 +131,7 @@ fn independent_facts(config: &Config) -> Facts {
         device_failure: DeviceRecord::read(&machine.node_folder(), pomona_clocks::wall_s()),
         tuning: pomona_node::tuning::records(&config.state),
         model_problems: model_settings::problems(config),
+        unknown_variables: crate::configure::variables::unknown(config).into_iter().collect(),
         dangling_links: DanglingLink::in_store(&machine.models_folder()),
         version_problems: model_versions::all(config, known_status),
         servers: crate::configure::engines::not_adopted(config),

@@ -7,15 +7,16 @@ use pomona_cluster_config::Config;
 
 use crate::client::admin;
 use crate::host::machine::Machine;
-use crate::host::part::Part;
 use crate::host::start::start_command;
 use crate::terminal::tables;
 
 pub(crate) fn open(config: &Config, only_print: bool, json: bool) -> anyhow::Result<()> {
     let machine = Machine::of(config);
-    let Some(part) = Part::ALL.into_iter().find(|part| machine.runs(*part)) else {
+    let part = machine.part_for_tools();
+    if !machine.runs(part) {
         anyhow::bail!("Pomona does not run on this machine: `{}` starts it", start_command(config));
-    };
+    }
+
     let address = machine.http(part);
     let secret = pomona_api::invite_operator(&config.state, &admin::user(config))
         .context("cannot write to the state folder")?;

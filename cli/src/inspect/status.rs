@@ -5,7 +5,7 @@ mod view;
 
 use pomona_admin::attention::clocks;
 use pomona_admin::attention::cluster::{MEND_DISK, full_ledger, own_removal, removed_but_running};
-use pomona_admin::attention::machines::{of_gpu, of_state};
+use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
@@ -100,6 +100,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
     if status.restricted {
         lines.extend(status.nodes.iter().map(node_line));
         lines.push(loaded);
+        lines.extend(gate_lines(status));
         lines.push("A rented machine sees only its own state.".to_owned());
         return lines;
     }
@@ -113,6 +114,9 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
     lines.extend([
         format!("raft      {}", raft(&status.raft)),
         format!("nodes     {connected} of {} connected", status.nodes.len()),
+    ]);
+    lines.extend(brief::by_state(&by_urgency(status)).map(|group| format!("          {group}")));
+    lines.extend([
         format!("plan      {}", status.plan),
         loaded,
         format!("ready     {}", readiness(status, url)),
@@ -160,11 +164,18 @@ fn is_troubled(node: &NodeStatus) -> bool {
     node.stopped || (of_state(node).is_some() && node.state() != NodeState::Stalled)
 }
 
-/// Paused batch work, limits after failures of a GPU, and models that are about to lose their last copy.
+/// Tripped gates, paused batch work, limits after failures of a GPU, and models that are about to lose their last copy.
 pub(crate) fn alerts(status: &Status) -> impl Iterator<Item = String> {
     let stalled = status.nodes.iter().filter_map(NodeStatus::stalled_line);
     let limited = status.nodes.iter().flat_map(of_gpu).map(|item| item.problem);
-    stalled.chain(limited).chain(status.last_copies.iter().map(|copy| format!("warning: {copy}")))
+    gate_lines(status)
+        .chain(stalled)
+        .chain(limited)
+        .chain(status.last_copies.iter().map(|copy| format!("warning: {copy}")))
+}
+
+fn gate_lines(status: &Status) -> impl Iterator<Item = String> {
+    status.nodes.iter().flat_map(of_gates).map(|item| format!("warning: {}; {}", item.problem, item.remedy))
 }
 
 fn raft(raft: &RaftStatus) -> String {

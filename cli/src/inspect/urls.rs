@@ -33,8 +33,7 @@ pub(crate) fn endpoint_lines(config: &Config, status: Option<&Status>) -> String
 
 /// Base URL of this machine's node; `None` on a machine that runs only a coordinator.
 pub(crate) fn node_url(config: &Config) -> Option<String> {
-    let machine = Machine::of(config);
-    let has_node = machine.runs(Part::Node) || !machine.runs(Part::Coordinator);
+    let has_node = Machine::of(config).part_for_tools() == Part::Node;
     has_node.then(|| format!("{}/v1", node_origin(&running_config(config, Part::Node))))
 }
 

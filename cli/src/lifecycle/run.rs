@@ -18,6 +18,7 @@ use pomona_link::Authority;
 use pomona_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::configure::variables;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::process::stop;
@@ -46,6 +47,16 @@ pub(crate) enum Parts {
     Node,
 }
 
+impl Parts {
+    fn list(self) -> &'static [Part] {
+        match self {
+            Self::Both => &Part::ALL,
+            Self::Coordinator => &[Part::Coordinator],
+            Self::Node => &[Part::Node],
+        }
+    }
+}
+
 /// Runs until SIGINT or SIGTERM.
 pub(crate) fn run(
     config: &Config,
@@ -68,6 +79,7 @@ async fn run_parts(
     parts: Parts,
     progress: &Progress,
 ) -> anyhow::Result<()> {
+    refuse_second_start(config, parts)?;
     keep_private(&config.state)?;
     clock::resume(&config.state);
     // An installed coordinator may be starting at this moment.
@@ -96,6 +108,7 @@ async fn run_parts(
     // Before the settings: a command that has waited for those reads the result at once.
     let checker = network::Checker::start(&config.state, need());
     let _published = publish_settings(config, file, parts);
+    variables::warn_once_connected(config);
     if let Some(node) = &node {
         show_node_to_page(config);
         match parts {
@@ -118,6 +131,21 @@ async fn run_parts(
     }
     shut_down(coordinator, node).await;
     Ok(())
+}
+
+/// A part that runs already holds the ports.
+fn refuse_second_start(config: &Config, parts: Parts) -> anyhow::Result<()> {
+    let Some(&part) = parts.list().iter().find(|part| Machine::of(config).runs(**part)) else {
+        return Ok(());
+    };
+    match service::is_installed(config, part) {
+        true => bail!(
+            "this machine's {part} already runs as a service: see `pomona status`, or restart it with `pomona up --service`"
+        ),
+        false => {
+            bail!("this machine's {part} already runs: see `pomona status`, or stop it with `pomona down`")
+        }
+    }
 }
 
 async fn shut_down(mut coordinator: Option<Coordinator>, mut node: Option<Node>) {
@@ -218,15 +246,10 @@ async fn start(
 }
 
 fn publish_settings(config: &Config, file: Option<&Path>, parts: Parts) -> Vec<Published> {
-    let running: &[Part] = match parts {
-        Parts::Both => &[Part::Coordinator, Part::Node],
-        Parts::Coordinator => &[Part::Coordinator],
-        Parts::Node => &[Part::Node],
-    };
     let settings = Settings::of_this_process(file);
     let warn = |error: &anyhow::Error| tracing::warn!(%error, "cannot publish the settings: `pomona doctor`, `logs` and `down` will not find this process");
     let publish = |part: &Part| settings.publish(&config.state, *part).inspect_err(warn).ok();
-    running.iter().filter_map(publish).collect()
+    parts.list().iter().filter_map(publish).collect()
 }
 
 /// Runs a store node beside a coordinator while it is needed; never returns.

@@ -11,6 +11,7 @@ use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::client::admin;
+use crate::configure::variables;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::service::{self, START_TIMEOUT, Service};
@@ -82,6 +83,7 @@ pub(crate) fn run(
         tables::say(endpoints.trim_end());
     }
     network_check::warn(config);
+    variables::warn(config);
     Ok(())
 }
 

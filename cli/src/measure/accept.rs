@@ -9,15 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use indicatif::{HumanDuration, ProgressBar};
-use pomona_admin::acceptance;
 use pomona_admin::knobs::{self, KnobChange};
+use pomona_admin::status::NodeStatus;
+use pomona_admin::{acceptance, shell_word};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::trial::{TRIAL_VERSION, TrialStage, TrialView};
+use pomona_common::{MachineRole, NodeId};
 use pomona_report::acceptance::{Conditions, Load, Measurement, Plan, Run, Shape, Step, judge};
 use pomona_report::ticket;
 
 use crate::arguments::{Accept, Format, Output};
 use crate::client::endpoint::Endpoint;
+use crate::client::nodes::find_node;
 use crate::client::{admin, agreed};
 use crate::host::machine::Machine;
 use crate::host::part::Part;
@@ -48,13 +51,19 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
         is_isolated: accept.isolated,
     };
     let server = if Machine::of(config).is_member() { Part::Node } else { Part::Coordinator };
-    let endpoint = Endpoint::new(&settings::running_config(config, server));
+    let endpoint = Endpoint::of_cluster(&settings::running_config(config, server));
     // A missing API key must fail here, before the run has a ticket.
     endpoint.models()?;
     let model = endpoint.model_or_first(accept.model.as_deref())?;
-    let mut lease = TrialLease::new(config, &model, accept.laptops)?;
-    let plan = Plan::new(&lease.renew()?, change, budgets, shape).map_err(anyhow::Error::msg)?;
-    lease.with_laptops = Some(plan.pools.is_any());
+    let named = named_nodes(config, &accept.nodes)?;
+    let with_laptops = accept.laptops || named.iter().any(|node| node.role == MachineRole::Laptop);
+    let mut lease =
+        TrialLease::new(config, &model, named.iter().map(|node| node.id).collect(), with_laptops)?;
+    let view = lease.renew()?;
+    check_named(&named, &view)?;
+    let plan = Plan::new(&view, change, budgets, shape).map_err(anyhow::Error::msg)?;
+    lease.begin(&plan);
+
     let bar = progress.steps(2 * plan.loads.len() as u64 * u64::from(plan.shape.requests));
     let mut runner = Runner { config, endpoint, lease, plan, bar, run: Run::default() };
     runner.begin()?;
@@ -74,6 +83,30 @@ pub(crate) fn run(config: &Config, accept: &Accept, json: bool, progress: &Progr
     stored.context("the ticket lacks its last step")?;
     ensure!(!matches!(run.last(), Some(Step::Stopped { .. })), "the run was stopped");
     ensure!(run.broken_budget().is_none(), "a budget was exceeded, so the knobs were rolled back");
+    Ok(())
+}
+
+fn named_nodes(config: &Config, names: &[String]) -> anyhow::Result<Vec<NodeStatus>> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let nodes = admin::status(config)?.nodes;
+    names.iter().map(|name| find_node(&nodes, name).cloned()).collect()
+}
+
+/// Fails unless the run would have exactly the named machines.
+fn check_named(named: &[NodeStatus], view: &TrialView) -> anyhow::Result<()> {
+    if let Some(node) = named.iter().find(|node| !view.nodes.contains_key(&node.id)) {
+        let (name, model) = (&node.name, shell_word(view.model.name.as_str()));
+        ensure!(node.connected, "{name} is not connected: see `pomona nodes`");
+        bail!(
+            "{name} has not loaded {model}: `pomona model place {model} --pin {}` brings it there",
+            shell_word(name)
+        );
+    }
+
+    let is_named = |id: &NodeId| named.is_empty() || named.iter().any(|node| node.id == *id);
+    ensure!(view.nodes.keys().all(is_named), "--node needs a coordinator of version 0.7.0 or later");
     Ok(())
 }
 
@@ -156,8 +189,12 @@ impl Runner<'_> {
         let change =
             KnobChange { set: self.plan.change.clone(), parent: Some(parent), by, ..KnobChange::default() };
         admin::call(self.config, &knobs::CHANGE, [], &change)
-            .context("the change passed but was not confirmed (see `pomona knobs show`)")?;
-        Ok(Step::Kept { version: parent + 1 })
+            .context("the change broke no budget, but keeping it failed (see `pomona knobs show`)")?;
+
+        // A cluster's first change follows the version that stores the configured knobs.
+        let history = admin::get(self.config, &knobs::SHOW).map(|shown| shown.history).unwrap_or_default();
+        let own = history.iter().find(|version| version.by.contains(&self.run.name()));
+        Ok(Step::Kept { version: own.map_or(parent + 1, |own| own.version) })
     }
 
     /// Renews the lease until a condition holds.

@@ -4,9 +4,12 @@ use anyhow::Context;
 use pomona_admin::gates::GateTicket;
 use pomona_admin::{acceptance, gates};
 use pomona_cluster_config::Config;
+use pomona_common::unit::exact;
+use pomona_decide::gates::rules::rule;
 use pomona_report::acceptance::Run;
 use pomona_report::document::{Document, printable};
-use pomona_report::ticket::{self, GateEvidence};
+use pomona_report::gate_ticket::{self, GateEvidence, GateLimit};
+use pomona_report::ticket;
 use serde::Serialize;
 
 use crate::arguments::{Format, Output, TicketCommand};
@@ -60,16 +63,19 @@ fn all(config: &Config) -> anyhow::Result<Vec<ListedTicket>> {
 
 fn of_gate(ticket: GateTicket) -> Document {
     let samples = ticket.samples.iter().map(|sample| (sample.ago_s, f64::from(sample.value)));
-    ticket::of_gate(GateEvidence {
+    let rule = rule(ticket.gate);
+    gate_ticket::document(GateEvidence {
         number: ticket.number,
         name: ticket.name,
-        gate: ticket.gate.to_string(),
+        gate: ticket.gate,
         model: ticket.model.map(String::from),
         opened_s: ticket.opened_s,
         closed: ticket.closed,
         text: ticket.text,
         reason: ticket.reason,
         samples: samples.collect(),
+        rule: GateLimit { measures: rule.measures.into(), unit: rule.unit.into(), limit: exact(rule.limit) },
+        setup: ticket.setup,
     })
 }
 

@@ -143,7 +143,7 @@ fn await_listing(config: &Config, name: &ModelName) -> Option<String> {
     }
 
     // The node's endpoint, and the coordinator's where one runs beside it.
-    let endpoints = [Endpoint::for_tools(config), Endpoint::new(config)];
+    let endpoints = [Endpoint::for_tools(config), Endpoint::of_cluster(config)];
     // Not `has_model`, which an alias with a pattern satisfies.
     let lacks_it = |endpoint: &Endpoint| {
         let listed = endpoint.models();

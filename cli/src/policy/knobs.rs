@@ -5,10 +5,12 @@ use std::time::Duration;
 use pomona_admin::knobs::{self as api, KnobChange, Knobs};
 use pomona_admin::overview::{NodeOverview, OVERVIEW, Overview};
 use pomona_cluster_config::Config;
-use pomona_common::{EngineKnobs, KnobSet};
+use pomona_common::{Class, EngineKnobs, KnobSet};
+use pomona_decide::knob_sets::{KnobGroup, KnobValues};
 
 use crate::arguments::KnobsCommand;
 use crate::client::{admin, agreed};
+use crate::configure::variables;
 use crate::terminal::tables;
 
 /// The knobs are set already, so a slow coordinator is not waited for.
@@ -19,7 +21,8 @@ pub(crate) fn run(config: &Config, command: &KnobsCommand, json: bool) -> anyhow
     let mut change = KnobChange { by: admin::user(config), ..KnobChange::default() };
     match command {
         KnobsCommand::Show => {
-            agreed::print(&admin::reply(config, &api::SHOW, [], &())?, json, show);
+            agreed::print(&admin::reply(config, &api::SHOW, [], &())?, json, |shown| show(config, shown));
+            variables::warn(config);
             return Ok(());
         }
         KnobsCommand::Set { knobs, force } => {
@@ -39,6 +42,12 @@ pub(crate) fn run(config: &Config, command: &KnobsCommand, json: bool) -> anyhow
 
 /// Says which other limits keep the named knobs below their values.
 fn limit_notes<'a>(config: &Config, names: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let names =
+        Vec::from_iter(names.filter(|name| name.ends_with(".max_slots") || name.ends_with(".prefill_chunk")));
+    if names.is_empty() {
+        return Vec::new();
+    }
+
     let shown = admin::call_within(config, QUERY_TIMEOUT, &api::SHOW, []);
     let overview = admin::call_within(config, QUERY_TIMEOUT, &OVERVIEW, []);
     let (Some(Knobs { knobs, .. }), Some(Overview { nodes, .. })) = (shown, overview) else {
@@ -69,15 +78,58 @@ fn slots_note(name: &str, set: &KnobSet, node: &NodeOverview) -> Option<String> 
     ))
 }
 
-fn show(shown: &Knobs) {
-    let knobs = &shown.knobs;
-    if shown.agreed {
-        tables::say(&format!("Version {}, slice_ms {}", knobs.version, knobs.slice_ms));
-    } else {
-        tables::say("Nodes use their own configurations. The built-in defaults are:");
+fn show(config: &Config, shown: &Knobs) {
+    let agreed_group = [KnobGroup { nodes: Vec::new(), knobs: shown.knobs.clone() }];
+    let knobs = KnobValues::all(if shown.configured.is_empty() { &agreed_group } else { &shown.configured });
+    let cell = |name: &str| {
+        let values = knobs.iter().filter(|knob| knob.name == name).flat_map(|knob| &knob.nodes);
+        Vec::from_iter(values.map(|(value, _)| value.to_string())).join(" or ")
+    };
+
+    let slice_ms = cell("slice_ms");
+    tables::say(&match shown.agreed {
+        true => format!("Version {}, slice_ms {slice_ms}", shown.knobs.version),
+        false => format!("No version yet, slice_ms {slice_ms}"),
+    });
+    let row = |name: &str| {
+        let values = Class::ALL.map(|class| cell(&format!("{class}.{name}")));
+        [name.to_owned()].into_iter().chain(values).collect()
+    };
+    tables::table(&["KNOB", "interactive", "background", "batch"], OF_CLASS.map(row).into());
+
+    for line in sources(config, shown, &knobs) {
+        tables::say(&line);
     }
-    let columns = [&knobs.interactive, &knobs.background, &knobs.batch]
-        .map(|of| [of.window_ms, of.max_slots, of.reserved_slots, of.prefill_chunk, of.step_share]);
-    agreed::by_class("KNOB", OF_CLASS, &columns);
     agreed::versions(&shown.history);
+}
+
+/// Says where the values come from.
+fn sources(config: &Config, shown: &Knobs, knobs: &[KnobValues]) -> Vec<String> {
+    if shown.agreed {
+        return vec![
+            "This version holds on every machine, in place of its variables and its file.".to_owned(),
+        ];
+    }
+    if shown.configured.is_empty() {
+        return vec![
+            "These are the defaults. This older coordinator does not tell the machines' own values."
+                .to_owned(),
+        ];
+    }
+
+    let configured = knobs.iter().filter(|knob| knob.nodes.iter().any(|(value, _)| *value != knob.default));
+    let mut lines = Vec::from_iter(configured.map(|knob| {
+        let source = match variables::variable_of_knob(config, &knob.name) {
+            Some(name) => format!("this machine has it from {name}"),
+            None => format!("from engine.{} or its variable there", knob.name),
+        };
+        format!("{} ({source}; the default is {}).", knob.describe(), knob.default)
+    }));
+    lines.push(match lines.is_empty() {
+        true => "All values are the defaults.".to_owned(),
+        false => {
+            "The other values are the defaults. The first change stores these knobs as a version.".to_owned()
+        }
+    });
+    lines
 }

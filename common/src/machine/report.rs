@@ -114,7 +114,7 @@ impl std::fmt::Display for Thermal {
 pub const ADOPTED_BACKEND: &str = "adopted";
 
 /// Build and environment of the engine.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineBuild {
     pub mlx_version: String,
     /// Hash over MLX library, engine version and back end: equal hashes give equal answers.

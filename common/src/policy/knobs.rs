@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::policy::class::Class;
 use crate::policy::shedding::{ShedLevel, Shedding};
 
-/// Batch slots that a machine offers whatever else it does. Those beyond them only use what is spare: memory that no
+/// Batch slots that a machine offers whatever else it does. Further slots only use what is spare: memory that no
 /// conversation holds, steps without more urgent rows, and mains power.
 pub const BASE_BATCH_SLOTS: u32 = 10;
 /// Interactive slots by default before 0.7.0, when batch had [`BASE_BATCH_SLOTS`].
@@ -25,7 +25,7 @@ pub struct ClassKnobs {
     pub window_ms: u32,
     /// Sequences of this class that run at once, at most.
     pub max_slots: u32,
-    /// Slots that no other class may take. Those of interactive are for editors; see [`EngineKnobs::editor_slots`].
+    /// Slots that no other class may take. Interactive's are for editors; see [`EngineKnobs::editor_slots`].
     pub reserved_slots: u32,
     /// Prompt tokens of this class in one step, at most. It bounds how long decoding rows of the
     /// same class wait for their next token.
@@ -130,6 +130,22 @@ impl KnobSet {
         })?;
         *knob = value;
         Ok(())
+    }
+
+    /// Every knob with its value, by the names that [`Self::set`] takes.
+    pub fn values(&self) -> Vec<(String, u32)> {
+        let mut values = vec![("slice_ms".to_owned(), self.slice_ms)];
+        for (class, knobs) in Class::ALL.into_iter().zip([&self.interactive, &self.background, &self.batch]) {
+            let named = [
+                ("window_ms", knobs.window_ms),
+                ("max_slots", knobs.max_slots),
+                ("reserved_slots", knobs.reserved_slots),
+                ("prefill_chunk", knobs.prefill_chunk),
+                ("step_share", knobs.step_share),
+            ];
+            values.extend(named.map(|(name, value)| (format!("{class}.{name}"), value)));
+        }
+        values
     }
 
     /// Whether the set of a node before 0.7.0 is this one, but for built-in defaults that have changed since. Such a node

@@ -38,4 +38,8 @@ pub struct NodeFacts {
     /// The epoch of a copy of the cluster that it has followed. It ignores instructions from earlier epochs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_epoch: Option<u64>,
+    /// The time that the prefills of its latest interactive answers would take at its best speed, by their
+    /// [numbers](crate::machine::gate_counters::GateCounters::answers). Their TTFT budgets follow from it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub best_prefill_ms: BTreeMap<u64, u32>,
 }

@@ -15,17 +15,26 @@ pub struct RequestScope<'a> {
     /// The node on the client's machine.
     pub origin: Option<NodeId>,
     pub excluded: &'a [NodeId],
+    /// Empty for all.
+    pub only_nodes: &'a [NodeId],
 }
 
 impl<'a> RequestScope<'a> {
     pub fn of(request: &'a Request) -> Self {
         let Request { class, model, pools, hints, .. } = request;
-        Self { class: *class, model, pools, origin: hints.origin, excluded: &hints.excluded }
+        Self {
+            class: *class,
+            model,
+            pools,
+            origin: hints.origin,
+            excluded: &hints.excluded,
+            only_nodes: &hints.only_nodes,
+        }
     }
 
     /// Of batch work that has not failed anywhere.
     pub fn of_batch(model: &'a ModelName, pools: &'a Pools, origin: Option<NodeId>) -> Self {
-        Self { class: Class::Batch, model, pools, origin, excluded: &[] }
+        Self { class: Class::Batch, model, pools, origin, excluded: &[], only_nodes: &[] }
     }
 }
 
@@ -33,7 +42,8 @@ impl ClusterState {
     /// A node's position in the request's fallback list; `None` if the node must not answer the request. Every rule
     /// asks this one. A rule that explains an owner's refusal passes [`Audience::Team`], to learn what would be without it.
     pub fn rank_for(&self, scope: RequestScope<'_>, node: NodeId, audience: Audience) -> Option<usize> {
-        if !audience.includes(scope.origin) || scope.excluded.contains(&node) {
+        let is_named = scope.only_nodes.is_empty() || scope.only_nodes.contains(&node);
+        if !audience.includes(scope.origin) || scope.excluded.contains(&node) || !is_named {
             return None;
         }
         self.rank(&self.fallback(scope.class), (scope.model, scope.pools), node)
@@ -119,6 +129,10 @@ mod tests {
 
         assert_eq!(may_answer(&request), [true, false]);
         request.hints.origin = Some(node);
+        assert_eq!(may_answer(&request), [true, true]);
+        request.hints.only_nodes.push(NodeId::from_bits(2));
+        assert_eq!(may_answer(&request), [false, false]);
+        request.hints.only_nodes.push(node);
         assert_eq!(may_answer(&request), [true, true]);
         request.hints.excluded.push(node);
         assert_eq!(may_answer(&request), [false, false]);

@@ -1,38 +1,117 @@
 //! What a change of the knobs that the cluster agrees on starts from, and when they may not be changed.
 
-use pomona_common::policy::gate::Gate;
 use pomona_common::protocol_versions::FULL_TILES_SINCE;
 use pomona_common::{KnobSet, MachineRole, NodeId, Pools};
+use serde::{Deserialize, Serialize};
 
 use crate::records::gate_rules::Remedy;
 use crate::state::ClusterState;
 
+/// Sets of configurations that a first change stores: half of the history.
+const MAX_STORED_SETS: usize = 8;
+const MAX_NAMED_NODES: usize = 3;
+
 /// The knobs of a node's configuration.
 #[derive(Debug, Clone)]
 pub struct ConfiguredKnobs {
+    pub name: String,
     pub set: KnobSet,
     /// Of the node, which tells its built-in defaults.
     pub protocol: u16,
 }
 
-/// The different sets that nodes are configured with; the defaults without any node. Nodes that differ only in the
-/// built-in defaults of their versions have one set.
-pub fn distinct_sets(nodes: &[ConfiguredKnobs]) -> Vec<KnobSet> {
-    let (older, current): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.protocol < FULL_TILES_SINCE);
-    let mut sets: Vec<KnobSet> = Vec::new();
-    for node in current {
-        if !sets.contains(&node.set) {
-            sets.push(node.set.clone());
+/// Nodes that have the same knobs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnobGroup {
+    /// Names of the nodes.
+    pub nodes: Vec<String>,
+    pub knobs: KnobSet,
+}
+
+/// Groups nodes by their configured knobs; without any node, the one group has the defaults. Nodes that differ only in
+/// the built-in defaults of their versions are in one group.
+pub fn group_by_knobs(nodes: &[ConfiguredKnobs]) -> Vec<KnobGroup> {
+    let is_older = |node: &ConfiguredKnobs| node.protocol < FULL_TILES_SINCE;
+    let mut nodes = Vec::from_iter(nodes);
+    nodes.sort_by_key(|node| (is_older(node), &node.name));
+
+    let mut groups: Vec<KnobGroup> = Vec::new();
+    for node in nodes {
+        let is_same = |set: &KnobSet| *set == node.set || (is_older(node) && set.may_be_meant_by(&node.set));
+        match groups.iter_mut().find(|group| is_same(&group.knobs)) {
+            Some(group) => group.nodes.push(node.name.clone()),
+            None => groups.push(KnobGroup { nodes: vec![node.name.clone()], knobs: node.set.clone() }),
         }
     }
 
-    for node in older {
-        if !sets.iter().any(|set| set.may_be_meant_by(&node.set)) {
-            sets.push(node.set.clone());
+    if groups.is_empty() { vec![KnobGroup { nodes: Vec::new(), knobs: KnobSet::default() }] } else { groups }
+}
+
+/// The values of one knob on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnobValues {
+    pub name: String,
+    pub default: u32,
+    /// Names of the nodes with each value; the default comes last.
+    pub nodes: Vec<(u32, Vec<String>)>,
+}
+
+impl KnobValues {
+    /// Of every knob.
+    pub fn all(groups: &[KnobGroup]) -> Vec<Self> {
+        let defaults = KnobSet::default().values().into_iter();
+        let mut knobs =
+            Vec::from_iter(defaults.map(|(name, default)| Self { name, default, nodes: Vec::new() }));
+        for group in groups {
+            for (knob, (_, value)) in knobs.iter_mut().zip(group.knobs.values()) {
+                match knob.nodes.iter_mut().find(|(known, _)| *known == value) {
+                    Some((_, nodes)) => nodes.extend(group.nodes.iter().cloned()),
+                    None => knob.nodes.push((value, group.nodes.clone())),
+                }
+                knob.nodes.sort_by_key(|(value, _)| *value == knob.default);
+            }
         }
+        knobs
     }
 
-    if sets.is_empty() { vec![KnobSet::default()] } else { sets }
+    /// As in "batch.window_ms is 80 on laptop, and 50 on mini".
+    pub fn describe(&self) -> String {
+        let parts = self.nodes.iter().map(|(value, nodes)| format!("{value} on {}", few_names(nodes)));
+        format!("{} is {}", self.name, Vec::from_iter(parts).join(", and "))
+    }
+}
+
+fn few_names(names: &[String]) -> String {
+    match names.split_at_checked(MAX_NAMED_NODES) {
+        Some((named, rest @ [_, ..])) => format!("{} and {} more", named.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// The set that a change starts from, if it sets every knob in which the nodes differ.
+///
+/// # Errors
+/// Names the differences, and a command that keeps the values which were configured.
+pub fn starting_set(groups: &[KnobGroup], is_changed: impl Fn(&str) -> bool) -> Result<KnobSet, String> {
+    let mut differing = KnobValues::all(groups);
+    differing.retain(|knob| knob.nodes.len() > 1);
+    if differing.iter().all(|knob| is_changed(&knob.name)) {
+        return Ok(groups.first().map(|group| group.knobs.clone()).unwrap_or_default());
+    }
+
+    let differences = Vec::from_iter(differing.iter().map(KnobValues::describe)).join("; ");
+    let kept = differing.iter().map(|knob| format!("{}={}", knob.name, knob.nodes[0].0));
+    Err(format!(
+        "the machines have different knobs: {differences}. First give all the same, as with `pomona knobs set {}`",
+        Vec::from_iter(kept).join(" ")
+    ))
+}
+
+/// The configured sets that a cluster's first change stores before itself, so that a rollback can return to them.
+/// Version 0 has the defaults already.
+pub fn sets_to_store<'a>(groups: &'a [KnobGroup], changed: &KnobSet) -> Vec<&'a KnobGroup> {
+    let kept_anyway = [KnobSet::default(), KnobSet { version: 0, ..changed.clone() }];
+    groups.iter().filter(|group| !kept_anyway.contains(&group.knobs)).take(MAX_STORED_SETS).collect()
 }
 
 /// Why a set must not follow the one before now, if so: a gate forbids it. Forcing it is recorded.
@@ -46,13 +125,12 @@ pub fn forbidden(state: &ClusterState, before: &KnobSet, after: &KnobSet) -> Opt
     ))
 }
 
-/// Why no acceptance run may load the cluster now, if so. A warm laptop that takes no part does not count.
+/// Why no acceptance run may load its machines now, if so. The gates of other machines do not count.
 pub fn trial_forbidden(state: &ClusterState, takes_part: impl Fn(&NodeId) -> bool) -> Option<String> {
-    state.gates.open.iter().find_map(|(node, gates)| {
-        let ((gate, _), open) =
-            gates.iter().find(|((gate, _), _)| *gate != Gate::Comfort || takes_part(node))?;
+    state.gates.open.iter().filter(|(node, _)| takes_part(node)).find_map(|(node, gates)| {
+        let ((gate, _), open) = gates.first_key_value()?;
         let name = state.nodes.get(node).map_or("a node", |record| &record.name);
-        Some(format!("the {gate} gate of {name} has tripped ({}); see `pomona gates`", open.reason))
+        Some(format!("the {gate} gate of {name} has tripped ({}); see `pomona gates`, or choose other machines with --node", open.reason))
     })
 }
 
@@ -87,7 +165,7 @@ fn enlarges_batch(before: &KnobSet, after: &KnobSet) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use pomona_common::EngineKnobs;
-    use pomona_common::policy::gate::Stage;
+    use pomona_common::policy::gate::{Gate, Stage};
 
     use super::*;
     use crate::gates::Open;
@@ -109,6 +187,9 @@ mod tests {
         let why = forbidden(&state, &before, &larger);
         assert!(why.is_some_and(|why| why.starts_with("batch.window_ms: cannot increase")));
         assert_eq!(forbidden(&state, &larger, &before), None);
+
+        assert!(trial_forbidden(&state, |id| *id == node).is_some());
+        assert_eq!(trial_forbidden(&state, |id| *id != node), None);
     }
 
     #[test]
@@ -116,10 +197,10 @@ mod tests {
         let node = |protocol, interactive, batch| {
             let mut set = KnobSet::default();
             (set.interactive.max_slots, set.batch.max_slots) = (interactive, batch);
-            ConfiguredKnobs { set, protocol }
+            ConfiguredKnobs { name: String::new(), set, protocol }
         };
         let slots = |nodes: &[ConfiguredKnobs]| {
-            Vec::from_iter(distinct_sets(nodes).into_iter().map(|set| set.batch.max_slots))
+            Vec::from_iter(group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.max_slots))
         };
 
         assert_eq!(slots(&[]), [32]);
@@ -128,5 +209,35 @@ mod tests {
         assert_eq!(slots(&[node(29, 16, 10), node(30, 20, 10)]), [10]);
         assert_eq!(slots(&[node(30, 20, 10), node(30, 20, 32)]), [10, 32]);
         assert_eq!(slots(&[node(29, 16, 12), node(30, 20, 32)]), [32, 12]);
+    }
+
+    fn groups(windows_ms: &[(&str, u32)]) -> Vec<KnobGroup> {
+        let node = |(name, window_ms): &(&str, u32)| ConfiguredKnobs {
+            name: (*name).to_owned(),
+            set: knobs(*window_ms),
+            protocol: FULL_TILES_SINCE,
+        };
+        group_by_knobs(&Vec::from_iter(windows_ms.iter().map(node)))
+    }
+
+    #[test]
+    fn a_change_has_to_name_the_knobs_in_which_nodes_differ() {
+        let mixed = groups(&[("a", 50), ("b", 50), ("c", 50), ("d", 50), ("laptop", 80)]);
+        assert_eq!(
+            starting_set(&mixed, |name| name == "slice_ms").unwrap_err(),
+            "the machines have different knobs: batch.window_ms is 80 on laptop, and 50 on a, b, c and 1 more. First \
+             give all the same, as with `pomona knobs set batch.window_ms=80`"
+        );
+        assert!(starting_set(&mixed, |name| name == "batch.window_ms").is_ok());
+        assert_eq!(starting_set(&groups(&[("a", 80), ("b", 80)]), |_| false), Ok(knobs(80)));
+    }
+
+    #[test]
+    fn a_first_change_stores_the_configured_sets_that_it_would_lose() {
+        let mixed = groups(&[("a", 50), ("b", 80), ("c", 120)]);
+        for (changed_ms, expected) in [(200, vec![80, 120]), (80, vec![120])] {
+            let stored = sets_to_store(&mixed, &knobs(changed_ms));
+            assert_eq!(Vec::from_iter(stored.iter().map(|group| group.knobs.batch.window_ms)), expected);
+        }
     }
 }

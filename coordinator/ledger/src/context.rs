@@ -68,7 +68,8 @@ impl Context {
                 Fact::Gap { .. }
                 | Fact::RemovedUnread { .. }
                 | Fact::Unwritten { .. }
-                | Fact::Full { .. } => {}
+                | Fact::Full { .. }
+                | Fact::Ticket(_) => {}
             }
         }
         for (name, days) in unwritten {

@@ -17,7 +17,7 @@ mod tests;
 mod totals;
 
 pub use month::Month;
-pub use records::{Fact, Record};
+pub use records::{Fact, Record, TicketSetup};
 pub use series::{Bucket, SeriesIndex, Steps, UsageSeries};
 pub use store::{Book, Cursors, Ledger, Origin, Source};
 pub use summary::{Machine, NO_KEY, Summary, SummaryBuilder, UNKNOWN};

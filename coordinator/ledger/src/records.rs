@@ -1,7 +1,8 @@
 //! The lines of the books.
 
+use pomona_common::machine::description::MachineDescription;
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{Class, CloudName, KeyId, MachineRole, ModelName, NodeId};
+use pomona_common::{Class, CloudName, KeyId, KnobSet, MachineRole, ModelName, NodeId};
 use pomona_journal::{LossesByDay, MAX_LOSS_DAYS};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,8 @@ pub(crate) struct AnswerRecord {
     pub(crate) completion_tokens: u32,
     /// 0 if it is unknown.
     pub(crate) step_share_ms: f64,
+    /// From the first token to the last; 0 if it is unknown.
+    pub(crate) decode_ms: f64,
     pub(crate) node: Option<NodeId>,
     pub(crate) joules: Option<f64>,
     pub(crate) power_source: String,
@@ -83,6 +86,18 @@ pub enum Fact {
     Full {
         day_s: u64,
     },
+    Ticket(Box<TicketSetup>),
+}
+
+/// The machine and the knobs of a gate's ticket, when a coordinator first saw both the ticket and its machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TicketSetup {
+    pub number: u64,
+    /// Tells apart tickets that got the same number after a restore.
+    pub opened_s: u64,
+    pub noted_s: u64,
+    pub machine: MachineDescription,
+    pub knobs: Option<KnobSet>,
 }
 
 impl Fact {

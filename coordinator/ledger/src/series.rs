@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use pomona_common::Class;
 use serde::{Deserialize, Serialize};
 
 use crate::month::Month;
 use crate::records::Record;
 use crate::store::{Book, Ledger};
+use crate::totals::TIMED_CLASS;
 
 /// Every time zone's midnight is a multiple of it.
 const SLOT_S: u64 = 900;
@@ -38,7 +38,7 @@ pub struct Bucket {
     /// Part of `prompt_tokens` that a cache had.
     pub cached_tokens: u64,
     pub completion_tokens: u64,
-    /// Without batch requests, for which no person waits.
+    /// Of interactive requests, as in reports.
     pub ttft_p50_ms: Option<f64>,
     pub ttft_p95_ms: Option<f64>,
     /// `None` if no energy was measured.
@@ -175,7 +175,7 @@ impl Sums {
             joules: totals.joules,
             ttft_bins: BTreeMap::new(),
         });
-        if let Some(ttft_ms) = record.first_token_ms.filter(|_| record.class != Class::Batch) {
+        if let Some(ttft_ms) = record.first_token_ms.filter(|_| record.class == TIMED_CLASS) {
             let bin = ttft_ms.clamp(TTFT_RANGE_MS.0, TTFT_RANGE_MS.1).log(BIN_RATIO).round();
             *self.ttft_bins.entry(bin as u16).or_default() += 1;
         }
@@ -265,11 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_close_and_leave_batch_out() {
+    fn percentiles_are_close_and_of_interactive_requests() {
         let root = tempfile::tempdir().unwrap();
         let waited = (1..=100).map(|nth| record(DECEMBER_S + 30 * nth, "interactive", 10 * nth));
-        let batch = (0..100).map(|nth| record(DECEMBER_S + nth, "batch", 60_000));
-        let total = first_hour(&mut SeriesIndex::default(), &ledger_with(root.path(), waited.chain(batch)));
+        let others =
+            (0..100).map(|nth| record(DECEMBER_S + nth, ["batch", "background"][nth as usize % 2], 60_000));
+        let total = first_hour(&mut SeriesIndex::default(), &ledger_with(root.path(), waited.chain(others)));
         assert_eq!(total.requests, 200);
         for (found, exact) in [(total.ttft_p50_ms, 500.0), (total.ttft_p95_ms, 950.0)] {
             assert!((found.unwrap() / exact - 1.0).abs() < 0.02, "{found:?} for {exact}");

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::latest::Latest;
 use crate::month::Month;
-use crate::records::{Fact, Record};
+use crate::records::{Fact, Record, TicketSetup};
 use crate::senders::{Attribution, SenderIndex};
 use crate::summary::{Summary, SummaryBuilder};
 
@@ -352,6 +352,21 @@ impl Ledger {
 
     pub fn facts(&self) -> io::Result<Vec<Fact>> {
         self.parsed(Book::Facts)
+    }
+
+    /// Returns the setups of all tickets, after adding those of `present` whose tickets have none.
+    pub fn complete_ticket_setups(&self, mut present: Vec<TicketSetup>) -> io::Result<Vec<TicketSetup>> {
+        let stored = Vec::from_iter(self.facts()?.into_iter().filter_map(|fact| match fact {
+            Fact::Ticket(setup) => Some(*setup),
+            _ => None,
+        }));
+
+        present
+            .retain(|new| stored.iter().all(|old| (old.number, old.opened_s) != (new.number, new.opened_s)));
+        if !present.is_empty() {
+            self.add_facts(&Vec::from_iter(present.iter().cloned().map(Box::new).map(Fact::Ticket)))?;
+        }
+        Ok([stored, present].concat())
     }
 
     pub fn steps(&self) -> io::Result<Vec<Value>> {

@@ -104,7 +104,7 @@ impl SummaryBuilder {
         let sender = record.key.is_none().then(|| self.senders.entry(record.sender).or_default());
         let groups = [
             &mut self.total,
-            self.classes.entry(record.class).or_default(),
+            self.classes.entry(record.class).or_insert_with(|| Accumulator::timing(record.class)),
             self.keys.entry(record.key).or_default(),
             self.models.entry(record.model.clone()).or_default(),
             match &record.cloud {

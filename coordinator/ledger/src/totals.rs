@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::records::{AnswerRecord, Record};
 
+/// The class whose times and speeds stand for a group of several classes: a person waits for its requests.
+pub(crate) const TIMED_CLASS: Class = Class::Interactive;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tokens {
     pub prompt: u64,
@@ -36,8 +39,11 @@ pub struct Totals {
     pub tokens: Tokens,
     pub tokens_by_model: BTreeMap<ModelName, Tokens>,
     pub batch_tokens: Tokens,
+    /// Of interactive requests, except in the totals of another class.
     pub ttft_p50_ms: Option<f64>,
     pub ttft_p95_ms: Option<f64>,
+    /// The median speed of the same requests' answers after their first token. Coordinators before 0.7.0 send none.
+    pub tok_s_p50: Option<f64>,
     /// Minutes of the clock in which a request arrived that missed a budget, failed or found no room.
     pub missed_minutes: u64,
     pub joules: Option<f64>,
@@ -75,28 +81,37 @@ impl Record {
 #[derive(Debug)]
 pub(crate) struct Accumulator {
     totals: Totals,
+    timed_class: Class,
     ttft_ms: Vec<f64>,
+    tok_s: Vec<f64>,
     missed_minutes: BTreeSet<u64>,
 }
 
 impl Default for Accumulator {
     fn default() -> Self {
-        Self {
-            totals: Totals { cloud_cost: Some(Money(0)), ..Totals::default() },
-            ttft_ms: Vec::new(),
-            missed_minutes: BTreeSet::new(),
-        }
+        Self::timing(TIMED_CLASS)
     }
 }
 
 impl Accumulator {
+    /// An accumulator whose times and speeds are those of one class.
+    pub(crate) fn timing(timed_class: Class) -> Self {
+        Self {
+            totals: Totals { cloud_cost: Some(Money(0)), ..Totals::default() },
+            timed_class,
+            ttft_ms: Vec::new(),
+            tok_s: Vec::new(),
+            missed_minutes: BTreeSet::new(),
+        }
+    }
+
     pub(crate) fn add_request(&mut self, record: &Record) {
         let has_failed = !matches!(record.outcome.as_str(), "finished" | "left");
         if record.is_request() {
             self.totals.requests += 1;
             self.totals.failed += u64::from(has_failed);
         }
-        self.ttft_ms.extend(record.first_token_ms);
+        self.ttft_ms.extend(record.first_token_ms.filter(|_| record.class == self.timed_class));
         if has_failed || !record.missed.is_empty() {
             self.missed_minutes.insert(record.at_ms / 60_000);
         }
@@ -109,6 +124,10 @@ impl Accumulator {
         cloud_cost: Option<Money>,
         is_rented: bool,
     ) {
+        if record.class == self.timed_class && answer.completion_tokens > 1 && answer.decode_ms > 0.0 {
+            self.tok_s.push(f64::from(answer.completion_tokens - 1) * 1e3 / answer.decode_ms);
+        }
+
         let totals = &mut self.totals;
         totals.tokens.add(answer);
         totals.tokens_by_model.entry(record.model.clone()).or_default().add(answer);
@@ -133,6 +152,7 @@ impl Accumulator {
             name,
             ttft_p50_ms: nearest_rank(&mut self.ttft_ms, 50),
             ttft_p95_ms: nearest_rank(&mut self.ttft_ms, 95),
+            tok_s_p50: nearest_rank(&mut self.tok_s, 50),
             missed_minutes: self.missed_minutes.len() as u64,
             ..self.totals
         }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use pomona_admin::{Empty, acceptance as api, unknown_name};
+use pomona_admin::acceptance::{self as api, TrialRequest};
+use pomona_admin::{Empty, unknown_name};
 use pomona_api::Backend;
 use pomona_common::ModelName;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol::trial::{Trial, TrialNode, TrialStage, TrialView};
-use pomona_decide::knob_sets::{trial_forbidden, trial_pools};
+use pomona_common::protocol::trial::{TrialNode, TrialStage, TrialView};
+use pomona_decide::knob_sets::{starting_set, trial_forbidden, trial_pools};
 use pomona_ledger::{Book, Ledger};
 use serde_json::Value;
 
@@ -32,15 +33,18 @@ async fn add_step(admin: AdminCaller, []: [String; 0], step: Value) -> Result<Em
 async fn renew(
     admin: AdminCaller,
     [model, laptops]: [String; 2],
-    trial: Trial,
+    request: TrialRequest,
 ) -> Result<Option<TrialView>, AdminError> {
-    if let TrialStage::Candidate(knobs) = &trial.stage {
+    let stage = &request.trial.stage;
+    if let TrialStage::Candidate(knobs) = stage {
         reject_problems(&knobs.problems())?;
     }
+
     let with_laptops = laptops.parse().ok();
-    let view = (trial.stage != TrialStage::Over).then(|| view(&admin, &model, with_laptops)).transpose()?;
+    let view =
+        (*stage != TrialStage::Over).then(|| view(&admin, &request, &model, with_laptops)).transpose()?;
     let mut nodes = admin.backend.sessions.all();
-    let request = StreamRequest::TryKnobs(Box::new(trial));
+    let request = StreamRequest::TryKnobs(Box::new(request.trial));
     nodes.retain(|id, _| view.as_ref().is_none_or(|view| view.nodes.contains_key(id)));
     let answers = join_all(nodes.values().map(|node| node.call(&request, 1))).await;
     for (id, answer) in nodes.keys().zip(answers) {
@@ -54,7 +58,12 @@ async fn renew(
     Ok(view)
 }
 
-fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialView, AdminError> {
+fn view(
+    admin: &Admin,
+    request: &TrialRequest,
+    model: &str,
+    with_laptops: Option<bool>,
+) -> Result<TrialView, AdminError> {
     let state = admin.backend.replica.known();
     let known = state.catalogue.keys().map(ModelName::as_str);
     let found = admin.backend.model(model);
@@ -62,7 +71,8 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
     let mut nodes = BTreeMap::new();
     for (id, connected) in admin.backend.sessions.all() {
         let snapshot = connected.snapshot();
-        if let Some(report) = snapshot.report.clone()
+        if (request.nodes.is_empty() || request.nodes.contains(&id))
+            && let Some(report) = snapshot.report.clone()
             && let Some(record) = state.nodes.get(&id)
             && report.engine.as_ref().is_some_and(|engine| engine.models.contains_key(&model.name))
         {
@@ -76,10 +86,15 @@ fn view(admin: &Admin, model: &str, with_laptops: Option<bool>) -> Result<TrialV
             nodes.insert(id, node);
         }
     }
+
     let pools = trial_pools(nodes.keys().map(|id| state.nodes[id].role), with_laptops);
     nodes.retain(|id, _| pools.allow(state.nodes[id].role));
     if let Some(why) = trial_forbidden(&state, |node| nodes.contains_key(node)) {
         return Err(conflict(why));
     }
-    Ok(TrialView { knobs: knobs::in_force(admin, &state)?, slos: state.slos.in_force(), model, pools, nodes })
+
+    // Knobs that are kept hold for all machines, so a run begins only if all have the same.
+    let groups = knobs::in_force(admin, &state, |node| !request.has_begun || nodes.contains_key(node));
+    let knobs = starting_set(&groups, |_| false).map_err(conflict)?;
+    Ok(TrialView { knobs, slos: state.slos.in_force(), model, pools, nodes })
 }

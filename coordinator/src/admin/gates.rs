@@ -13,6 +13,7 @@ use pomona_common::unit::exact;
 use pomona_decide::gates::rules::{RULES, Rule};
 use pomona_decide::gates::{GateOptions, Ticket};
 use pomona_decide::{ClusterState, Command, Transition};
+use pomona_ledger::TicketSetup;
 use tokio::sync::watch;
 
 use super::{AdminCaller, AdminError, Routes, bad_request, current, write};
@@ -41,7 +42,9 @@ fn event(state: &ClusterState, transition: &Transition) -> GateEvent {
     }
 }
 
-fn ticket(state: &ClusterState, ticket: &Ticket) -> GateTicket {
+fn ticket(state: &ClusterState, ticket: &Ticket, setups: &[TicketSetup]) -> GateTicket {
+    let own =
+        setups.iter().filter(|setup| (setup.number, setup.opened_s) == (ticket.number, ticket.opened_s));
     GateTicket {
         number: ticket.number,
         node: ticket.node,
@@ -53,6 +56,7 @@ fn ticket(state: &ClusterState, ticket: &Ticket) -> GateTicket {
         text: ticket.text.clone(),
         reason: ticket.reason.clone(),
         samples: ticket.samples.clone(),
+        setup: own.min_by_key(|setup| setup.noted_s).cloned(),
     }
 }
 
@@ -79,19 +83,8 @@ fn rule(rule: &Rule, options: GateOptions) -> GateRule {
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Gates, AdminError> {
     let state = current(&admin).await?;
     let (book, now_s) = (&state.gates, wall_s());
-    let open = book.open.iter();
-    let open = open.flat_map(|(node, gates)| gates.iter().map(move |gate| (*node, gate))).map(
-        |(node, ((gate, model), open))| OpenGate {
-            node,
-            name: name(&state, node),
-            gate: *gate,
-            model: model.clone(),
-            stage: open.stage,
-            since_s: open.since_s,
-            reason: open.reason.clone(),
-            relocates: open.relocates.clone(),
-        },
-    );
+    let setups = admin.gatherer.ticket_setups(&state).await;
+    let open = book.open.keys().flat_map(|node| OpenGate::of_node(&state, *node));
     let kills = book.kills.iter();
     let kills = kills
         .flat_map(|(node, kills)| kills.within_week(now_s).map(move |kills| (*node, kills)))
@@ -109,7 +102,7 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Gates, Admi
         rules: RULES.iter().map(|one| rule(one, admin.choices)).collect(),
         open: open.collect(),
         kills: kills.collect(),
-        tickets: book.tickets.iter().map(|one| ticket(&state, one)).collect(),
+        tickets: book.tickets.iter().map(|one| ticket(&state, one, &setups)).collect(),
         transitions: book.transitions.iter().map(|one| event(&state, one)).collect(),
     })
 }

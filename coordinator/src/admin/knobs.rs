@@ -2,9 +2,11 @@
 
 use pomona_admin::Changed;
 use pomona_admin::knobs::{self as api, KnobChange, Knobs};
-use pomona_common::KnobSet;
-use pomona_decide::knob_sets::{ConfiguredKnobs, distinct_sets, forbidden};
-use pomona_decide::{ClusterState, Command};
+use pomona_common::{KnobSet, NodeId};
+use pomona_decide::knob_sets::{
+    ConfiguredKnobs, KnobGroup, forbidden, group_by_knobs, sets_to_store, starting_set,
+};
+use pomona_decide::{ClusterState, Command, Revision};
 
 use super::versioned::{base_set, history, next_revision, reject_problems};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
@@ -15,18 +17,21 @@ pub(super) fn routes() -> Routes {
 
 async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Knobs, AdminError> {
     let state = current(&admin).await?;
+    let groups = in_force(&admin, &state, |_| true);
+    let agreed = state.knobs.current().is_some();
     Ok(Knobs {
-        agreed: state.knobs.current().is_some(),
-        knobs: state.knobs.in_force(),
+        agreed,
+        knobs: starting_set(&groups, |_| false).unwrap_or_default(),
+        configured: if agreed { Vec::new() } else { groups },
         history: history(&state.knobs),
     })
 }
 
 async fn change(admin: AdminCaller, []: [String; 0], change: KnobChange) -> Result<Changed, AdminError> {
     let state = current(&admin).await?;
-    let before = before(&admin, &state);
+    let before = in_force(&admin, &state, |_| true);
     let mut set = match change.to_version {
-        None => in_force(&admin, &state)?,
+        None => starting_set(&before, |name| change.set.contains_key(name)).map_err(conflict)?,
         version => base_set(&state.knobs, version)?,
     };
     if change.parent.is_some_and(|parent| parent != state.knobs.next() - 1) {
@@ -36,8 +41,9 @@ async fn change(admin: AdminCaller, []: [String; 0], change: KnobChange) -> Resu
         set.set(name, *value).map_err(bad_request)?;
     }
     reject_problems(&set.problems())?;
+
     let mut revision = next_revision(&admin, &state, set, change.by);
-    let objection = before.iter().find_map(|before| forbidden(&state, before, &revision.set));
+    let objection = before.iter().find_map(|before| forbidden(&state, &before.knobs, &revision.set));
     if let Some(why) = objection {
         if !change.force {
             return Err(conflict(why));
@@ -45,30 +51,33 @@ async fn change(admin: AdminCaller, []: [String; 0], change: KnobChange) -> Resu
         // At the beginning, because long names are truncated.
         revision.by.insert_str(0, "forced while a gate had tripped: ");
     }
+
+    if state.knobs.current().is_none() {
+        for KnobGroup { nodes, knobs } in sets_to_store(&before, &revision.set) {
+            let set = KnobSet { version: revision.set.version, ..knobs.clone() };
+            let by = format!("the configuration of {}", nodes.join(", "));
+            write(&admin, Command::SetKnobs(Revision { set, by, at_s: revision.at_s })).await?;
+            revision.set.version += 1;
+        }
+    }
     write(&admin, Command::SetKnobs(revision)).await
 }
 
-/// The one set that a change starts from. The first set replaces the nodes' configured knobs, so it starts from these.
-pub(super) fn in_force(admin: &Admin, state: &ClusterState) -> Result<KnobSet, AdminError> {
-    match before(admin, state).as_slice() {
-        [one] => Ok(one.clone()),
-        _ => Err(conflict(
-            "nodes were configured with different knobs, which this would replace: start from the built-in defaults with `pomona knobs rollback 0`",
-        )),
-    }
-}
-
-/// Knobs in force before a change: the agreed set, or else those that nodes report from their configuration.
-fn before(admin: &Admin, state: &ClusterState) -> Vec<KnobSet> {
+/// The knobs in force on some nodes: the agreed set, or else those that they report from their configuration.
+pub(super) fn in_force(
+    admin: &Admin,
+    state: &ClusterState,
+    counts: impl Fn(&NodeId) -> bool,
+) -> Vec<KnobGroup> {
     if let Some(agreed) = state.knobs.current() {
-        return vec![agreed.clone()];
+        return vec![KnobGroup { nodes: Vec::new(), knobs: agreed.clone() }];
     }
 
-    let nodes = admin.backend.sessions.all().into_values();
-    let configured = nodes.filter_map(|connected| {
+    let nodes = admin.backend.sessions.all().into_iter().filter(|(id, _)| counts(id));
+    let configured = nodes.filter_map(|(id, connected)| {
         // Configured knobs were not agreed on, so their version means nothing.
         let set = KnobSet { version: 0, ..connected.snapshot().configured.clone()? };
-        Some(ConfiguredKnobs { set, protocol: connected.session.version() })
+        Some(ConfiguredKnobs { name: state.node_name(id), set, protocol: connected.session.version() })
     });
-    distinct_sets(&Vec::from_iter(configured))
+    group_by_knobs(&Vec::from_iter(configured))
 }

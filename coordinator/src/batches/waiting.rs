@@ -7,7 +7,7 @@ use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{Audience, KeyId, ModelName, NodeId};
+use pomona_common::{Audience, KeyId, ModelName, NodeId, Pools};
 use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope};
 
 use crate::endpoint::backend::CoordinatorBackend;
@@ -58,8 +58,7 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     if holders.is_empty() {
         return Some(backend.dispatcher.not_loaded(model).to_string());
     }
-    let record = key.and_then(|key| state.keys.keys.get(&key));
-    let pools = record.map(|record| record.terms.reach()).unwrap_or_default();
+    let pools = pools_of(&state, job);
     let scope = RequestScope::of_batch(model, &pools, None);
     // An owner's refusal is named below.
     holders.retain(|holder| state.rank_for(scope, holder.node, Audience::Team).is_some());
@@ -75,6 +74,30 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
+}
+
+/// The connected nodes that have loaded a job's model, and may take its lines. `None` for a job of several models.
+pub(crate) fn eligible_nodes(
+    backend: &CoordinatorBackend,
+    state: &ClusterState,
+    job: &JobRecord,
+) -> Option<Vec<NodeId>> {
+    let (model, pools) = (job.spec.model.as_ref()?, pools_of(state, job));
+    let scope = RequestScope::of_batch(model, &pools, state.job_origin(job.spec.owner));
+
+    let eligible = backend.sessions.all().into_iter().filter(|(id, connected)| {
+        let snapshot = connected.snapshot();
+        let engine = snapshot.report.as_ref().and_then(|report| report.engine.as_ref());
+        engine.is_some_and(|engine| engine.models.contains_key(model))
+            && state.rank_for(scope, *id, snapshot.audience).is_some()
+            && !state.availability(*id, wall_s()).is_draining()
+    });
+    Some(eligible.map(|(id, _)| id).collect())
+}
+
+fn pools_of(state: &ClusterState, job: &JobRecord) -> Pools {
+    let record = job.spec.owner.key().and_then(|key| state.keys.keys.get(&key));
+    record.map(|record| record.terms.reach()).unwrap_or_default()
 }
 
 /// Why a machine that has the model runs no batch work.

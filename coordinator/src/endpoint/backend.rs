@@ -295,7 +295,7 @@ impl Backend for CoordinatorBackend {
     }
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
-        self.texts.get(model, || self.fetch_text(model)).await
+        self.texts.get(model, || Box::pin(self.fetch_text(model))).await
     }
 
     fn truncates(&self, model: &ModelName) -> bool {

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use pomona_api::Backend;
+use pomona_common::machine::description::MachineDescription;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::ClusterState;
 use pomona_journal::{PAGE_BYTES, Page};
-use pomona_ledger::{Book, Fact, Ledger, Origin, Source};
+use pomona_ledger::{Book, Fact, Ledger, Origin, Source, TicketSetup};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -72,12 +73,18 @@ impl Gatherer {
         }
     }
 
-    /// Records names and rental periods, which the replicated state forgets with their key or machine.
+    /// Records names, rental periods and the machines of tickets, which the replicated state forgets or never has.
     async fn keep_facts(&self) {
         let mut state = self.backend.replica.state();
-        let mut written = Vec::new();
+        let (mut written, mut last_ticket) = (Vec::new(), None);
         loop {
-            let now = facts(&state.borrow_and_update());
+            let known = state.borrow_and_update().clone();
+            let ticket = known.gates.tickets.back().map(|ticket| ticket.number);
+            if std::mem::replace(&mut last_ticket, ticket) != ticket {
+                self.ticket_setups(&known).await;
+            }
+
+            let now = facts(&known);
             if now != written {
                 let added = self.ledger.call(move |ledger| ledger.add_facts(&now).map(|()| now));
                 written = added.await.unwrap_or_default();
@@ -86,6 +93,31 @@ impl Gatherer {
                 return;
             }
         }
+    }
+
+    /// The machines and knobs of the gates' tickets. Records those that the ledger lacks, if their nodes are connected.
+    pub(crate) async fn ticket_setups(&self, state: &ClusterState) -> Vec<TicketSetup> {
+        if state.gates.tickets.is_empty() {
+            return Vec::new();
+        }
+
+        let present = Vec::from_iter(state.gates.tickets.iter().filter_map(|ticket| {
+            let connected = self.backend.sessions.get(ticket.node)?;
+            let (name, snapshot) = (state.node_name(ticket.node), connected.snapshot());
+            Some(TicketSetup {
+                number: ticket.number,
+                opened_s: ticket.opened_s,
+                noted_s: pomona_clocks::wall_s(),
+                machine: MachineDescription::new(
+                    ticket.node,
+                    &name,
+                    &connected.version,
+                    snapshot.report.as_ref()?,
+                ),
+                knobs: state.knobs.current().or(snapshot.configured.as_ref()).cloned(),
+            })
+        }));
+        self.ledger.call(|ledger| ledger.complete_ticket_setups(present)).await.unwrap_or_default()
     }
 
     /// Reads every source to its end, and returns those that may have more.

@@ -179,6 +179,9 @@ impl Snapshot {
 
     pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
+        while facts.best_prefill_ms.len() > limits::FIRST_TOKENS {
+            facts.best_prefill_ms.pop_first();
+        }
         let GpuLimits { lengths, memory } = &mut facts.gpu_limits;
         for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
             lengths.retain(|model, _| self.stored_as(model).is_some());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pomona_admin::gates::OpenGate;
 use pomona_admin::readiness::{UnavailableModel, declined_models, unavailable_models};
 use pomona_admin::status::NodeStatus;
 use pomona_common::machine::report::Thermal;
@@ -71,6 +72,7 @@ fn node(
         parked: snapshot.facts.parked.clone(),
         loading: snapshot.progress.iter().filter(|one| !one.is_copy).map(|one| one.model.clone()).collect(),
         gpu_limits: snapshot.facts.gpu_limits.clone(),
+        gates: OpenGate::of_node(state, id).collect(),
         comfort_watts,
         state: None,
         state_reason: None,

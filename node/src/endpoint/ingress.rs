@@ -188,7 +188,7 @@ impl Ingress {
 
     /// How well this node's engine could answer a request, apart from its load.
     fn here(&self, request: &Request) -> LocalModel {
-        let is_allowed = self.keys.is_in(&request.pools) && !request.hints.excluded.contains(&self.id);
+        let is_allowed = self.keys.is_in(&request.pools) && request.hints.allow(self.id);
         if self.check_digests(request).is_err() || !is_allowed {
             return LocalModel::Absent;
         }

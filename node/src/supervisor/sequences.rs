@@ -211,7 +211,7 @@ impl Sequences {
             return;
         }
         if let Some(waited) = active.waited_in_vain().filter(|_| !active.was_paced) {
-            self.stats.note_given_up(&active.request, waited);
+            self.stats.note_given_up(&active.request, waited, active.best_prefill_ms);
         }
         let is_told = engine.is_some_and(|engine| engine.send(EngineCommand::Cancel { sequence }));
         if !is_told || !active.has_cost() {
@@ -299,7 +299,7 @@ impl Sequences {
         };
         accounting.node = Some(self.node);
         if !active.was_paced {
-            self.stats.note_answer(&active.request, accounting, slo);
+            self.stats.note_answer(&active.request, accounting, slo, active.best_prefill_ms);
         }
         // Prompts from other endpoints are in this cache too. Those of batch would displace conversations.
         if active.request.class != Class::Batch && !active.is_auxiliary() && accounting.completion_tokens > 0

@@ -68,6 +68,8 @@ pub(crate) struct EngineView {
     pub(crate) answers: u64,
     /// The latest of them, the newest last.
     pub(crate) first_tokens: VecDeque<FirstToken>,
+    /// See [`NodeFacts::best_prefill_ms`].
+    pub(crate) best_prefill_ms: BTreeMap<u64, u32>,
     pub(crate) speeds: Speeds,
     pub(crate) model_speeds: ModelSpeeds,
     pub(crate) prefills: Vec<RunningPrefill>,
@@ -92,6 +94,7 @@ impl EngineView {
             parked,
             failed_loads: self.failed_loads.clone(),
             gpu_limits: self.gpu_limits.clone(),
+            best_prefill_ms: self.best_prefill_ms.clone(),
             ..NodeFacts::default()
         }
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::machine::report::EngineBuild;
-use pomona_common::protocol::trial::{TRIAL_VERSION, TrialNode, TrialView};
+use pomona_common::machine::description::MachineDescription;
+use pomona_common::protocol::trial::{TRIAL_VERSION, TrialView};
 use pomona_common::{Class, KnobSet, ModelRecord, NodeId, Pools};
 use serde::{Deserialize, Serialize};
 
@@ -54,37 +54,11 @@ impl Shape {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Machine {
-    pub id: NodeId,
-    pub name: String,
-    pub chip: String,
-    pub memory_bytes: Option<u64>,
-    pub os: String,
-    pub version: String,
-    pub build: EngineBuild,
-}
-
-impl Machine {
-    fn of(id: NodeId, node: &TrialNode) -> Self {
-        let (machine, engine) = (&node.report.machine, node.report.engine.as_ref());
-        Self {
-            id,
-            name: node.name.clone(),
-            chip: machine.chip.clone(),
-            memory_bytes: machine.memory_total.value().map(|bytes| bytes.get()),
-            os: machine.os.clone(),
-            version: node.version.clone(),
-            build: engine.map(|engine| engine.build.clone()).unwrap_or_default(),
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub model: ModelRecord,
     #[serde(default, skip_serializing_if = "Pools::is_any")]
     pub pools: Pools,
-    pub machines: Vec<Machine>,
+    pub machines: Vec<MachineDescription>,
     pub change: BTreeMap<String, u32>,
     pub baseline: KnobSet,
     pub candidate: KnobSet,
@@ -123,10 +97,13 @@ impl Plan {
         }
         let mut budgets = budgets(view, |class| shape.words(class), given)?;
         budgets.retain(|name, _| names_background || !name.starts_with("background."));
+        let nodes = view.nodes.iter();
+        let machines =
+            nodes.map(|(id, node)| MachineDescription::new(*id, &node.name, &node.version, &node.report));
         Ok(Self {
             model: view.model.clone(),
             pools: view.pools.clone(),
-            machines: view.nodes.iter().map(|(id, node)| Machine::of(*id, node)).collect(),
+            machines: machines.collect(),
             budgets,
             baseline: view.knobs.clone(),
             change,
@@ -142,6 +119,7 @@ impl Plan {
         if !gone.is_empty() {
             return Some(format!("{gone} left, or unloaded the model"));
         }
+        // Only a coordinator before 0.7.0 adds a machine.
         let is_new = |id: &NodeId| self.machines.iter().all(|machine| machine.id != *id);
         if let Some((_, node)) = view.nodes.iter().find(|(id, _)| is_new(id)) {
             return Some(format!("{} began to serve the model", node.name));

@@ -2,7 +2,17 @@
 
 use std::io;
 
-use super::{Cell, Document, printable};
+use super::{Cell, Document, INCOMPLETE, printable};
+
+/// Columns that came after their table's release. Spreadsheets refer to columns by position, so these stand last.
+const LATER_COLUMNS: [&str; 6] = [
+    "total_elsewhere",
+    "rent_per_million_tokens",
+    "beside_window_ms",
+    "beside_slots",
+    "tok_s_p50",
+    "total_tok_s",
+];
 
 /// Beginnings of words that spreadsheets turn into dates and truth values.
 const CONVERTED_WORDS: &str =
@@ -26,8 +36,12 @@ impl Document {
                 out.write_record([""])?;
                 out.write_record([table.name])?;
             }
-            out.write_record(table.columns())?;
+            let mut columns = Vec::from_iter(table.columns());
+            columns.sort_by_key(|column| position(column));
+            out.write_record(columns)?;
             for row in &table.rows {
+                let mut row = Vec::from_iter(row);
+                row.sort_by_key(|(column, _)| position(column));
                 out.write_record(row.iter().map(|(_, cell)| match cell {
                     Cell::Text(text) => inert(text),
                     Cell::Empty | Cell::Number(_) => cell.as_str().to_owned(),
@@ -37,6 +51,11 @@ impl Document {
         out.flush()?;
         Ok(String::from_utf8_lossy(out.get_ref()).into_owned())
     }
+}
+
+/// The key of a stable sort.
+fn position(column: &str) -> (bool, bool) {
+    (column == INCOMPLETE, LATER_COLUMNS.contains(&column))
 }
 
 /// Puts an apostrophe before text that would become a formula, a number or a date. Some locales split at semicolons.

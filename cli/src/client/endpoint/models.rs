@@ -2,14 +2,11 @@
 
 use std::cell::OnceCell;
 
-use pomona_cluster_config::Config;
 use pomona_common::ModelTask;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{Endpoint, QUERY_TIMEOUT};
-use crate::host::machine::Machine;
-use crate::host::part::Part;
 
 /// An entry of `/v1/models`.
 #[derive(Debug, Deserialize)]
@@ -51,14 +48,6 @@ impl Shown {
 }
 
 impl Endpoint {
-    /// The endpoint of this machine's running node, or of a coordinator that runs without one.
-    pub(crate) fn for_tools(config: &Config) -> Self {
-        let machine = Machine::of(config);
-        let is_only_coordinator = machine.runs(Part::Coordinator) && !machine.runs(Part::Node);
-        let part = if is_only_coordinator { Part::Coordinator } else { Part::Node };
-        Self { base: format!("http://{}/v1", machine.http(part)), server: part, ..Self::new(config) }
-    }
-
     pub(crate) fn model_entries(&self) -> anyhow::Result<Vec<ModelEntry>> {
         let list = self.checked(self.query("models")?)?.body_mut().read_json::<Entries>();
         Ok(list.map_err(|error| self.failure(error))?.data)

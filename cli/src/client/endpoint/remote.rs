@@ -40,6 +40,10 @@ impl Endpoint {
         // The TLS library's errors arrive as I/O errors, and only their text tells them apart.
         let remedy = if cause.contains("UnknownIssuer") || cause.contains("BadSignature") {
             "give the cluster's root certificate with `--cacert FILE`; its operator prints it with `pomona tls root`"
+        } else if cause.contains("InvalidContentType") {
+            return anyhow!(
+                "{origin} answers without TLS: use http:// in the URL, or ask its operator to turn TLS on"
+            );
         } else if cause.contains("certificate") {
             "use a name or address that its certificate covers, and check this machine's clock"
         } else {

@@ -13,8 +13,8 @@ use pomona_cluster_config::{Config, ConfigError, Environment, HttpEndpoint, Sett
 use pomona_common::{StateFolder, durable};
 use serde_json::{Value, json};
 
-use super::no_effect::{self, MachineFacts};
 use super::{Shell, next_start, show};
+use crate::configure::no_effect::{self, MachineFacts};
 use crate::host::part::Part;
 use crate::host::service;
 use crate::host::settings::{self, Settings};

@@ -11,7 +11,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Shell;
-use super::no_effect::{self, MachineFacts};
+use crate::configure::no_effect::{self, MachineFacts};
+use crate::configure::variables;
 use crate::host::part::Part;
 use crate::host::settings::Settings;
 use crate::terminal::tables;
@@ -37,11 +38,12 @@ pub(super) fn run(shell: &Shell<'_>, json: bool) -> anyhow::Result<()> {
     });
     let own = in_effect(&shell.config, shell.text(), shell.environment);
     let running = Vec::from_iter(running);
-    let agreed = MachineFacts::read(&shell.config, &[]).agreed;
+    let machine = MachineFacts::read(&shell.config, &[]);
 
     let all = own.iter().chain(running.iter().flat_map(|(_, settings)| settings));
-    let notes = override_notes(all, &agreed);
-    let rows = rows(own, &running, &agreed);
+    let mut notes = override_notes(all, &machine.agreed);
+    notes.extend(variables::notes(&shell.config, &machine));
+    let rows = rows(own, &running, &machine.agreed);
     if json {
         let file = shell.path.to_string_lossy();
         tables::print_json(

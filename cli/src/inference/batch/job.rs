@@ -2,6 +2,7 @@
 
 use anyhow::{Context, bail};
 use pomona_admin::batches::FILE_NAME_KEY;
+use pomona_common::NodeId;
 use pomona_report::document::printable;
 use pomona_report::prices::PriceList;
 use serde::Deserialize;
@@ -45,6 +46,8 @@ pub(super) struct Details {
     machines: Vec<Machine>,
     pub(super) waiting: Option<String>,
     copies_warning: Option<String>,
+    /// The nodes that could take its lines now. Absent for several models, and from coordinators before 0.7.0.
+    pub(super) eligible_nodes: Option<Vec<NodeId>>,
 }
 
 #[derive(Debug, Deserialize)]

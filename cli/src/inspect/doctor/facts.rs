@@ -41,6 +41,8 @@ pub(super) struct Facts {
     pub(super) device_failure: Option<DeviceRecord>,
     pub(super) tuning: Vec<TuningRecord>,
     pub(super) model_problems: Vec<ModelProblem>,
+    /// Warnings about misspelt variables.
+    pub(super) unknown_variables: Vec<String>,
     pub(super) dangling_links: Vec<DanglingLink>,
     pub(super) version_problems: Vec<VersionProblem>,
     /// Inference servers that no node has adopted: probable program, and URL.

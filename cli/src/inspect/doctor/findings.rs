@@ -99,6 +99,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(device::failure(facts));
     all.extend(selftest(facts));
     all.extend(facts.tuning.iter().flat_map(tuning::findings));
+    all.extend(facts.unknown_variables.iter().map(|note| unknown_variable(note)));
     all.extend(facts.model_problems.iter().map(model_setting));
     all.extend(facts.version_problems.iter().map(model_version));
     all.extend(sleep::sleep(facts));
@@ -123,6 +124,10 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));
     all
+}
+
+fn unknown_variable(note: &str) -> Finding {
+    finding(Level::Warning, "variable", note, "correct or unset the variable")
 }
 
 fn tls(facts: &Facts) -> Option<Finding> {

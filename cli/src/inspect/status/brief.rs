@@ -52,6 +52,14 @@ pub(crate) fn by_urgency(status: &Status) -> Vec<&NodeStatus> {
     nodes
 }
 
+/// A text such as "idle: mini-1, mini-2" for each run of nodes in one state.
+pub(super) fn by_state(nodes: &[&NodeStatus]) -> impl Iterator<Item = String> {
+    nodes.chunk_by(|one, next| one.state_name() == next.state_name()).map(|group| {
+        let names = Vec::from_iter(group.iter().map(|node| node.name.as_str())).join(", ");
+        format!("{}: {names}", group[0].state_name())
+    })
+}
+
 /// Whether one machine is the whole cluster.
 pub(crate) fn is_one_machine(status: &Status) -> bool {
     let is_local =
@@ -65,14 +73,9 @@ fn machines(screen: Screen, status: &Status, rows: usize) -> Vec<String> {
     let margin = " ".repeat(LABEL_WIDTH);
     most_that_fit(nodes.len(), rows, |shown| {
         let mut lines = vec![format!("machines  {connected} of {} connected", nodes.len())];
-        for group in nodes[..shown].chunk_by(|one, next| one.state_name() == next.state_name()) {
-            let names = Vec::from_iter(group.iter().map(|node| node.name.as_str())).join(", ");
-            lines.extend(screen.wrap(
-                &margin,
-                LABEL_WIDTH + 2,
-                &format!("{}: {names}", group[0].state_name()),
-            ));
-        }
+        lines.extend(
+            by_state(&nodes[..shown]).flat_map(|group| screen.wrap(&margin, LABEL_WIDTH + 2, &group)),
+        );
         lines.extend((shown < nodes.len()).then(|| format!("{margin}and {} more", nodes.len() - shown)));
         lines
     })

@@ -15,6 +15,8 @@ use crate::cluster::lan::{found_on_lan, is_private};
 use crate::terminal::tables;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Of a node and of a coordinator.
+const USUAL_HTTP_PORTS: [u16; 2] = [7710, 7711];
 
 /// The addresses that a join tries.
 pub(super) struct Candidates {
@@ -61,6 +63,7 @@ pub(super) fn addresses(
         None => config.coordinators.clone(),
     };
     if !given.is_empty() {
+        given.iter().filter_map(http_port_warning).for_each(|warning| tables::inform(&warning));
         let addresses = resolved(&given)?;
         return Ok((Candidates { addresses, earlier }, None));
     }
@@ -73,6 +76,14 @@ pub(super) fn addresses(
     let addresses = found.into_iter().map(|address| (address, None)).collect();
     let denial = refused.flatten().filter(SendError::may_be_denied);
     Ok((Candidates { addresses, earlier }, denial))
+}
+
+/// The URLs that users know have another port than the one for joining. The address is still tried.
+fn http_port_warning(given: &HostPort) -> Option<String> {
+    let (port, usual) = (given.port(), HostPort::COORDINATOR_PORT);
+    USUAL_HTTP_PORTS.contains(&port).then(|| {
+        format!("warning: {port} is usually a port for HTTP; machines join at port {usual}, which needs no number in the address")
+    })
 }
 
 fn resolved(given: &[HostPort]) -> anyhow::Result<Vec<(SocketAddr, Option<HostPort>)>> {
@@ -94,7 +105,9 @@ fn resolved(given: &[HostPort]) -> anyhow::Result<Vec<(SocketAddr, Option<HostPo
 pub(super) fn advice(silent: SocketAddr) -> String {
     let listen = "run `pomona listen` and `pomona doctor` on that coordinator, and let its firewall pass UDP";
     let dial = "run `pomona node add USER@HOST` or `pomona token create --dial HOST` there, with this machine as HOST";
-    if silent.ip().is_loopback() {
+    if USUAL_HTTP_PORTS.contains(&silent.port()) {
+        format!("that is usually a port for HTTP: leave it out, or give port {}", HostPort::COORDINATOR_PORT)
+    } else if silent.ip().is_loopback() {
         format!("{listen}; for a coordinator on another machine, give --coordinator HOST:PORT")
     } else if is_private(silent.ip()) {
         format!(
@@ -126,5 +139,15 @@ mod tests {
                 assert_eq!(text.contains(way), names_dialling, "{text}");
             }
         }
+    }
+
+    #[test]
+    fn a_port_of_http_is_named_before_the_wait_and_after_it() {
+        let warning = |text| http_port_warning(&HostPort::parse(text, HostPort::COORDINATOR_PORT).unwrap());
+        assert!(warning("mini:7711").is_some_and(|warning| warning.contains("7712")));
+        assert_eq!(["mini", "mini:9000"].map(warning), [None, None]);
+
+        let text = advice("192.168.1.5:7711".parse().unwrap());
+        assert!(text.contains("7712") && !text.contains("VPN"), "{text}");
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::protocol::trial::TRIAL_VERSION;
 use pomona_common::sse;
-use pomona_common::{Class, ModelName, Pools};
+use pomona_common::{Class, Hints, ModelName, NodeId, Pools};
 use pomona_report::acceptance::{Load, Plan, Sample, Shape};
 use serde_json::json;
 
@@ -31,6 +31,7 @@ struct Shared {
     endpoint: Endpoint,
     model: ModelName,
     pools: String,
+    nodes: Vec<NodeId>,
     shape: Shape,
     load: Load,
     is_candidate: bool,
@@ -56,6 +57,7 @@ impl Clients {
             endpoint: endpoint.clone(),
             model: plan.model.name.clone(),
             pools: plan.pools.to_string(),
+            nodes: plan.machines.iter().map(|machine| machine.id).collect(),
             shape: plan.shape,
             load,
             is_candidate,
@@ -142,12 +144,17 @@ impl Shared {
             "model": self.model, "messages": [{ "role": "user", "content": prompt }], "temperature": 1,
             "max_tokens": self.shape.tokens, "ignore_eos": true, "stream": true, "stream_options": { "include_usage": true },
         });
+        let nodes = Vec::from_iter(self.nodes.iter().map(NodeId::to_string)).join(",");
+        // Older endpoints know only the last two, which keep this load away from laptops and clouds.
+        let headers = [
+            ("x-pomona-class", class.as_str()),
+            (Hints::NODES_HEADER, &nodes),
+            (Pools::HEADER, &self.pools),
+            (SPILLED_HEADER, "1"),
+        ];
+
         let began = Instant::now();
-        // The second header keeps this load away from clouds.
-        let response = self.endpoint.chat(
-            &body,
-            &[("x-pomona-class", class.as_str()), (SPILLED_HEADER, "1"), (Pools::HEADER, &self.pools)],
-        )?;
+        let response = self.endpoint.chat(&body, &headers)?;
         let first_byte_ms = began.elapsed().as_secs_f64() * 1e3;
         self.tally().sent += 1;
         ensure!(
@@ -171,6 +178,8 @@ impl Shared {
             }
             if let Some((usage, first_token_ms)) = event.usage.zip(first_token_ms) {
                 let accounting = event.pomona.first().copied().unwrap_or_default();
+                let node = accounting.node.context("its answer names no node")?;
+                ensure!(self.nodes.contains(&node), "a machine outside the run answered it");
                 let was_on_trial = accounting.knob_version == Some(TRIAL_VERSION);
                 ensure!(was_on_trial == self.is_candidate, "it was answered under other knobs");
                 return Ok(Sample {
@@ -178,7 +187,7 @@ impl Shared {
                     first_token_ms,
                     end_ms: now_ms,
                     tokens: usage.completion_tokens,
-                    node: accounting.node.context("its answer names no node")?,
+                    node,
                 });
             }
         }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
-use pomona_admin::acceptance::RENEW_TRIAL;
+use pomona_admin::acceptance::{RENEW_TRIAL, TrialRequest};
 use pomona_cluster_config::Config;
+use pomona_common::NodeId;
 use pomona_common::protocol::trial::{TRIAL_LEASE, Trial, TrialStage, TrialView};
+use pomona_report::acceptance::Plan;
 
 use crate::client::admin;
 
@@ -15,22 +17,39 @@ pub(super) struct TrialLease<'a> {
     pub(super) run: u64,
     pub(super) stage: TrialStage,
     /// `None` leaves the choice to the coordinator.
-    pub(super) with_laptops: Option<bool>,
+    with_laptops: Option<bool>,
+    /// Empty leaves the choice to the coordinator.
+    nodes: Vec<NodeId>,
+    has_begun: bool,
     config: &'a Config,
     model: String,
     is_interrupted: Arc<AtomicBool>,
 }
 
 impl<'a> TrialLease<'a> {
-    pub(super) fn new(config: &'a Config, model: &str, with_laptops: bool) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        config: &'a Config,
+        model: &str,
+        nodes: Vec<NodeId>,
+        with_laptops: bool,
+    ) -> anyhow::Result<Self> {
         Ok(Self {
             run: getrandom::u64().context("the system's random number generator failed")?,
             stage: TrialStage::Baseline,
             with_laptops: with_laptops.then_some(true),
+            nodes,
+            has_begun: false,
             config,
             model: model.to_owned(),
             is_interrupted: catch_signals()?,
         })
+    }
+
+    /// Keeps the run to the machines of its plan.
+    pub(super) fn begin(&mut self, plan: &Plan) {
+        self.with_laptops = Some(plan.pools.is_any());
+        self.nodes = plan.machines.iter().map(|machine| machine.id).collect();
+        self.has_begun = true;
     }
 
     /// Fails after Ctrl-C, and when a gate has tripped.
@@ -42,7 +61,8 @@ impl<'a> TrialLease<'a> {
     fn send(&self, stage: TrialStage) -> anyhow::Result<Option<TrialView>> {
         let laptops = self.with_laptops.map(|with| with.to_string()).unwrap_or_default();
         let trial = Trial { run: self.run, stage };
-        admin::call(self.config, &RENEW_TRIAL, [&self.model, &laptops], &trial)
+        let request = TrialRequest { trial, nodes: self.nodes.clone(), has_begun: self.has_begun };
+        admin::call(self.config, &RENEW_TRIAL, [&self.model, &laptops], &request)
     }
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         record: record.clone(),
         task: record.known_task(),
         vision: sees(&folder(config), record, || {
-            let entry = Endpoint::new(config).model_entry(record.name.as_str());
+            let entry = Endpoint::for_tools(config).model_entry(record.name.as_str());
             entry.ok()??.vision
         }),
         usable_context: status.model(record.name.as_str()).and_then(|model| model.usable_context),

@@ -1,8 +1,8 @@
-//! The header with which a request keeps to some kinds of machine.
+//! The headers with which a request keeps to some kinds of machine, or to some nodes.
 
 use axum::http::HeaderMap;
 use pomona_common::failure::InvalidCode;
-use pomona_common::{Failure, MachineRole, Pools};
+use pomona_common::{Failure, Hints, MachineRole, NodeId, Pools, limits};
 
 /// The kinds that both the key and the header allow.
 pub(crate) fn narrowed(of_key: Pools, headers: &HeaderMap) -> Result<Pools, Failure> {
@@ -18,6 +18,20 @@ pub(crate) fn narrowed(of_key: Pools, headers: &HeaderMap) -> Result<Pools, Fail
         return Err(invalid(format!("this API key is limited to these pools: {of_key}")));
     }
     Ok(Pools::only(roles))
+}
+
+/// The only nodes that may answer; empty without the header.
+pub(crate) fn named_nodes(headers: &HeaderMap) -> Result<Vec<NodeId>, Failure> {
+    let Some(header) = headers.get(Hints::NODES_HEADER) else {
+        return Ok(Vec::new());
+    };
+
+    let ids = String::from_utf8_lossy(header.as_bytes());
+    let nodes: Option<Vec<NodeId>> = ids.split(',').map(|id| id.trim().parse().ok()).collect();
+    nodes.filter(|nodes| nodes.len() <= limits::NODES).ok_or_else(|| {
+        let why = "must be whole ids of nodes with commas between them, as `pomona --json nodes` prints them";
+        Failure::invalid(Hints::NODES_HEADER, InvalidCode::InvalidValue, why)
+    })
 }
 
 #[cfg(test)]
@@ -37,5 +51,18 @@ mod tests {
             let pools = narrowed(Pools::only([MachineRole::Laptop, MachineRole::Rack]), &headers);
             assert_eq!(pools.ok().map(|pools| pools.to_string()).as_deref(), expected, "{header}");
         }
+    }
+
+    #[test]
+    fn nodes_header_takes_only_ids() {
+        let ids = [1, 2].map(NodeId::from_bits);
+        let parse = |header: &str| {
+            let header = (Hints::NODES_HEADER.parse().unwrap(), header.parse().unwrap());
+            named_nodes(&HeaderMap::from_iter([header])).ok()
+        };
+
+        assert_eq!(parse(&format!("{}, {}", ids[0], ids[1])), Some(ids.into()));
+        assert_eq!(["", "mini"].map(parse), [None, None]);
+        assert_eq!(named_nodes(&HeaderMap::new()), Ok(Vec::new()));
     }
 }

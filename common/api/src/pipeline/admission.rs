@@ -12,6 +12,7 @@ use tracing::Span;
 use tracing::field::display;
 
 use crate::access::Caller;
+use crate::access::pools::{named_nodes, narrowed};
 use crate::backend::naming::find_model;
 use crate::backend::{Backend, origin_of};
 use crate::http::error::Refusal;
@@ -56,13 +57,12 @@ pub(crate) async fn begin<B: Backend>(
     let mut request = fill::with_model(&**backend, caller, request).await?;
     let (model, (class, class_reason)) =
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
-    let pools = crate::access::pools::narrowed(caller.reach(), headers)?;
+    let (pools, only_nodes) = (narrowed(caller.reach(), headers)?, named_nodes(headers)?);
     let reservation = backend.access().begin(caller, &model.name)?;
-    let is_promised = is_promised(backend.slo(class), caller, &pools);
+    let is_promised = only_nodes.is_empty() && is_promised(backend.slo(class), caller, &pools);
     let note_refusal = |refusal: &Refusal| {
         if refusal.is_outage() && is_promised {
-            let (usage, class) = (backend.usage(), (class, class_reason));
-            usage.refused(id, caller.key(), &model.name, class, began.elapsed());
+            backend.usage().refused(id, caller.key(), &model.name, (class, class_reason), began.elapsed());
         }
     };
     let ingress_stats = backend.ingress_stats();
@@ -86,6 +86,7 @@ pub(crate) async fn begin<B: Backend>(
             caller,
             origin: origin_of(&**backend, caller),
             pools: pools.clone(),
+            only_nodes: &only_nodes,
             is_spilled: headers.contains_key(SPILLED_HEADER),
             longest: u32::MAX,
         };

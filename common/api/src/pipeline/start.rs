@@ -35,6 +35,7 @@ pub(super) struct Start<'a> {
     pub(super) caller: &'a Caller,
     pub(super) origin: Option<NodeId>,
     pub(super) pools: Pools,
+    pub(super) only_nodes: &'a [NodeId],
     pub(super) is_spilled: bool,
     /// Longest answer where the client names none.
     pub(super) longest: u32,
@@ -99,6 +100,8 @@ impl Start<'_> {
     fn check_clouds(&self, prompt: &ResolvedPrompt) -> Result<(), &'static str> {
         if self.is_spilled {
             Err("the request already spilled over from another cluster")
+        } else if !self.only_nodes.is_empty() {
+            Err("the request names its nodes")
         } else if self.caller.is_line() {
             // A cloud would bill every attempt of a line that runs again.
             Err("lines of a batch job stay in the cluster")
@@ -257,6 +260,7 @@ impl Start<'_> {
                 boundaries: prompt.boundaries.clone(),
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+                only_nodes: self.only_nodes.to_vec(),
                 origin: self.origin,
                 is_job_line: self.caller.is_line(),
                 ..Hints::default()

@@ -19,7 +19,10 @@ impl Cluster<'_> {
         if holders.iter().any(|id| state.rank_for(scope, *id, Audience::Team).is_some()) {
             return None;
         }
-        let detail = if holders.iter().any(|id| state.reaches(model, pools, *id)) {
+        let named = &request.hints.only_nodes;
+        let detail = if !named.is_empty() && !holders.iter().any(|id| named.contains(id)) {
+            "none of the nodes that this request names has it".to_owned()
+        } else if holders.iter().any(|id| state.reaches(model, pools, *id)) {
             format!("no target of {class} requests has it ({list}; see `pomona fallback show`)")
         } else if state.clouds.is_private(model) && !holders.is_empty() {
             "it is private, and the machines that have it are rented".to_owned()

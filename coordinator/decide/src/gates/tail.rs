@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pomona_common::machine::gate_counters::FirstToken;
 use pomona_common::quantile::nearest_rank;
-use pomona_common::{ModelName, Slo};
+use pomona_common::{Class, ModelName, Slo};
 
 /// Time for which answers count.
 pub(super) const ANSWER_WINDOW: Duration = Duration::from_secs(300);
@@ -16,11 +16,28 @@ const MAX_ANSWERS: usize = 1024;
 /// Uncached prompt tokens up to which prefill takes next to no time. Above, answers are of similar length when these
 /// are within a factor of two.
 const SHORT_PROMPT_TOKENS: u32 = 64;
+
+/// An answer that counts.
+#[derive(Debug, Clone)]
+struct Answer {
+    first: FirstToken,
+    best_prefill_ms: Option<u32>,
+    began: Duration,
+}
+
+impl Answer {
+    /// Time to first token as a share of the budget that reports judge by; 0 if there is none.
+    fn of_budget(&self, slo: &Slo) -> f32 {
+        let budget =
+            slo.measured_ttft_budget_ms(Class::Interactive, self.first.uncached, self.best_prefill_ms);
+        budget.map_or(0.0, |budget_ms| self.first.ttft_ms / budget_ms as f32)
+    }
+}
+
 /// The answers of one node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tail {
-    /// With when each began.
-    answers: VecDeque<(FirstToken, Duration)>,
+    answers: VecDeque<Answer>,
     /// The node's counter in its last report; `None` before the first one.
     counted: Option<u64>,
     /// Earlier answers do not count: a remedy was applied then.
@@ -33,6 +50,7 @@ impl Tail {
         &mut self,
         answers: u64,
         latest: &'a [FirstToken],
+        best_prefill_ms: &BTreeMap<u64, u32>,
         slo: &Slo,
         now: Duration,
     ) -> &'a [FirstToken] {
@@ -47,15 +65,18 @@ impl Tail {
         let new = usize::try_from(new).unwrap_or(usize::MAX).min(latest.len());
         let new = &latest[latest.len() - new..];
         // The age of answers in the first report is unknown.
-        for one in new.iter().filter(|_| !is_first) {
-            let began = now.saturating_sub(Duration::from_millis(one.took_ms.into()));
+        for (first, number) in new.iter().zip(answers - new.len() as u64..answers).filter(|_| !is_first) {
+            let answer = Answer {
+                first: first.clone(),
+                best_prefill_ms: best_prefill_ms.get(&(number + 1)).copied(),
+                began: now.saturating_sub(Duration::from_millis(first.took_ms.into())),
+            };
             // Answers that were given up within their budget tell nothing.
-            if began >= self.anew_since && !(one.given_up && of_budget(one, slo) <= 1.0) {
-                self.answers.push_back((one.clone(), began));
+            if answer.began >= self.anew_since && !(first.given_up && answer.of_budget(slo) <= 1.0) {
+                self.answers.push_back(answer);
             }
         }
-        let is_old = |began: Duration| now.saturating_sub(began) > ANSWER_WINDOW;
-        self.answers.retain(|(_, began)| !is_old(*began));
+        self.answers.retain(|answer| now.saturating_sub(answer.began) <= ANSWER_WINDOW);
         while self.answers.len() > MAX_ANSWERS {
             self.answers.pop_front();
         }
@@ -70,23 +91,24 @@ impl Tail {
 
     /// Drops the answers that began before `since`.
     pub(super) fn count_from(&mut self, since: Duration) {
-        self.answers.retain(|(_, began)| *began >= since);
+        self.answers.retain(|answer| answer.began >= since);
         self.anew_since = self.anew_since.max(since);
     }
 
     /// Whether an answer that began after `since` was over its budget.
     pub(super) fn has_late_answer(&self, since: Duration, slo: &Slo) -> bool {
-        self.answers.iter().any(|(one, began)| *began > since && of_budget(one, slo) > 1.0)
+        self.answers.iter().any(|answer| answer.began > since && answer.of_budget(slo) > 1.0)
     }
 
     /// The largest p95 over p50 among answers of one model to prompts of similar length, if that p95 is over budget; 0
     /// when there is none. `None` while too few answers are known since the last remedy.
     pub(super) fn measure(&self, slo: &Slo, now: Duration) -> Option<f32> {
         let mut alike: BTreeMap<(&ModelName, u32), Vec<(f32, f32)>> = BTreeMap::new();
-        for (one, _) in &self.answers {
+        for answer in &self.answers {
+            let one = &answer.first;
             let length = (one.uncached / SHORT_PROMPT_TOKENS).checked_ilog2().map_or(0, |log| log + 1);
             let bucket = alike.entry((&one.model, length)).or_default();
-            bucket.push((one.ttft_ms, of_budget(one, slo)));
+            bucket.push((one.ttft_ms, answer.of_budget(slo)));
         }
         let sampled = alike.values().filter(|bucket| bucket.len() >= MIN_ANSWERS);
         let mut tails = sampled
@@ -106,12 +128,6 @@ impl Tail {
     }
 }
 
-/// Time to first token as a share of the promised one; 0 if none is promised.
-fn of_budget(one: &FirstToken, slo: &Slo) -> f32 {
-    let budget = slo.ttft_budget_ms(one.uncached);
-    budget.map_or(0.0, |budget_ms| one.ttft_ms / budget_ms as f32)
-}
-
 /// The median and the 95th percentile, by nearest rank.
 fn quantiles(values: impl Iterator<Item = f32>) -> [f32; 2] {
     let mut samples: Vec<f64> = values.map(f64::from).collect();
@@ -120,8 +136,6 @@ fn quantiles(values: impl Iterator<Item = f32>) -> [f32; 2] {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::Class;
-
     use super::*;
 
     const SLO: Slo = Slo::of(Class::Interactive);
@@ -136,7 +150,7 @@ mod tests {
                 took_ms: 0,
                 given_up: false,
             };
-            tail.take(*counted, &[one], &SLO, now);
+            tail.take(*counted, &[one], &BTreeMap::new(), &SLO, now);
         }
     }
 
@@ -146,7 +160,7 @@ mod tests {
         let start = s(1000);
         let new = || {
             let mut tail = Tail::default();
-            tail.take(7, &[], &SLO, start);
+            tail.take(7, &[], &BTreeMap::new(), &SLO, start);
             (tail, 7)
         };
         // Long prompts take longer, which is no tail.
@@ -182,7 +196,7 @@ mod tests {
         assert_eq!(tail.measure(&SLO, start + s(1)), None);
         report_answers(&mut tail, &slow[..1], &mut counted, start + s(2));
         assert_eq!(tail.measure(&SLO, start + s(2)), Some(10.0));
-        tail.take(counted, &[], &SLO, start + s(400));
+        tail.take(counted, &[], &BTreeMap::new(), &SLO, start + s(400));
         assert_eq!(tail.measure(&SLO, start + s(400)), Some(0.0));
     }
 
@@ -196,8 +210,8 @@ mod tests {
             took_ms: 0,
             given_up: true,
         };
-        tail.take(0, &[], &SLO, Duration::ZERO);
-        tail.take(2, &[one(100.0), one(5000.0)], &SLO, Duration::ZERO);
+        tail.take(0, &[], &BTreeMap::new(), &SLO, Duration::ZERO);
+        tail.take(2, &[one(100.0), one(5000.0)], &BTreeMap::new(), &SLO, Duration::ZERO);
         assert_eq!(tail.answers.len(), 1);
     }
 
@@ -213,8 +227,26 @@ mod tests {
         };
         let latest = vec![one; 5];
         for (answers, known) in [(5, 0), (5, 0), (7, 2), (7, 2), (100, 7), (3, 10)] {
-            tail.take(answers, &latest, &SLO, Duration::ZERO);
+            tail.take(answers, &latest, &BTreeMap::new(), &SLO, Duration::ZERO);
             assert_eq!(tail.answers.len(), known, "{answers}");
         }
+    }
+
+    #[test]
+    fn budget_follows_the_machines_best_prefill_as_in_reports() -> Result<(), pomona_common::id::IdError> {
+        let usual =
+            FirstToken { model: "m".parse()?, uncached: 600, ttft_ms: 1000.0, took_ms: 0, given_up: false };
+        // The same number of tokens, at the end of a long conversation.
+        let deep = FirstToken { ttft_ms: 9000.0, ..usual.clone() };
+        let latest = [vec![usual; 18], vec![deep; 2]].concat();
+
+        for (deep_best_ms, expected) in [(8000, 0.0), (1000, 9.0)] {
+            let best_ms = |number| (number, if number > 25 { deep_best_ms } else { 1000 });
+            let mut tail = Tail::default();
+            tail.take(7, &[], &BTreeMap::new(), &SLO, Duration::ZERO);
+            tail.take(27, &latest, &(8..=27).map(best_ms).collect(), &SLO, Duration::ZERO);
+            assert_eq!(tail.measure(&SLO, Duration::ZERO), Some(expected));
+        }
+        Ok(())
     }
 }

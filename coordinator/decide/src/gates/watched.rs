@@ -124,8 +124,9 @@ impl GateTracker {
         let stage = observation.state.gates.stage(observation.id, &(Gate::Swap, None));
         self.swap.take(node, stage, self.batch_at, now);
         if let Some(gate_counters) = &node.gate_counters {
-            let slo = observation.slo();
-            for one in self.tail.take(gate_counters.answers, &gate_counters.first_tokens, &slo, now) {
+            let (slo, best_ms) = (observation.slo(), &node.facts.best_prefill_ms);
+            for one in self.tail.take(gate_counters.answers, &gate_counters.first_tokens, best_ms, &slo, now)
+            {
                 if observation.state.catalogue.contains_key(&one.model) {
                     self.personal.insert(one.model.clone(), now);
                 }

@@ -30,6 +30,10 @@ fn render(call: &Call, state: &ClusterState, id: BatchId, job: &JobRecord) -> Va
     let base_url = if is_sdk { "" } else { call.base_url.as_str() };
     let mut object = objects::job(id, job, base_url, objects::details(state, job, waiting.as_deref()));
     call.service.blobs.copies_of_job(state, job).add_to(&mut object);
+    if !job.status.has_ended() {
+        object["pomona"]["eligible_nodes"] =
+            serde_json::json!(waiting::eligible_nodes(&call.service.backend, state, job));
+    }
     object
 }
 

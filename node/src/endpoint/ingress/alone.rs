@@ -39,7 +39,7 @@ impl Ingress {
         let is_teams = self.keys.role() != Some(MachineRole::Rented) && !self.coordinators.is_revoked();
         let is_target = self.list(request.class).local().is_some()
             && self.keys.is_in(&request.pools)
-            && !request.hints.excluded.contains(&self.id);
+            && request.hints.allow(self.id);
         !is_wanted
             && !is_draining
             && is_teams

@@ -137,8 +137,8 @@ impl Selection<'_> {
             self.refusals.note_search(seek);
             return false;
         }
-        // A coordinator before 0.4.0 is not told where the request has failed.
-        if self.request.hints.excluded.contains(&node) {
+        // An older coordinator ignores the hints.
+        if !self.request.hints.allow(node) {
             return false;
         }
         // During a warm-up the answer stays where it is.

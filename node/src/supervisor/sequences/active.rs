@@ -46,6 +46,8 @@ pub(super) struct Active {
     submitted: Option<Instant>,
     /// The latest progress of its prefill, and when that came.
     prefill: Option<(PrefillProgress, Instant)>,
+    /// The time of its prefill at the engine's best speed, once the engine has named it.
+    pub(super) best_prefill_ms: Option<u32>,
     /// `None` while it holds no slot.
     slot: Option<MeteredSlot>,
     watcher: AbortHandle,
@@ -79,6 +81,7 @@ impl Active {
             told_behind: None,
             submitted: None,
             prefill: None,
+            best_prefill_ms: None,
             slot: None,
             watcher,
         }
@@ -257,8 +260,9 @@ impl Active {
         if let Some(slot) = &self.slot {
             slot.note_work();
         }
-        if let GenerationEvent::Prefill { progress, .. } = event {
+        if let GenerationEvent::Prefill { progress, best_ms } = event {
             self.prefill = Some((progress, Instant::now()));
+            self.best_prefill_ms = self.best_prefill_ms.max(best_ms);
         }
         if self.skips(&event) {
             return Delivery::Continues;

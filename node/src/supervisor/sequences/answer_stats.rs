@@ -1,6 +1,6 @@
 //! The speed of this node's interactive answers, for the gates.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pomona_common::machine::gate_counters::FirstToken;
@@ -14,6 +14,8 @@ pub(super) struct AnswerStats {
     ended: u64,
     /// The latest of them, the newest last.
     first_tokens: VecDeque<FirstToken>,
+    /// Of those answers, by their numbers.
+    best_prefill_ms: BTreeMap<u64, u32>,
     /// Answers whose speed could be compared with their service level.
     measured: u64,
     slow: u64,
@@ -21,7 +23,13 @@ pub(super) struct AnswerStats {
 
 impl AnswerStats {
     /// Counts a finished answer. Interactive ones are compared with their service level.
-    pub(super) fn note_answer(&mut self, request: &Request, accounting: &Accounting, slo: &Slo) {
+    pub(super) fn note_answer(
+        &mut self,
+        request: &Request,
+        accounting: &Accounting,
+        slo: &Slo,
+        best_prefill_ms: Option<u32>,
+    ) {
         if !is_judged(request) {
             return;
         }
@@ -35,23 +43,29 @@ impl AnswerStats {
         // The gate would take a tower's time for a slow prefill.
         if accounting.completion_tokens > 0 && !request.computes_images(accounting.cached_tokens) {
             let ttft_ms = accounting.queue_ms + accounting.prefill_ms;
-            self.note_first_token(FirstToken {
+            let first = FirstToken {
                 model: request.model.clone(),
                 uncached: accounting.prompt_tokens.saturating_sub(accounting.cached_tokens),
                 ttft_ms: ttft_ms as f32,
                 took_ms: (ttft_ms + accounting.decode_ms) as u32,
                 given_up: false,
-            });
+            };
+            self.note_first_token(first, best_prefill_ms);
         }
     }
 
     /// Records a client that gave up before the first token, as editors do: the slowest case of all.
-    pub(super) fn note_given_up(&mut self, request: &Request, waited: Duration) {
+    pub(super) fn note_given_up(
+        &mut self,
+        request: &Request,
+        waited: Duration,
+        best_prefill_ms: Option<u32>,
+    ) {
         if !is_judged(request) {
             return;
         }
         let waited_ms = waited.as_secs_f32() * 1e3;
-        self.note_first_token(FirstToken {
+        let first = FirstToken {
             model: request.model.clone(),
             uncached: match request.task.text() {
                 Some(text) => text.prompt_tokens,
@@ -60,21 +74,25 @@ impl AnswerStats {
             ttft_ms: waited_ms,
             took_ms: waited_ms as u32,
             given_up: true,
-        });
+        };
+        self.note_first_token(first, best_prefill_ms);
     }
 
     pub(super) fn describe(&self, view: &mut EngineView) {
         view.answers = self.ended;
         view.first_tokens.clone_from(&self.first_tokens);
+        view.best_prefill_ms.clone_from(&self.best_prefill_ms);
         view.speeds.answers = self.measured;
         view.speeds.slow = self.slow;
     }
 
-    fn note_first_token(&mut self, first: FirstToken) {
+    fn note_first_token(&mut self, first: FirstToken, best_prefill_ms: Option<u32>) {
         self.ended += 1;
         self.first_tokens.push_back(first);
+        self.best_prefill_ms.extend(best_prefill_ms.map(|best_ms| (self.ended, best_ms)));
         if self.first_tokens.len() > limits::FIRST_TOKENS {
             self.first_tokens.pop_front();
+            self.best_prefill_ms.remove(&(self.ended - limits::FIRST_TOKENS as u64));
         }
     }
 }
@@ -103,8 +121,20 @@ mod tests {
                 completion_tokens: 1,
                 ..Accounting::default()
             };
-            stats.note_answer(&request, &accounting, &slo);
+            stats.note_answer(&request, &accounting, &slo, None);
             assert_eq!(stats.first_tokens.len(), judged);
         }
+    }
+
+    #[test]
+    fn best_prefills_are_kept_by_number_for_the_reported_answers() {
+        let (mut stats, request) = (AnswerStats::default(), Request::new("m".parse().unwrap()));
+        let answers = limits::FIRST_TOKENS as u32 + 3;
+        for number in 1..=answers {
+            stats.note_given_up(&request, Duration::ZERO, Some(10 * number));
+        }
+
+        let expected = (4..=answers).map(|number| (u64::from(number), 10 * number));
+        assert_eq!(stats.best_prefill_ms, expected.collect());
     }
 }

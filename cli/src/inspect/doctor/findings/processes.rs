@@ -1,7 +1,7 @@
 //! Findings about what runs on this machine, and about the states of the cluster's nodes.
 
 use pomona_admin::attention::cluster::{CONFIRM_REMOVAL, own_removal};
-use pomona_admin::attention::machines::of_state;
+use pomona_admin::attention::machines::{of_gates, of_state};
 use pomona_admin::node_state::engine_crashes;
 use pomona_admin::shell_word;
 use pomona_admin::status::NodeStatus;
@@ -99,15 +99,16 @@ pub(super) fn crashing_engine(facts: &Facts) -> Option<Finding> {
     ))
 }
 
-/// The states that need attention. Those of other nodes do not make this machine broken.
+/// The states and gates that need attention. Neither makes this machine broken.
 pub(super) fn node_states(facts: &Facts) -> Vec<Finding> {
     let is_own = |node: &NodeStatus| facts.own.as_ref().is_some_and(|own| own.id == node.id);
     let current = facts.status.iter().flatten().filter(|status| !status.is_of_removed_coordinator());
     let listed = current.flat_map(|status| &status.nodes);
+    let gates = listed.clone().flat_map(of_gates);
     let others = listed.filter(|node| !is_own(node));
     let has_verdict = stopped(facts).is_some() || crashing_engine(facts).is_some();
     let own = facts.own.iter().filter(|_| !has_verdict);
-    let items = own.chain(others).filter_map(of_state);
+    let items = own.chain(others).filter_map(of_state).chain(gates);
     Vec::from_iter(items.map(|item| finding(Level::Warning, NODE, item.problem, item.remedy)))
 }
 

@@ -31,7 +31,7 @@ export function today(nowS) {
       barChart("Tokens in 15 minutes", series(bucketTokens), { ...span, format: compact }),
     ],
     [
-      stat("Time to first token", latency(total.ttft_p50_ms), `median; p95 ${latency(total.ttft_p95_ms)}`),
+      stat("Time to first token", latency(total.ttft_p50_ms), `interactive, median; p95 ${latency(total.ttft_p95_ms)}`),
       lineChart("Median time to first token", series((bucket) => bucket.ttft_p50_ms, STEP_S / 2), {
         ...span,
         format: latency,

@@ -1,4 +1,4 @@
-//! Says why a saved setting does not act on this machine, and what does.
+//! Says why a setting does not act on this machine, and what does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,10 +75,13 @@ impl MachineFacts {
 
 /// `config` has the saved value of `key`.
 pub(super) fn note(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
-    let why = of_other_machine(key, machine)
+    Some(format!("{key} does not take effect as set: {}.", reason(key, config, machine)?))
+}
+
+pub(super) fn reason(key: &str, config: &Config, machine: &MachineFacts) -> Option<String> {
+    of_other_machine(key, machine)
         .or_else(|| of_cluster(key, config, machine))
-        .or_else(|| of_other_setting(key, config, machine))?;
-    Some(format!("{key} does not take effect as set: {why}."))
+        .or_else(|| of_other_setting(key, config, machine))
 }
 
 fn of_other_machine(key: &str, machine: &MachineFacts) -> Option<String> {
