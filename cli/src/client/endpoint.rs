@@ -123,6 +123,11 @@ impl Endpoint {
 
     /// As [`Self::for_tools`]. Without a key that only the node needs, a chat goes to the coordinator, as up to 0.6.0.
     pub(crate) fn for_chat(config: &Config) -> Self {
+        // The configured address may lead to a coordinator that this state folder does not know, as a tunnel does.
+        if !Part::ALL.into_iter().any(|part| Machine::of(config).runs(part)) {
+            return Self::of_cluster(config);
+        }
+
         let own = Self::for_tools(config);
         let is_open = |part| Machine::of(config).runs(part) && !needs_key(config, part);
         if own.key.is_some() || is_open(own.server) || !is_open(Part::Coordinator) {

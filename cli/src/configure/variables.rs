@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn an_unknown_variable_gets_the_nearest_name() {
-        let file = "[cloud.sky]\nurl = 'https://sky.example/v1'\nkey_env = 'POMONA_SKY_KEY'";
+        let file = "[cloud.sky]\nurl = 'https://sky.example/v1'\nkey_env = 'POMONA_SKY_KEY'\n\
+                    models.m = { name = 'm', input = 1, output = 2 }";
         let config = Config::inspect(file, &Variables::new()).0;
         for (name, expected) in [
             ("MLX_BATCH_WINDOW_MS", "did you mean MLX_BATCH_BATCH_WINDOW_MS?"),

@@ -36,6 +36,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Print the certificate that clients must trust", "pomona tls root"),
     ("Measure the largest chat model on this machine", "pomona bench"),
     ("Compare it with Ollama", "pomona bench --against http://127.0.0.1:11434/v1 --against-model NAME"),
+    ("Try a batch window, and keep it only if all budgets hold", "pomona accept --node mini batch.window_ms=200"),
     ("Explain in full where this machine's requests run", "pomona why --all"),
     ("Check this machine", "pomona doctor"),
     ("Follow this machine's log", "pomona logs --follow"),
@@ -117,7 +118,7 @@ mod tests {
     #[test]
     fn every_example_parses_and_stands_in_the_help_of_its_command() {
         let root = full_command();
-        let means_nothing_to_a_shell = |sign: char| sign.is_ascii_alphanumeric() || " -./:@".contains(sign);
+        let means_nothing_to_a_shell = |sign: char| sign.is_ascii_alphanumeric() || " -./:@=_".contains(sign);
         for &(_, line) in EXAMPLES {
             assert!(line.chars().all(means_nothing_to_a_shell), "{line}");
             let parsed = try_parse(&Vec::from_iter(line.split(' ').map(OsString::from)));
