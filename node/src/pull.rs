@@ -34,6 +34,7 @@ use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::CANNOT_LOAD;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::gguf::Gguf;
+use pomona_store::text::tokenizer_subfiles;
 use pomona_store::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
     normalize_encoder,
@@ -287,6 +288,7 @@ impl Puller {
         let mut files: Vec<String> =
             names.chain(subfiles).filter(|name| wanted(name) && !is_leftover(name)).collect();
         files.extend(tower::published(|path| folder.join(path).is_file()).map(str::to_owned));
+        files.extend(tokenizer_subfiles(|path| folder.join(path).is_file()).into_iter().map(str::to_owned));
         let named = files.iter().map(|file| (folder.join(file), stored_name(file)));
         let head = mtp_head::in_folder(folder, &model).map(|file| (file, mtp::FILE));
         let copies: Vec<_> = named.chain(head).collect();
@@ -344,7 +346,8 @@ impl Puller {
         cancel: Option<&CancellationToken>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        let total = self.check(&staging.path)?.weight_bytes();
+        let folder = self.check(&staging.path)?;
+        let total = folder.weight_bytes() + folder.table_bytes();
         let pulled =
             record::write_version(&staging.path, name.clone(), None, &mut checking(total, progress))?;
         // Conversion and digests take minutes, in which the model may have been removed.

@@ -5,6 +5,7 @@ mod encoders;
 mod folders;
 mod mock;
 mod mtp_heads;
+mod ngram_tables;
 mod ranges;
 mod towers;
 mod weights;

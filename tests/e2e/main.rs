@@ -70,6 +70,7 @@ mod power_cut;
 mod protocols;
 mod pulls;
 mod qwen3_reranker;
+mod qwen4;
 mod real_models;
 mod remedies;
 mod rendezvous;

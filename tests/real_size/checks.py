@@ -13,6 +13,7 @@ import drafts
 import loads
 import manual
 import pipeline
+import qwen4
 import work
 from node import Product
 from simulator import Mac
@@ -36,7 +37,7 @@ TIGHTEST_MACS = [
     SMALLEST_RECOMMENDATION,
 ]
 # The modelled tables follow every change of the engine, so a difference from the manual is no failure.
-MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS, manual.BATCHES)
+MODELLED_TABLES = (manual.SPEEDS, manual.COUNTS, manual.DRAFTS, manual.BATCHES, manual.QWEN4)
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ class Plan:
         self._tables = {table: table.rows() for table in (manual.CONTEXTS, *MODELLED_TABLES)}
 
     def checks(self) -> list[Check]:
-        modelled = [*self._comparisons(), *self._rounds(), *self._batches()]
+        modelled = [*self._comparisons(), *self._rounds(), *self._batches(), *self._qwen4()]
         return [*self._cases(), *modelled, *self._contexts(), *self._recommendations()]
 
     def print_tables(self) -> None:
@@ -98,6 +99,8 @@ class Plan:
             case("batches: one row's draw", batches.one_row_leaves_the_others_draws_on_the_device),
             case("batches: states of waiting rows", batches.no_step_copies_the_states_of_waiting_rows),
             case("batches: an editor's steps", batches.an_editors_steps_have_ten_batch_rows),
+            case("Qwen 4: 80,000 tokens on 32 GB", qwen4.serves_a_long_prompt_without_holding_its_table),
+            case("Qwen 4: a step's reads", qwen4.decoding_reads_only_selected_keys_and_the_index),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),
             case("weights counted once on 32 GB", cases.weights_are_counted_once, 32, 100_000),
             case("EmbeddingGemma on M5", cases.embedding_gemma_embeds_on_m5),
@@ -144,6 +147,10 @@ class Plan:
         row[3:] = found.cells()
         assert found.ratio >= load.min_ratio, manual.format_row(row)
         return manual.format_row(row)
+
+    def _qwen4(self) -> list[Check]:
+        rows = self._tables[manual.QWEN4] if self._is_long else []
+        return [Check(f"modelled: Qwen 4 at {row[1]}", partial(qwen4.modelled_row, self._product, row)) for row in rows]
 
     def _contexts(self) -> list[Check]:
         return [

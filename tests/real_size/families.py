@@ -8,6 +8,7 @@ from tensors import Tensors
 Config = dict[str, Any]
 TWO_NORMS = ("input_layernorm", "post_attention_layernorm")
 FOUR_NORMS = (*TWO_NORMS, "pre_feedforward_layernorm", "post_feedforward_layernorm")
+TABLE_SHARDS = 512
 
 
 def ends(tensors: Tensors, config: Config, embedding: str = "model.embed_tokens", norm: str = "model.norm") -> None:
@@ -99,8 +100,12 @@ def delta_rule(tensors: Tensors, config: Config, name: str) -> None:
 
 
 def qwen3_5_layer(tensors: Tensors, config: Config, layer: str, *, attends: bool) -> None:
+    tensors.norms(layer, config["hidden_size"], *TWO_NORMS)
+    qwen3_5_blocks(tensors, config, layer, attends=attends)
+
+
+def qwen3_5_blocks(tensors: Tensors, config: Config, layer: str, *, attends: bool) -> None:
     hidden = config["hidden_size"]
-    tensors.norms(layer, hidden, *TWO_NORMS)
     if attends:
         normed_attention(tensors, config, layer, gated=True)
     else:
@@ -117,6 +122,55 @@ def qwen3_5(tensors: Tensors, config: Config) -> None:
     ends(tensors, config)
     for index, layer in layers(config):
         qwen3_5_layer(tensors, config, layer, attends=(index + 1) % config["full_attention_interval"] == 0)
+
+
+def stream_gates(tensors: Tensors, config: Config, name: str) -> None:
+    width = config["hc_count"] * config["hidden_size"]
+    tensors.linear(f"{name}.input_mix_weight_down", config["hc_lowrank"], width)
+    tensors.linear(f"{name}.input_mix_weight_up", width, config["hc_lowrank"])
+    tensors.norms(name, width, "hc_norm")
+
+
+def qwen4(tensors: Tensors, config: Config) -> None:
+    """Without the table, which `ngram_table` has."""
+    hidden, width = config["hidden_size"], config["hc_count"] * config["hidden_size"]
+    for name in ("model.embed_tokens", "lm_head"):
+        tensors.linear(name, config["vocab_size"], hidden)
+    stream_gates(tensors, config, "model.hyper_connection_mixer")
+
+    for index, layer in layers(config):
+        attends = (index + 1) % config["full_attention_interval"] == 0
+        qwen3_5_blocks(tensors, config, layer, attends=attends)
+        for block in ("attn", "mlp"):
+            stream_gates(tensors, config, f"{layer}.{block}_hyper_connection")
+            tensors.linear(f"{layer}.{block}_hyper_connection.block_inject_weight", config["hc_count"], width)
+        if attends:
+            indexer, dim = f"{layer}.self_attn.indexer", config["indexer_head_dim"]
+            tensors.linear(f"{indexer}.index_qk_proj", (config["indexer_n_heads"] + 1) * dim, hidden)
+            tensors.norms(indexer, dim, "q_layernorm", "k_layernorm")
+        if index + 1 in config["ple_layer_ids"]:
+            tensors.linear(f"{layer}.ple.key_proj", width, config["ple_embed_dim"])
+            tensors.linear(f"{layer}.ple.value_proj", hidden, config["ple_embed_dim"])
+            tensors.norms(f"{layer}.ple", width, "norm_key", "norm_query", "norm_conv")
+            tensors.plain(f"{layer}.ple.conv1d.weight", width, config["ple_conv_kernel_size"], 1)
+
+
+def ngram_table(config: Config) -> Tensors:
+    """Its rows have groups of 32 numbers. The hash's constants are made up."""
+    tensors, path = Tensors(group_size=32), f"model.layers.{config['ple_layer_ids'][0] - 1}.ple.ple_embedding"
+    heads, rows = (config["ngram_size"] - 1) * config["heads_per_ngram"], config["ngram_vocab_size_base"]
+    sizes = [rows - 1 - 2 * head for head in range(heads)]
+    sizes[-1] += heads * rows - sum(sizes)
+    tensors.integers = {
+        f"{path}.layer_multipliers": [23_703_573_157_769, 20_109_073_645_365, 8_052_911_324_071],
+        f"{path}.ngram_heads_vocab_sizes": sizes,
+        f"{path}.ngram_heads_offsets": [sum(sizes[:head]) for head in range(heads)],
+    }
+
+    for shard in range(TABLE_SHARDS):
+        name = f"{path}.ngram_embedding.shards.{shard}"
+        tensors.linear(name, heads * rows // TABLE_SHARDS, config["ple_embed_dim"] // heads)
+    return tensors
 
 
 def mtp_head(config: Config) -> Tensors:
@@ -310,4 +364,5 @@ FAMILIES: dict[str, Callable[[Tensors, Config], None]] = {
     "qwen3_5": qwen3_5,
     "qwen3_5_moe": qwen3_5,
     "qwen3_moe": qwen3_moe,
+    "qwen4_moe": qwen4,
 }

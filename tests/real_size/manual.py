@@ -44,6 +44,7 @@ CONTEXT_MACS = [Mac("M4 Pro", *memory) for memory in ((16, 9), (24, 9), (32, 8),
 COUNTS = Table("real-size.md", "| model | Mac | context | chunk |")
 SPEEDS = Table("real-size.md", "| model | Mac | context | modelled prefill")
 DRAFTS = Table("real-size.md", "| model | Mac | drafts |")
+QWEN4 = Table("real-size.md", "| Mac | context | Qwen 4's prefill |")
 BATCHES = Table("real-size.md", "| model | Mac | load |")
 
 

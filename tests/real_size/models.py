@@ -5,7 +5,7 @@ import tomllib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from families import FAMILIES, Config, embedding_gemma, mtp_head
+from families import FAMILIES, Config, embedding_gemma, mtp_head, ngram_table
 from tensors import Tensors
 
 SHAPES: dict[str, Config] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text())
@@ -30,6 +30,7 @@ class Model:
     head: Tensors | None = None
     kv_bits: int = 16
     sampling: dict[str, float] = field(default_factory=dict)
+    table: Tensors | None = None
 
     def without_head(self) -> "Model":
         return replace(self, head=None)
@@ -39,7 +40,11 @@ class Model:
         (folder / "config.json").write_text(json.dumps(self.config))
         if self.sampling:
             (folder / "generation_config.json").write_text(json.dumps({"do_sample": True} | self.sampling))
-        self.tensors.write_sparse(folder / "model.safetensors")
+        if self.table:
+            self.tensors.write_sparse(folder / "model-00001-of-00002.safetensors")
+            self.table.write_sparse(folder / "model-00002-of-00002.safetensors")
+        else:
+            self.tensors.write_sparse(folder / "model.safetensors")
         if self.head:
             self.head.write_sparse(folder / "mtp.safetensors")
         write_tokenizer(folder)
@@ -66,7 +71,12 @@ def of_shape(shape: Config) -> Model:
     FAMILIES[config["model_type"]](tensors, config)
     config["quantization"] = {"bits": tensors.bits, "group_size": tensors.group_size}
     head = mtp_head(config) if config["model_type"].startswith("qwen3_5") else None
-    return Model(config, tensors, head, sampling=shape.get("sampling", {}))
+
+    table = ngram_table(config) if "ple_layer_ids" in config else None
+    if table:
+        shards = (name.removesuffix(".weight") for name in table.entries if name.endswith(".weight"))
+        config["quantization"] |= {shard: {"bits": table.bits, "group_size": table.group_size} for shard in shards}
+    return Model(config, tensors, head, sampling=shape.get("sampling", {}), table=table)
 
 
 def bonsai() -> Model:

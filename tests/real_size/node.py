@@ -154,11 +154,15 @@ class Node:
         finally:
             self._process.kill()
 
+    def engine_pid(self) -> int:
+        assert self._process, "the node has not started"
+        (engine,) = (child for child in children_of(self._process.pid) if is_engine(child))
+        return engine
+
     @contextlib.contextmanager
     def engine_held(self) -> Iterator[None]:
         """Stops the engine meanwhile. Its clock runs fast, so requests that are sent together would arrive far apart."""
-        assert self._process, "the node has not started"
-        (engine,) = (child for child in children_of(self._process.pid) if is_engine(child))
+        engine = self.engine_pid()
         os.kill(engine, signal.SIGSTOP)
         try:
             yield

@@ -70,6 +70,7 @@ class Evaluation:
     tiled_flops: float
     counted_values: int
     copied_bytes: int
+    moved_bytes: int
     seconds: float
     # Whether the host had waited for all earlier work, so that the GPU idled while this was built.
     starts_idle: bool
@@ -121,6 +122,10 @@ def seconds(evaluations: list[Evaluation]) -> float:
 
 def launches(evaluations: list[Evaluation]) -> int:
     return sum(evaluation.launches for evaluation in evaluations)
+
+
+def moved_bytes(evaluations: list[Evaluation]) -> int:
+    return sum(evaluation.moved_bytes + 2 * evaluation.copied_bytes for evaluation in evaluations)
 
 
 def sorted_values(evaluations: list[Evaluation]) -> int:

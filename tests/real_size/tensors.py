@@ -6,7 +6,7 @@ import struct
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ELEMENT_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "U32": 4}
+ELEMENT_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "U32": 4, "I64": 8}
 
 
 @dataclass
@@ -16,6 +16,8 @@ class Tensors:
     float_type: str = "BF16"
     entries: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
     parameters: int = 0
+    # Vectors whose numbers the file has. They come first.
+    integers: dict[str, list[int]] = field(default_factory=dict)
 
     def plain(self, name: str, *shape: int) -> None:
         self.entries[name] = (self.float_type, shape)
@@ -47,10 +49,13 @@ class Tensors:
         """Writes the header, and leaves a hole for the numbers."""
         header: dict[str, object] = {"__metadata__": {"format": "mlx"}}
         end = 0
-        for name, (dtype, shape) in self.entries.items():
+        vectors = {name: ("I64", (len(numbers),)) for name, numbers in self.integers.items()}
+        for name, (dtype, shape) in (vectors | self.entries).items():
             start, end = end, end + ELEMENT_BYTES[dtype] * math.prod(shape)
             header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
         text = json.dumps(header).encode()
         with path.open("wb") as file:
             file.write(struct.pack("<Q", len(text)) + text)
             file.truncate(file.tell() + end)
+            for numbers in self.integers.values():
+                file.write(struct.pack(f"<{len(numbers)}q", *numbers))

@@ -6,7 +6,8 @@
 //!
 //! Shapes were compared with copies of the makers' configurations, or of a model of the same shape, chiefly in the
 //! repositories `ai-dynamo/aiconfigurator`, `AI-Hypercomputer/maxtext`, `THUDM/slime` and `Lightning-AI/litgpt`. The
-//! recurrent layers of Qwen3.5-4B and the reranker's input limit had no such source.
+//! recurrent layers of Qwen3.5-4B and the reranker's input limit had no such source. Qwen 4's sizes are inferred from
+//! other programs' notes on its files.
 
 use pomona_store::DecoderConfig;
 
@@ -80,7 +81,7 @@ macro_rules! with_delta_layers {
 }
 
 /// Advised models come first, with the best of them at the top.
-pub(crate) static BUILT_IN: [BuiltIn; 16] = [
+pub(crate) static BUILT_IN: [BuiltIn; 17] = [
     BuiltIn {
         name: "mlx-community/Qwen3.8-27B-4bit",
         summary: "The largest dense Qwen: the first choice where it is fast enough",
@@ -142,6 +143,20 @@ pub(crate) static BUILT_IN: [BuiltIn; 16] = [
             4_200,
             3_600,
         ),
+    },
+    BuiltIn {
+        name: "mlx-community/Qwen4-35B-A3B-4bit",
+        summary: "The newest Qwen, with 13 GB that stay on the SSD; its sizes are inferred",
+        purposes: &[Chat, Agents],
+        download_bytes: 33_400_000_000,
+        layout: Layout::Decoder(with_delta_layers!(
+            r#""model_type":"qwen4_moe_text","hidden_size":2048,"num_hidden_layers":40,
+                "num_attention_heads":16,"num_key_value_heads":2,"linear_num_value_heads":32,
+                "num_experts":256,"num_experts_per_tok":8,"moe_intermediate_size":512,
+                "shared_expert_intermediate_size":512,"vocab_size":248320,"tie_word_embeddings":false,
+                "hc_lowrank":256,"indexer_head_dim":128,"ple_layer_ids":[2],"ple_embed_dim":2560,
+                "ngram_vocab_size_base":8000000,"eos_token_id":248044,"quantization":{"bits":4,"group_size":32}"#
+        )),
     },
     BuiltIn {
         name: "mlx-community/Qwen3-Coder-Next-4bit",

@@ -106,7 +106,7 @@ pub(crate) struct Fit {
 /// Returns `None` if placement or the engine would refuse the model.
 pub(crate) fn fit(shape: &Shape, hardware: Hardware) -> Option<Fit> {
     let (placed, loaded) = match hardware.gpu {
-        Some(_) => (shape.download_bytes, shape.weight_bytes),
+        Some(_) => (shape.download_bytes - shape.table_bytes, shape.weight_bytes),
         None => (shape.dequantized_bytes, shape.dequantized_bytes),
     };
     if !hardware.model_memory().fits(placed) {

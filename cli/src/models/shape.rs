@@ -13,8 +13,10 @@ const MAX_TOKEN_BYTES: u64 = 1 << 28;
 /// Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Shape {
-    /// Its files, for which placement reserves memory.
+    /// Its files, for which placement reserves memory, apart from `table_bytes`.
     pub(crate) download_bytes: u64,
+    /// The part of its files that stays on disk.
+    pub(crate) table_bytes: u64,
     /// The weights that a GPU loads.
     pub(crate) weight_bytes: u64,
     /// The weights in f32, as a CPU holds them.
@@ -42,6 +44,7 @@ impl Shape {
     pub(crate) fn of_size(bytes: u64) -> Self {
         Self {
             download_bytes: bytes,
+            table_bytes: 0,
             weight_bytes: bytes,
             dequantized_bytes: bytes,
             trained_tokens: None,
@@ -53,10 +56,15 @@ impl Shape {
         Self { decoding: None, ..Self::of_decoder(config, bytes) }
     }
 
-    pub(crate) fn of_decoder(config: &DecoderConfig, bytes: u64) -> Self {
+    pub(crate) fn of_decoder(config: &DecoderConfig, download_bytes: u64) -> Self {
+        // An estimate beyond the files' size is wrong.
+        let table_bytes =
+            Some(config.estimated_table_bytes()).filter(|table| *table < download_bytes).unwrap_or(0);
+        let bytes = download_bytes - table_bytes;
+
         let (mut stored, mut active) = (0.0, 0.0);
         for layer in 0..config.num_hidden_layers {
-            let mixer = mixer_parameters(config, layer);
+            let mixer = mixer_parameters(config, layer) + stream_parameters(config);
             let (stored_mlp, active_mlp) = mlp_parameters(config, layer);
             stored += mixer + stored_mlp;
             active += mixer + active_mlp;
@@ -65,6 +73,8 @@ impl Shape {
         let tables = if config.tie_word_embeddings == Some(false) { 2.0 } else { 1.0 };
         stored += tables * embedding;
         Self {
+            download_bytes,
+            table_bytes,
             dequantized_bytes: bytes.max((stored * 4.0) as u64),
             trained_tokens: Some(config.context),
             decoding: Some(Decoding {
@@ -110,9 +120,24 @@ fn row_cost(config: &DecoderConfig) -> RowCost {
             LayerKind::Conv { kernel } => cost.state += inputs(kernel, config.hidden_size),
             LayerKind::MlpOnly => {}
         }
+
+        if let Some(indexer) = config.indexer.filter(|_| config.layer_kind(layer) == LayerKind::FullAttention)
+        {
+            cost.token += u64::from(indexer.dim) * KV_NUMBER_BYTES;
+            cost.state += inputs(indexer.block_tokens, indexer.dim);
+        }
+        if let Some(ngrams) = config.ngrams_of(layer) {
+            cost.state += inputs(ngrams.past_tokens() + 1, config.residual_width());
+            cost.state += u64::from(ngrams.size - 1) * STATE_NUMBER_BYTES;
+        }
     }
     cost.token = cost.token.min(MAX_TOKEN_BYTES);
     cost
+}
+
+/// Parameters with which a layer's two blocks read several residual streams.
+fn stream_parameters(config: &DecoderConfig) -> f64 {
+    config.streams.map_or(0.0, |streams| 4.0 * f64::from(streams.rank) * f64::from(config.residual_width()))
 }
 
 /// Parameters of a layer's attention or recurrence, without norms, biases and small gates.

@@ -103,6 +103,7 @@ impl Source {
         };
         warnings::of_ignored_files(&puller.models, name);
         warnings::of_template(&puller.models, name);
+        warnings::of_table(&record);
         if let Some(old) = puller.served.replaced_by(&record) {
             update::finish(config, old, &record, progress)?;
         }
@@ -245,7 +246,7 @@ pub(crate) fn report(config: &Config, record: &ModelRecord, json: bool) -> anyho
     if json {
         tables::print_json(&serde_json::to_value(record)?);
     } else {
-        let size = format::gib(record.weight_bytes as f64);
+        let size = format::gib(record.disk_bytes() as f64);
         tables::say(&format!("{} is stored ({size}); {}", record.name, next_step(config, record)));
     }
     Ok(())
@@ -339,7 +340,7 @@ pub(crate) fn list(config: &Config, only_partial: bool, json: bool) -> anyhow::R
         let stored = records.iter().map(|record| {
             vec![
                 record.name.to_string(),
-                format::gib(record.weight_bytes as f64),
+                format::gib(record.disk_bytes() as f64),
                 record.context.to_string(),
                 short_digest(record),
                 format::or_dash(record.known_task()),

@@ -29,6 +29,8 @@ impl FamilySampling {
     const QWEN_REASONING: Self = Self(&[("temperature", 0.6), ("top_p", 0.95), ("top_k", 20.0)]);
     /// Qwen's values without reasoning, and Qwen 2.5's own file without its penalty.
     const QWEN: Self = Self(&[("temperature", 0.7), ("top_p", 0.8), ("top_k", 20.0)]);
+    /// The values of Qwen3.8-Flash-Next, which has Qwen 4's architecture. None were found for Qwen 4 itself.
+    const QWEN_4: Self = Self(&[("temperature", 1.0), ("top_p", 0.95), ("top_k", 20.0)]);
     /// The card of gemma-4-31B-it, and the Gemma team's values for Gemma 3, as `lmstudio.ai/yazon/gemma-3` has them.
     const GEMMA: Self = Self(&[("temperature", 1.0), ("top_p", 0.95), ("top_k", 64.0)]);
     /// The README of `openai/gpt-oss`.
@@ -48,9 +50,10 @@ impl FamilySampling {
     /// The card of Ministral 3, which asks for less than 0.1.
     const MINISTRAL: Self = Self(&[("temperature", 0.05)]);
 
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::QWEN_REASONING,
         Self::QWEN,
+        Self::QWEN_4,
         Self::GEMMA,
         Self::GPT_OSS,
         Self::GLM,
@@ -69,6 +72,7 @@ impl FamilySampling {
         let has_tekken = traits.vocab_size == TEKKEN_VOCABULARY;
         let is_mistral_small = has_tekken && traits.intermediate_size == MISTRAL_SMALL_MLP_WIDTH;
         Some(match traits.model_type {
+            "qwen4_moe_text" => Self::QWEN_4,
             "qwen3_5_text" | "qwen3_5_moe_text" => Self::QWEN_REASONING,
             "qwen2" | "qwen3" | "qwen3_moe" | "qwen3_next" if reasons => Self::QWEN_REASONING,
             "qwen2" | "qwen3" | "qwen3_moe" | "qwen3_next" => Self::QWEN,

@@ -235,7 +235,7 @@ fn holder_stage(node: &NodeInventory, proposed: &ModelVersion) -> HolderStage {
 fn lacks_disk(node: &NodeInventory, record: &ModelRecord) -> bool {
     // APFS clones unchanged weights.
     let has_weights = node.stored.iter().any(|own| own.digests.weights == record.digests.weights);
-    let need = record.weight_bytes.saturating_add(RESERVE_DISK_BYTES);
+    let need = record.disk_bytes().saturating_add(RESERVE_DISK_BYTES);
     !has_weights && node.disk_free.is_some_and(|free| free < need)
 }
 

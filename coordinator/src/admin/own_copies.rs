@@ -47,14 +47,14 @@ async fn copy(
         policy_allows_copy(&state, id, &model).map_err(refused)?;
     } else {
         let others = requested.iter().filter_map(|name| state.catalogue.get(name));
-        let reserved = others.map(|other| other.weight_bytes).fold(0, u64::saturating_add);
+        let reserved = others.map(|other| other.disk_bytes()).fold(0, u64::saturating_add);
         let nodes = inventory(&admin.backend.sessions);
         admit_own_copy(&state, &nodes, (id, record), reserved, wall_s()).map_err(refused)?;
     }
     let stage = if connected.snapshot().stores(record) {
         stored_stage(&admin, &state, id, &model).await
     } else if request.dry_run {
-        let total = record.weight_bytes;
+        let total = record.disk_bytes();
         replica_limit(&state, id, &model).map_or(Stage::Copying { done: 0, total }, blocked)
     } else {
         if !requested.contains(&model) {

@@ -100,7 +100,7 @@ fn described(admin: &AdminCaller, record: &ModelRecord, holders: &BTreeSet<NodeI
     let state = admin.backend.replica.known();
     SpareCopy {
         model: record.name.clone(),
-        bytes: record.weight_bytes,
+        bytes: record.disk_bytes(),
         kept_on: match admin.rented_node() {
             Some(_) => vec!["another node".to_owned()],
             None => holders.iter().map(|id| state.node_name(*id)).collect(),

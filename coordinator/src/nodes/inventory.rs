@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::protocol_versions::{ENCODINGS_SINCE, TURNS_SINCE, YES_NO_SINCE};
+use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
 
@@ -30,6 +30,7 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
         copy_on_demand: sessions.copy_on_demand,
         lacks_encoders: protocol < ENCODINGS_SINCE,
         lacks_yes_no: protocol < YES_NO_SINCE,
+        lacks_ngram_tables: protocol < NGRAM_TABLES_SINCE,
         lacks_turns: protocol < TURNS_SINCE,
         ..NodeInventory::of(report, connected.report_age(), store, sessions.collector.joules_per_token(id))
     };

@@ -12,6 +12,7 @@ pub(crate) mod pooling;
 pub mod quantized;
 pub(crate) mod quantized_attention;
 pub mod rope;
+pub(crate) mod streams;
 
 pub use attention::{Attend, attend};
 pub use experts::Experts;

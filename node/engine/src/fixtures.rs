@@ -20,6 +20,7 @@ pub(crate) const FURTHER_FAMILIES: &[&str] = &[
     "ling2_q4",
     "glm4_moe_lite_q4",
     "bonsai2_q2",
+    "qwen4_moe_q4",
 ];
 
 /// The name under which tests load a model.

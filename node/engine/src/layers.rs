@@ -2,7 +2,9 @@
 
 pub(crate) mod conv;
 pub(crate) mod delta;
+pub(crate) mod indexer;
 pub(crate) mod latent_attention;
 pub(crate) mod linear_attention;
+pub(crate) mod ngrams;
 pub(crate) mod self_attention;
 pub(crate) mod states;

@@ -35,6 +35,8 @@ pub struct Pass {
     pub(crate) per_layer_embeddings: Option<Array>,
     /// The tokens' embeddings, `[tokens, hidden]`, for an MTP head.
     pub(crate) embeddings: Option<Array>,
+    /// The tokens themselves, `[tokens]`, for an n-gram table.
+    pub(crate) token_ids: Option<Array>,
     /// Features of images that are added after the first layers, each `[tokens, hidden]` with zeros for text.
     pub(crate) deepstack: Vec<Array>,
     /// For each feed, the tokens of images that see each other in `bidirectional_layers`. Empty in a pass of text.
@@ -119,6 +121,7 @@ impl Pass {
             query_scales: None,
             per_layer_embeddings: None,
             embeddings: None,
+            token_ids: None,
             deepstack: Vec::new(),
             blocks: Vec::new(),
             bidirectional_layers: BidirectionalLayers::None,
@@ -168,6 +171,17 @@ impl Pass {
     /// The tokens of a group that see each other. Only a chunk has any.
     pub(crate) fn blocks_of(&self, group: &Group) -> &[Range<u32>] {
         self.blocks.get(group.feed).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The position of each row's first token in a group, or in a part of one.
+    pub(crate) fn starts_of(&self, group: &Group) -> Vec<u32> {
+        let further = &self.spans[group.feed + 1..group.feed + group.rows as usize];
+        [group.start as u32].into_iter().chain(further.iter().map(|span| span.start)).collect()
+    }
+
+    /// Of all tokens that are fed, in their texts.
+    pub(crate) fn positions(&self) -> Vec<u32> {
+        self.spans.iter().flat_map(Span::positions).collect()
     }
 
     /// Tokens that are fed, with padding.
@@ -240,6 +254,7 @@ impl Pass {
             for by_token in [
                 &mut self.per_layer_embeddings,
                 &mut self.embeddings,
+                &mut self.token_ids,
                 &mut self.query_scales,
                 &mut self.last_stored,
                 &mut self.mtp_stored,

@@ -4,7 +4,7 @@ pub(crate) mod device;
 pub(crate) mod draw;
 mod noise;
 pub(crate) mod penalties;
-mod top_k;
+pub(crate) mod top_k;
 
 use std::cmp::Ordering;
 

@@ -218,6 +218,12 @@ fn recurrent_states_are_restored_from_disk() {
 }
 
 #[test]
+fn an_index_and_ngrams_are_restored_from_memory_and_disk() {
+    cached_answers_equal_uncached_ones("qwen4_moe_other", 1100, 6);
+    answers_from_disk_equal_uncached_ones("qwen4_moe_other");
+}
+
+#[test]
 fn sliding_windows_are_restored_from_disk() {
     answers_from_disk_equal_uncached_ones("gemma3");
 }

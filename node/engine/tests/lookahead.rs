@@ -129,7 +129,7 @@ fn only_near_ties_in_16_bits_may_change_a_token() {
 
 #[test]
 fn pipelined_decoding_changes_no_answer() {
-    for tiny in ["untied_biased", "qwen3_5", "gemma3"] {
+    for tiny in ["untied_biased", "qwen3_5", "gemma3", "qwen4_moe_other"] {
         for dtype in dtypes() {
             compare_with_unpipelined(tiny, dtype);
         }

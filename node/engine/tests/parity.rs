@@ -4,6 +4,7 @@
 mod gguf;
 mod layouts;
 mod quantized_kv;
+mod qwen4;
 
 use std::path::PathBuf;
 

@@ -108,6 +108,7 @@ fn migrated_generation_is_token_exact() {
         "ministral3_q4",
         "wide64_qwen3",
         "wide256_qwen3_5",
+        "qwen4_moe_q4",
     ] {
         for dtype in dtypes() {
             let (_, whole) = answer_on_new_engine(tiny, &[], dtype);

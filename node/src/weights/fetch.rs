@@ -51,6 +51,8 @@ pub enum FetchError {
     Broken(String, String),
     #[error("cannot write the model; is the disk full?")]
     Io(#[from] io::Error),
+    #[error("the copy needs {} MB more of disk, and {} MB are free", need.div_ceil(1_000_000), free / 1_000_000)]
+    NoDisk { need: u64, free: u64 },
     #[error("`{0}` does not match the catalogue's digest, and was removed")]
     OtherContents(String),
     #[error("the received files are not a valid model")]
@@ -93,6 +95,12 @@ pub async fn fetch(
     .await?;
     let absent: u64 = missing.iter().map(|piece| partial.len(*piece) as u64).sum();
     let total = manifest.bytes();
+    // An update overwrites the files of the version before.
+    let need = absent.min(total.saturating_sub(partial.allocated_bytes()?));
+    if let Some(free) = pomona_probe::disk_free(&folder).filter(|free| *free < need) {
+        return Err(FetchError::NoDisk { need, free });
+    }
+
     let job = Arc::new(Job {
         record: record.clone(),
         partial,

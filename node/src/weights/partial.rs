@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use pomona_common::protocol::weights::Manifest;
@@ -39,13 +39,18 @@ impl Partial {
         Ok(Self { files: files.collect::<io::Result<_>>()?, manifest })
     }
 
+    /// Bytes of disk that the files have already.
+    pub(crate) fn allocated_bytes(&self) -> io::Result<u64> {
+        self.files.iter().map(|file| Ok(file.metadata()?.blocks() * 512)).sum()
+    }
+
     /// Pieces that are missing or damaged. Reads the files.
     pub(crate) fn missing(&self) -> io::Result<Vec<Piece>> {
         let mut missing = Vec::new();
         let mut buffer = Vec::new();
         for (index, (wanted, file)) in self.manifest.files.iter().zip(&self.files).enumerate() {
             // Holes cost no time to skip and would cost much to read.
-            let is_new = std::os::unix::fs::MetadataExt::blocks(&file.metadata()?) == 0;
+            let is_new = file.metadata()?.blocks() == 0;
             for (chunk, digest) in wanted.chunks.iter().enumerate() {
                 let piece = Piece { file: index as u16, chunk: chunk as u32 };
                 let Some((at, len)) = wanted.range(piece.chunk).filter(|_| !is_new) else {

@@ -5,23 +5,29 @@ mod experts;
 mod families;
 mod fields;
 mod images;
+mod indexer;
 mod keys;
 mod latent;
 mod nearest;
+pub(crate) mod ngrams;
 mod norms;
 mod parse;
 mod per_layer;
 mod rope;
+mod streams;
 
 use std::collections::BTreeMap;
 
 pub use self::attention::{AttentionConfig, LayerAttention, OutputGate, RopeConfig};
 pub use self::experts::{ExpertsConfig, Routing};
 pub use self::images::BidirectionalLayers;
+pub use self::indexer::IndexerConfig;
 pub(crate) use self::keys::{check as check_keys, unknown_keys};
 pub(crate) use self::nearest::with_nearest_model;
+pub use self::ngrams::NgramsConfig;
 pub use self::norms::NormsConfig;
 pub(crate) use self::parse::text_section;
+pub use self::streams::StreamsConfig;
 pub use crate::layer_kind::{
     ChannelDeltaConfig, DeltaConfig, LayerKind, LightningConfig, MambaConfig, SlidingWindow,
 };
@@ -94,6 +100,10 @@ pub struct DecoderConfig {
     pub has_output_gate: bool,
     pub attention: AttentionConfig,
     pub norms: NormsConfig,
+    /// `None` for one residual stream.
+    pub streams: Option<StreamsConfig>,
+    pub indexer: Option<IndexerConfig>,
+    pub ngrams: Option<NgramsConfig>,
     /// Layers behind the last one for multi-token prediction, which are not needed.
     pub mtp_layers: u32,
     /// Whether the engine can run an MTP head with this family.
@@ -185,8 +195,9 @@ impl DecoderConfig {
         self.layer_kinds.iter().find_map(|kind| kind.window())
     }
 
+    /// Whether some layer keeps a state. An indexer keeps the keys of its last tokens.
     pub fn has_recurrent_layers(&self) -> bool {
-        self.layer_kinds.iter().any(|kind| kind.is_recurrent())
+        self.indexer.is_some() || self.layer_kinds.iter().any(|kind| kind.is_recurrent())
     }
 
     fn check_ranges(&self) -> Result<(), String> {
@@ -290,6 +301,7 @@ impl DecoderConfig {
                 // A latent serves as key and as value.
                 let arrays = if self.layer_kind(layer).latent().is_some() { 1 } else { 2 };
                 numbers += arrays * u64::from(kept.heads) * u64::from(kept.dim);
+                numbers += self.indexer.map_or(0, |indexer| u64::from(indexer.dim));
             }
         }
         numbers

@@ -3,7 +3,6 @@
 pub(crate) mod leftovers;
 pub(crate) mod shards;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -12,20 +11,13 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, ModelTask};
 
 use crate::config::DecoderConfig;
 use crate::encoder::{self, EncoderConfig};
-use crate::header::{self, TensorInfo};
+use crate::header::{self, TensorFile, TensorInfo};
 use crate::limited::{read_config, read_limited};
+use crate::ngram_table::NgramTable;
 use crate::{StoreError, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
 pub(crate) const JSON_LIMIT: u64 = 16 * 1024 * 1024;
-
-/// One weight file and what is in it.
-#[derive(Debug, Clone)]
-pub struct TensorFile {
-    pub path: PathBuf,
-    /// Its tensors, by their names in a model for text alone.
-    pub tensors: BTreeMap<String, TensorInfo>,
-}
 
 /// A folder with a valid `config.json`, all shards present, and honest headers.
 #[derive(Debug, Clone)]
@@ -41,6 +33,8 @@ pub struct ModelFolder {
     pub mtp_head_bytes: u64,
     /// The file of that head, if it is not among the model's weights.
     pub mtp_head_file: Option<PathBuf>,
+    /// Their rows are never loaded, so `files` and the sizes in the model's record leave them out.
+    pub ngram_tables: Vec<NgramTable>,
 }
 
 impl ModelFolder {
@@ -79,8 +73,17 @@ impl ModelFolder {
                 .collect(),
             path: file.path,
         };
-        let files = files.into_iter().map(of_text).collect();
-        Ok(Self { path: path.to_owned(), config, encoder, files, mtp_head_bytes, mtp_head_file })
+        let mut files = Vec::from_iter(files.into_iter().map(of_text));
+        let ngram_tables = NgramTable::take_all(path, &config, &mut files)?;
+        Ok(Self {
+            path: path.to_owned(),
+            config,
+            encoder,
+            files,
+            mtp_head_bytes,
+            mtp_head_file,
+            ngram_tables,
+        })
     }
 
     /// Whether it can use an MTP head, and has none among its weights.
@@ -126,6 +129,10 @@ impl ModelFolder {
         self.tensors().map(|(_, tensor)| tensor.bytes).sum()
     }
 
+    pub fn table_bytes(&self) -> u64 {
+        self.ngram_tables.iter().map(NgramTable::bytes).sum()
+    }
+
     /// Bytes of all weights as 32-bit floats.
     pub fn dequantized_bytes(&self) -> u64 {
         let numbers = |name: &str, tensor: &TensorInfo| match tensor.dtype.as_str() {
@@ -154,6 +161,9 @@ impl ModelFolder {
         created_s: u64,
         progress: &mut dyn FnMut(u64),
     ) -> Result<ModelRecord, StoreError> {
+        let hashes = self.ngram_tables.iter().try_for_each(NgramTable::check_hash);
+        hashes.map_err(|problem| StoreError::invalid(&self.path, problem))?;
+
         let config_path = self.path.join("config.json");
         let mut paths = vec![config_path.as_path()];
         paths.extend(self.files.iter().map(|file| file.path.as_path()));
@@ -161,6 +171,10 @@ impl ModelFolder {
         let digest = digest::of_files(&paths, progress)?;
         let weights = match &self.encoder {
             Some(encoder) if encoder.spec.asks_yes_no => ModelDigests::of_yes_no_weights(&digest),
+            // Also without a table, since the mark keeps the model from nodes that cannot run it.
+            None if self.config.streams.is_some() => {
+                ModelDigests::of_weights_with_table(&digest, self.table_bytes())
+            }
             _ => ModelDigests::of_weights(self.task(), &digest),
         };
         Ok(ModelRecord {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -15,6 +15,14 @@ const HEADER_LIMIT: u64 = 16 * 1024 * 1024;
 /// Longest start of a file that [`tensor_names`] reads.
 pub const START_BYTES: u64 = 8 + HEADER_LIMIT;
 const METADATA: &str = "__metadata__";
+
+/// One weight file and what is in it.
+#[derive(Debug, Clone)]
+pub struct TensorFile {
+    pub path: PathBuf,
+    /// Its tensors, by their names in a model for text alone.
+    pub tensors: BTreeMap<String, TensorInfo>,
+}
 
 /// One tensor of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -49,6 +49,8 @@ pub struct DeltaConfig {
     pub value_dim: u32,
     /// Tokens that its convolution sees.
     pub kernel: u32,
+    /// Whether a sigmoid gates its output, instead of SiLU.
+    pub has_sigmoid_gate: bool,
 }
 
 /// Shape of the delta rule with a decay for each channel.

@@ -184,6 +184,7 @@ pub(crate) fn with_delta(raw: &Raw) -> Result<Vec<LayerKind>, String> {
         key_dim: number("linear_key_head_dim", raw.linear_key_head_dim, 1024)?,
         value_dim: number("linear_value_head_dim", raw.linear_value_head_dim, 1024)?,
         kernel: number("linear_conv_kernel_dim", raw.linear_conv_kernel_dim, 64)?,
+        has_sigmoid_gate: false,
     };
     Ok(among_full_attention(LayerKind::Delta(delta), &selected))
 }

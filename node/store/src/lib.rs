@@ -23,6 +23,7 @@ pub mod links;
 pub mod manifest;
 pub mod mtp;
 pub mod names;
+pub mod ngram_table;
 mod normalize;
 pub mod preflight;
 mod provenance;
@@ -39,10 +40,11 @@ pub mod vision;
 pub use config::{DecoderConfig, LayerKind, RopeScaling};
 pub use encoder::{DenseLayer, EncoderConfig, Pooling, bidirectional};
 pub use error::StoreError;
+pub use folder::ModelFolder;
 pub use folder::leftovers::leftover_shards;
 pub use folder::shards::INDEX as SHARD_INDEX;
-pub use folder::{ModelFolder, TensorFile};
 pub use generation_config::sampling_defaults;
+pub use header::TensorFile;
 pub use latent::LatentConfig;
 pub use normalize::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, TEMPLATE_SIDECARS, ignored_files, normalize, normalize_encoder,

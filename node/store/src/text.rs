@@ -11,6 +11,19 @@ use crate::limited::{SMALL_LIMIT, read_limited};
 use crate::template::template_of;
 use crate::{StoreError, generation_config};
 
+/// Where a publisher whose own tokenizer is Python code keeps the usual files, as Qwen 4's does.
+const TOKENIZER_SUBFILES: [&str; 3] = [
+    "tokenizer-compat/tokenizer.json",
+    "tokenizer-compat/tokenizer_config.json",
+    "tokenizer-compat/chat_template.jinja",
+];
+
+/// The published files of a subfolder that stand in for those which a model lacks at its top.
+pub fn tokenizer_subfiles(has: impl Fn(&str) -> bool) -> Vec<&'static str> {
+    let stands_in = |path: &&str| has(path) && path.split_once('/').is_some_and(|(_, name)| !has(name));
+    TOKENIZER_SUBFILES.into_iter().filter(stands_in).collect()
+}
+
 /// Reads tokenizer, template and special tokens of a folder.
 ///
 /// # Errors
@@ -42,7 +55,9 @@ pub fn text_bundle(folder: &Path, config: &DecoderConfig) -> Result<TextBundle, 
 
 pub(crate) fn tokenizer_json(folder: &Path) -> Result<Vec<u8>, StoreError> {
     let limit = limits::TEXT_BUNDLE_BYTES as u64 - SMALL_LIMIT;
-    read_limited(&folder.join("tokenizer.json"), limit)
+    let [in_subfolder, ..] = TOKENIZER_SUBFILES.map(|file| folder.join(file));
+    let file = folder.join("tokenizer.json");
+    read_limited(if !file.exists() && in_subfolder.exists() { &in_subfolder } else { &file }, limit)
 }
 
 pub(crate) fn optional_json(path: &Path) -> Result<Value, StoreError> {

@@ -10,6 +10,8 @@ use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, preflight, text, with_workin
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
+/// The weights with which residual streams take a block's output.
+const INJECTION: &str = "block_inject_weight";
 
 impl ModelFolder {
     /// Checks that answers would be the model's own: no key or tensor is left over, and the tokenizer's vocabulary
@@ -81,17 +83,27 @@ impl ModelFolder {
             "model.per_layer_projection_norm" => return has_own_inputs && part == "weight",
             _ => {}
         }
+        let has_streams = self.config.streams.is_some();
+        if let Some(module) = path.strip_prefix("model.hyper_connection_mixer.") {
+            return has_streams && module != INJECTION && is_of_streams(module, part);
+        }
+
         let layer = path.strip_prefix("model.layers.");
         let layer = layer.and_then(|rest| rest.split_once('.'));
         let Some((layer, module)) = layer.and_then(|(number, module)| Some((number.parse().ok()?, module)))
         else {
-            return matches!(name, "rope_freqs.weight" | "model.norm.weight")
+            return matches!(name, "rope_freqs.weight" | "model.norm.weight") && !has_streams
                 || name.ends_with(COMPUTED_TENSOR);
         };
         let is_norm = module.ends_with("norm");
         let has_experts = self.config.experts_of(layer).is_some();
         let kind = self.config.layer_kind(layer);
         let is_taken = match module.split_once('.') {
+            None if has_streams => false,
+            Some(("attn_hyper_connection" | "mlp_hyper_connection", module)) => {
+                has_streams && is_of_streams(module, part)
+            }
+            Some(("ple", module)) => self.config.ngrams_of(layer).is_some() && is_of_ngrams(module, part),
             None if self.config.has_single_blocks => module == "norm",
             Some(("mlp", _)) if self.config.has_single_blocks && kind != LayerKind::MlpOnly => false,
             None => self.takes_of_layer(module, has_own_inputs, has_experts),
@@ -149,6 +161,7 @@ impl ModelFolder {
             "q_proj" | "k_proj" | "v_proj" | "o_proj" => true,
             "q_norm" | "k_norm" => self.config.qk_norm,
             "gate_proj" => self.config.attention.gate.is_some(),
+            "indexer.index_qk_proj" | "indexer.q_norm" | "indexer.k_norm" => self.config.indexer.is_some(),
             "sinks" => self.config.has_sinks,
             _ => false,
         }
@@ -194,6 +207,17 @@ impl ModelFolder {
 
 fn is_of_mlp(module: &str) -> bool {
     matches!(module, "gate_proj" | "up_proj" | "down_proj")
+}
+
+fn is_of_streams(module: &str, part: &str) -> bool {
+    matches!(module, "hc_norm" | "input_mix_weight_down" | "input_mix_weight_up" | INJECTION)
+        && part != "bias"
+}
+
+/// The table itself is not among a folder's tensors.
+fn is_of_ngrams(module: &str, part: &str) -> bool {
+    matches!(module, "key_proj" | "value_proj" | "conv1d" | "norm_key" | "norm_query" | "norm_conv")
+        && part != "bias"
 }
 
 fn is_of_delta(module: &str) -> bool {

@@ -12,7 +12,7 @@ use crate::families::serve;
 use crate::tiny;
 
 /// Folders of `node/engine/tests/tiny`.
-const FAMILIES: [&str; 9] = [
+const FAMILIES: [&str; 10] = [
     "granite_q4",
     "muse_glimmer_q4",
     "laguna_q4",
@@ -22,6 +22,7 @@ const FAMILIES: [&str; 9] = [
     "bonsai2_q2",
     "ling3_q4",
     "nemotron_q4",
+    "qwen4_moe_q4",
 ];
 
 #[test]
@@ -68,4 +69,9 @@ fn real_engines_of_further_families_are_cached_after_a_move_and_a_restart() {
     for family in FAMILIES {
         is_cached_after_a_move_and_a_restart(family);
     }
+}
+
+#[test]
+fn real_engines_of_qwen4_are_cached_after_a_move_and_a_restart() {
+    is_cached_after_a_move_and_a_restart("qwen4_moe_other");
 }

@@ -35,6 +35,8 @@ class Cost {
   long counted_values = 0;
   // Bytes of the arrays that are copied because they are partly updated while something else reads them.
   long copied_bytes = 0;
+  // Memory traffic of all launches but sorts and those copies.
+  double moved_bytes = 0;
   double seconds = 0;
 
   // Takes each node after its inputs.
@@ -53,6 +55,7 @@ class Cost {
     const Work work = name == "GatherQMM" ? experts(node) : Work{flops(name, node), traffic(name, node)};
     const long count = name == "Concatenate" ? inputs.size() : 1;
     launches += count;
+    moved_bytes += work.bytes;
     seconds += std::max(work.flops / chip().flops_per_s, work.bytes / chip().bytes_per_s) + count * LAUNCH_S;
   }
 

@@ -118,10 +118,12 @@ void submit(const Computation& computation, bool waits) {
   fprintf(log_file(),
           "{\"waits\":%s,\"launches\":%ld,\"product_rows\":%ld,\"chunk_rows\":%ld,\"expert_rows\":%ld,"
           "\"sorted_values\":%ld,\"sort_seconds\":%g,\"dense_flops\":%g,\"tiled_flops\":%g,\"counted_values\":%ld,"
-          "\"copied_bytes\":%ld,\"seconds\":%g,\"starts_idle\":%s,\"queued_s\":%g,\"new_score_bytes\":%zu}\n",
+          "\"copied_bytes\":%ld,\"moved_bytes\":%.0f,\"seconds\":%g,\"starts_idle\":%s,\"queued_s\":%g,"
+          "\"new_score_bytes\":%zu}\n",
           waits ? "true" : "false", cost.launches, cost.product_rows, cost.chunk_rows, cost.expert_rows,
           cost.sorted_values, cost.sort_seconds, cost.dense_flops, cost.tiled_flops, cost.counted_values,
-          cost.copied_bytes, seconds, starts_idle ? "true" : "false", gpu.queue.seconds(), computation.new_score_bytes);
+          cost.copied_bytes, cost.moved_bytes, seconds, starts_idle ? "true" : "false", gpu.queue.seconds(),
+          computation.new_score_bytes);
 }
 
 void evaluate(const std::vector<array>& outputs, bool waits) {

@@ -36,7 +36,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Print the certificate that clients must trust", "pomona tls root"),
     ("Measure the largest chat model on this machine", "pomona bench"),
     ("Compare it with Ollama", "pomona bench --against http://127.0.0.1:11434/v1 --against-model NAME"),
-    ("Try a batch window, and keep it only if all budgets hold", "pomona accept --node mini batch.window_ms=200"),
+    (
+        "Try a batch window, and keep it only if all budgets hold",
+        "pomona accept --node mini batch.window_ms=200",
+    ),
     ("Explain in full where this machine's requests run", "pomona why --all"),
     ("Check this machine", "pomona doctor"),
     ("Follow this machine's log", "pomona logs --follow"),

@@ -32,7 +32,7 @@ pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option
         let Ok(pull) = start(config, model, node) else {
             continue;
         };
-        let bytes = status.model(model.name.as_str()).map_or(0, |listed| listed.record.weight_bytes);
+        let bytes = status.model(model.name.as_str()).map_or(0, |listed| listed.record.disk_bytes());
         tables::inform(&format!(
             "Copying {} ({}). It continues after Ctrl-C.",
             model.name,

@@ -112,6 +112,7 @@ impl Facts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ModelProblem {
     NotStored(ModelName),
+    IgnoresKvBits(ModelName),
     DraftNotStored { model: ModelName, draft: ModelName },
     CannotDraft { model: ModelName, draft: ModelName },
 }

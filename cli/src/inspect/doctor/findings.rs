@@ -244,13 +244,17 @@ fn model_setting(problem: &ModelProblem) -> Finding {
             format!("{model} has settings, but is not stored here"),
             "they apply once it is; `pomona model list` shows the names of stored models".to_owned(),
         ),
+        ModelProblem::IgnoresKvBits(model) => (
+            format!("{model} keeps its KV in 16 bits, because its sparse attention does not support kv_bits"),
+            "remove that setting".to_owned(),
+        ),
         ModelProblem::DraftNotStored { model, draft } => (
             format!("{model} runs without its draft model {draft}, which is not stored here"),
             format!("pomona model pull {draft}"),
         ),
         ModelProblem::CannotDraft { model, draft } => (
             format!(
-                "{model} runs without its draft model {draft}, which is an encoder or on an adopted server"
+                "{model} runs without its draft model {draft}, which is an encoder, has an n-gram table, or is on an adopted server"
             ),
             "set draft_model to a small chat model with the same tokenizer".to_owned(),
         ),

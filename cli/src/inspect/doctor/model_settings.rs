@@ -18,6 +18,11 @@ pub(super) fn problems(config: &Config) -> Vec<ModelProblem> {
         if record(model).is_none() {
             problems.push(ModelProblem::NotStored(model.clone()));
         }
+        if settings.kv_bits.is_some()
+            && record(model).is_some_and(|record| record.digests.table_bytes().is_some())
+        {
+            problems.push(ModelProblem::IgnoresKvBits(model.clone()));
+        }
         let Some(draft) = settings.draft_model.clone().filter(|_| config.speculation) else {
             continue;
         };

@@ -70,7 +70,7 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
     let Some(model) = best_first.find(|model| store::would_copy(config, &model.name)) else {
         return Ok(());
     };
-    let (name, size) = (&model.name, format::gib(model.weight_bytes as f64));
+    let (name, size) = (&model.name, format::gib(model.disk_bytes() as f64));
     let question =
         format!("Copy {name} ({size}) from the cluster, so that this Mac answers by itself? [Y/n]");
     if may_ask && is_interactive() && agrees(&question, progress) {

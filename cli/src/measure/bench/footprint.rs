@@ -50,13 +50,26 @@ impl Footprint {
     pub(super) fn kv_bytes(&self, tokens: u64) -> u64 {
         let layers = 0..self.config.num_hidden_layers;
         let own = layers.filter(|layer| self.config.keys_and_values(*layer).layer == *layer);
-        own.map(|layer| self.layer_bytes(layer, tokens)).sum()
+        own.map(|layer| self.layer_bytes(layer, tokens) + self.index_bytes(layer, tokens)).sum()
     }
 
     /// Bytes that a step of one sequence reads; KV that layers share is read by each.
     pub(super) fn step_bytes(&self, tokens: u64) -> u64 {
         let layers = 0..self.config.num_hidden_layers;
-        self.active_weight_bytes + layers.map(|layer| self.layer_bytes(layer, tokens)).sum::<u64>()
+        let (seen, blocks) = match self.config.indexer {
+            Some(indexer) => {
+                (tokens.min(indexer.visible_tokens().into()), tokens / u64::from(indexer.block_tokens))
+            }
+            None => (tokens, 0),
+        };
+        let read = layers.map(|layer| self.layer_bytes(layer, seen) + self.index_bytes(layer, blocks));
+        self.active_weight_bytes + read.sum::<u64>()
+    }
+
+    fn index_bytes(&self, layer: u32, keys: u64) -> u64 {
+        let indexer =
+            self.config.indexer.filter(|_| self.config.layer_kind(layer) == LayerKind::FullAttention);
+        indexer.map_or(0, |indexer| u64::from(indexer.dim) * keys * self.kv_number_bytes)
     }
 
     fn layer_bytes(&self, layer: u32, tokens: u64) -> u64 {

@@ -38,7 +38,8 @@ fn every_model_passes_the_checks_of_a_pull_and_has_the_size_of_its_shape() {
     for model in &BUILT_IN {
         assert!(model.name.parse::<ModelName>().is_ok(), "{}", model.name);
         let is_decoder = config(model).is_some();
-        let bits = 32.0 * model.download_bytes as f64 / model.shape().unwrap().dequantized_bytes as f64;
+        let shape = model.shape().unwrap();
+        let bits = 32.0 * (shape.download_bytes - shape.table_bytes) as f64 / shape.dequantized_bytes as f64;
         assert!(!is_decoder || (4.2..6.0).contains(&bits), "{}: {bits}", model.name);
     }
 }
@@ -56,4 +57,10 @@ fn counted_parameters_match_the_published_ones() {
         let ratio = counted.decoding.unwrap().active_parameters as f64 / (active * 1_000_000) as f64;
         assert!((0.78..1.02).contains(&ratio), "{}: {ratio}", model.name);
     }
+}
+
+#[test]
+fn an_ngram_table_counts_for_the_download_and_not_for_memory() {
+    let shape = shape("Qwen4");
+    assert_eq!((shape.table_bytes, shape.weight_bytes), (12_800_000_000, 20_600_000_000));
 }

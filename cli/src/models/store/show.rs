@@ -65,7 +65,7 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         ("model", record.name.to_string()),
         ("task", format::or_dash(facts.task)),
         ("sees images", format::or_dash(facts.vision.map(yes_or_no))),
-        ("size", format::gib(record.weight_bytes as f64)),
+        ("size", format::gib(record.disk_bytes() as f64)),
         ("trained context", tokens(record.context)),
         ("usable context", format::or_dash(facts.usable_context.map(tokens))),
         ("KV cache", format!("{} bytes a token", record.kv_bytes_per_token)),

@@ -8,6 +8,7 @@ use pomona_cluster_config::Config;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{PreviewConfig, Snapshot, broken_template};
 use pomona_node::store::folder_of_name;
+use pomona_store::DecoderConfig;
 use serde_json::Value;
 
 use super::{STATUS_TIMEOUT, hub};
@@ -18,15 +19,23 @@ use crate::terminal::{format, tables};
 
 /// Warns before a download that is too large to run here.
 pub(super) fn of_download_size(config: &Config, name: &ModelName, snapshot: &Snapshot) {
-    let Some(warning) = snapshot.bytes().and_then(|weights| own_fit_warning(config, name, weights)) else {
+    let Some(bytes) = snapshot.bytes().filter(|bytes| own_fit_warning(config, name, *bytes).is_some()) else {
         return;
     };
-    tables::inform(&format!("{warning}; Ctrl-C stops the download."));
 
+    // An n-gram table needs no memory, and only the configuration tells of it.
     let repository = snapshot.repository();
-    if let Ok(PreviewConfig::Json(json)) = hub().preview(repository).map(|preview| preview.config)
-        && let Some(advice) = quantisation_advice(&json, repository.as_str(), name)
-    {
+    let json = match hub().preview(repository).map(|preview| preview.config) {
+        Ok(PreviewConfig::Json(json)) => json,
+        _ => Vec::new(),
+    };
+    let table_bytes = DecoderConfig::parse(&json).map_or(0, |model| model.estimated_table_bytes());
+    let Some(warning) = own_fit_warning(config, name, bytes.saturating_sub(table_bytes)) else {
+        return;
+    };
+
+    tables::inform(&format!("{warning}; Ctrl-C stops the download."));
+    if let Some(advice) = quantisation_advice(&json, repository.as_str(), name) {
         tables::inform(&advice);
     }
 }
@@ -41,6 +50,18 @@ pub(super) fn of_local_size(config: &Config, record: &ModelRecord, source: &Path
     let json = std::fs::read(source.join("config.json")).unwrap_or_default();
     if let Some(advice) = quantisation_advice(&json, &source.to_string_lossy(), &record.name) {
         tables::inform(&advice);
+    }
+}
+
+/// Says what a model with an n-gram table needs, and what it cannot do yet.
+pub(super) fn of_table(record: &ModelRecord) {
+    if let Some(bytes) = record.digests.table_bytes() {
+        tables::inform(&format!(
+            "{} reads its n-gram table of {} from the disk, which should be an SSD. It answers text only: Pomona does \
+             not use its vision tower or MTP head, and ignores kv_bits.",
+            record.name,
+            format::gib(bytes as f64)
+        ));
     }
 }
 

@@ -101,7 +101,7 @@ impl<'a> Site<'a> {
                 self.coming = self.coming.saturating_add(self.need(model));
             }
             if self.stored(model).is_none() {
-                self.fetching = self.fetching.saturating_add(model.weight_bytes);
+                self.fetching = self.fetching.saturating_add(model.disk_bytes());
             }
         }
     }
@@ -113,7 +113,7 @@ impl<'a> Site<'a> {
                 self.coming = self.coming.saturating_sub(self.need(model));
             }
             if self.stored(model).is_none() {
-                self.fetching = self.fetching.saturating_sub(model.weight_bytes);
+                self.fetching = self.fetching.saturating_sub(model.disk_bytes());
             }
         }
     }
@@ -316,7 +316,7 @@ impl<'a> Site<'a> {
     pub(crate) fn could_copy(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         let copying = ModelPolicy { replicas: Replicas::Count(1), ..policy.clone() };
         self.may_take(model, &copying)?;
-        let reserve = model.weight_bytes.saturating_mul(DEMAND_RESERVE_MODELS);
+        let reserve = model.disk_bytes().saturating_mul(DEMAND_RESERVE_MODELS);
         self.fits_on_disk(model, reserve.min(MAX_DEMAND_RESERVE_BYTES))?;
         self.fits(model, &[])?;
         if self.serves_demand() && self.shortens_context(model) {
@@ -426,8 +426,8 @@ impl<'a> Site<'a> {
         let taken = RESERVE_DISK_BYTES.saturating_add(self.fetching).saturating_add(reserved);
         let room = free.map(|free| free.saturating_sub(taken));
         match room {
-            Some(room) if model.weight_bytes > room => {
-                Err(Rejected::NoDisk { need: model.weight_bytes, room })
+            Some(room) if model.disk_bytes() > room => {
+                Err(Rejected::NoDisk { need: model.disk_bytes(), room })
             }
             _ => Ok(()),
         }

@@ -44,6 +44,8 @@ pub struct NodeInventory {
     pub lacks_encoders: bool,
     /// Whether it is too old for rerankers that answer `yes` or `no`.
     pub lacks_yes_no: bool,
+    /// Whether it is too old for models with an n-gram table.
+    pub lacks_ngram_tables: bool,
     /// Whether its version would cut off the answers of a model that it has to replace.
     pub lacks_turns: bool,
     /// Whether it gives weights to other nodes.
@@ -92,7 +94,9 @@ pub struct StoreInventory {
 impl NodeInventory {
     /// Whether its version would refuse the model's files.
     pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
-        (self.lacks_encoders && !model.task().is_chat()) || (self.lacks_yes_no && model.digests.is_yes_no())
+        (self.lacks_encoders && !model.task().is_chat())
+            || (self.lacks_yes_no && model.digests.is_yes_no())
+            || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
     }
 
     /// What the last report says, with what is in the node's store.
@@ -134,6 +138,7 @@ impl NodeInventory {
             lacks_engine: report.kv_budget_bytes == 0,
             lacks_encoders: false,
             lacks_yes_no: false,
+            lacks_ngram_tables: false,
             lacks_turns: false,
             lent: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,

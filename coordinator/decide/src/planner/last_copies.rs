@@ -86,7 +86,7 @@ fn only_planned_on(
         {
             let copy = copies.entry(&model.name).or_insert_with(|| LastCopy {
                 model: model.name.clone(),
-                bytes: model.weight_bytes,
+                bytes: model.disk_bytes(),
                 sources: Vec::new(),
                 destinations: Vec::new(),
                 blocked: Some("its node is not connected".into()),
@@ -111,7 +111,7 @@ pub(super) fn is_departing<'a>(
     now_s: u64,
 ) -> bool {
     let lease_ends_soon = state.leases.of_nodes.get(&id).is_some_and(|lease| {
-        let sizes = stored.map(|model| model.weight_bytes);
+        let sizes = stored.map(|model| model.disk_bytes());
         let lead_s = copy_duration_s(sizes.fold(0, u64::saturating_add)) + LEASE_MARGIN_S;
         now_s.saturating_add(lead_s) >= lease.ends_s.saturating_sub(lease.drain_s)
     });
@@ -153,7 +153,7 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
         copies.push(LastCopy {
             awaits_owner: is_offered && blocked.is_some() && declining.any(could_keep),
             model: model.name.clone(),
-            bytes: model.weight_bytes,
+            bytes: model.disk_bytes(),
             sources,
             destinations,
             blocked,
@@ -197,7 +197,7 @@ fn choose(
     let chosen: Vec<&Site<'_>> = candidates.into_iter().take(count).map(|(_, site)| site).collect();
     for site in chosen.iter().filter(|site| !site.holds.contains(&model.name)) {
         let bytes = assigned.entry(site.id).or_default();
-        *bytes = bytes.saturating_add(model.weight_bytes);
+        *bytes = bytes.saturating_add(model.disk_bytes());
     }
     let blocked = chosen.last().filter(|site| site.node.failed.contains(&model.name)).map(|site| {
         format!("the copy to {} failed and is retried; that node's log says why", site.record.name)

@@ -30,7 +30,7 @@ pub enum Rejected {
     /// Its engine is a server of another program.
     Lent,
     NoEngine,
-    /// Its version cannot run encoder models.
+    /// Its version cannot run this kind of model, such as an encoder.
     NoEncoders,
     /// The weights are not there.
     NotStored,
@@ -114,7 +114,7 @@ impl fmt::Display for Rejected {
             }
             Rejected::NoEngine => f.write_str("it runs no engine"),
             Rejected::NoEncoders => {
-                f.write_str("its version cannot run encoder models of this kind: update it")
+                f.write_str("its version cannot run models of this kind: update it")
             }
             Rejected::Lent => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(

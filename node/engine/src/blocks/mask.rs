@@ -126,7 +126,8 @@ fn scores(
     additive(&sees, backend)
 }
 
-fn additive(sees: &Array, backend: &Backend) -> Result<Mask, Exception> {
+/// The mask that hides the keys for which `sees` is false.
+pub(crate) fn additive(sees: &Array, backend: &Backend) -> Result<Mask, Exception> {
     let number = |number: f32| Array::from_f32(number).as_dtype(backend.dtype);
     Ok(Mask::Scores(select(sees, number(0.0)?, number(f32::NEG_INFINITY)?)?))
 }

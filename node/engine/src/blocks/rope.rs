@@ -7,7 +7,7 @@ use mlx_rs::fast::rope_dynamic;
 use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
-use pomona_store::config::RopeConfig;
+use pomona_store::config::{IndexerConfig, RopeConfig};
 use pomona_store::{DecoderConfig, LayerKind, RopeScaling};
 
 use crate::runtime::backend::Backend;
@@ -112,6 +112,13 @@ impl Rope {
             Some(Self::new(heads, config.rope_theta, RopeScaling::None, None, backend))
         });
         std::iter::once(all).chain(own).chain(of_lightning).collect()
+    }
+
+    /// The rope of an indexer, which rotates its heads as a layer's attention does.
+    pub(crate) fn of_indexer(indexer: IndexerConfig, rope: RopeConfig, backend: &Backend) -> Self {
+        let (count, rotary_dim) = (indexer.heads as usize, rope.rotary_dim);
+        let heads = Heads { turning: count, all: count, dim: indexer.dim, rotary_dim, base_dim: rotary_dim };
+        Self::new(heads, rope.theta, rope.scaling, None, backend)
     }
 
     fn of_listed_layers(config: &DecoderConfig, factors: Option<&[f32]>, backend: &Backend) -> Vec<Self> {

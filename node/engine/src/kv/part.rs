@@ -36,6 +36,21 @@ impl Part {
         if layer == config.mtp_state_layer() {
             return vec![Self::new(Kind::State, &[1, config.hidden_size], dtype)];
         }
+
+        let mut parts = Self::of_mixer(config, layer, dtype);
+        if let Some(indexer) = config.indexer.filter(|_| config.layer_kind(layer) == LayerKind::FullAttention)
+        {
+            parts.push(Self::new(Kind::Full, &[1, 1, indexer.dim], dtype));
+            parts.push(Self::new(Kind::State, &[indexer.block_tokens - 1, indexer.dim], dtype));
+        }
+        if let Some(ngrams) = config.ngrams_of(layer) {
+            parts.push(Self::new(Kind::State, &[ngrams.past_tokens(), config.residual_width()], dtype));
+            parts.push(Self::new(Kind::State, &[ngrams.size - 1, 1], Dtype::Uint32));
+        }
+        parts
+    }
+
+    fn of_mixer(config: &DecoderConfig, layer: u32, dtype: Dtype) -> Vec<Self> {
         match config.layer_kind(layer) {
             LayerKind::FullAttention => Self::of_attention(Kind::Full, config, layer, dtype),
             LayerKind::WindowAttention(window) => {

@@ -50,9 +50,19 @@ impl ShortConv {
 
 /// Puts the inputs of the last tokens, a layer's first state, before `mixed`, `[rows, len, channels]`, and updates them.
 pub(crate) fn after_past(mixed: &Array, group: &Group, states: &mut States<'_>) -> Result<Array, Exception> {
-    let all = concatenate(&[&states.read(group, 0)?, mixed], 1)?;
+    after_past_of(0, mixed, group, states)
+}
+
+/// As [`after_past`], with the state that is the layer's array number `part`.
+pub(crate) fn after_past_of(
+    part: usize,
+    mixed: &Array,
+    group: &Group,
+    states: &mut States<'_>,
+) -> Result<Array, Exception> {
+    let all = concatenate(&[&states.read(group, part)?, mixed], 1)?;
     let past = past_after(&all, group.len, all.dim(1) - group.len)?;
-    states.write(group, 0, past, StateInputs::Conv(all.clone()))?;
+    states.write(group, part, past, StateInputs::Conv(all.clone()))?;
     Ok(all)
 }
 

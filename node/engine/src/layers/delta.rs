@@ -9,9 +9,10 @@ mod tests;
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use mlx_rs::fast::rms_norm;
+use mlx_rs::ops::sigmoid;
+use mlx_rs::{Array, Dtype};
 use pomona_common::machine::selftest::FastPath;
 use pomona_store::DecoderConfig;
 use pomona_store::config::DeltaConfig;
@@ -24,8 +25,16 @@ use crate::layers::conv::{after_past, convolve};
 use crate::layers::states::States;
 use crate::pass::{Pass, by_group, columns_of};
 use crate::runtime::backend::Backend;
+use crate::runtime::compiled::CompiledGraph;
 use crate::runtime::kernel::Launcher;
 use crate::runtime::ops;
+
+thread_local! {
+    /// In f32, as the gate with SiLU is.
+    static SIGMOID_GATED: CompiledGraph<2> = CompiledGraph::new(|[gate, x]| {
+        sigmoid(gate.as_dtype(Dtype::Float32)?)?.multiply(x)?.as_dtype(x.dtype())
+    });
+}
 
 #[derive(Debug)]
 pub(crate) struct GatedDelta {
@@ -150,7 +159,11 @@ impl GatedDelta {
         let by_head = output.reshape(&[count, heads, dim])?;
         let normed = rms_norm(by_head, Some(&self.norm), self.norm_eps)?.reshape(&[count, heads * dim])?;
         let gate = ops::slice(&all, &[0, channels], &[count, gate_end])?;
-        self.out.apply(&precise_swiglu(&gate, &normed, backend)?, backend)
+        let gated = match config.has_sigmoid_gate {
+            true => SIGMOID_GATED.with(|graph| graph.apply([&gate, &normed], backend))?,
+            false => precise_swiglu(&gate, &normed, backend)?,
+        };
+        self.out.apply(&gated, backend)
     }
 
     /// All arrays that products read, to evaluate them.

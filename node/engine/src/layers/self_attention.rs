@@ -19,6 +19,7 @@ use crate::blocks::quantized_attention::{attend_quantized, pack, packed};
 use crate::blocks::{Attend, Linear, Rope};
 use crate::kv::KvSlabs;
 use crate::kv::state_write::Overlay;
+use crate::layers::indexer::Indexer;
 use crate::layers::states::States;
 use crate::pass::{Group, Pass};
 use crate::runtime::backend::Backend;
@@ -45,6 +46,8 @@ pub(crate) struct SelfAttention {
     pub(crate) gate: Option<Gate>,
     pub(crate) out: Linear,
     pub(crate) has_window: bool,
+    /// Limits the keys that a query sees.
+    pub(crate) indexer: Option<Indexer>,
 }
 
 /// Where values come from.
@@ -122,7 +125,9 @@ impl SelfAttention {
                     self.store(&qkv, pass, states.kv)?;
                     states.stored = Some(qkv);
                 }
-                self.attend(&queries, pass, copies, states, backend)?
+                let index_queries =
+                    self.indexer.as_ref().map(|indexer| indexer.store(x, pass, states, backend));
+                self.attend(&queries, index_queries.transpose()?.as_ref(), pass, copies, states, backend)?
             }
         };
         if let Some(gate) = &self.gate {
@@ -134,6 +139,7 @@ impl SelfAttention {
     fn attend(
         &self,
         queries: &Array,
+        index_queries: Option<&Array>,
         pass: &Pass,
         mut copies: WindowCopies,
         states: &mut States<'_>,
@@ -146,6 +152,15 @@ impl SelfAttention {
                 let copy = copies.remove(&group.feed);
                 return self.attend_with_blocks(&queries, (pass, group), copy, kv, backend);
             }
+            if let Some((indexer, all)) = self.indexer.as_ref().zip(index_queries) {
+                let own = ops::after_any(heads_of(all, group, 0, all.dim(1))?, previous)?;
+                if let Some(selection) = indexer.select(&own, pass, group, kv)?
+                    && let [keys, values, ..] = &*kv.layer(group.slab, pass.layer)
+                {
+                    return selection.attend(&queries, [keys, values], self.scale, backend);
+                }
+            }
+
             // The variants for drafts are watched by the tokens of whole rows, so a part takes none.
             let is_part = (group.len as u32) < pass.spans[group.feed].padded_len;
             let attend_dense = if is_part { attend } else { attend_step };
@@ -187,7 +202,8 @@ impl SelfAttention {
     fn read(&self, group: &Group, kv: &mut KvSlabs) -> Result<Stored, Exception> {
         let read = |slab: &Array| group.read(slab, self.has_window);
         match &*kv.layer(group.slab, self.kept.layer as usize) {
-            [keys, values] => Ok(Stored::Dense([read(keys)?, read(values)?])),
+            // An indexer's two arrays follow.
+            [keys, values] | [keys, values, _, _] => Ok(Stored::Dense([read(keys)?, read(values)?])),
             [keys, key_scales, key_biases, values, value_scales, value_biases] => Ok(Stored::Packed([
                 packed([keys, key_scales, key_biases], read)?,
                 packed([values, value_scales, value_biases], read)?,
@@ -290,7 +306,8 @@ impl SelfAttention {
     pub(crate) fn arrays(&self) -> Vec<&Array> {
         let gate = self.gate.iter().flat_map(|gate| gate.projection.arrays());
         let qkv = self.qkv.arrays().into_iter();
-        qkv.chain(self.out.arrays()).chain(gate).collect()
+        let indexer = self.indexer.iter().flat_map(Indexer::arrays);
+        qkv.chain(self.out.arrays()).chain(gate).chain(indexer).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 pub mod images;
 pub(crate) mod mtp;
 mod stage;
+mod streams;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,6 +18,7 @@ use pomona_store::DecoderConfig;
 
 use crate::blocks::activation::{gated, relu2};
 use crate::blocks::linear::Joined;
+use crate::blocks::streams::{StreamGates, first_streams};
 use crate::blocks::{Embedding, Experts, Linear, Rope};
 use crate::kv::KvSlabs;
 use crate::kv::state_write::StateInputs;
@@ -24,6 +26,7 @@ use crate::layers::conv::{ShortConv, past_after};
 use crate::layers::delta::GatedDelta;
 use crate::layers::latent_attention::LatentAttention;
 use crate::layers::linear_attention::LinearAttention;
+use crate::layers::ngrams::Ngrams;
 use crate::layers::self_attention::SelfAttention;
 use crate::layers::states::States;
 use crate::pass::{Feed, Pass, Pieces, Span, Window};
@@ -42,6 +45,8 @@ pub struct Decoder {
     pub(crate) embedding: Embedding,
     pub(crate) layers: Vec<Layer>,
     pub(crate) norm: Array,
+    /// Joins several residual streams after that norm.
+    pub(crate) last_gates: Option<Box<StreamGates>>,
     /// `None` when the embedding serves as head.
     pub(crate) head: Option<Linear>,
     /// Of a reranker: its product with a last hidden state is the logit of `yes` less that of `no`.
@@ -65,6 +70,9 @@ pub(crate) struct Layer {
     pub(crate) per_layer_input: Option<PerLayerInput>,
     /// Factor of all that it gives.
     pub(crate) scalar: Option<Array>,
+    /// Of the mixer and of the MLP, with several residual streams.
+    pub(crate) gates: Option<Box<[StreamGates; 2]>>,
+    pub(crate) ngrams: Option<Box<Ngrams>>,
 }
 
 /// Adds per-layer embeddings to a layer (Gemma 3n and 4).
@@ -141,6 +149,8 @@ impl Layer {
         if let Some(own) = &self.per_layer_input {
             arrays.extend([own.gate.arrays(), own.projection.arrays()].concat());
         }
+        arrays.extend(self.gates.iter().flat_map(|gates| gates.iter()).flat_map(StreamGates::arrays));
+        arrays.extend(self.ngrams.iter().flat_map(|ngrams| ngrams.arrays()));
         arrays
     }
 }
@@ -205,8 +215,14 @@ impl Decoder {
             .config
             .window()
             .map(|window| Window { tokens: window.tokens as i32, room: window.room as i32 });
+        let x = match self.config.streams {
+            Some(streams) => first_streams(&x, streams.count as i32)?,
+            None => x,
+        };
+
         let mut pass = Pass::new(spans, x, &self.ropes, window, &self.backend)?;
         pass.per_layer_embeddings = own;
+        pass.token_ids = self.config.ngrams.is_some().then(|| tokens.clone());
         pass.parts_share_keys = self.backend.is_gpu() && !self.backend.fuses_all_heads(&self.config);
         pass.embeddings = self.has_mtp_head().then(|| pass.x.clone());
         pass.scale_queries(self.config.long_scores, &self.backend)?;
@@ -311,15 +327,20 @@ impl Decoder {
 
     /// The activations of a pass after one more layer.
     fn apply_layer(&self, layer: &Layer, pass: &Pass, states: &mut States<'_>) -> Result<Array, Exception> {
-        let norms = layer.output_norms.as_ref();
-        let attended = self.mix(layer, &pass.x, pass, states)?;
+        if let Some(gates) = &layer.gates {
+            return self.apply_to_streams(layer, gates, pass, states);
+        }
+
+        let (norms, eps) = (layer.output_norms.as_ref(), self.config.rms_norm_eps);
+        let attended = self.mix(layer, || rms_norm(&pass.x, Some(&layer.input_norm), eps), pass, states)?;
         // A piece without work would leave a GPU idle.
         let has_both_halves = attended.is_some() && !matches!(layer.mlp, Mlp::Absent);
         let x = self.add_output(&pass.x, attended, norms.map(|[norm, _]| norm))?;
         if let Some(pieces) = states.pieces.as_mut().filter(|_| has_both_halves) {
             pieces.push(&x);
         }
-        let mut x = self.add_output(&x, self.mlp(layer, &x)?, norms.map(|[_, norm]| norm))?;
+        let output = self.mlp(layer, &x, || rms_norm(&x, Some(&layer.mlp_norm), eps))?;
+        let mut x = self.add_output(&x, output, norms.map(|[_, norm]| norm))?;
         if let (Some(own), Some(inputs)) = (&layer.per_layer_input, &pass.per_layer_embeddings) {
             let input = inputs.take_axis(Array::from_int(states.layer as i32), 1)?;
             let gated =
@@ -410,7 +431,10 @@ impl Decoder {
         } else {
             pass.x.take_axis(Array::from_slice(wanted, &[wanted.len() as i32]), 0)?
         };
-        rms_norm(&last, Some(&self.norm), self.config.rms_norm_eps)
+        match &self.last_gates {
+            Some(gates) => Ok(gates.read(&last, &self.norm, &self.backend)?.x),
+            None => rms_norm(&last, Some(&self.norm), self.config.rms_norm_eps),
+        }
     }
 
     /// The logits `[wanted, vocab]` in f32 after these tokens, by their places in the pass.
@@ -444,16 +468,15 @@ impl Decoder {
         self.logits(&pass)
     }
 
-    /// The output of a layer's mixer, if it has one.
+    /// The output of a layer's mixer, if it has one. `x` gives its normalised input.
     fn mix(
         &self,
         layer: &Layer,
-        input: &Array,
+        x: impl Fn() -> Result<Array, Exception>,
         pass: &Pass,
         states: &mut States<'_>,
     ) -> Result<Option<Array>, Exception> {
         let (ropes, backend) = (&self.ropes, &self.backend);
-        let x = || rms_norm(input, Some(&layer.input_norm), self.config.rms_norm_eps);
         let output = match &layer.mixer {
             Mixer::Attention(attention) => attention.apply(&x()?, pass, states, ropes, backend),
             Mixer::Latent(latent) => latent.apply(&x()?, pass, states, &ropes[0], backend),
@@ -465,11 +488,15 @@ impl Decoder {
         output.map(Some)
     }
 
-    /// The output of a layer's MLP, if it has one. `x` is what the layer has before the norm of its MLP.
-    fn mlp(&self, layer: &Layer, x: &Array) -> Result<Option<Array>, Exception> {
+    /// The output of a layer's MLP, if it has one. `normed` gives `x` after the norm of the MLP.
+    fn mlp(
+        &self,
+        layer: &Layer,
+        x: &Array,
+        normed: impl Fn() -> Result<Array, Exception>,
+    ) -> Result<Option<Array>, Exception> {
         let backend = &self.backend;
         let norm = |x: &Array, norm: &Array| rms_norm(x, Some(norm), self.config.rms_norm_eps);
-        let normed = || norm(x, &layer.mlp_norm);
         let dense = |gate_up: &Joined, down: &Linear| {
             let [gate, up] = gate_up.apply_pair(&normed()?, backend)?;
             down.apply(&gated(&gate, &up, self.config.activation, backend)?, backend)

@@ -9,6 +9,7 @@ mod mtp;
 mod rotation;
 mod self_attention;
 mod single_block;
+mod streams;
 mod yes_no;
 
 use std::collections::HashMap;
@@ -17,6 +18,7 @@ use std::path::Path;
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
+use pomona_store::ngram_table::NgramReader;
 use pomona_store::quantization::Mode;
 use pomona_store::{DecoderConfig, ModelFolder, Packing, names};
 
@@ -177,6 +179,8 @@ struct Source {
     /// Whether weights of norms are stored less one.
     norms_lack_one: bool,
     delta_kernel: SharedKernel,
+    /// Opened at the start: the folder may be renamed before a table's layer is read.
+    ngram_readers: Vec<NgramReader>,
     /// Whether numbers are read, and not only shapes.
     reads: bool,
     /// Bytes of tensors taken out.
@@ -198,10 +202,13 @@ impl Source {
         let is_made_by_others = |(name, tensor): (&String, &Array)| {
             name.ends_with(".linear_attn.conv1d.weight") && tensor.dim(-1) != 1
         };
+        let open_table =
+            |table| NgramReader::open(table).map_err(|_| LoadError::File(folder.path.display().to_string()));
         let yes_no = folder.encoder.as_ref().and_then(|encoder| encoder.yes_no);
         Ok(Self {
             norms_lack_one: (folder.config.is_gemma && folder.config.gemma4.is_none())
-                || tensors.iter().any(is_made_by_others),
+                || tensors.iter().any(is_made_by_others)
+                || (folder.config.streams.is_some() && streams::converted_norms_lack_one(&tensors)?),
             tensors,
             config: folder.config.clone(),
             // A model that embeds needs no head, and one that reranks only two of its rows.
@@ -209,6 +216,7 @@ impl Source {
             yes_no: yes_no.map(|tokens| YesNo { tokens, is_tied: folder.is_tied() }),
             backend: backend.of_model(folder),
             delta_kernel: SharedKernel::new(),
+            ngram_readers: folder.ngram_tables.iter().map(open_table).collect::<Result<_, _>>()?,
             reads: true,
             read: 0,
             loaded: 0,
@@ -244,10 +252,20 @@ impl Source {
         if let Some(factors) = &factors {
             check_shape("rope_freqs.weight", &[factors.len() as i32], &[config.head_dim as i32 / 2])?;
         }
+
+        let (norm, last_gates) = match config.streams {
+            Some(count) => {
+                let (norm, gates) = self.stream_gates(streams::LAST_GATES, count)?;
+                self.finish_part(gates.arrays())?;
+                (norm, Some(Box::new(gates)))
+            }
+            None => (self.norm("model.norm.weight", config.hidden_size)?, None),
+        };
         Ok(Decoder {
             per_layer_embeddings: self.per_layer_embeddings()?,
             ropes: Rope::of_model(&config, factors.as_deref(), &self.backend),
-            norm: self.norm("model.norm.weight", config.hidden_size)?,
+            norm,
+            last_gates,
             yes_no_direction: self.yes_no_direction(&embedding)?,
             backend: self.backend.clone(),
             embedding,
@@ -275,6 +293,10 @@ impl Source {
                 Mlp::Dense { gate_up, down }
             }
         };
+        if let Some(streams) = self.config.streams {
+            return self.layer_between_streams(name, i, streams, mixer, mlp);
+        }
+
         let own_width = self.config.gemma4.as_ref().map_or(0, |gemma| gemma.input_width);
         let mlp_norm = match self.config.has_output_norms() {
             true => "pre_feedforward_layernorm.weight",
@@ -304,6 +326,8 @@ impl Source {
                 Some(_) => Some(self.vector(&path("layer_scalar"), 1)?),
                 None => None,
             },
+            gates: None,
+            ngrams: None,
         };
         // At once, so that originals are freed as loading goes on.
         self.finish_part(layer.arrays())?;

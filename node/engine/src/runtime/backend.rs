@@ -320,7 +320,11 @@ impl Backend {
     /// tell where weights are quantised; those of GGUF files are always f32.
     #[must_use]
     pub fn of_model(&self, folder: &ModelFolder) -> Self {
-        let probed = ["model.norm.weight", "model.layers.0.self_attn.q_proj.weight"];
+        let probed = [
+            "model.norm.weight",
+            "model.hyper_connection_mixer.hc_norm.weight",
+            "model.layers.0.self_attn.q_proj.weight",
+        ];
         // Packs with rotations have norms in f32, but were calibrated for activations in f16.
         let is_rotated = self.dtype == Dtype::Bfloat16 && !folder.config.hadamard_blocks.is_empty();
         let has_f16 = probed.iter().any(|tensor| folder.dtype(tensor) == Some("F16"));

@@ -21,7 +21,7 @@ pub(super) fn block_len(width: u32, k: u32) -> Option<u32> {
 }
 
 /// The columns `[rows, k]` of each row's largest logits, the largest first.
-pub(super) fn likeliest_columns(logits: &Array, k: i32) -> Result<Array, Exception> {
+pub(crate) fn likeliest_columns(logits: &Array, k: i32) -> Result<Array, Exception> {
     let Some(block_len) = block_len(logits.dim(1) as u32, k as u32) else {
         return by_whole_sort(logits, k);
     };

@@ -99,8 +99,12 @@ impl FailedStep {
                 format!("MLX could not compute {model}, also on plain operations: {error}")
             }
         };
-        if node_knows_failed_steps { Failure::StepFailed { detail } } else { Failure::Internal { detail } }
+        step_failure(detail, node_knows_failed_steps)
     }
+}
+
+pub(crate) fn step_failure(detail: String, node_knows_failed_steps: bool) -> Failure {
+    if node_knows_failed_steps { Failure::StepFailed { detail } } else { Failure::Internal { detail } }
 }
 
 /// Blames a fast path if this finished step has repaired a failed one.

@@ -236,6 +236,10 @@ impl Loads {
 
     /// The back end with the options of a model.
     fn backend_for(&self, folder: &ModelFolder, bits: Option<u8>) -> anyhow::Result<Backend> {
+        if bits.is_some() && folder.config.indexer.is_some() {
+            tracing::warn!("kv_bits is ignored: a model with sparse attention keeps its KV in 16 bits");
+            return Ok(self.backend.clone());
+        }
         if let Some(bits) = bits {
             anyhow::ensure!(
                 folder.encoder.is_none(),

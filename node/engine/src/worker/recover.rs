@@ -9,6 +9,7 @@ use pomona_sched::SequenceId;
 use crate::checks::canary::Weights;
 use crate::checks::finite::NotFinite;
 use crate::checks::recovery::Cause;
+use crate::layers::ngrams::is_table_error;
 use crate::runtime::device::is_device_error;
 use crate::worker::events::Disconnected;
 use crate::worker::failure::{self, DAMAGED_FILES, FailedStep, StepError};
@@ -32,6 +33,7 @@ impl Worker {
                 let (id, detail) = (failed.ids[0], "the stage could not be computed");
                 self.sequences.fail_stage(id, detail, &mut self.scheduler, &self.events)
             }
+            StepError::Mlx(error) if is_table_error(&error) => self.fail_at_table(failed, &error),
             StepError::Mlx(error) => {
                 let ids = failed.ids.iter().copied().collect();
                 self.retry(failed, ids, &Cause::Error(error.what().to_owned()))
@@ -78,6 +80,27 @@ impl Worker {
             true => self.reject(model, DAMAGED_FILES),
             false => Ok(()),
         }
+    }
+
+    /// Ends the sequences of a step that could not read an n-gram table. Plain operations would not mend a disk.
+    fn fail_at_table(&mut self, failed: &FailedStep, error: &Exception) -> Result<(), Disconnected> {
+        let model = &failed.model;
+        tracing::error!(%model, error = %error.what(), "step failed");
+        // The layers before the table's have written their states already.
+        self.drop_kv(model);
+
+        let detail = format!(
+            "{model} cannot answer, as {}: check the disk, then `pomona stop {model}` has it loaded again",
+            error.what()
+        );
+        let failure = failure::step_failure(detail, self.reports_failed_steps);
+        for id in &failed.ids {
+            if self.sequences.contains(*id) {
+                self.scheduler.end(*id);
+                self.sequences.fail(*id, failure.clone(), &self.events)?;
+            }
+        }
+        Ok(())
     }
 
     /// Switches models between plain operations and their fast paths as their retries come and go.

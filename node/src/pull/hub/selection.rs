@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use pomona_store::text::tokenizer_subfiles;
+
 use crate::pull::gguf_choice::{self, GgufChoice, is_gguf};
 use crate::pull::source::HubSource;
-use crate::pull::{adapter, is_safetensors, tower, wanted};
+use crate::pull::{adapter, is_safetensors, stored_name, tower, wanted};
 
 /// Folders that a refusal lists.
 const MAX_LISTED: usize = 10;
@@ -28,12 +30,14 @@ pub(super) fn select<'a>(all: &[&'a str], source: &HubSource) -> Result<Selectio
     if source.gguf.is_some() || is_only_gguf || of_folder.is_some() && gguf.is_ok() {
         return gguf.map(|paths| Selection { root: String::new(), paths });
     }
-    let missing = ["config.json", "tokenizer.json"].into_iter().find(|name| !paths.contains(name));
+    let subfiles = tokenizer_subfiles(|path| paths.contains(&path));
+    let has = |name: &&str| paths.contains(name) || subfiles.iter().any(|path| stored_name(path) == *name);
+    let missing = ["config.json", "tokenizer.json"].into_iter().find(|name| !has(name));
     if let Some(name) = (!has_safetensors).then_some("model*.safetensors").or(missing) {
         return Err(refusal(all, &paths, source, name));
     }
     let tower = tower::published(|path| paths.contains(&path));
-    let is_part = |path: &&str| wanted(path) || tower == Some(*path);
+    let is_part = |path: &&str| wanted(path) || tower == Some(*path) || subfiles.contains(path);
     let paths = paths.iter().copied().filter(is_part).collect();
     Ok(Selection { root, paths })
 }
@@ -99,6 +103,18 @@ mod tests {
             let models = ["", "mlx/8-bit/", "mlx/8-bit-dwq/"];
             assert_eq!(selected(&models, &others, link), Ok(expected), "{link}");
         }
+    }
+
+    #[test]
+    fn files_of_a_tokenizers_subfolder_stand_in_only_for_missing_ones() {
+        let [tokenizer, template] =
+            ["tokenizer-compat/tokenizer.json", "tokenizer-compat/chat_template.jinja"];
+        let published =
+            selected(&[], &["config.json", "model.safetensors", tokenizer, template], "").unwrap();
+        assert!(published.contains(tokenizer) && published.contains(template), "{published}");
+
+        let converted = selected(&[""], &[tokenizer, template], "").unwrap();
+        assert!(!converted.contains(tokenizer) && converted.contains(template), "{converted}");
     }
 
     #[test]

@@ -25,6 +25,7 @@ mod qwen3_5;
 mod qwen3_5_moe;
 mod qwen3_moe;
 mod qwen3_next;
+mod qwen4_moe;
 mod smollm3;
 
 use serde_json::Value;
@@ -61,6 +62,8 @@ pub(super) const FAMILIES: &[Family] = &[
     qwen3::FAMILY,
     qwen3_moe::FAMILY,
     qwen2::FAMILY,
+    // Behind its predecessors, which stay the suggestion for other models of Qwen.
+    qwen4_moe::FAMILY,
     smollm3::FAMILY,
 ];
 

@@ -10,6 +10,9 @@ use crate::layers::{self, Activation, Raw};
 use crate::names::TensorNames;
 use crate::quantization::Quantization;
 
+/// The key that keeps a text section's own `eos_token_id`, which the outer one replaces.
+pub(super) const TEXT_END_TOKENS: &str = "_text_eos_token_id";
+
 /// The part for text of a `config.json`.
 pub(super) struct Fields<'a> {
     /// With the `model_type` that the file names.
@@ -65,6 +68,9 @@ impl Fields<'_> {
             has_single_blocks: false,
             attention: AttentionConfig::default(),
             norms: NormsConfig::default(),
+            streams: None,
+            indexer: None,
+            ngrams: None,
             experts: None,
             quantization: Quantization::parse(raw.quantization.as_ref(), quant_method, self.tensor_names)?,
             hadamard_blocks: BTreeMap::new(),
@@ -178,7 +184,7 @@ pub(super) fn copy_key(json: &mut Value, from: &str, to: &str) {
     }
 }
 
-fn token_ids(value: Option<&Value>) -> Vec<u32> {
+pub(super) fn token_ids(value: Option<&Value>) -> Vec<u32> {
     let one = |value: &Value| value.as_u64().and_then(|id| u32::try_from(id).ok());
     match value {
         Some(Value::Array(ids)) => ids.iter().filter_map(one).collect(),

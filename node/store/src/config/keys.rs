@@ -19,6 +19,9 @@ const COMPUTING_WORDS: &str = "act activation alibi altup attention attn bidirec
     rotation routed router routing scalar scale scaled scaling score scoring shared sink sinks sliding softcap \
     softcapping softmax sparse sparsity ssm swa swiglu theta topk window yarn";
 
+/// Other families use these words for other things.
+const TABLE_PREFIXES: [&str; 2] = ["ngram_", "ple_"];
+
 /// Words that outweigh those: of training, of tools, of other runtimes' kernels, and of parts beside the decoder.
 const HARMLESS_WORDS: &str = "abliteration audio aux backend balance cache calibration checkpoint checkpointing coef \
     compile draft dropout dtype flash fp8 fp16 fp32 fuse fused fusion grad gradient image impl implementation init \
@@ -62,7 +65,9 @@ pub(crate) fn check(json: &[u8]) -> Result<(), String> {
     };
     let mut refused = other_than_fixed(&text, family);
     let unread = text.iter().filter(|(key, value)| {
-        is_computing(key) && !is_off(key, value) && !is_read(key, value, family, &config)
+        let is_of_table =
+            config.streams.is_some() && TABLE_PREFIXES.iter().any(|start| key.starts_with(start));
+        (is_computing(key) || is_of_table) && !is_off(key, value) && !is_read(key, value, family, &config)
     });
     refused.extend(unread.map(|(key, _)| format!("`{key}`")));
     for section in ["rope_parameters", "rope_scaling"] {

@@ -67,7 +67,7 @@ mod tests {
         let experts = json!({ "num_experts": 512 });
         for (model_type, text_config, expected) in [
             ("qwen4", json!({}), "qwen3_5_text"),
-            ("qwen4_exp", experts.clone(), "qwen3_5_moe_text"),
+            ("qwen4_exp", experts.clone(), "qwen4_moe_text"),
             ("qwen2_vl", json!({}), "qwen2"),
             ("qwen3_next", experts.clone(), "qwen3_next"),
             ("gemma2", json!({}), "gemma4_text"),

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::DecoderConfig;
 use super::families::Family;
-use super::fields::{Fields, set_defaults};
+use super::fields::{Fields, TEXT_END_TOKENS, set_defaults};
 use crate::layers::Raw;
 
 /// Parses `config.json`. The caller checks the ranges of the result.
@@ -56,6 +56,9 @@ fn text_config(mut config: Value) -> Value {
     if let Some(Value::Object(mut text)) = config.get_mut("text_config").map(Value::take)
         && let Value::Object(all) = config
     {
+        if let Some(own) = text.get("eos_token_id").cloned() {
+            text.insert(TEXT_END_TOKENS.to_owned(), own);
+        }
         for (key, value) in all.into_iter().filter(|(key, _)| key != "text_config") {
             match key.as_str() {
                 // The text section may list only one of several end tokens.

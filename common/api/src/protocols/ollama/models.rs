@@ -142,7 +142,7 @@ fn entry(name: &str, record: &ModelRecord) -> Value {
         "name": name,
         "model": name,
         "modified_at": timestamp(record.created_s),
-        "size": record.weight_bytes,
+        "size": record.disk_bytes(),
         "digest": hex::encode(digest),
         "details": details(record),
     })

@@ -44,13 +44,14 @@ impl Router {
     pub(super) fn route(&self, x: &Array, backend: &Backend) -> Result<(Array, Array), Exception> {
         let scores = self.scores_of(x, backend)?;
         let (shares, scale) = match self.routing {
-            Routing::Softmax => (softmax_axis(scores, -1, true)?, 1.0),
+            Routing::Softmax => (softmax_axis(&scores, -1, true)?, 1.0),
             Routing::Sigmoid { scale, .. } => (sigmoid(scores.as_dtype(Dtype::Float32)?)?, scale),
             Routing::SqrtSoftplus { scale } => {
                 (softplus(&scores.as_dtype(Dtype::Float32)?, backend)?.sqrt()?, scale)
             }
         };
-        let chosen = self.choose(&shares)?;
+        // A softmax in 16 bits rounds different scores to equal shares.
+        let chosen = self.choose(if self.routing == Routing::Softmax { &scores } else { &shares })?;
         let mut shares = shares.take_along_axis(&chosen, -1)?;
         if self.is_normalised {
             shares = shares.divide(shares.sum_axis(-1, true)?)?;
@@ -111,6 +112,28 @@ impl Router {
 mod tests {
     use super::*;
     use crate::blocks::linear::Weight;
+
+    #[test]
+    fn scores_whose_shares_round_alike_still_choose_the_best_experts() -> Result<(), Exception> {
+        let scores = Array::from_slice(&[4e-4_f32, 3e-4, 1e-4, 2e-4], &[4, 1]).as_dtype(Dtype::Bfloat16)?;
+        let router = Router {
+            scores: Linear { weight: Weight::Dense(scores), bias: None },
+            scales: None,
+            softcap: None,
+            routing: Routing::Softmax,
+            choice_bias: None,
+            excludes_other_groups: false,
+            active: 2,
+            is_normalised: true,
+        };
+        let x = Array::from_slice(&[1.0_f32], &[1, 1]).as_dtype(Dtype::Bfloat16)?;
+
+        let (chosen, _) = router.route(&x, &Backend { dtype: Dtype::Bfloat16, ..Backend::detect() })?;
+        let chosen = sort_axis(&chosen, -1)?;
+        chosen.eval()?;
+        assert_eq!(chosen.as_slice::<u32>(), [0, 1]);
+        Ok(())
+    }
 
     /// The bias makes one expert of the best group rank below 0, as in Ling.
     #[test]

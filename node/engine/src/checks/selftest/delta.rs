@@ -72,6 +72,7 @@ fn measure(run: Run, kernel: Option<Rc<dyn Launcher>>, backend: &Backend) -> Res
     let Run { shape, rows, len, .. } = run;
     let Shape { key_heads, heads, key_dim, value_dim } = shape;
     let config = DeltaConfig {
+        has_sigmoid_gate: false,
         key_heads: key_heads as u32,
         value_heads: heads as u32,
         key_dim: key_dim as u32,

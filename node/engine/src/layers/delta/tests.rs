@@ -137,7 +137,14 @@ fn a_wrong_kernel_fails_its_check_and_never_runs_again() {
 #[test]
 fn only_heads_that_the_lanes_divide_fit_the_kernel() {
     let fits = |key_dim, value_dim| {
-        fused::fits(&DeltaConfig { key_heads: 2, value_heads: 4, key_dim, value_dim, kernel: 4 })
+        fused::fits(&DeltaConfig {
+            key_heads: 2,
+            value_heads: 4,
+            key_dim,
+            value_dim,
+            kernel: 4,
+            has_sigmoid_gate: false,
+        })
     };
     assert!(fits(128, 128) && fits(96, 24));
     assert!(!fits(48, 16) && !fits(256, 16) && !fits(32, 12));

@@ -92,7 +92,8 @@ impl Decoder {
         }
         let x = head.combine(&embeddings, &concatenate(&before, 0)?, eps, &self.backend)?;
         // MLX is lazy: without its result, the attention only writes keys and values.
-        self.mix(&head.layer, &x, pass, &mut states)?;
+        let normed = || rms_norm(&x, Some(&head.layer.input_norm), self.config.rms_norm_eps);
+        self.mix(&head.layer, normed, pass, &mut states)?;
         pass.mtp_stored = states.stored;
         pass.deferred = deferred;
         Ok(())

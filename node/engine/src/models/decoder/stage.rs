@@ -39,7 +39,7 @@ impl Decoder {
     /// Bytes of one token between two layers.
     pub(crate) fn activation_bytes(&self) -> usize {
         let number = if self.backend.dtype == Dtype::Float32 { 4 } else { 2 };
-        number * self.config.hidden_size as usize
+        number * self.config.residual_width() as usize
     }
 
     /// Starts a pass at a later layer, from the activations of the feed's tokens. Per-layer embeddings and the input of

@@ -31,6 +31,7 @@ impl DraftLoading {
             let folder = ModelFolder::open(path)?;
             let are_decoders = folder.encoder.is_none() && target.encoder.is_none();
             ensure!(are_decoders, "an embedding model neither makes nor takes drafts");
+            ensure!(folder.config.indexer.is_none(), "a model with sparse attention makes no drafts");
             check_vocabularies(&vocabulary(&target.path)?, &vocabulary(path)?)?;
             Ok(Self {
                 loading: Loading::open(&folder, &backend.untuned())?,

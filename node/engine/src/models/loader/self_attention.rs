@@ -3,12 +3,13 @@
 use mlx_rs::error::Exception;
 use mlx_rs::ops::ones_dtype;
 use mlx_rs::{Array, Dtype};
-use pomona_store::config::{OutputGate, RopeConfig};
+use pomona_store::config::{IndexerConfig, OutputGate, RopeConfig};
 use pomona_store::{DecoderConfig, RopeScaling};
 
 use super::{LoadError, Source, permuted};
 use crate::blocks::linear::Joined;
 use crate::blocks::{Linear, Rope};
+use crate::layers::indexer::Indexer;
 use crate::layers::self_attention::{Gate, SelfAttention, Values};
 
 impl Source {
@@ -68,6 +69,30 @@ impl Source {
             gate,
             out: self.linear(&of("o_proj"), hidden, heads * dim)?,
             has_window: config.has_window(layer),
+            indexer: config
+                .indexer
+                .zip(own_rope)
+                .map(|(indexer, rope)| self.indexer(&of("indexer"), indexer, rope))
+                .transpose()?,
+        })
+    }
+
+    fn indexer(&mut self, path: &str, config: IndexerConfig, rope: RopeConfig) -> Result<Indexer, LoadError> {
+        let IndexerConfig { heads, dim, block_tokens, .. } = config;
+        let projection =
+            self.linear(&format!("{path}.index_qk_proj"), (heads + 1) * dim, self.config.hidden_size)?;
+        let of_queries = with_magnitude(&self.norm(&format!("{path}.q_norm.weight"), dim)?, rope)?;
+        let of_keys = self.norm(&format!("{path}.k_norm.weight"), dim)?;
+
+        let order = |heads| Rope::halves_of_part(heads, dim, rope.rotary_dim);
+        let ones = ones_dtype(&[block_tokens as i32, dim as i32], Dtype::Float32)?;
+        Ok(Indexer {
+            config,
+            projection: permuted(&projection, &order(heads + 1))?,
+            norms: [of_queries.take_axis(order(1), 0)?, of_keys.take_axis(order(1), 0)?],
+            norm_eps: self.config.rms_norm_eps,
+            rope: Rope::of_indexer(config, rope, &self.backend),
+            mean: ones.divide(Array::from_f32(block_tokens as f32))?.as_dtype(self.backend.dtype)?,
         })
     }
 

@@ -26,6 +26,8 @@ impl Source {
             output_norms: None,
             per_layer_input: None,
             scalar: None,
+            gates: None,
+            ngrams: None,
         };
         self.finish_part(layer.arrays())?;
         Ok(layer)

@@ -3,6 +3,7 @@
 use pomona_sched::{DraftCost, DraftDepth};
 use pomona_store::{DecoderConfig, LayerKind};
 
+use super::prefill::index_pair_bytes;
 use super::{Backend, METAL_DECODE_TOKENS};
 
 /// Most queries for one key head in Metal's decode attention, and in its kernel that splits the keys.
@@ -27,6 +28,8 @@ impl Backend {
     pub(crate) fn draft_cost(&self, config: &DecoderConfig) -> DraftCost {
         let kinds = config.layer_kinds.iter().copied();
         let kept: u64 = kinds.map(|kind| rollback_numbers(kind, config)).sum();
+        let of_tables = config.ngrams.as_ref().map_or(0, |ngrams| ngrams.layers.len() as u64)
+            * u64::from(config.residual_width());
         let draw_bytes = match self.pipelines {
             true => DEVICE_DRAW_BYTES,
             false => HOST_DRAW_BYTES,
@@ -37,8 +40,8 @@ impl Backend {
                 _ => DraftCost::default().short_depth,
             },
             // Also where prompts are fused: MLX's fallback for few tokens and folded attention have score matrices.
-            pair_bytes: self.pair_bytes(config.num_attention_heads.into()),
-            rollback_bytes: kept * self.kv_number_bytes(),
+            pair_bytes: self.pair_bytes(config.num_attention_heads.into()) + index_pair_bytes(config),
+            rollback_bytes: (kept + of_tables) * self.kv_number_bytes(),
             logit_bytes: u64::from(config.vocab_size) * draw_bytes,
         }
     }

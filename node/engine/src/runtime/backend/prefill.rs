@@ -41,11 +41,12 @@ impl Backend {
         let heads = u64::from(config.num_attention_heads);
         let recurrent_bytes = config.layer_kinds.iter().copied().map(mixer_token_bytes).max().unwrap_or(0);
         let activation_bytes = token_activations(config) * self.kv_number_bytes();
+        let score_bytes = if self.fuses_all_heads(config) { 0 } else { self.pair_bytes(heads) };
         let cost = PrefillCost {
-            context_bytes: self.dequantized_context_bytes(config),
+            context_bytes: self.dequantized_context_bytes(config) + index_context_bytes(config),
             token_bytes: activation_bytes + recurrent_bytes + rotation_bytes(config),
             recurrent_bytes,
-            pair_bytes: if self.fuses_all_heads(config) { 0 } else { self.pair_bytes(heads) },
+            pair_bytes: score_bytes + index_pair_bytes(config),
             ..PrefillCost::default()
         };
         match config.layer_kinds.iter().find_map(|kind| kind.latent()) {
@@ -68,6 +69,17 @@ impl Backend {
         let kept = full_layers(config).map(|layer| config.keys_and_values(layer));
         kept.map(|kept| u64::from(kept.heads) * self.dequantized_bytes(kept.dim)).max().unwrap_or(0)
     }
+}
+
+/// Temporary bytes of an indexer for each pair of query and key: the mask and its steps, and for each block the scores
+/// of all heads twice and the arrays of their sort.
+pub(super) fn index_pair_bytes(config: &DecoderConfig) -> u64 {
+    config.indexer.map_or(0, |indexer| 4 + u64::from((8 * indexer.heads + 32).div_ceil(indexer.block_tokens)))
+}
+
+/// Temporary bytes of an indexer for each token of context: the keys of blocks in f32.
+fn index_context_bytes(config: &DecoderConfig) -> u64 {
+    config.indexer.map_or(0, |indexer| u64::from(4 * indexer.dim / indexer.block_tokens))
 }
 
 /// The layers that attend to all tokens.
@@ -95,7 +107,9 @@ fn token_activations(config: &DecoderConfig) -> u64 {
         Some(experts) => u64::from(experts.active) * (2 * hidden + 3 * u64::from(experts.width)),
         None => 0,
     };
-    dense + routed
+    // The streams, their norm, gates and result, and as much again beside a table.
+    let streams = config.streams.map_or(0, |_| 10 * u64::from(config.residual_width()));
+    dense + routed + streams
 }
 
 /// Temporary bytes for each token of rotating the widest input: its copies in f32 and the result.

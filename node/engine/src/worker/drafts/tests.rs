@@ -121,8 +121,8 @@ fn a_step_with_drafts_waits_for_the_device_once_unless_it_times_its_drafter() {
             before = (drafted, simulated::waits());
             worker.sequences.is_empty()
         });
-        // Before the first step, one row joins the other's slab.
-        waits.remove(0);
+        // Before the first step, one row joins the other's slab, with two more waits.
+        assert_eq!(waits.remove(0), 4);
         let timed = waits.iter().take_while(|waits| **waits == 2).count();
         assert!(timed <= 1 && waits.len() > 3 && waits[timed..].iter().all(|waits| *waits == 1), "{waits:?}");
     }

@@ -4,7 +4,7 @@ use mlx_rs::error::Exception;
 use pomona_common::machine::device_failure::DeviceFault;
 use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::{Request, Sampling, Task};
 
 use crate::models::decoder::mtp::fixture::with_head;
@@ -209,4 +209,26 @@ fn a_kernel_is_a_suspect_only_if_it_served_the_rows_of_the_step() {
     assert_eq!(kernels(&[3, 3]), [true, true]);
     assert_eq!(kernels(&[5, 512]), [true, false]);
     assert_eq!(kernels(&[1, 512]), [false, false]);
+}
+
+#[test]
+fn a_table_that_cannot_be_read_fails_the_request_without_a_token_until_the_model_is_loaded_again() {
+    let folder = with_long_context("qwen4_moe_q4");
+    let file = folder.path().join("model.safetensors");
+    let ask = |engine: &mut Engine| engine.run(vec![request(&letters(40), Sampling::greedy())]).remove(0);
+    let expected = ask(&mut Engine::new(folder.path(), false, false));
+
+    for pipelines in [false, true] {
+        let mut engine = Engine::new(folder.path(), false, pipelines);
+        let whole = std::fs::read(&file).unwrap();
+        std::fs::write(&file, &whole[..8]).unwrap();
+        let failed = ask(&mut engine);
+        let cause = failed.failure.unwrap_or_default();
+        assert!(failed.tokens.is_empty() && cause.contains("n-gram table cannot be read"), "{cause}");
+
+        std::fs::write(&file, whole).unwrap();
+        engine.worker.handle_command(EngineCommand::Unload(model_name())).unwrap();
+        engine.load(folder.path(), ModelOptions::default()).unwrap();
+        ask(&mut engine).assert_equals(&expected, "loaded again");
+    }
 }

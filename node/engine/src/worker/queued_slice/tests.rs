@@ -45,7 +45,7 @@ fn busy_rests(engine: &mut Engine, id: SequenceId) -> Vec<bool> {
 
 #[test]
 fn a_lone_prompt_keeps_the_gpu_busy_and_its_answer() {
-    for tiny in ["untied_biased", "qwen3_5", "gemma3", "qwen3_5_moe_q4"] {
+    for tiny in ["untied_biased", "qwen3_5", "gemma3", "qwen3_5_moe_q4", "qwen4_moe_q4"] {
         let want = engine(tiny, 30, false).run(vec![long_prompt()]).remove(0);
         for slice_ms in SLICES_MS {
             let mut engine = engine(tiny, slice_ms, true);

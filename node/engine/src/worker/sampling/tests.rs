@@ -8,8 +8,8 @@ use crate::worker::harness::{
 };
 
 /// Models with attention, recurrent states and windows, and prompt lengths. The ring of gemma3 has 1,280 places.
-const MODELS: [(&str, u32); 4] =
-    [("untied_biased", 300), ("qwen3_5", 300), ("lfm2_q4", 300), ("gemma3", 1265)];
+const MODELS: [(&str, u32); 5] =
+    [("untied_biased", 300), ("qwen3_5", 300), ("lfm2_q4", 300), ("gemma3", 1265), ("qwen4_moe_other", 300)];
 
 /// Answers alone, together, in slices, and as the turns of a conversation. The first is greedy, the second seeded.
 fn answers(mut engine: Engine, prompt_len: u32) -> Vec<Answer> {

@@ -29,6 +29,7 @@ pub(super) fn begin_decoder(
         }
         let mut tokens = sequence.known_tokens(row.start, row.len);
         tokens.extend_from_slice(&row.drafts);
+        lane.decoder.read_ahead(&sequence.request.prompt, row.start, row.len);
         running.ids.push(row.id);
         images.push(images_of(row, sequence, features)?);
         feeds.push(Feed { slot: row.kv_slot, start: row.start, tokens, wants_logits: row.emits });

@@ -41,6 +41,7 @@ impl Steps {
         let mut pass = match running.pass.take() {
             Some(pass) => pass,
             None => {
+                decoder.read_ahead(&sequence.request.prompt, row.start, row.len);
                 Pass { attention_part: scheduler.attention_part(step), ..stage.begin_pass(decoder, feed)? }
             }
         };

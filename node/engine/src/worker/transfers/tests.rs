@@ -221,6 +221,11 @@ fn recurrent_states_come_from_a_peer() {
 }
 
 #[test]
+fn an_index_and_ngrams_come_from_a_peer() {
+    moved_answers_are_equal("qwen4_moe_other", END);
+}
+
+#[test]
 fn sliding_windows_come_from_a_peer() {
     moved_answers_are_equal("gemma3", END);
 }

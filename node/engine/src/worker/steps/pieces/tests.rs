@@ -47,6 +47,7 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
     let unfused_with_padding = Backend { fused_attention: false, prompt_padding: 64, ..metal_in_f32() };
     for (tiny, backend) in [
         ("qwen3_5", metal_in_f32()),
+        ("qwen4_moe_other", metal_in_f32()),
         ("gemma3", metal_in_f32()),
         ("gemma3", unfused_with_padding),
         ("glm4_moe_lite", metal_in_f32()),
@@ -68,7 +69,7 @@ fn attention_in_parts_gives_the_logits_of_the_whole() {
 #[test]
 fn limits_on_launches_change_no_answer() {
     let limits: LaunchLimits = "8:200,32:100".parse().unwrap();
-    for tiny in ["qwen3_5", "gemma3", "glm4_moe_lite", "wide64_gpt_oss"] {
+    for tiny in ["qwen3_5", "gemma3", "glm4_moe_lite", "wide64_gpt_oss", "qwen4_moe_other"] {
         let folder = with_long_context(tiny);
         let run = |limits: &LaunchLimits| {
             let mut engine = Engine::on(Backend { fixed_draft_depth: Some(12), ..metal_in_f32() }, true);

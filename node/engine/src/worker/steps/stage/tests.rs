@@ -145,6 +145,7 @@ fn stages_give_the_kv_of_one_pass_in_every_family() {
         "laguna_q4",
         "nemotron_q4",
         "ling3_q4",
+        "qwen4_moe_other",
     ] {
         for (mut engine, backend) in engines(&tiny_path(tiny), None) {
             assert_stages_add_up(&mut engine, &format!("{tiny}, {backend}"));
