@@ -4,8 +4,10 @@ use std::time::Duration;
 
 /// Body of a chat or completion request. Agents send all their screenshots again in each turn.
 pub const CHAT_BODY_BYTES: usize = 32 * 1024 * 1024;
+/// A body of which leaving out the oldest images makes one of [`CHAT_BODY_BYTES`]. An endpoint reads one at a time.
+pub const BODY_WITH_IMAGES_BYTES: usize = 128 * 1024 * 1024;
 /// Memory of a process for bodies that arrive or are parsed, and for large requests until they are answered.
-pub const BODIES_MEMORY_BYTES: usize = 1024 * 1024 * 1024;
+pub const BODIES_MEMORY_BYTES: usize = 1280 * 1024 * 1024;
 /// A body waits this long for that memory.
 pub const BODY_MEMORY_WAIT: Duration = Duration::from_secs(60);
 /// Text of one prompt, without images: eight bytes for each of a million tokens.
@@ -21,7 +23,7 @@ pub const IMAGE_TOKENS: u32 = 16_384;
 /// Schema of an answer; each machine that takes part compiles it.
 pub const SCHEMA_BYTES: usize = 2 * 1024 * 1024;
 /// Bytes of an oversized body that are read and dropped, so that the client sees the refusal.
-pub const DRAIN_BYTES: usize = 4 * CHAT_BODY_BYTES;
+pub const DRAIN_BYTES: usize = 2 * BODY_WITH_IMAGES_BYTES;
 /// Body of an admin request.
 pub const ADMIN_BODY_BYTES: usize = 64 * 1024;
 /// All request headers together (vLLM CVE-2025-48956 was a flood of them).

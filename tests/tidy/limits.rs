@@ -20,6 +20,7 @@ fn mib(bytes: usize) -> String {
 fn limits_table_matches_the_code() {
     let expected = [
         ("Body, also after decompression", mib(limits::CHAT_BODY_BYTES)),
+        ("Body with its old images", mib(limits::BODY_WITH_IMAGES_BYTES)),
         ("JSON values of a body", count(limits::JSON_VALUES)),
         ("Objects and arrays among them", count(limits::JSON_CONTAINERS)),
         ("JSON depth", count(limits::JSON_DEPTH)),

@@ -8,6 +8,7 @@ pub(crate) mod body;
 pub(crate) mod client;
 pub(crate) mod completion;
 pub(crate) mod conversation;
+pub(crate) mod field_names;
 pub mod fields;
 pub(crate) mod images;
 pub(crate) mod lanes;

@@ -48,6 +48,8 @@ pub(crate) struct Adapter {
     reads_calls: bool,
     /// Whether the template shows the results of tools. Otherwise they become a user's messages.
     reads_results: bool,
+    /// Whether it has a variable for the effort of reasoning.
+    reads_effort: bool,
     /// Whether absent tools may be `none`, as in transformers. Otherwise they are undefined.
     takes_none: bool,
     bos_token: String,
@@ -90,6 +92,7 @@ impl Adapter {
             calls,
             reads_calls: bundle.chat_template.contains("tool_calls"),
             reads_results: true,
+            reads_effort: effort::is_in(&bundle.chat_template),
             takes_none: true,
             bos_token: bundle.bos_token.clone(),
             eos_token: bundle.eos_token.clone(),
@@ -139,6 +142,14 @@ impl Adapter {
             self.render_as_is(input, PROBE_FUEL).unwrap_or_default()
         };
         render(true) != render(false)
+    }
+
+    pub(crate) fn has_high_default_effort(&self, variables: &Map<String, Value>) -> bool {
+        let messages = &[Message::new("user", "Hi")];
+        let render = |variables: &Map<String, Value>| {
+            self.render(Input { messages, tools: &[], variables, add_generation_prompt: true }).ok()
+        };
+        self.reads_effort && effort::is_default_above_medium(variables, render)
     }
 
     /// Adapts and renders. An error is the template's first one.

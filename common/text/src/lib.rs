@@ -32,7 +32,7 @@ use std::sync::Arc;
 use aho_corasick::AhoCorasick;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{EncoderSpec, ModelTask};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tokenizers::Tokenizer;
 
 pub use answer::AnswerText;
@@ -129,6 +129,11 @@ impl ModelText {
             messages: &self.as_plain_messages(conversation.messages),
             ..*conversation
         })
+    }
+
+    /// Whether the template asks for more than a medium effort of reasoning, given `variables` that name none.
+    pub fn has_high_default_effort(&self, variables: &Map<String, Value>) -> bool {
+        self.template.as_ref().is_ok_and(|template| template.has_high_default_effort(variables))
     }
 
     fn as_plain_messages(&self, messages: &[Message]) -> Vec<Message> {
@@ -366,7 +371,7 @@ mod tests {
             tools: &[],
             callable: None,
             required: None,
-            variables: &serde_json::Map::new(),
+            variables: &Map::new(),
             grammar: None,
         };
         // This vocabulary has no letters of `<s>`.
@@ -383,7 +388,7 @@ mod tests {
             tools: &[],
             callable: None,
             required: None,
-            variables: &serde_json::Map::new(),
+            variables: &Map::new(),
             grammar: None,
         };
         assert!(matches!(text.render_chat(&conversation), Err(TemplateError::Broken(_))));

@@ -69,6 +69,13 @@ impl Template {
         &self.marks
     }
 
+    pub(crate) fn has_high_default_effort(
+        &self,
+        variables: &serde_json::Map<String, serde_json::Value>,
+    ) -> bool {
+        self.adapter.has_high_default_effort(variables)
+    }
+
     /// Set if answers are messages on channels.
     pub(crate) fn channels(&self) -> Option<&'static Channels> {
         self.calls.channels()

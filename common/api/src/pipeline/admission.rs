@@ -1,5 +1,6 @@
 //! Admits a request: finds its model and class, checks them against its key, and starts its answers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -24,6 +25,7 @@ use crate::pipeline::start::Start;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
 use crate::request::images;
+use crate::telemetry::ingress_stats::{IngressStats, RequestPermit};
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::Tally;
 
@@ -66,10 +68,7 @@ pub(crate) async fn begin<B: Backend>(
         }
     };
     let ingress_stats = backend.ingress_stats();
-    let permit = ingress_stats.answer_permit(class, class_reason);
-    let permit = permit.map_err(Refusal::from).inspect_err(note_refusal)?;
-    ingress_stats.count(class, class_reason);
-    tracing::debug!(reason = class_reason.as_str(), "request admitted");
+    let permit = admit(ingress_stats, class, class_reason).inspect_err(note_refusal)?;
     let lane = (class, body_bytes + request.stored_bytes);
     let (streams, plans, asked, unseen_images, resolved) = loop {
         let resolved = resolve(&**backend, request, &model, lane, caller).await;
@@ -109,6 +108,7 @@ pub(crate) async fn begin<B: Backend>(
         id,
         request,
         prompts: resolved.prompts,
+        new_turns: BTreeSet::new(),
         unseen_images,
         began,
         ingress_stats: ingress_stats.clone(),
@@ -122,6 +122,14 @@ pub(crate) async fn begin<B: Backend>(
         start: starter(backend.clone()),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
+}
+
+/// Gives a request its place among the concurrent ones, and counts it.
+fn admit(stats: &Arc<IngressStats>, class: Class, reason: ClassReason) -> Result<RequestPermit, Refusal> {
+    let permit = stats.answer_permit(class, reason)?;
+    stats.count(class, reason);
+    tracing::debug!(reason = reason.as_str(), "request admitted");
+    Ok(permit)
 }
 
 /// Passes if a request was refused for its images by machines that are too old, and notes may replace them.

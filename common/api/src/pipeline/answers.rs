@@ -2,6 +2,7 @@
 
 mod check;
 mod choice;
+mod content_logprobs;
 mod continuation;
 pub(crate) mod deadline;
 mod event;
@@ -290,10 +291,9 @@ impl Answers {
             // Only the prompt was asked about.
             return;
         }
-        let own = logprob.map(|logprob| (token, Some(logprob)));
-        let logprobs = after_first(&mut choice.first_of_prompt, own.into_iter());
+        let logprobs = after_first(&mut choice.first_of_prompt, std::iter::empty());
         let counted = choice.tokens as usize + 1;
-        let (deltas, rest) = choice.read(model, token);
+        let (deltas, rest) = choice.read(model, token, logprob);
         // The mark that ended the reasoning counts too.
         self.running.tally.took((choice.tokens as usize).saturating_sub(counted));
         self.advance(index, deltas, logprobs, rest);
@@ -315,11 +315,11 @@ impl Answers {
         choice.cut = Some((cut, Instant::now() + ACCOUNTING_TIMEOUT));
     }
 
-    /// Starts the generation that continues an answer after its reasoning.
-    fn resume(&mut self, index: usize, of_reasoning: Accounting, rest: Request) {
+    /// Starts an answer's next generation: after its reasoning, or as a new turn.
+    fn resume(&mut self, index: usize, of_first: Accounting, rest: Request) {
         let choice = &mut self.choices[index];
         choice.cancel.abort();
-        choice.end_first_part(of_reasoning);
+        choice.end_first_part(of_first);
         self.deadline = deadline(&self.running, self.choices.len());
         let plan = self.running.plans[index].again(rest);
         self.resuming = Some((index, (self.running.start)(plan)));
@@ -358,7 +358,8 @@ impl Answers {
         (choice.stop_handle, choice.cancel) = (stream.stop_handle, cancel);
     }
 
-    fn tell(&mut self, choice: usize, deltas: Vec<Delta>, logprobs: Vec<Scored>) {
+    fn tell(&mut self, choice: usize, deltas: Vec<Delta>, mut logprobs: Vec<Scored>) {
+        logprobs.extend(self.choices[choice].take_logprobs());
         if deltas.is_empty() && logprobs.is_empty() {
             return;
         }

@@ -7,9 +7,12 @@ use pomona_text::{Fill, Image, Message, RequiredTool, ToolCall};
 use serde_json::{Value, json};
 
 use crate::access::Caller;
-use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::completion::{CompletionRequest, Feature, Prompt};
 use crate::request::output::Output;
 use crate::request::tools::arguments_text;
+
+/// Most stop strings in OpenAI's API.
+const OPENAI_STOPS: usize = 4;
 
 /// Metadata of a request.
 pub(crate) struct Context<'a> {
@@ -41,7 +44,8 @@ pub(crate) fn as_text(
     }
     means_the_same(request, is_fill)?;
     // Continue sends 12 with each inline completion, and local servers take them.
-    if request.stops.len() > 4 && !(is_adopted && crate::pipeline::fill::is_fill(request)) {
+    let stops = passed_stops(request);
+    if stops.len() > OPENAI_STOPS && !(is_adopted && crate::pipeline::fill::is_fill(request)) {
         return Err("`stop` has more than the 4 strings that the OpenAI API allows");
     }
     let caller = context.caller;
@@ -65,7 +69,7 @@ pub(crate) fn as_text(
         },
         prompt_tokens: context.prompt_tokens,
         max_tokens: context.max_tokens,
-        stops: request.stops.clone(),
+        stops: stops.to_vec(),
         temperature: request.sampling.temperature,
         top_p: request.sampling.top_p,
         presence_penalty: request.sampling.presence_penalty,
@@ -74,6 +78,14 @@ pub(crate) fn as_text(
         body: Some(body(context, request, prompt).to_string().into()),
         needs_body: needs_body(request, prompt),
     })
+}
+
+/// The stop strings for the other server. This endpoint applies all of them to its text.
+fn passed_stops(request: &CompletionRequest) -> &[String] {
+    match request.optional.contains(&Feature::Stops) {
+        true => &request.stops[..request.stops.len().min(OPENAI_STOPS)],
+        false => &request.stops,
+    }
 }
 
 /// Whether a request has more than texts and sampling.
@@ -124,7 +136,7 @@ fn body(context: &Context<'_>, request: &CompletionRequest, prompt: &Prompt) -> 
         ("max_tokens", request.max_tokens.map(|_| context.max_tokens.into())),
         // Signed, as the client wrote it.
         ("seed", request.seeded.then(|| (request.sampling.seed as i64).into())),
-        ("stop", (!request.stops.is_empty()).then(|| request.stops.as_slice().into())),
+        ("stop", Some(passed_stops(request)).filter(|stops| !stops.is_empty()).map(Value::from)),
         ("chat_template_kwargs", (!request.variables.is_empty()).then_some(variables)),
     ] {
         if let Some(value) = value {
@@ -208,24 +220,38 @@ fn parts(message: &Message) -> Vec<Value> {
     parts
 }
 
-/// No capability is left out in silence.
+/// No capability is left out in silence, unless it is [optional](CompletionRequest::optional).
 fn means_the_same(request: &CompletionRequest, is_fill: bool) -> Result<(), &'static str> {
     let usual = Sampling::default();
     let sampling = &request.sampling;
+    let needs = |feature: Feature| !request.optional.contains(&feature);
     for (differs, why) in [
-        (sampling.top_k != usual.top_k && !is_fill, "`top_k` is not a standard OpenAI parameter"),
-        (sampling.min_p != usual.min_p, "`min_p` is not a standard OpenAI parameter"),
         (
-            sampling.repetition_penalty != usual.repetition_penalty,
+            sampling.top_k != usual.top_k && !is_fill && needs(Feature::Sampling("top_k")),
+            "`top_k` is not a standard OpenAI parameter",
+        ),
+        (
+            sampling.min_p != usual.min_p && needs(Feature::Sampling("min_p")),
+            "`min_p` is not a standard OpenAI parameter",
+        ),
+        (
+            sampling.repetition_penalty != usual.repetition_penalty
+                && needs(Feature::Sampling("repetition_penalty")),
             "`repetition_penalty` is not a standard OpenAI parameter",
         ),
-        (!sampling.logit_bias.is_empty(), "`logit_bias` depends on the server's tokenizer"),
-        (sampling.top_logprobs.is_some(), "`logprobs` depend on the server's tokenizer"),
         (
-            matches!(&request.output, Some(Output { format: None, .. })),
+            !sampling.logit_bias.is_empty() && needs(Feature::LogitBias),
+            "`logit_bias` depends on the server's tokenizer",
+        ),
+        (
+            sampling.top_logprobs.is_some() && needs(Feature::Logprobs),
+            "`logprobs` depend on the server's tokenizer",
+        ),
+        (
+            matches!(&request.output, Some(Output { format: None, .. })) && needs(Feature::Output),
             "this form of structured output is not in the standard OpenAI API",
         ),
-        (request.ignore_eos, "`ignore_eos` is not a standard OpenAI parameter"),
+        (request.ignore_eos && needs(Feature::IgnoreEos), "`ignore_eos` is not a standard OpenAI parameter"),
         (request.echo, "`echo` is not a standard OpenAI chat parameter"),
     ] {
         if differs {

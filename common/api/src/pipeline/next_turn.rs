@@ -29,10 +29,7 @@ pub(crate) fn render(template: Template<'_>, turn: &Conversation<'_>) -> Result<
 /// One user message with the texts and images of all.
 fn join(messages: &[Message]) -> Message {
     let mut content = Content::default();
-    for (nth, message) in messages.iter().enumerate() {
-        if nth > 0 {
-            content.text.push_str("\n\n");
-        }
+    for message in messages {
         content.append(Content { images: message.images.clone(), ..message.content.clone().into() });
     }
     content.into_message("user")

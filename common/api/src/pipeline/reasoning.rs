@@ -1,7 +1,8 @@
 //! Sets the chat template's variables for reasoning: the request's effort or else its model's default, and whether
 //! earlier reasoning stays.
 
-use pomona_common::Effort;
+use pomona_common::{Class, Effort};
+use pomona_text::ModelText;
 use serde_json::{Map, Value};
 
 use crate::request::completion::CompletionRequest;
@@ -34,11 +35,21 @@ pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) ->
     variables
 }
 
+/// Asks for a medium effort where nobody has named one, and the template's own is higher. Nobody waits for batch work.
+pub(super) fn limit_default_effort(variables: &mut Map<String, Value>, class: Class, text: &ModelText) {
+    if class != Class::Batch && !has_effort(variables) && text.has_high_default_effort(variables) {
+        variables.insert(Effort::FIELD.to_owned(), Effort::Medium.as_str().into());
+    }
+}
+
+fn has_effort(variables: &Map<String, Value>) -> bool {
+    EFFORT_VARIABLES.iter().any(|name| variables.contains_key(*name))
+}
+
 /// A default never overrules a client that sets an effort, or switches reasoning on or off.
 fn admits(variables: &Map<String, Value>, default: Effort) -> bool {
     let thinks = default != Effort::None;
-    let has_effort = EFFORT_VARIABLES.iter().any(|name| variables.contains_key(*name));
-    !has_effort && variables.get(THINKING).is_none_or(|asked| *asked == thinks)
+    !has_effort(variables) && variables.get(THINKING).is_none_or(|asked| *asked == thinks)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
 use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
 use crate::pipeline::{reasoning, shown_schema};
-use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::completion::{CompletionRequest, Feature, FinalMessage, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
 use crate::request::output;
@@ -60,6 +60,8 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) grammar: Option<Arc<str>>,
     /// Tokens that the answer must not have.
     pub(crate) forbidden_tokens: Vec<u32>,
+    /// The prompt for a new turn, in case the model has nothing to add to the final message.
+    pub(crate) new_turn: Option<Box<ResolvedPrompt>>,
 }
 
 /// A model that the cluster's engines run.
@@ -69,6 +71,9 @@ struct Target<'a> {
     model: &'a ModelRecord,
     usable_context: u32,
     default_effort: Option<Effort>,
+    class: Class,
+    /// Whether the answer is a new turn after an assistant's final message.
+    begins_turn: bool,
     shows_schemas: bool,
     /// Of the caller.
     cache_salt: u64,
@@ -80,12 +85,13 @@ struct Target<'a> {
 /// what a cloud gets.
 pub(crate) async fn resolve<B: Backend>(
     backend: &B,
-    request: CompletionRequest,
+    mut request: CompletionRequest,
     model: &ModelRecord,
     lane: (Class, usize),
     caller: &Caller,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
     let (origin, cache_salt) = (origin_of(backend, caller), caller.cache_salt());
+    request.image_notes += images::replace_left_out(request.messages_mut())?;
     if model.digests.is_adopted() {
         return for_adopted(request, model, usable_context(backend, model, origin));
     }
@@ -105,11 +111,14 @@ pub(crate) async fn resolve<B: Backend>(
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
+        drop_unenforceable_output(&mut request);
         let target = Target {
             text: &reader,
             model: &model,
             usable_context,
             default_effort,
+            class: lane.0,
+            begins_turn: begins_turn(&request),
             shows_schemas,
             cache_salt,
         };
@@ -151,7 +160,7 @@ fn for_adopted(
     model: &ModelRecord,
     usable_context: u32,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
-    request.image_notes = images::replace_uploaded(request.messages_mut());
+    request.image_notes += images::replace_uploaded(request.messages_mut());
     let mut prompts = Vec::new();
     for prompt in &request.prompts {
         let tokens = estimate(prompt, &request.tools.definitions);
@@ -169,7 +178,7 @@ fn with_notes(target: Target<'_>, request: &mut CompletionRequest) -> Result<Vec
     request.image_notes += notes;
     let request = &*request;
     let prompts = request.prompts.iter();
-    prompts.map(|prompt| resolve_one(target, request, prompt, None)).collect()
+    prompts.map(|prompt| resolve_with_new_turn(target, request, prompt, None)).collect()
 }
 
 /// Resolves the one prompt of a chat whose images are `files`.
@@ -178,7 +187,7 @@ fn with_images(
     request: &mut CompletionRequest,
     files: &ImageFiles,
 ) -> Result<Vec<ResolvedPrompt>, Refusal> {
-    let mut resolved = resolve_one(target, request, &request.prompts[0], Some(files))?;
+    let mut resolved = resolve_with_new_turn(target, request, &request.prompts[0], Some(files))?;
     // The template leaves out their messages.
     if resolved.images.is_empty() {
         return with_notes(target, request);
@@ -190,6 +199,31 @@ fn with_images(
         resolved.ids_with_notes = Some(resolve_one(target, request, &request.prompts[0], None)?.ids);
     }
     Ok(vec![resolved])
+}
+
+/// Whether the answer is a new turn from the start. An answer in a format cannot continue other text.
+fn begins_turn(request: &CompletionRequest) -> bool {
+    request.final_answer().is_some()
+        && match request.final_message {
+            FinalMessage::Continued => false,
+            FinalMessage::Finished => true,
+            FinalMessage::Unknown => request.output.is_some(),
+        }
+}
+
+fn resolve_with_new_turn(
+    target: Target<'_>,
+    request: &CompletionRequest,
+    prompt: &Prompt,
+    files: Option<&ImageFiles>,
+) -> Result<ResolvedPrompt, Refusal> {
+    let resolved = resolve_one(target, request, prompt, files)?;
+
+    let has_text = request.final_answer().is_some_and(|text| !text.is_empty());
+    let may_be_finished = has_text && request.final_message == FinalMessage::Unknown && !target.begins_turn;
+    let new_turn =
+        may_be_finished.then(|| resolve_one(Target { begins_turn: true, ..target }, request, prompt, files));
+    Ok(ResolvedPrompt { new_turn: new_turn.and_then(Result::ok).map(Box::new), ..resolved })
 }
 
 /// The prompt as token ids, with room for at least one more.
@@ -255,7 +289,7 @@ fn resolve_one(
     if tokens >= model.context {
         return Err(Refusal::TooLong { tokens, context: usable_context, parameter });
     }
-    check_grammar(request, prompt, grammar.as_deref())?;
+    check_grammar(request, grammar.as_deref())?;
     Ok(ResolvedPrompt { tokens, ids: ids.into(), grammar: grammar.map(Arc::from), ..resolved })
 }
 
@@ -282,7 +316,12 @@ fn encode_chat(
     size: PromptSize,
     files: Option<&ImageFiles>,
 ) -> Result<(Rendered, EncodedChat), Refusal> {
-    let messages = request.tools.define_deferred(messages)?;
+    let mut messages = request.tools.define_deferred(messages)?;
+    if target.begins_turn {
+        // The answer continues this empty message.
+        messages.to_mut().push(Message::new("assistant", ""));
+    }
+
     let with_schema =
         target.shows_schemas.then(|| shown_schema::append(request, &messages, target.usable_context));
     if let Some(shown) = with_schema.flatten()
@@ -296,7 +335,7 @@ fn encode_chat(
 
 /// The prompt has the `shown` messages. Its boundaries are those of the client's own, which its next turn repeats.
 fn encode_messages(
-    Target { text, default_effort, cache_salt, .. }: Target<'_>,
+    Target { text, default_effort, class, cache_salt, .. }: Target<'_>,
     request: &CompletionRequest,
     [messages, shown]: [&[Message]; 2],
     size: PromptSize,
@@ -304,7 +343,8 @@ fn encode_messages(
 ) -> Result<(Rendered, EncodedChat), Refusal> {
     let invalid = |message: String| Failure::invalid("messages", InvalidCode::InvalidValue, message);
     let required = request.tools.required.as_ref();
-    let variables = reasoning::variables(request, default_effort);
+    let mut variables = reasoning::variables(request, default_effort);
+    reasoning::limit_default_effort(&mut variables, class, text);
     let conversation = Conversation {
         messages,
         tools: &request.tools.listed(),
@@ -342,10 +382,10 @@ fn encode_messages(
 }
 
 /// Refuses structured output for a prefilled answer, and grammars that do not compile.
-fn check_grammar(request: &CompletionRequest, prompt: &Prompt, grammar: Option<&str>) -> Result<(), Refusal> {
-    if let (Prompt::Chat(messages), Some(output)) = (prompt, &request.output)
-        && messages.len() > 1
-        && messages.last().is_some_and(|last| last.role == "assistant" && last.tool_calls.is_empty())
+fn check_grammar(request: &CompletionRequest, grammar: Option<&str>) -> Result<(), Refusal> {
+    if let Some(output) = &request.output
+        && request.final_answer().is_some()
+        && !begins_turn(request)
     {
         let text = format!("a prefilled response cannot be combined with `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text).into());
@@ -359,4 +399,12 @@ fn check_grammar(request: &CompletionRequest, prompt: &Prompt, grammar: Option<&
         })?;
     }
     Ok(())
+}
+
+/// Lets a request go on without an [optional](CompletionRequest::optional) format that would get it refused.
+fn drop_unenforceable_output(request: &mut CompletionRequest) {
+    let output = request.output.as_ref().filter(|_| request.optional.contains(&Feature::Output));
+    if output.is_some_and(|output| check_grammar(request, Some(&output.grammar)).is_err()) {
+        request.output = None;
+    }
 }

@@ -1,11 +1,12 @@
 //! A request whose answers are being made, as the formats of all protocols see it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::stall::StallDetector;
-use pomona_common::{Accounting, AnswerSource, Class, ModelRecord, RequestId};
+use pomona_common::{Accounting, AnswerSource, Class, ModelRecord, Request, RequestId};
 use pomona_text::{AnswerParser, ModelText};
 use serde_json::Value;
 
@@ -23,6 +24,8 @@ pub(crate) struct Running {
     pub(crate) id: RequestId,
     pub(crate) request: CompletionRequest,
     pub(crate) prompts: Vec<ResolvedPrompt>,
+    /// The answers that have begun their prompt's new turn.
+    pub(crate) new_turns: BTreeSet<usize>,
     /// Images of the request that the model does not get.
     pub(crate) unseen_images: u32,
     /// When the request was read.
@@ -73,7 +76,22 @@ impl Running {
 
     /// The prompt of one of the answers.
     pub(crate) fn prompt(&self, choice: usize) -> &ResolvedPrompt {
-        &self.prompts[choice / self.request.choices as usize]
+        let prompt = &self.prompts[choice / self.request.choices as usize];
+        prompt.new_turn.as_deref().filter(|_| self.new_turns.contains(&choice)).unwrap_or(prompt)
+    }
+
+    /// Plans an answer anew, as a turn after the final message; `None` if it has no such turn, or is one already.
+    pub(crate) fn begin_new_turn(&mut self, choice: usize) -> Option<Request> {
+        let turn = self.prompt(choice).new_turn.as_deref()?;
+        let mut work = self.plans[choice].work.clone();
+        (work.prompt, work.images, work.grammar) =
+            (turn.ids.clone(), turn.images.clone(), turn.grammar.clone());
+        work.hints.boundaries.clone_from(&turn.boundaries);
+        work.max_tokens = work.max_tokens.min(self.model.context - turn.tokens);
+
+        self.new_turns.insert(choice);
+        self.plans[choice].work = work.clone();
+        Some(work)
     }
 
     pub(crate) fn stall_detector(&self, choice: usize) -> StallDetector {

@@ -61,6 +61,7 @@ async fn complete_request<B: Backend>(
             request.stream &= !caller.is_line();
             client::use_fallback_model(&**backend, &mut request, headers);
             client::read_omitted_thinking(&mut request, headers);
+            client::drop_forbidden_tier(&mut request, caller);
             let asked = (labels.id, endpoint, request, body_bytes, lease);
             let begun = begin(backend, asked, caller, headers, &mut labels.class).await;
             begun.map(|running| (running, format))

@@ -2,6 +2,7 @@
 
 mod budget;
 mod held;
+pub(crate) mod old_images;
 #[cfg(test)]
 mod tests;
 
@@ -57,7 +58,9 @@ impl RequestBody {
         let encoding = encoding.map_or("", |encoding| encoding.to_str().unwrap_or("?"));
         let encoding = encoding.to_ascii_lowercase();
         let is_plain = matches!(encoding.as_str(), "" | "identity");
-        if let Some(length) = length.filter(|length| *length > limits::CHAT_BODY_BYTES) {
+        // Only the plain form of a body may be larger for its images.
+        let most = if is_plain { limits::BODY_WITH_IMAGES_BYTES } else { limits::CHAT_BODY_BYTES };
+        if let Some(length) = length.filter(|length| *length > most) {
             // Reading would invite a client that waits for `100 Continue`.
             if !headers.contains_key(header::EXPECT) {
                 drain(&mut stream).await;
@@ -70,9 +73,9 @@ impl RequestBody {
             budget,
             may_expand: false,
         };
-        match body.receive(&mut stream).await {
-            Ok(body) if is_plain => Ok(body),
-            Ok(body) => body.inflate(&encoding).await,
+        match body.receive(&mut stream, most).await {
+            Ok(body) if is_plain => body.without_old_images().await,
+            Ok(body) => body.inflate(&encoding).await?.without_old_images().await,
             Err(failure) => {
                 drain(&mut stream).await;
                 Err(failure)
@@ -80,7 +83,7 @@ impl RequestBody {
         }
     }
 
-    async fn receive(mut self, stream: &mut BodyDataStream) -> Result<Self, Failure> {
+    async fn receive(mut self, stream: &mut BodyDataStream, most: usize) -> Result<Self, Failure> {
         // Only the sender's time counts, not waits for memory.
         let (mut spent, mut stride_began) = (Duration::ZERO, Duration::ZERO);
         loop {
@@ -89,7 +92,7 @@ impl RequestBody {
             spent += began.elapsed();
             match next {
                 Ok(None) => return Ok(self),
-                Ok(Some(Ok(part))) => self.append(&part).await?,
+                Ok(Some(Ok(part))) => self.append(&part, most).await?,
                 Ok(Some(Err(_))) => {
                     return Err(Failure::invalid(
                         "",
@@ -111,14 +114,30 @@ impl RequestBody {
         }
     }
 
-    async fn append(&mut self, part: &[u8]) -> Result<(), Failure> {
+    async fn append(&mut self, part: &[u8], most: usize) -> Result<(), Failure> {
         let length = self.bytes.len() + part.len();
-        if length > limits::CHAT_BODY_BYTES {
+        if length > most {
             return Err(too_large(&format!("at least {length}")));
         }
-        self.arrival.grow(part.len()).await?;
+
+        if length > limits::CHAT_BODY_BYTES {
+            self.arrival.oversize().await?;
+            self.bytes.reserve_exact(most - self.bytes.len());
+        } else {
+            self.arrival.grow(part.len()).await?;
+        }
         self.bytes.extend_from_slice(part);
         Ok(())
+    }
+
+    async fn without_old_images(mut self) -> Result<Self, Failure> {
+        let length = self.len();
+        if length <= limits::CHAT_BODY_BYTES {
+            return Ok(self);
+        }
+
+        let shrink = move || old_images::leave_out(&mut self.bytes, limits::CHAT_BODY_BYTES).then_some(self);
+        LANES.parse(length, shrink).await?.ok_or_else(|| too_large(&length.to_string()))
     }
 
     async fn inflate(mut self, encoding: &str) -> Result<Self, Failure> {
@@ -141,7 +160,7 @@ impl RequestBody {
             if length == 0 {
                 return Ok(self);
             }
-            self.append(&part[..length]).await?;
+            self.append(&part[..length], limits::BODY_WITH_IMAGES_BYTES).await?;
             tokio::task::yield_now().await;
         }
     }

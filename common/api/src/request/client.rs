@@ -1,11 +1,13 @@
-//! Applies what a request's headers say about its client to the request.
+//! Applies what a request's headers and key say about its client to the request.
 
 use axum::http::{HeaderMap, header};
+use pomona_common::policy::class::{Hints, classify};
 use pomona_common::{FALLBACK_MODEL_HEADER, Failure};
 
+use crate::access::Caller;
 use crate::backend::Backend;
 use crate::backend::naming::find_model;
-use crate::request::completion::CompletionRequest;
+use crate::request::completion::{CompletionRequest, Feature};
 use crate::request::reasoning::{NO_EFFORT, THINKING};
 
 /// Also sent by Claude Code's SDK and its editors' extensions.
@@ -33,5 +35,14 @@ pub(crate) fn read_omitted_thinking(request: &mut CompletionRequest, headers: &H
         && !request.variables.contains_key(THINKING)
     {
         request.effort = Some(NO_EFFORT.to_owned());
+    }
+}
+
+/// Drops an [optional](CompletionRequest::optional) service tier whose class the caller's key may not use.
+pub(crate) fn drop_forbidden_tier(request: &mut CompletionRequest, caller: &Caller) {
+    let hints = Hints { service_tier: request.service_tier.as_deref(), ..Hints::default() };
+    let is_forbidden = classify(hints).is_ok_and(|(class, _)| caller.may_be(class).is_err());
+    if is_forbidden && request.optional.contains(&Feature::ServiceTier) {
+        request.service_tier = None;
     }
 }

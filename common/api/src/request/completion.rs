@@ -32,11 +32,48 @@ impl Prompt {
     }
 }
 
+/// What becomes of an assistant's text at the end of a conversation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FinalMessage {
+    /// The answer continues the text.
+    Continued,
+    /// The answer is a new turn after it.
+    Finished,
+    /// The answer continues the text, and is a new turn if the model has nothing to add.
+    Unknown,
+}
+
+/// A setting that peers have several names for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Feature {
+    MaxTokens,
+    Stops,
+    Seed,
+    /// By its name in [`SamplingDefaults::FIELDS`].
+    Sampling(&'static str),
+    LogitBias,
+    IgnoreEos,
+    Choices,
+    Logprobs,
+    ThinkingBudget,
+    TemplateVariables,
+    Output,
+    ParallelCalls,
+    StreamUsage,
+    ServiceTier,
+    ContinuesFinalMessage,
+    AddsGenerationPrompt,
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CompletionRequest {
     pub(crate) model: String,
     /// One for a chat.
     pub(crate) prompts: Vec<Prompt>,
+    pub(crate) final_message: FinalMessage,
+    /// The features that another protocol's names have set. Such fields were once ignored, so none gets a request
+    /// refused.
+    pub(crate) optional: Vec<Feature>,
     /// Token ids of earlier turns, which go before the prompt: Ollama's `context`.
     pub(crate) context: Vec<u32>,
     /// Whether the answer has the context for a next turn.
@@ -88,6 +125,8 @@ impl CompletionRequest {
         Self {
             model,
             prompts,
+            final_message: FinalMessage::Unknown,
+            optional: Vec::new(),
             context: Vec::new(),
             returns_context: false,
             stored_bytes: 0,
@@ -129,6 +168,14 @@ impl CompletionRequest {
         match self.prompts.first_mut() {
             Some(Prompt::Chat(messages)) => messages.as_mut_slice(),
             _ => &mut [],
+        }
+    }
+
+    /// The assistant's text with which the conversation ends, if it does.
+    pub(crate) fn final_answer(&self) -> Option<&str> {
+        match self.messages() {
+            [_, .., last] if last.role == "assistant" && last.tool_calls.is_empty() => Some(&last.content),
+            _ => None,
         }
     }
 

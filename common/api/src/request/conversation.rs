@@ -14,6 +14,8 @@ use crate::request::attribution;
 use crate::request::fields::{self, out_of_range, shown, too_many};
 
 const ID_CHARS: usize = 9;
+/// Stands between two texts of one message, in every protocol.
+const PART_SEPARATOR: &str = "\n\n";
 
 /// Text and images of a message.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -44,7 +46,18 @@ impl Content {
         self.images.push(Image { at, url, detail });
     }
 
+    pub(crate) fn push_text(&mut self, text: &str) {
+        self.append(text.to_owned().into());
+    }
+
+    /// Adds a part. A blank line keeps two texts apart, unless an image lies between them.
     pub(crate) fn append(&mut self, mut more: Self) {
+        let ends_with_text = self.images.last().map_or(0, |image| image.at) < self.text.len();
+        let begins_with_text = more.images.first().map_or(more.text.len(), |image| image.at) > 0;
+        if ends_with_text && begins_with_text {
+            self.text.push_str(PART_SEPARATOR);
+        }
+
         let offset = self.text.len();
         more.images.iter_mut().for_each(|image| image.at += offset);
         self.text.push_str(&more.text);
@@ -64,7 +77,7 @@ impl Content {
     pub(crate) fn push_note(&mut self, what: &str, name: &Value) {
         let name = name.as_str().map(|name| format!(" ({})", shown(name)));
         let name = name.unwrap_or_default();
-        self.text.push_str(&format!("[{what}{name}, which this model cannot read]"));
+        self.push_text(&format!("[{what}{name}, which this model cannot read]"));
     }
 }
 
@@ -72,6 +85,13 @@ impl From<String> for Content {
     fn from(text: String) -> Self {
         Self { text, ..Self::default() }
     }
+}
+
+/// Joins the texts of parts, as [`Content::append`] does.
+pub(crate) fn joined(texts: impl Iterator<Item = impl AsRef<str>>) -> String {
+    let mut content = Content::default();
+    texts.for_each(|text| content.push_text(text.as_ref()));
+    content.text
 }
 
 /// A conversation that is being read.
@@ -114,7 +134,7 @@ impl Builder {
         }
         if let Some(last) = self.messages.last_mut() {
             for (whole, more) in [(&mut last.reasoning_content, reasoning), (&mut last.content, text)] {
-                let separator = if whole.is_empty() || more.is_empty() { "" } else { "\n\n" };
+                let separator = if whole.is_empty() || more.is_empty() { "" } else { PART_SEPARATOR };
                 whole.extend([separator, more]);
             }
         }

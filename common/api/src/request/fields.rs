@@ -149,6 +149,11 @@ pub(crate) fn refuse(fields: &Map<String, Value>, names: &[&str]) -> Result<(), 
     }
 }
 
+/// Refuses several answers in a protocol that has room for one.
+pub(crate) fn refuse_choices(fields: &Map<String, Value>) -> Result<(), Failure> {
+    if fields.get("n").is_some_and(|n| *n == 1) { Ok(()) } else { refuse(fields, &["n"]) }
+}
+
 pub fn unsupported(name: &str, message: &str) -> Failure {
     Failure::invalid(name, InvalidCode::Unsupported, message)
 }

@@ -13,6 +13,8 @@ use serde_json::Value;
 
 /// Stands for the address of an image that a client names by the id of an uploaded file.
 pub(crate) const UPLOADED: &str = "file-id:";
+/// Takes the place of an image's data in a body that was too large. No base64 has it.
+pub(crate) const LEFT_OUT: &str = "(left out)";
 pub(crate) const NOTE: &str = "[An image, which this model cannot read]";
 
 /// Why a vision model cannot get an image, with the remedy.
@@ -128,6 +130,19 @@ pub(crate) fn replace(messages: &mut [Message], note: impl Fn(usize, &Image) -> 
         message.content = text + &message.content[from..];
     }
     replaced
+}
+
+/// Replaces the images that the body had no room for. Returns the number of notes.
+///
+/// # Errors
+/// A user has just sent one of them.
+pub(crate) fn replace_left_out(messages: &mut [Message]) -> Result<u32, Failure> {
+    let is_left_out = |image: &Image| image.url.ends_with(LEFT_OUT);
+    if all(messages).skip(just_sent(messages).start).any(is_left_out) {
+        let text = "the images of the last message are too large: scale them down, or send fewer at once";
+        return Err(Failure::invalid("messages", InvalidCode::BodyTooLarge, text));
+    }
+    Ok(replace(messages, |_, image| is_left_out(image).then(|| NOTE.to_owned())))
 }
 
 /// Prepares a conversation for a model that reads text only. Returns the number of notes.

@@ -22,7 +22,7 @@ pub(crate) struct Output {
 
 /// The fields of OpenAI and Anthropic, whose models see the schema. vLLM, llama-server and Ollama only mask tokens, so
 /// their clients write it into the prompt themselves.
-const SHOWN_FIELDS: [&str; 3] = ["response_format", "text.format", "output_config.format"];
+const SHOWN_FIELDS: [&str; 4] = ["response_format", "text.format", "output_config.format", "output_format"];
 
 impl Output {
     /// The schema, if the client expects the model to see it.

@@ -68,7 +68,7 @@ pub(crate) fn with_switch(request: &CompletionRequest) -> Map<String, Value> {
     variables
 }
 
-/// The wishes of Anthropic's, Ollama's, OpenRouter's and OpenAI's fields, in the order in which they count.
+/// The wishes of Anthropic's, Ollama's, OpenRouter's, LM Studio's and OpenAI's fields, in the order in which they count.
 fn wishes(fields: &Map<String, Value>) -> Result<Vec<Wish>, Failure> {
     let field = |name: &str| fields.get(name).unwrap_or(&Value::Null);
     let (thinking, reasoning) = (field("thinking"), field("reasoning"));
@@ -78,7 +78,11 @@ fn wishes(fields: &Map<String, Value>) -> Result<Vec<Wish>, Failure> {
         // With `adaptive`, the model chooses how much to think.
         _ => thinking.as_bool().map(switch),
     };
-    let of_reasoning = reasoning["enabled"].as_bool().or(reasoning.as_bool()).map(switch);
+    let of_reasoning = match reasoning.as_str() {
+        Some("on") => Some(Wish::On),
+        Some("off" | "low" | "medium" | "high") => effort(reasoning)?,
+        _ => reasoning["enabled"].as_bool().or(reasoning.as_bool()).map(switch),
+    };
     let of_think = match field("think") {
         Value::Bool(is_on) => Some(switch(*is_on)),
         other => effort(other).map_err(|_| wrong_type("think", "true, false or a level such as `low`"))?,

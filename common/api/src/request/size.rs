@@ -108,7 +108,7 @@ fn scan(text: &str) -> (usize, Size) {
 }
 
 /// The text before the first quote that is not escaped.
-fn until_quote(text: &str) -> &str {
+pub(super) fn until_quote(text: &str) -> &str {
     let is_escaped = |at: usize| text[..at].bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
     let mut quotes = text.match_indices('"').map(|(at, _)| at);
     &text[..quotes.find(|at| !is_escaped(*at)).unwrap_or(text.len())]

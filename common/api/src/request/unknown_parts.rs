@@ -4,7 +4,7 @@
 use pomona_common::Failure;
 use serde_json::Value;
 
-use crate::request::conversation::Content;
+use crate::request::conversation::{Content, joined};
 use crate::request::fields::wrong_type;
 
 /// Fields in which the known types have their text, or their parts.
@@ -21,7 +21,7 @@ pub(crate) fn read(at: &str, what: &str, part: &Value) -> Result<Content, Failur
 
     let mut texts = Vec::new();
     collect_texts(part, &mut texts);
-    let mut content = Content::from(texts.join("\n\n"));
+    let mut content = Content::from(joined(texts.iter()));
     if texts.is_empty() {
         content.push_note("An item", &part["type"]);
     }

@@ -59,7 +59,7 @@ fn input_and_flat_tools_equal_the_plain_chat() {
 
 #[test]
 fn input_beside_messages_is_ignored() {
-    let both = parse(json!({ "messages": greeting(), "input": "Bye", "max_output_tokens": 7 }));
+    let both = parse(json!({ "messages": greeting(), "input": "Bye" }));
     assert_eq!(both.unwrap(), parse(json!({ "messages": greeting() })).unwrap());
 }
 

@@ -296,3 +296,30 @@ async fn lists_say_which_models_see() {
         assert_eq!([has_vision(&tags["models"][nth]), has_vision(&shown)], [sees; 2], "{name}");
     }
 }
+
+#[tokio::test]
+async fn an_old_image_beyond_the_limit_of_a_body_becomes_a_note_and_a_new_one_is_refused() {
+    let huge = url("a.png").replace('=', "") + &"A".repeat(pomona_common::limits::CHAT_BODY_BYTES);
+    let seer = Seer::new(Cluster::Current);
+    for protocol in PROTOCOLS {
+        let answer = seer.ask(protocol.path(), &conversation(protocol, Turn::Earlier, &huge)).await;
+        assert!(answer.to_string().contains("\"unseen_images\":1"), "{answer}");
+        assert!(prompt_text(&seer.take()[0]).contains(NOTE), "{protocol:?}");
+    }
+
+    let (status, text) = seer.send(CHAT, &conversation(Protocol::Chat, Turn::Last, &huge)).await;
+    assert!(status == 413 && text.contains("last message"), "{text}");
+}
+
+#[tokio::test]
+async fn an_adopted_server_goes_without_the_fields_that_were_ignored() {
+    let seer = Seer::new(Cluster::Current);
+    let mut body = json!({
+        "model": "adopted", "messages": [{ "role": "user", "content": "Hi" }],
+        "repeat_penalty": 1.1, "n_probs": 2, "stop_sequences": ["a", "b", "c", "d", "e"],
+    });
+    seer.ask(CHAT, &body).await;
+
+    body["repetition_penalty"] = 1.1.into();
+    assert_eq!(seer.send(CHAT, &body).await.0, 400);
+}

@@ -153,3 +153,31 @@ async fn a_seed_of_minus_one_is_random() {
     let seeds = Vec::from_iter(model.requests.lock().unwrap().iter().map(|request| request.sampling.seed));
     assert!(seeds[0] != seeds[1] && seeds[2] == seeds[3], "{seeds:?}");
 }
+
+#[tokio::test]
+async fn only_batch_work_gets_a_templates_default_effort_above_medium() {
+    const HIGHEST: &str =
+        "{{ reasoning_effort | default('xhigh') if enable_thinking is not false else 'off' }}";
+    const LOW: &str = "{{ reasoning_effort | default('low') }}";
+    const ON_REQUEST: &str = "{{ reasoning_effort | default('off') }}";
+    const IF_ON: &str = "{{ reasoning_effort | default('high') if enable_thinking is true else 'off' }}";
+
+    for (template, fields, expected) in [
+        (HIGHEST, json!({}), "medium"),
+        (HIGHEST, json!({ "think": true }), "medium"),
+        (HIGHEST, json!({ "service_tier": "flex" }), "xhigh"),
+        (HIGHEST, json!({ "reasoning_effort": "xhigh" }), "xhigh"),
+        (HIGHEST, json!({ "chat_template_kwargs": { "reasoning_effort": "low" } }), "low"),
+        (HIGHEST, json!({ "enable_thinking": false }), "off"),
+        (LOW, json!({}), "low"),
+        (ON_REQUEST, json!({}), "off"),
+        (IF_ON, json!({}), "off"),
+        (IF_ON, json!({ "enable_thinking": true }), "medium"),
+    ] {
+        for protocol in CHATS.into_iter().chain([Protocol::OllamaChat]) {
+            let model = Reciter::with_template("Yes.", template);
+            body_text(&model, protocol, &fields).await;
+            assert_eq!(model.last_prompt(), expected, "{protocol:?}, {template}: {fields}");
+        }
+    }
+}

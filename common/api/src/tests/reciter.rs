@@ -21,6 +21,8 @@ use crate::request::completion::{Endpoint, Protocol};
 const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant){{ '(off)' if enable_thinking is false }}";
 /// What the model says when an answer is resumed.
 pub(super) const RESUMED: &str = "Twelve.";
+/// The model adds nothing to a prompt that ends with this.
+pub(super) const FINISHED: &str = "That is all.";
 /// Stands for 7 s of silence in a text.
 pub(super) const PAUSE: char = '~';
 
@@ -30,6 +32,7 @@ pub(super) struct Reciter {
     say: String,
     /// What it says when an answer is resumed.
     resumed: &'static str,
+    template: &'static str,
     /// Texts of its added tokens, whose ids begin at 128.
     added: &'static [&'static str],
     /// Most tokens in a chunk.
@@ -54,6 +57,10 @@ impl Reciter {
         Arc::new(Self { resumed: "", ..Self::with_added(say, &[]) })
     }
 
+    pub(super) fn with_template(say: &str, template: &'static str) -> Arc<Self> {
+        Arc::new(Self { template, ..Self::with_added(say, &[]) })
+    }
+
     pub(super) fn without_shown_schemas(say: &str) -> Arc<Self> {
         let mut reciter = Self::with_added(say, &[]);
         reciter.base.access = reciter.base.access.clone().with_shown_schemas(false);
@@ -74,6 +81,7 @@ impl Reciter {
         Self {
             say: say.to_owned(),
             resumed: RESUMED,
+            template: TEMPLATE,
             added,
             width: 1,
             reuse: None,
@@ -192,12 +200,13 @@ impl Fake for Reciter {
         let tokenizer = json!({
             "version": "1.0", "decoder": { "type": "Fuse" }, "model": model, "added_tokens": added.collect::<Value>(),
         });
-        bundle(&tokenizer.to_string(), TEMPLATE, 128 + self.added.len() as u32)
+        bundle(&tokenizer.to_string(), self.template, 128 + self.added.len() as u32)
     }
 
     fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
         self.requests.lock().unwrap().push(request.clone());
         let say = match request.resume.is_empty() {
+            true if text_of(&request.prompt).ends_with(FINISHED) => String::new(),
             true => self.say.clone(),
             false => self.resumed.to_owned(),
         };

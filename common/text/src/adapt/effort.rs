@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value};
 
 const VARIABLE: &str = "reasoning_effort";
+const STRENGTH: &str = "reasoning_strength";
 /// Ascending.
 const EFFORTS: [&str; 8] = ["none", "no_think", "minimal", "low", "medium", "high", "xhigh", "max"];
 /// The first so many efforts turn reasoning off.
@@ -14,12 +15,32 @@ const OF_CHANNELS: [&str; 3] = ["low", "medium", "high"];
 /// Muse-Glimmer's template takes any word too.
 const STRENGTHS: [&str; 4] = ["low", "medium", "high", "xhigh"];
 
+pub(super) fn is_in(template: &str) -> bool {
+    template.contains(VARIABLE) || template.contains(STRENGTH)
+}
+
+/// Whether a prompt without an effort is that of a higher effort than `medium`, and of no other. A template that turns
+/// reasoning on only when it gets an effort has a prompt of its own without one.
+pub(super) fn is_default_above_medium(
+    variables: &Map<String, Value>,
+    render: impl Fn(&Map<String, Value>) -> Option<String>,
+) -> bool {
+    let with = |effort: &str| {
+        let mut variables = variables.clone();
+        variables.insert(VARIABLE.to_owned(), effort.into());
+        render(&variables)
+    };
+    let (default, medium) = (render(variables), with("medium"));
+    let mut higher = EFFORTS.into_iter().skip_while(|effort| *effort != "high");
+    default.is_some() && medium.is_some() && default != medium && higher.any(|effort| with(effort) == default)
+}
+
 /// The variables with the nearest effort as Muse-Glimmer's `reasoning_strength`, unless the client has set that.
 pub(super) fn as_strength(variables: &Map<String, Value>) -> Cow<'_, Map<String, Value>> {
     let asked = variables.get(VARIABLE).and_then(Value::as_str).unwrap_or_default();
     let mut variables = Cow::Borrowed(variables);
     if let Some(strength) = by_distance(asked).into_iter().find(|effort| STRENGTHS.contains(effort)) {
-        variables.to_mut().entry("reasoning_strength").or_insert(strength.into());
+        variables.to_mut().entry(STRENGTH).or_insert(strength.into());
     }
     variables
 }

@@ -2,13 +2,16 @@
 
 use futures_util::stream::AbortHandle;
 use pomona_common::failure::AnswerFault;
+use pomona_common::protocol::generation::TokenLogprob;
 use pomona_common::{Accounting, Energy, Failure, Request, Reuse};
 use pomona_text::{AnswerText, ModelText};
 use tokio::time::Instant;
 
 use crate::backend::stop_handle::StopHandle;
 use crate::pipeline::answers::check::AnswerCheck;
+use crate::pipeline::answers::content_logprobs::ContentLogprobs;
 use crate::pipeline::answers::continuation::Continuation;
+use crate::pipeline::answers::event::Scored;
 use crate::pipeline::answers::reader::{Delta, Piece, Reader};
 use crate::pipeline::running::Running;
 use crate::request::output::Output;
@@ -32,7 +35,16 @@ pub(crate) enum AtEndToken {
     LacksRoom,
 }
 
+/// The log-probabilities that wait to be sent.
+#[derive(Debug)]
+enum Logprobs {
+    /// Of all tokens, as plain completions have them.
+    All(Vec<Scored>),
+    Content(ContentLogprobs),
+}
+
 pub(crate) struct Choice {
+    logprobs: Logprobs,
     pub(crate) text: Option<AnswerText>,
     pub(crate) reader: Reader,
     pub(crate) check: Option<AnswerCheck>,
@@ -69,7 +81,12 @@ impl Choice {
         let request = &running.request;
         let (stops, is_single) = (request.stops.clone(), request.tools.is_single);
         let work = running.plans.get(index).map(|plan| &plan.work).filter(|_| running.text.is_some());
+        let is_scored_chat = !request.messages().is_empty() && request.sampling.top_logprobs.is_some();
         Self {
+            logprobs: match is_scored_chat {
+                true => Logprobs::Content(ContentLogprobs::default()),
+                false => Logprobs::All(Vec::new()),
+            },
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
                 .with_line_limits(request.line_limits)
@@ -93,31 +110,42 @@ impl Choice {
         }
     }
 
-    /// Ends the generation of the reasoning; another one continues the answer.
+    /// Reads an answer that has no token yet as that of its new plan.
+    pub(crate) fn begin_again(&mut self, running: &Running, index: usize) {
+        let Self { reader, continuation, .. } = Self::new(running, index);
+        (self.reader, self.continuation) = (reader, continuation);
+    }
+
+    /// Ends a generation; another one continues the answer.
     pub(crate) fn end_first_part(&mut self, accounting: Accounting) {
-        self.first_part = Some(self.take_cost(accounting));
+        self.first_part = Some(self.cost_so_far(accounting));
     }
 
     /// Ends the last generation, and returns the cost of the whole answer.
     pub(crate) fn end(&mut self, accounting: Accounting) -> Cost {
-        let last = self.take_cost(accounting);
-        let cost = match self.first_part.take() {
-            Some(first) => first.continued_by(last),
-            None => last,
-        };
+        let cost = self.cost_so_far(accounting);
         self.accounting = Some(cost.accounting.clone());
         self.reuse = cost.reuse;
         cost
     }
 
-    fn take_cost(&mut self, accounting: Accounting) -> Cost {
-        Cost::new(accounting, self.energy.take(), std::mem::take(&mut self.reuse))
+    fn cost_so_far(&mut self, accounting: Accounting) -> Cost {
+        let last = Cost::new(accounting, self.energy.take(), std::mem::take(&mut self.reuse));
+        match self.first_part.take() {
+            Some(first) => first.continued_by(last),
+            None => last,
+        }
     }
 
     /// Reads a token. Returns the continuation too if it spent the reasoning's budget.
-    pub(crate) fn read(&mut self, model: &ModelText, token: u32) -> (Vec<Delta>, Option<Request>) {
+    pub(crate) fn read(
+        &mut self,
+        model: &ModelText,
+        token: u32,
+        logprob: Option<TokenLogprob>,
+    ) -> (Vec<Delta>, Option<Request>) {
         let mut deltas = Vec::new();
-        let is_whole_character = self.read_token(token, &mut deltas);
+        let is_whole_character = self.read_token(token, logprob, &mut deltas);
         if !is_whole_character || self.reader.stop().is_some() {
             return (deltas, None);
         }
@@ -126,7 +154,7 @@ impl Choice {
     }
 
     /// Returns whether the token completed any text.
-    fn read_token(&mut self, token: u32, deltas: &mut Vec<Delta>) -> bool {
+    fn read_token(&mut self, token: u32, logprob: Option<TokenLogprob>, deltas: &mut Vec<Delta>) -> bool {
         self.tokens += 1;
         if let Some(ids) = &mut self.token_ids {
             ids.push(token);
@@ -137,8 +165,37 @@ impl Choice {
         }
         let text = self.text.as_mut().map(|text| text.push(token));
         let text = text.unwrap_or_default();
-        deltas.extend(self.reader.push(&text));
+        let own = self.reader.push(&text);
+        self.note_logprob(logprob.map(|logprob| (token, Some(logprob))), &text, &own);
+        deltas.extend(own);
         !text.is_empty()
+    }
+
+    /// Reads the last text of the answer; `is_cut` unless the model has ended it.
+    pub(crate) fn read_rest(&mut self, rest: &str, is_cut: bool) -> Vec<Delta> {
+        let mut deltas = self.reader.push(rest);
+        deltas.extend(self.reader.finish(is_cut));
+        self.note_logprob(None, rest, &deltas);
+        deltas
+    }
+
+    fn note_logprob(&mut self, token: Option<Scored>, text: &str, deltas: &[Delta]) {
+        match &mut self.logprobs {
+            Logprobs::All(all) => all.extend(token),
+            Logprobs::Content(content) => {
+                content.push(token, text, deltas);
+                if self.reader.parser().is_reasoning() {
+                    content.skip();
+                }
+            }
+        }
+    }
+
+    pub(crate) fn take_logprobs(&mut self) -> Vec<Scored> {
+        match &mut self.logprobs {
+            Logprobs::All(all) => std::mem::take(all),
+            Logprobs::Content(content) => content.take(),
+        }
     }
 
     /// Appends the mark that ends the reasoning, if its budget is spent.
@@ -196,7 +253,7 @@ impl Choice {
         let mark = model.encode(mark).ok()?;
         let rest = continuation.after(&mark)?;
         for token in mark {
-            self.read_token(token, deltas);
+            self.read_token(token, None, deltas);
         }
         Some(rest)
     }

@@ -9,6 +9,15 @@ use super::{Answers, after_first, broken_call};
 
 impl Answers {
     pub(super) fn on_finished(&mut self, index: usize, reason: FinishReason, accounting: Accounting) {
+        let is_mute = reason == FinishReason::Stop && self.choices[index].tokens == 0;
+        if is_mute
+            && self.running.source.node().is_some()
+            && let Some(work) = self.running.begin_new_turn(index)
+        {
+            self.choices[index].begin_again(&self.running, index);
+            return self.resume(index, Accounting { completion_tokens: 0, ..accounting }, work);
+        }
+
         let choice = &mut self.choices[index];
         let (counted, mut deltas) = (choice.tokens, Vec::new());
         let at_end = match (&self.running.text, reason) {
@@ -71,9 +80,8 @@ impl Answers {
     }
 
     fn end(&mut self, index: usize, rest: &str, ending: Ending) {
-        let reader = &mut self.choices[index].reader;
-        let mut deltas = reader.push(rest);
-        deltas.extend(reader.finish(ending == Ending::Length));
+        let deltas = self.choices[index].read_rest(rest, ending == Ending::Length);
+        let reader = &self.choices[index].reader;
         let is_broken = reader.has_broken_call();
         let ending = match (reader.stop(), ending) {
             (Some(stop), _) => Ending::StopString(stop.to_owned()),

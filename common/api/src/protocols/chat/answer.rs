@@ -34,7 +34,13 @@ impl Format for ChatFormat {
             } else {
                 body["text"] = format!("{}{}", running.echo(index), choice.text()).into();
             }
-            body["logprobs"] = self.logprobs(running, &choice.logprobs);
+            body["logprobs"] = match &running.text {
+                // An answer without content still has the list.
+                Some(text) if self.is_chat && running.request.sampling.top_logprobs.is_some() => {
+                    chat_logprobs(text, &choice.logprobs)
+                }
+                _ => self.logprobs(running, &choice.logprobs),
+            };
             body["finish_reason"] = finish_reason(&choice.ending).into();
             body
         };

@@ -9,9 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::pipeline::answers::reader::{Delta, Piece};
 use crate::protocols::responses::{self, ClientTool, InputDecoder};
-use crate::request::completion::{CompletionRequest, max_tokens};
 use crate::request::fields::asks;
-use crate::request::output::of_format;
 use crate::request::tools::Tools;
 
 /// Whether `input` holds the conversation.
@@ -49,21 +47,6 @@ pub(super) fn tools(fields: &mut Map<String, Value>) -> Result<Tools, Failure> {
     }
     items(fields.get_mut("input")).for_each(|item| wrap_raw_text(item, &tools));
     Ok(tools)
-}
-
-/// Applies the fields that come with `input` under other names than a chat's.
-pub(super) fn read_options(
-    fields: &Map<String, Value>,
-    request: &mut CompletionRequest,
-) -> Result<(), Failure> {
-    let part = |name: &str, part: &str| fields.get(name).and_then(|value| value.get(part));
-    if request.max_tokens.is_none() {
-        request.max_tokens = max_tokens(fields, &["max_output_tokens"])?;
-    }
-    if request.output.is_none() {
-        request.output = of_format("text.format", part("text", "format").unwrap_or(&Value::Null))?;
-    }
-    Ok(())
 }
 
 fn items(list: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {

@@ -8,19 +8,19 @@ use serde_json::{Map, Value, json};
 use super::cursor;
 use crate::protocols::responses::stateless_conversation;
 use crate::request::completion::{
-    self, CompletionRequest, Prompt, max_tokens, said, stops, template_variables,
+    self, CompletionRequest, Prompt, Protocol, max_tokens, said, stops, template_variables,
 };
-use crate::request::conversation::{Builder, Content, arguments};
+use crate::request::conversation::{Builder, Content, arguments, joined};
 use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, shown, text, unsupported, wrong_type,
 };
-use crate::request::images;
 use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
 use crate::request::unknown_parts;
+use crate::request::{field_names, images};
 
 /// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 13] = [
+const REFUSED: [&str; 12] = [
     "adapters",
     "audio",
     "draft_model",
@@ -32,9 +32,9 @@ const REFUSED: [&str; 13] = [
     "prediction",
     "stop_token_ids",
     "suffix",
-    "thinking_budget",
     "web_search_options",
 ];
+const BUDGET: &str = "thinking_budget";
 
 pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let mut fields = object(body)?;
@@ -51,9 +51,9 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
     request.variables = template_variables(&fields)?;
     crate::request::reasoning::read(&fields, &mut request)?;
     request.sampling.top_logprobs = top_logprobs(&fields)?;
-    if has_input {
-        cursor::read_options(&fields, &mut request)?;
-    }
+
+    let checked: &[&str] = if has_input { &["max_output_tokens", "text.format", BUDGET] } else { &[BUDGET] };
+    field_names::apply(&fields, Protocol::Chat, checked, &mut request)?;
     Ok(request)
 }
 
@@ -86,6 +86,7 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
         let text = format!("`echo` with `logprobs` cannot have a `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text));
     }
+    field_names::apply(&fields, Protocol::Text, &[], &mut request)?;
     Ok(request)
 }
 
@@ -201,10 +202,12 @@ fn reasoning(message: &Map<String, Value>) -> String {
     let parts = message.get("content").and_then(Value::as_array).into_iter().flatten();
     let thoughts = parts.filter(|part| matches!(part["type"].as_str(), Some("thinking" | "reasoning")));
     let thoughts = thoughts.map(|part| part.get("thinking").unwrap_or(&part["text"]));
-    // Mistral's thoughts are lists of text parts.
-    let pieces =
-        thoughts.flat_map(|thought| thought.as_array().map_or(std::slice::from_ref(thought), Vec::as_slice));
-    pieces.filter_map(|piece| piece.as_str().or(piece["text"].as_str())).collect()
+    // Mistral's thoughts are lists of the pieces of a stream.
+    let text = |thought: &Value| {
+        let pieces = thought.as_array().map_or(std::slice::from_ref(thought), Vec::as_slice);
+        String::from_iter(pieces.iter().filter_map(|piece| piece.as_str().or(piece["text"].as_str())))
+    };
+    joined(thoughts.map(text))
 }
 
 fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
@@ -214,7 +217,7 @@ fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
             Some("text" | "refusal") => {
                 let text = part["text"].as_str().or(part["refusal"].as_str());
                 let text = text.ok_or_else(|| wrong_type(at, "text parts with a string `text`"))?;
-                content.text.push_str(text);
+                content.push_text(text);
             }
             Some("image_url") => {
                 let url = part["image_url"]["url"].as_str().or(part["image_url"].as_str());

@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 
 use super::InfillFormat;
 use crate::protocols::llama_sampling;
-use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::completion::{CompletionRequest, Prompt, Protocol};
+use crate::request::field_names;
 use crate::request::fields::{
     boolean, integer, list, missing, number, object, refuse, text, unsupported, wrong_type,
 };
@@ -45,6 +46,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(CompletionRequest, InfillFormat), Fa
         ..CompletionRequest::new(model, vec![Prompt::Fill(fill(&fields)?)])
     };
     llama_sampling::apply(&mut request, &fields)?;
+    field_names::apply(&fields, Protocol::Infill, &[], &mut request)?;
     Ok((request, InfillFormat::new(response_fields(&fields)?)))
 }
 

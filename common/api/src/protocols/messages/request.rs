@@ -9,26 +9,27 @@ use pomona_text::Message;
 use serde_json::{Map, Value, json};
 
 use crate::request::completion::{
-    CompletionRequest, Prompt, max_tokens, said, sampling, stops, template_variables,
+    CompletionRequest, FinalMessage, Prompt, Protocol, max_tokens, said, sampling, stops, template_variables,
 };
-use crate::request::conversation::{Builder, Content};
+use crate::request::conversation::{Builder, Content, joined};
 use crate::request::fields::{
-    boolean, list, missing, object, out_of_range, refuse, shown, text, unknown_type, wrong_type,
+    boolean, list, missing, object, out_of_range, refuse, refuse_choices, shown, text, unknown_type,
+    wrong_type,
 };
 use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
 use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
-use crate::request::{reasoning, unknown_parts};
+use crate::request::{field_names, reasoning, unknown_parts};
 
-/// Fields of OpenAI's chats that have other names here.
-const OF_CHATS: [&str; 7] =
-    ["guided_choice", "guided_json", "guided_regex", "n", "response_format", "stop", "structured_outputs"];
+/// Names of OpenAI's chats whose invalid values are refused.
+const CHECKED: [&str; 6] =
+    ["guided_choice", "guided_json", "guided_regex", "response_format", "stop", "structured_outputs"];
 
 /// Reads a request. `metadata`, `context_management` and `cache_control` say nothing to a model.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
     refuse(&fields, &["container", "lora", "mcp_servers"])?;
-    refuse(&fields, &OF_CHATS)?;
+    refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let config = fields.get("output_config");
     let format = config.map_or(&Value::Null, |config| &config["format"]);
@@ -41,10 +42,12 @@ pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
         max_tokens: max_tokens(&fields, &["max_tokens"])?,
         stops: stops(&fields, "stop_sequences")?,
         stream: boolean(&fields, "stream")?.unwrap_or(false),
+        final_message: FinalMessage::Continued,
         omits_thinking: fields.get("thinking").is_none_or(Value::is_null),
         ..CompletionRequest::new(model, vec![Prompt::Chat(messages(&fields)?)])
     };
     reasoning::read_and_pass_on(&fields, &mut request)?;
+    field_names::apply(&fields, Protocol::Messages, &CHECKED, &mut request)?;
     Ok(request)
 }
 
@@ -106,7 +109,7 @@ fn turn(builder: &mut Builder, at: &str, message: &Value) -> Result<(), Failure>
 
 fn answer(builder: &mut Builder, at: &str, blocks: &[Value]) -> Result<(), Failure> {
     let thoughts = blocks.iter().filter_map(|block| block["thinking"].as_str());
-    builder.begin_answer(&thoughts.collect::<String>());
+    builder.begin_answer(&joined(thoughts));
 
     let is_text = |block: &&Value| match block["type"].as_str() {
         Some("text") => block["text"] != "",
@@ -137,16 +140,11 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
     };
     let mut content = Content::default();
     for block in blocks {
-        if !content.text.is_empty() {
-            content.text.push_str("\n\n");
-        }
         let source = &block["source"];
         match block["type"].as_str() {
             Some("text") => {
                 let text = block["text"].as_str();
-                content
-                    .text
-                    .push_str(text.ok_or_else(|| wrong_type(at, "text blocks with a string `text`"))?);
+                content.push_text(text.ok_or_else(|| wrong_type(at, "text blocks with a string `text`"))?);
             }
             Some("image") if source["type"] == "file" => {
                 content.push_image(UPLOADED.to_owned(), Detail::Auto)
@@ -161,21 +159,22 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 content.push_image(url, Detail::Auto);
             }
             Some("document") if source["type"] == "text" => {
-                content.text.push_str(source["data"].as_str().unwrap_or_default());
+                content.push_text(source["data"].as_str().unwrap_or_default());
             }
             Some("document") if source["type"] == "content" => {
                 content.append(self::content(at, &source["content"])?);
             }
             Some("document" | "container_upload") => content.push_note("A document", &block["title"]),
             Some("search_result") => {
-                for line in [&block["title"], source].into_iter().filter_map(Value::as_str) {
-                    content.text.extend([line, "\n"]);
+                let mut result = self::content(at, &block["content"])?;
+                for line in [source, &block["title"]].into_iter().filter_map(Value::as_str) {
+                    result.insert(&format!("{line}\n"));
                 }
-                content.append(self::content(at, &block["content"])?);
+                content.append(result);
             }
             Some("tool_reference") => {
                 let name = block["tool_name"].as_str().unwrap_or_default();
-                content.text.push_str(&format!("The tool {name} can be used."));
+                content.push_text(&format!("The tool {name} can be used."));
                 content.tool_references.push(name.to_owned());
             }
             _ => content.append(unknown_parts::read(at, "blocks", block)?),

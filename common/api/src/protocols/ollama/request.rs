@@ -8,15 +8,15 @@ use serde_json::{Map, Value, json};
 use super::answer::OllamaFormat;
 use super::context;
 use crate::protocols::llama_sampling;
-use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::completion::{CompletionRequest, Prompt, Protocol};
 use crate::request::conversation::{Builder, Content};
 use crate::request::fields::{
     asks, boolean, integer, list, missing, object, out_of_range, refuse, text, unknown_type, unsupported,
     wrong_type,
 };
 use crate::request::output::{Output, of_format};
-use crate::request::reasoning;
 use crate::request::tools::{ToolChoice, Tools, function};
+use crate::request::{field_names, reasoning};
 
 type Fields = Map<String, Value>;
 
@@ -36,6 +36,7 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<(CompletionRequest, OllamaFormat
     }
     let mut request = common(&fields, Prompt::Chat(messages(items)?))?;
     request.tools = tools(&fields)?;
+    apply_other_names(&fields, Protocol::OllamaChat, &mut request)?;
     Ok((request, OllamaFormat::new(true)))
 }
 
@@ -53,6 +54,7 @@ pub(crate) fn parse_generate(body: &[u8]) -> Result<(CompletionRequest, OllamaFo
     };
     request.returns_context = !is_raw;
     context::apply(&mut request, &fields)?;
+    apply_other_names(&fields, Protocol::OllamaGenerate, &mut request)?;
     Ok((request, OllamaFormat::new(false)))
 }
 
@@ -88,6 +90,19 @@ fn common(fields: &Fields, prompt: Prompt) -> Result<CompletionRequest, Failure>
         request.sampling.top_logprobs = Some(top.unwrap_or(0) as u32);
     }
     Ok(request)
+}
+
+/// Clients put other servers' names among the options, or beside them.
+fn apply_other_names(
+    fields: &Fields,
+    protocol: Protocol,
+    request: &mut CompletionRequest,
+) -> Result<(), Failure> {
+    let options = fields.get("options").and_then(Value::as_object);
+    options
+        .into_iter()
+        .chain([fields])
+        .try_for_each(|fields| field_names::apply(fields, protocol, &[], request))
 }
 
 /// Options of Ollama's runner, such as `num_ctx` and `num_gpu`, have no effect.

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::access::response_store::{CallerStore, Name};
-use crate::request::body::TOO_LARGE_REMEDY;
+use crate::request::body::{TOO_LARGE_REMEDY, old_images};
 use crate::request::fields::{boolean, missing, shown, text, wrong_type};
 use crate::request::size::Size;
 
@@ -78,8 +78,29 @@ impl Resolver<'_> {
         let names = self.store.get(&Name::Response(id.to_owned()));
         let names: Option<Vec<String>> = names.and_then(|names| serde_json::from_str(&names).ok());
         let names = names.ok_or_else(unknown)?;
+        if let Some(list) = self.without_old_images(&names) {
+            let items: Value = serde_json::from_slice(&list).map_err(|_| unknown())?;
+            self.count(PREVIOUS, list.len(), &items)?;
+            let item = |item: &Value| InputItem { at: PREVIOUS.to_owned(), item: item.clone(), name: None };
+            return Ok(items.as_array().into_iter().flatten().map(item).collect());
+        }
+
         let item = |name: &String| self.item(PREVIOUS, name)?.ok_or_else(unknown);
         names.iter().map(item).collect()
+    }
+
+    /// The items as one JSON list, if they are too large and leaving out old images mends that.
+    fn without_old_images(&self, names: &[String]) -> Option<Vec<u8>> {
+        let texts = names.iter().map(|name| self.store.get(&Name::Item(name.clone())));
+        let texts: Vec<Arc<str>> = texts.collect::<Option<_>>()?;
+        let (bytes, most) = (texts.iter().map(|text| text.len()).sum::<usize>(), limits::CHAT_BODY_BYTES);
+        // The last turn had at most a body from the store, and one from its client.
+        if bytes <= most || bytes > 2 * most {
+            return None;
+        }
+
+        let mut list = format!("[{}]", texts.join(",")).into_bytes();
+        old_images::leave_out(&mut list, most).then_some(list)
     }
 
     fn item(&mut self, at: &str, name: &str) -> Result<Option<InputItem>, Failure> {
@@ -89,8 +110,13 @@ impl Resolver<'_> {
         let Ok(item) = serde_json::from_str(&text) else {
             return Ok(None);
         };
-        self.bytes += text.len();
-        self.values += Size::of_value(&item).values;
+        self.count(at, text.len(), &item)?;
+        Ok(Some(InputItem { at: at.to_owned(), item, name: Some(name.to_owned()) }))
+    }
+
+    fn count(&mut self, at: &str, bytes: usize, parsed: &Value) -> Result<(), Failure> {
+        self.bytes += bytes;
+        self.values += Size::of_value(parsed).values;
         for (count, most, what) in [
             (self.bytes, limits::CHAT_BODY_BYTES, "bytes"),
             (self.values, limits::JSON_VALUES, "JSON values"),
@@ -102,7 +128,7 @@ impl Resolver<'_> {
                 return Err(Failure::invalid(at, InvalidCode::BodyTooLarge, text));
             }
         }
-        Ok(Some(InputItem { at: at.to_owned(), item, name: Some(name.to_owned()) }))
+        Ok(())
     }
 }
 
@@ -177,6 +203,20 @@ impl Recorder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stored_conversation_goes_on_without_its_oldest_images() {
+        let store = CallerStore::default();
+        let url = format!("data:image/png;base64,{}", "A".repeat(limits::CHAT_BODY_BYTES / 3));
+        store.put(Name::Item("image".into()), json!({ "role": "user", "image_url": url }).to_string());
+        for (count, kept) in [(2, 2), (4, 2)] {
+            store.put(Name::Response("last".into()), json!(vec!["image"; count]).to_string());
+            let (items, _) =
+                resolve(&mut Map::from_iter([(PREVIOUS.to_owned(), "last".into())]), &store).unwrap();
+            let whole = items.iter().skip_while(|one| one.item["image_url"] != url);
+            assert_eq!((items.len(), whole.count()), (count, kept));
+        }
+    }
 
     #[test]
     fn reference_expansion_is_capped_at_the_body_limit() {

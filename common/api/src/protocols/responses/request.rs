@@ -9,11 +9,15 @@ use super::answer::ResponsesFormat;
 use super::history::{InputItem, Recorder, resolve};
 use super::tools::{ClientTool, full_name, tools};
 use crate::access::response_store::CallerStore;
-use crate::request::completion::{CompletionRequest, Prompt, max_tokens, said, sampling, template_variables};
-use crate::request::conversation::{Builder, Content, arguments};
-use crate::request::fields::{boolean, missing, object, refuse, shown, text, unsupported, wrong_type};
+use crate::request::completion::{
+    CompletionRequest, Prompt, Protocol, max_tokens, said, sampling, template_variables,
+};
+use crate::request::conversation::{Builder, Content, arguments, joined};
+use crate::request::fields::{
+    boolean, missing, object, refuse, refuse_choices, shown, text, unsupported, wrong_type,
+};
 use crate::request::output::of_format;
-use crate::request::{images, unknown_parts};
+use crate::request::{field_names, images, unknown_parts};
 
 /// Fields that need more state than recent responses.
 const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
@@ -21,13 +25,12 @@ const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
 /// The first characters of every text that OpenAI has encrypted: a Fernet token.
 const ENCRYPTED_START: &str = "gAAAAA";
 
-/// Fields of chats that have other names here.
-const OF_CHATS: [&str; 8] = [
+/// Names of chats whose invalid values are refused.
+const CHECKED: [&str; 7] = [
     "guided_choice",
     "guided_json",
     "guided_regex",
     "max_tokens",
-    "n",
     "response_format",
     "stop",
     "structured_outputs",
@@ -41,7 +44,7 @@ pub(crate) fn parse(
     let mut fields = object(body)?;
     refuse_state(&fields, &NOT_KEPT, ", or `previous_response_id`")?;
     refuse(&fields, &["lora", "top_logprobs"])?;
-    refuse(&fields, &OF_CHATS)?;
+    refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let (tools, client_tools) = tools(&fields)?;
     let (items, stored_bytes) = resolve(&mut fields, store)?;
@@ -59,6 +62,7 @@ pub(crate) fn parse(
         ..CompletionRequest::new(model, vec![Prompt::Chat(conversation(&fields, &items)?)])
     };
     crate::request::reasoning::read(&fields, &mut request)?;
+    field_names::apply(&fields, Protocol::Responses, &CHECKED, &mut request)?;
     let recorder = Recorder::start(&fields, store, items)?;
     let format = ResponsesFormat::new(fields, client_tools, recorder);
     request.format_size = format.size();
@@ -113,7 +117,7 @@ fn item(builder: &mut Builder, at: &str, item: &Value) -> Result<(), Failure> {
             let parts = if item["content"].is_array() { &item["content"] } else { &item["summary"] };
             let texts = parts.as_array().into_iter().flatten();
             let texts = texts.filter_map(|part| part["text"].as_str());
-            builder.begin_answer(&texts.collect::<Vec<_>>().join("\n\n"));
+            builder.begin_answer(&joined(texts));
         }
         Some("function_call") => {
             let name = full_name(item["namespace"].as_str(), text("name")?);
@@ -185,11 +189,8 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
     for part in parts {
         match part["type"].as_str() {
             Some("input_text" | "output_text" | "text" | "refusal") => {
-                if !content.text.is_empty() {
-                    content.text.push_str("\n\n");
-                }
                 let text = part["text"].as_str().or(part["refusal"].as_str());
-                content.text.push_str(text.unwrap_or_default());
+                content.push_text(text.unwrap_or_default());
             }
             Some("input_file") => content.push_note("A document", &part["filename"]),
             Some("input_audio" | "input_video") => content.push_note("A recording", &Value::Null),
@@ -199,12 +200,7 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url`"))?;
                 content.push_image(url.to_owned(), images::detail(&part["detail"]));
             }
-            _ => {
-                if !content.text.is_empty() {
-                    content.text.push_str("\n\n");
-                }
-                content.append(unknown_parts::read(at, "parts", part)?);
-            }
+            _ => content.append(unknown_parts::read(at, "parts", part)?),
         }
     }
     Ok(content)

@@ -24,7 +24,8 @@ const ARRIVING: [usize; 2] = [16 * ORDINARY.bytes, 3 * LARGEST.bytes];
 const PARSED: [usize; 2] = [2 * ORDINARY.memory(), LARGEST.memory()];
 /// A compressed body is there twice.
 const OVERDRAFTS: usize = ORDINARY.bytes + 2 * LARGEST.bytes;
-const TOTAL: usize = ARRIVING[0] + ARRIVING[1] + OVERDRAFTS + PARSED[0] + PARSED[1];
+const TOTAL: usize =
+    ARRIVING[0] + ARRIVING[1] + OVERDRAFTS + limits::BODY_WITH_IMAGES_BYTES + PARSED[0] + PARSED[1];
 // The rest is for the allocator.
 const _: () = assert!(TOTAL <= limits::BODIES_MEMORY_BYTES / 8 * 7);
 /// Copies of an image's file while its request runs: its own, and a frame each for its target and for a warm-up.
@@ -42,7 +43,9 @@ struct Tier {
     arriving: Semaphore,
     /// Lets one body finish when partial ones have taken all of `arriving`.
     overdraft: Semaphore,
-    /// Bodies that wait for either.
+    /// Lets one body grow beyond the limit, to be shrunk by its old images. Only the second tier's is used.
+    oversize: Semaphore,
+    /// Bodies that wait for any of these.
     waiting: AtomicUsize,
     parsed: Semaphore,
 }
@@ -53,6 +56,7 @@ impl Budget {
             Tier {
                 arriving: Semaphore::const_new(ARRIVING[at]),
                 overdraft: Semaphore::const_new(1),
+                oversize: Semaphore::const_new(1),
                 waiting: AtomicUsize::new(0),
                 parsed: Semaphore::const_new(PARSED[at]),
             }
@@ -67,6 +71,7 @@ impl Budget {
             bytes: 0,
             paid: None,
             overdraft: None,
+            oversize: None,
             waited: Duration::ZERO,
         }
     }
@@ -88,6 +93,7 @@ pub(super) struct Arrival {
     bytes: usize,
     paid: Option<SemaphorePermit<'static>>,
     overdraft: Option<SemaphorePermit<'static>>,
+    oversize: Option<SemaphorePermit<'static>>,
     waited: Duration,
 }
 
@@ -112,6 +118,19 @@ impl Arrival {
             () = tokio::time::sleep(limits::BODY_MEMORY_WAIT.saturating_sub(self.waited)) => return Err(exhausted()),
         }
         self.waited += began.elapsed();
+        Ok(())
+    }
+
+    /// Returns when this is the only body beyond the limit. Its further bytes need no other memory.
+    pub(super) async fn oversize(&mut self) -> Result<(), Failure> {
+        if self.oversize.is_none() {
+            let _waiting = Waiting::new(self.tier);
+            let permit = tokio::time::timeout(
+                limits::BODY_MEMORY_WAIT.saturating_sub(self.waited),
+                self.tier.oversize.acquire(),
+            );
+            self.oversize = Some(permit.await.ok().and_then(Result::ok).ok_or_else(exhausted)?);
+        }
         Ok(())
     }
 

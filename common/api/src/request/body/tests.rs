@@ -70,13 +70,27 @@ async fn body_one_byte_over_the_limit_is_rejected() {
     assert_eq!(read(budget(), vec![b' '; most].into()).await, Ok(most));
     let announced = read(budget(), vec![b' '; most + 1].into()).await;
     assert_eq!(announced, Err(too_large("33554433")));
-    let unannounced = read(budget(), chunked(40, Duration::ZERO, true)).await;
+    let unannounced = read(budget(), chunked(140, Duration::ZERO, true)).await;
     let message = unannounced.unwrap_err().to_string();
     assert!(
         message
-            .contains("at least 34603008 bytes, and the limit is 33554432: if the conversation has images"),
+            .contains("at least 135266304 bytes, and the limit is 33554432: if the conversation has images"),
         "{message}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_one_body_at_a_time_is_larger_for_its_images() {
+    let budget = budget();
+    let image = format!("{{\"url\":\"data:{}\"}},", "A".repeat(10 * MIB));
+    let body = Bytes::from(format!("[{}0]", image.repeat(4)));
+    let first = RequestBody::read_within(budget, &HeaderMap::new(), body.clone().into()).await.unwrap();
+    assert_eq!(first.len() / MIB, 30);
+
+    assert!(matches!(read(budget, body.clone().into()).await, Err(Failure::Overloaded { .. })));
+    assert_eq!(read(budget, vec![b' '; 8 * MIB].into()).await, Ok(8 * MIB));
+    drop(first);
+    assert!(read(budget, body.into()).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,10 +22,15 @@ impl Cost {
     /// Cost of an answer in two generations. The second counts the resumed tokens as its own, so tokens are not added.
     pub(crate) fn continued_by(self, second: Self) -> Self {
         let (first, rest) = (self.accounting, second.accounting);
+        let between_ms = first.decode_ms + rest.queue_ms + rest.prefill_ms;
+        let (prefill_ms, decode_ms) = match first.completion_tokens {
+            0 => (first.prefill_ms + between_ms, rest.decode_ms),
+            _ => (first.prefill_ms, between_ms + rest.decode_ms),
+        };
         let accounting = Accounting {
             queue_ms: first.queue_ms,
-            prefill_ms: first.prefill_ms,
-            decode_ms: first.decode_ms + rest.queue_ms + rest.prefill_ms + rest.decode_ms,
+            prefill_ms,
+            decode_ms,
             step_share_ms: first.step_share_ms + rest.step_share_ms,
             cached_tokens: first.cached_tokens,
             ..rest

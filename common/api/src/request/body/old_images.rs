@@ -1,0 +1,121 @@
+//! Shrinks a body that its images make too large, before it is parsed: the oldest give way to a mark.
+//!
+//! Clients send all images again in each turn. Leaving out one more each time would change the prompt's start, and lose
+//! its cache. So images go in steps of many megabytes, which are counted from the conversation's first image.
+
+use std::ops::Range;
+
+use crate::request::images::LEFT_OUT;
+use crate::request::size::until_quote;
+
+/// The fields that hold an image in some protocol.
+const FIELDS: [&str; 4] = ["url", "image_url", "data", "images"];
+/// The starts of a `data:` URL, and of PNG, JPEG, GIF and WebP files in base64. JSON may escape a slash.
+const STARTS: [&str; 6] = ["data:", "iVBOR", "/9j", "\\/9j", "R0lG", "UklG"];
+/// Shorter strings are not worth a note.
+const MIN_IMAGE_BYTES: usize = 1024;
+
+/// Leaves out old images until the body has at most `most` bytes. Returns false, and changes nothing, if that fails.
+pub(crate) fn leave_out(body: &mut Vec<u8>, most: usize) -> bool {
+    let images = std::str::from_utf8(body).map(find).unwrap_or_default();
+    let Some(count) = count_to_leave_out(&images, body.len().saturating_sub(most), most / 2) else {
+        return false;
+    };
+
+    let (mut read, mut written) = (0, 0);
+    for image in &images[..count] {
+        body.copy_within(read..image.start, written);
+        written += image.start - read;
+        body[written..][..LEFT_OUT.len()].copy_from_slice(LEFT_OUT.as_bytes());
+        (read, written) = (image.end, written + LEFT_OUT.len());
+    }
+    body.drain(written..read);
+    body.shrink_to_fit();
+    true
+}
+
+/// The number of images that end within the first steps, for the fewest steps that save `excess` bytes.
+fn count_to_leave_out(images: &[Range<usize>], excess: usize, step: usize) -> Option<usize> {
+    let savings = images.iter().scan(0, |sum, image| {
+        *sum += image.len() - LEFT_OUT.len();
+        Some(*sum)
+    });
+    let savings = Vec::from_iter(savings);
+
+    let last_needed = savings.iter().position(|saved| *saved >= excess)?;
+    let in_steps = savings.partition_point(|saved| *saved <= savings[last_needed].next_multiple_of(step));
+    // The newest image goes only if it has to.
+    Some(in_steps.min(images.len() - 1).max(last_needed + 1))
+}
+
+/// The places of the images in a JSON text, without their quotes.
+fn find(text: &str) -> Vec<Range<usize>> {
+    let (mut images, mut field, mut at) = (Vec::new(), "", 0);
+    while let Some(skipped) = text.get(at..).and_then(|rest| rest.find('"')) {
+        let start = at + skipped + 1;
+        let string = until_quote(&text[start..]);
+        at = start + string.len() + 1;
+
+        if text.get(at..).is_some_and(|rest| rest.trim_start().starts_with(':')) {
+            field = string;
+        } else if string.len() >= MIN_IMAGE_BYTES
+            && FIELDS.contains(&field)
+            && STARTS.iter().any(|start| string.starts_with(start))
+        {
+            images.push(start..start + string.len());
+        }
+    }
+    images
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const MOST: usize = 32_000;
+
+    fn shrunk(body: &Value) -> Option<Value> {
+        let mut bytes = body.to_string().into_bytes();
+        let fits = bytes.len() <= MOST || leave_out(&mut bytes, MOST);
+        assert_eq!(fits, bytes.len() <= MOST);
+        fits.then(|| serde_json::from_slice(&bytes).unwrap())
+    }
+
+    #[test]
+    fn a_growing_conversation_loses_its_oldest_images_in_few_steps() {
+        let image = json!({ "image_url": format!("data:image/png;base64,{}", "A".repeat(3000)) });
+        let left_out = |count: usize| {
+            let body = shrunk(&json!(vec![&image; count])).unwrap();
+            let images = body.as_array().unwrap();
+            let marks = images.iter().take_while(|one| one["image_url"] == LEFT_OUT).count();
+            assert!(images[marks..].iter().all(|one| *one == image) && count - marks >= count.min(5));
+            marks
+        };
+
+        let mut counts = Vec::from_iter((1..=40).map(left_out));
+        counts.dedup();
+        assert_eq!(counts, [0, 5, 10, 15, 21, 26, 31]);
+    }
+
+    #[test]
+    fn the_images_of_every_protocol_give_way_and_text_does_not() {
+        let data = format!("iVBOR{}", "A".repeat(MOST));
+        let url = format!("data:image/png;base64,{data}");
+        for body in [
+            json!({ "image_url": { "url": url } }),
+            json!({ "source": { "media_type": "image/png", "data": data } }),
+            json!({ "content": "\"é\\", "images": [data, data] }),
+        ] {
+            assert!(shrunk(&body).is_some_and(|body| body.to_string().contains(LEFT_OUT)));
+        }
+        for body in [
+            json!({ "content": url }),
+            json!({ "data": "a".repeat(MOST) }),
+            json!({ "url": url, "text": data }),
+        ] {
+            assert_eq!(shrunk(&body), None);
+        }
+    }
+}
