@@ -90,7 +90,12 @@ fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
     }
     settings.extend(has_root.then(|| format!("{}=${ROOT_VARIABLE}", tool.root_variable())));
     lines.extend((!settings.is_empty()).then(|| format!("  {}", settings.join(" "))));
-    lines.push(format!("  program=$1; shift; exec \"$program\"{} \"$@\" ;;", invocation.shell_arguments()));
+
+    let advice = tool.resume_advice(&format!("{FOLDER}/run {program}"));
+    lines.push(format!("  [ -t 2 ] && echo {} >&2", shell_word(&advice)));
+    lines.push("  program=$1; shift".to_owned());
+    lines.extend(tool.argument_lines(target).iter().map(|line| format!("  {line}")));
+    lines.push(format!("  exec \"$program\"{} \"$@\" ;;", invocation.shell_arguments()));
     lines
 }
 

@@ -1,7 +1,7 @@
 //! The variables and arguments that point each coding agent at an endpoint: for `pomona launch`, invitations and
 //! the manual.
 
-mod claude;
+pub mod claude;
 pub mod codex;
 pub mod opencode;
 mod recipe;
@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use pomona_common::ModelTask;
 use pomona_common::request::context_fit::agent_output_tokens;
 use serde::Serialize;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 pub use self::recipe::Recipe;
 use crate::shell_word;
@@ -137,6 +137,27 @@ impl Tool {
         )
     }
 
+    /// How to go on with a conversation later. `start` is the command that takes the agent's arguments.
+    pub fn resume_advice(self, start: &str) -> String {
+        let (arguments, without) = match self {
+            Self::Claude => {
+                ("--resume", "A plain `claude --resume` would send the conversation to Anthropic.")
+            }
+            Self::Codex => ("resume", "A plain `codex resume` cannot open it."),
+            Self::OpenCode => ("--continue", "A plain `opencode --continue` does not know its model."),
+        };
+        format!("To resume this conversation later, run `{start} {arguments}`. {without}")
+    }
+
+    /// Lines for a script that adapt its arguments, as `pomona launch` does with a user's.
+    pub(crate) fn argument_lines(self, target: &Target) -> Vec<String> {
+        match self {
+            Self::Claude => claude::second_settings_lines(target),
+            Self::Codex => codex::profile_lines(),
+            Self::OpenCode => Vec::new(),
+        }
+    }
+
     /// The command line for a shell with these variables.
     ///
     /// # Errors
@@ -239,4 +260,16 @@ fn proxy_exceptions(host: &str, shell: Variables<'_>) -> BTreeMap<&'static str, 
         None => host.to_owned(),
     };
     BTreeMap::from([("NO_PROXY", hosts.clone()), ("no_proxy", hosts)])
+}
+
+/// Objects are merged key by key, and any other value replaces the old one.
+fn merge(old: &mut Value, new: Value) {
+    match (old, new) {
+        (Value::Object(old), Value::Object(new)) => {
+            for (key, value) in new {
+                merge(old.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (old, new) => *old = new,
+    }
 }

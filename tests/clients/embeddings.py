@@ -5,6 +5,8 @@ import math
 import os
 import sys
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -72,19 +74,27 @@ def post(url: str, body: dict[str, Any]) -> Any:
         return json.load(response)
 
 
-def recipe_indexes_every_page() -> None:
-    assert os.environ["RAG_EMBEDDING_ENGINE"] == "openai" and PAGES
+def embed_as_open_webui(chunks: list[str]) -> list[Any]:
+    """Version 0.12.4 sends one chunk in a request and all requests at once, unless variables say otherwise. It repeats none."""
+    size = int(os.environ.get("RAG_EMBEDDING_BATCH_SIZE", "1"))
+    bodies = [{"model": os.environ["RAG_EMBEDDING_MODEL"], "input": chunks[at : at + size]} for at in range(0, len(chunks), size)]
+    at_once = int(os.environ.get("RAG_EMBEDDING_CONCURRENT_REQUESTS", "0")) or len(bodies)
+    with ThreadPoolExecutor(at_once) as pool:
+        return list(pool.map(partial(post, f"{os.environ['RAG_OPENAI_API_BASE_URL']}/embeddings"), bodies))
+
+
+def recipe_indexes_the_manual_as_one_document() -> None:
+    assert os.environ["RAG_EMBEDDING_ENGINE"] == "openai"
     splitter = RecursiveCharacterTextSplitter(chunk_size=1000, chunk_overlap=100)
-    truncated = 0
-    for page in PAGES:
-        chunks = splitter.split_text(page.read_text())
-        body = {"model": os.environ["RAG_EMBEDDING_MODEL"], "input": chunks}
-        answer = post(f"{os.environ['RAG_OPENAI_API_BASE_URL']}/embeddings", body)
-        assert len(answer["data"]) == len(chunks), page
-        truncated += answer["pomona"]["truncated_inputs"]
-        body = {"model": os.environ["RAG_RERANKING_MODEL"], "query": "ports", "documents": chunks}
-        assert len(post(os.environ["RAG_EXTERNAL_RERANKER_URL"], body)["results"]) == len(chunks), page
-    assert truncated > 0
+    chunks = splitter.split_text("\n\n".join(page.read_text() for page in PAGES))
+    assert len(chunks) > 300
+
+    answers = embed_as_open_webui(chunks)
+    assert sum(len(answer["data"]) for answer in answers) == len(chunks)
+    assert any(answer["pomona"]["truncated_inputs"] for answer in answers)
+
+    body = {"model": os.environ["RAG_RERANKING_MODEL"], "query": "ports", "documents": chunks[:20]}
+    assert len(post(os.environ["RAG_EXTERNAL_RERANKER_URL"], body)["results"]) == 20
 
 
 if step == "defaults":
@@ -92,4 +102,4 @@ if step == "defaults":
     langchain_is_told_to_send_text()
     cohere_reranks_long_documents()
 else:
-    recipe_indexes_every_page()
+    recipe_indexes_the_manual_as_one_document()

@@ -15,6 +15,8 @@ const ZED: &str = "Zed/0.198.3 (macos; aarch64)";
 const VS_CODE: &str = "GitHubCopilotChat/0.31.2";
 /// From a capture of Xcode 27 in macMLX's design notes.
 const XCODE: &str = "Xcode/25183.107.5 CFNetwork/3896.100.1.1.1 Darwin/27.0.0";
+/// llama.vscode sends its requests with this library.
+const LLAMA_VSCODE: &str = "axios/1.8.2";
 /// From published captures of requests by Cursor's servers.
 const CURSOR: &str = "Cursor/1.0";
 
@@ -38,6 +40,7 @@ fn editors_that_follow_the_manual_are_marked() {
         (path_in("Neovim with llama.vim", "endpoint_inst"), CURL, &chat, "endpoint"),
         (path_in("Neovim with minuet", "end_point"), CURL, &suffix, "client"),
         (path_in("VS Code", "\"url\""), VS_CODE, &chat, "client"),
+        (path_in("VS Code with llama.vscode", "endpoint") + "/infill", LLAMA_VSCODE, &infill, "client"),
         (path_in("Cursor", "Base URL") + CHAT, CURSOR, &chat, "client"),
         // Its settings have only a port.
         (format!("/v1{CHAT}"), XCODE, &chat, "client"),
@@ -68,7 +71,7 @@ fn path_in(title: &str, setting: &str) -> String {
     let (_, rest) = recipe.split_once(setting).unwrap();
     let (_, url) = rest.split_once("://").unwrap();
     let url = url.split(['"', '\n']).next().unwrap();
-    format!("/{}", url.split_once('/').unwrap().1)
+    url.find('/').map_or("", |at| &url[at..]).to_owned()
 }
 
 /// The class of a request and its reason. The test model neither fills in nor embeds, but refusals name both too.

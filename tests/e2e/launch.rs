@@ -84,8 +84,29 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
     assert_eq!(status, Some(ANSWERED), "{line}{errors}");
     assert!(got.contains("<it's $HOME>") && got.contains("<secret>\n<unset>"), "{got}");
 
+    let own = tools.path().join("own.json");
+    fs::write(&own, r#"{"env":{"TOKEN":"users-secret"}}"#).unwrap();
+    let (status, got, errors) = launch(&machine, &["claude", "--", "--settings", own.to_str().unwrap()], "");
+    assert!(status == Some(ANSWERED) && got.matches("<--settings>").count() == 1, "{got}{errors}");
+    let merged = fs::read_to_string(got.lines().nth(1).unwrap().trim_matches(['<', '>'])).unwrap();
+    assert!(merged.contains("users-secret") && merged.contains("8192") && !got.contains("users-secret"));
+    assert!(launch(&machine, &["claude", "--", "--settings=none.json"], "").2.contains("none.json"));
+
     for (model, why) in [("embedding", "not a chat model"), ("nothing", "pomona models")] {
         let (status, got, errors) = launch(&machine, &["claude", "--model", model], "");
         assert!(status != Some(0) && got.is_empty() && errors.contains(why), "{errors}");
     }
+}
+
+#[test]
+fn a_laptop_without_a_model_says_that_its_cluster_is_away() {
+    let mut coordinator = crate::coordinators::founder();
+    let mut laptop = Machine::empty();
+    laptop.join(&coordinator, &["token", "create", "--role", "laptop"]);
+    laptop.start_node("echo");
+    let errors = || laptop.pomona(&["launch", "claude", "--print"]).2;
+    eventually("it advises a download", SOON, || errors().contains("no chat model"));
+
+    coordinator.kill();
+    eventually("it names the coordinator", SOON, || errors().contains("coordinator"));
 }

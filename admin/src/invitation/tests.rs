@@ -5,6 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::*;
+use crate::tools::codex::profile_arguments;
 
 const ORIGIN: &str = "https://desk.local:7711";
 const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
@@ -60,7 +61,10 @@ fn agents_get_the_settings_of_launch_and_their_commands_keep_the_usual_roots() {
     let (home, _) = pasted(ORIGIN, Some(PEM));
     for tool in Tool::ALL {
         let got = shell(&home, &format!("~/pomona-team/run bin/{} 'a b'", tool.program()));
-        let launch = tool.default_invocation(&target(ORIGIN));
+        let mut launch = tool.default_invocation(&target(ORIGIN));
+        if tool == Tool::Codex {
+            launch.arguments.extend(profile_arguments(&[]));
+        }
         let arguments = Vec::from_iter(launch.arguments.iter().map(|argument| format!("<{argument}>\n")));
         assert!(got.starts_with(&format!("{}<a b>\n", arguments.concat())), "{got}");
         let mut variables = launch.variables;
@@ -93,5 +97,35 @@ fn names_stay_text() {
         assert!(got.contains(&format!("\nANTHROPIC_BASE_URL={url}\n")), "{got}");
         assert!(got.contains(&format!("\nPOMONA_URL={url}\n")), "{got}");
         assert_eq!(shell(&home, "find . -name made"), "", "{name}");
+    }
+}
+
+#[test]
+fn codex_gets_a_profile_only_for_a_session_on_the_terminal_without_the_users_own() {
+    let (home, _) = pasted(ORIGIN, None);
+    for (line, has_profile) in [
+        ("", true),
+        ("resume --last", true),
+        ("-m other reviewer", true),
+        ("-C app", true),
+        ("app-server", false),
+        ("-c a=1 exec Hi", false),
+        ("--profile=work", false),
+        ("resume -p work", false),
+    ] {
+        let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
+        assert_eq!(!profile_arguments(&words).is_empty(), has_profile, "{line}");
+        let got = shell(&home, &format!("~/pomona-team/run codex {line}"));
+        assert_eq!(got.contains("<--profile>\n<pomona-launch>"), has_profile, "{line}");
+    }
+}
+
+#[test]
+fn claude_keeps_its_context_beside_the_users_settings_and_says_what_it_loses() {
+    let (home, _) = pasted(ORIGIN, None);
+    for (arguments, has_own) in [("--settings a.json", true), ("--settings={}", true), ("-p Hi", false)] {
+        let got = shell(&home, &format!("~/pomona-team/run claude {arguments} 2>&1"));
+        let signs = ["\nCLAUDE_CODE_MAX_CONTEXT_TOKENS=64000\n", "warning: your --settings"];
+        assert_eq!(signs.map(|sign| got.contains(sign)), [has_own; 2], "{arguments}: {got}");
     }
 }

@@ -4,7 +4,7 @@ use pomona_common::FALLBACK_MODEL_HEADER;
 use serde_json::{Value, json};
 
 use super::recipe::{Recipe, json_file};
-use super::{Invocation, NO_KEY, REASONING_EFFORT, Target, host_of};
+use super::{Invocation, NO_KEY, REASONING_EFFORT, Target, host_of, merge};
 
 /// Claude Code drops a stream after ten minutes of pings, and a cold prefill can take longer.
 const STREAM_IDLE_TIMEOUT_MS: u32 = 3_600_000;
@@ -13,6 +13,8 @@ const MANAGED_BY_HOST: &str = "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST";
 const KEY_VARIABLE: &str = "ANTHROPIC_AUTH_TOKEN";
 /// No file of settings can clear this variable.
 const SOCKET_VARIABLE: &str = "ANTHROPIC_UNIX_SOCKET";
+/// Only its last occurrence counts.
+pub const SETTINGS_FLAG: &str = "--settings";
 const RECIPE_FILE: &str = "~/.claude/pomona.json";
 
 /// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
@@ -44,9 +46,66 @@ const UNSET: &[&str] = &[
 pub(super) fn configure(invocation: &mut Invocation, target: &Target) {
     invocation.variables.extend(variables(target));
     invocation.variables.insert(MANAGED_BY_HOST, "1".into());
-    invocation.arguments = vec!["--settings".into(), settings(target).to_string()];
+    invocation.arguments = vec![SETTINGS_FLAG.into(), settings(target).to_string()];
     invocation.unset = UNSET;
     invocation.key_variable = KEY_VARIABLE;
+}
+
+/// Removes each `--settings` from a user's arguments, and returns the value that Claude Code would take.
+pub fn take_settings(arguments: &mut Vec<String>) -> Option<String> {
+    let (mut words, mut value) = (std::mem::take(arguments).into_iter(), None);
+    while let Some(word) = words.next() {
+        if word == "--" {
+            arguments.extend([word].into_iter().chain(words.by_ref()));
+        } else if word == SETTINGS_FLAG && words.len() > 0 {
+            value = words.next();
+        } else if let Some(joined) = word.strip_prefix(SETTINGS_FLAG).and_then(|rest| rest.strip_prefix('='))
+        {
+            value = Some(joined.to_owned());
+        } else {
+            arguments.push(word);
+        }
+    }
+    value
+}
+
+/// Pomona's settings with the user's on top. Rules for paths that begin with one slash start at their file's `folder`,
+/// so they are made absolute.
+pub fn with_users_settings(target: &Target, mut users: Value, folder: &str) -> Value {
+    for list in ["allow", "ask", "deny"] {
+        let rules = users.pointer_mut(&format!("/permissions/{list}")).and_then(Value::as_array_mut);
+        for rule in rules.into_iter().flatten() {
+            if let Some((tool @ ("Read" | "Edit" | "Write"), path)) =
+                rule.as_str().and_then(|rule| rule.split_once("(/"))
+                && !path.starts_with('/')
+            {
+                *rule = format!("{tool}(/{}/{path}", folder.trim_end_matches('/')).into();
+            }
+        }
+    }
+
+    let mut merged = settings(target);
+    let denied = merged["permissions"]["deny"].as_array().cloned().unwrap_or_default();
+    merge(&mut merged, users);
+    if let Some(Value::Array(rules)) = merged.pointer_mut("/permissions/deny") {
+        let missing = Vec::from_iter(denied.into_iter().filter(|rule| !rules.contains(rule)));
+        rules.extend(missing);
+    }
+    merged
+}
+
+/// A script cannot merge JSON, so beside a user's own settings it passes on those of Pomona that are variables.
+pub(super) fn second_settings_lines(target: &Target) -> Vec<String> {
+    let settings = settings(target);
+    let variables = settings["env"].as_object().into_iter().flatten();
+    let variables = Vec::from_iter(variables.map(|(name, value)| format!("{name}={value}")));
+    vec![
+        format!("case \" $* \" in *\" {SETTINGS_FLAG}\"*)"),
+        format!("  {}", variables.join(" ")),
+        "  echo 'warning: your --settings replace the effort and the permissions that Pomona sets.' >&2"
+            .to_owned(),
+        "esac".to_owned(),
+    ]
 }
 
 /// An empty value in this file overrides the shell and the user's other files.
@@ -76,6 +135,8 @@ fn variables(target: &Target) -> Vec<(&'static str, String)> {
         // Skills and hooks may still name a vendor's model. This also replaces the user's own headers.
         ("ANTHROPIC_CUSTOM_HEADERS", format!("{FALLBACK_MODEL_HEADER}: {}", target.model)),
         ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".to_owned()),
+        // That view moves the session to a background service, which lacks these variables.
+        ("CLAUDE_CODE_DISABLE_AGENT_VIEW", "1".to_owned()),
     ]);
     variables
 }
@@ -93,6 +154,8 @@ fn settings(target: &Target) -> Value {
             "CLAUDE_CODE_DISABLE_TERMINAL_TITLE": "1",
             // Only Anthropic's servers run the advisor.
             "CLAUDE_CODE_DISABLE_ADVISOR_TOOL": "1",
+            // A later Claude Code would send the project's memories to Anthropic.
+            "CLAUDE_CODE_DISABLE_AUTO_MEMORY": "1",
         },
         "effortLevel": REASONING_EFFORT,
         "permissions": {

@@ -13,6 +13,13 @@ const LAUNCH_PROVIDER: &str = "pomona-launch";
 const RECIPE_NAME: &str = "pomona";
 const RECIPE_FILE: &str = "~/.codex/pomona.config.toml";
 
+/// Arguments beside which a launch names no profile, as patterns of the shell: a profile of the user's, and the commands
+/// that open no session on the terminal. Most of those refuse a profile.
+const WITHOUT_PROFILE: &str = "-p*|--profile*|agents|app|app-server|apply|cloud|completion|debug|doctor|e|exec|exec-server|\
+    features|help|login|logout|mcp|mcp-server|migrate-*|plugin|remote-control|review|sandbox|update";
+/// Options whose value may be one of those words.
+const WITH_VALUE: &str = "-C|--cd|--add-dir|-m|--model";
+
 /// An administrator's files, which outrank every argument.
 pub const MANAGED_FILES: [&str; 2] = ["/etc/codex/managed_config.toml", "/etc/codex/requirements.toml"];
 
@@ -22,8 +29,39 @@ pub(super) fn arguments(target: &Target) -> Vec<String> {
     let provider = Vec::from_iter(provider.iter().map(|(key, value)| format!("{key}={value}")));
 
     let settings = settings(target, LAUNCH_PROVIDER).into_iter().map(|(key, value)| format!("{key}={value}"));
-    let settings = settings.chain([format!("model_providers.{LAUNCH_PROVIDER}={{{}}}", provider.join(","))]);
+    let settings = settings.chain([
+        // Codex copies its commands' variables into a file that all users can read. A filter would replace the user's own.
+        format!("shell_environment_policy.set.{API_KEY_VARIABLE}=\"\""),
+        format!("model_providers.{LAUNCH_PROVIDER}={{{}}}", provider.join(",")),
+    ]);
     settings.flat_map(|setting| ["-c".to_owned(), setting]).collect()
+}
+
+/// The arguments that go before the user's. Without a profile, `/model` would save Pomona's model in config.toml.
+pub fn profile_arguments(users: &[String]) -> Vec<String> {
+    let is_among = |patterns: &str, word: &str| {
+        let is_match = |pattern: &str| {
+            pattern.strip_suffix('*').map_or(pattern == word, |start| word.starts_with(start))
+        };
+        patterns.split('|').any(is_match)
+    };
+    let before = std::iter::once("").chain(users.iter().map(String::as_str));
+    let takes_none = before
+        .zip(users)
+        .any(|(before, word)| !is_among(WITH_VALUE, before) && is_among(WITHOUT_PROFILE, word));
+    if takes_none { Vec::new() } else { vec!["--profile".to_owned(), LAUNCH_PROVIDER.to_owned()] }
+}
+
+/// Does the same to a script's arguments.
+pub(super) fn profile_lines() -> Vec<String> {
+    vec![
+        "(before=; for word; do".to_owned(),
+        format!(
+            "  case $before in {WITH_VALUE}) ;; *) case $word in {WITHOUT_PROFILE}) exit 1 ;; esac ;; esac"
+        ),
+        "  before=$word".to_owned(),
+        format!("done) && set -- --profile {LAUNCH_PROVIDER} \"$@\""),
+    ]
 }
 
 /// The contents of a catalogue file with the target's model.
@@ -52,7 +90,7 @@ pub(super) fn recipe(target: &Target) -> Recipe {
     }
 }
 
-fn settings(target: &Target, provider: &str) -> [(&'static str, Value); 9] {
+fn settings(target: &Target, provider: &str) -> [(&'static str, Value); 10] {
     [
         ("model", json!(target.model)),
         ("model_provider", json!(provider)),
@@ -63,6 +101,8 @@ fn settings(target: &Target, provider: &str) -> [(&'static str, Value); 9] {
         ("web_search", json!("disabled")),
         // A collector of telemetry would get the prompts.
         ("otel.log_user_prompt", json!(false)),
+        // A later Codex would have the user's cloud read the conversation for its memories.
+        ("memories.generate_memories", json!(false)),
         ("model_context_window", json!(target.context)),
         ("model_auto_compact_token_limit", json!(target.context.saturating_sub(target.output_tokens()))),
     ]

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::recipe::{Recipe, json_file, proxy_prefix};
-use super::{API_KEY_VARIABLE, NO_KEY, REASONING_EFFORT, Target};
+use super::{API_KEY_VARIABLE, NO_KEY, REASONING_EFFORT, Target, merge};
 
 pub const SETTINGS_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Would upload every conversation.
@@ -112,16 +112,4 @@ fn provider(target: &Target, api_key: &str) -> Value {
         "options": { "baseURL": format!("{}/v1", target.origin), "apiKey": api_key },
         "models": { (target.model.as_str()): model },
     })
-}
-
-/// Objects are merged key by key, and any other value replaces the old one.
-fn merge(old: &mut Value, new: Value) {
-    match (old, new) {
-        (Value::Object(old), Value::Object(new)) => {
-            for (key, value) in new {
-                merge(old.entry(key).or_insert(Value::Null), value);
-            }
-        }
-        (old, new) => *old = new,
-    }
 }

@@ -163,3 +163,44 @@ fn the_recipe_of_claude_clears_all_that_a_launch_unsets() {
         assert_eq!(recipe["env"][name], "", "{name}");
     }
 }
+
+#[test]
+fn no_agent_stores_what_its_next_start_would_send_to_a_cloud() {
+    for (tool, setting) in [
+        (Tool::Claude, "CLAUDE_CODE_DISABLE_AUTO_MEMORY"),
+        (Tool::Claude, "CLAUDE_CODE_DISABLE_AGENT_VIEW"),
+        (Tool::Codex, "memories.generate_memories"),
+    ] {
+        assert!(invocation(tool, &[]).unwrap().shell_line().contains(setting), "{setting}");
+        assert!(tool.recipe(&target()).content.contains(setting), "{setting}");
+    }
+
+    let codex = invocation(Tool::Codex, &[]).unwrap().arguments;
+    assert!(codex.contains(&r#"shell_environment_policy.set.POMONA_API_KEY="""#.to_owned()));
+}
+
+#[test]
+fn the_last_settings_before_the_prompt_are_taken_from_claudes_arguments() {
+    for (line, value, rest) in [
+        ("--settings a -p --settings=b Hi", Some("b"), "-p Hi"),
+        ("-p -- --settings a", None, "-p -- --settings a"),
+        ("--setting-sources user --settings", None, "--setting-sources user --settings"),
+    ] {
+        let mut words = Vec::from_iter(line.split(' ').map(str::to_owned));
+        assert_eq!((claude::take_settings(&mut words).as_deref(), words.join(" ").as_str()), (value, rest));
+    }
+}
+
+#[test]
+fn a_users_settings_of_claude_add_to_ours_and_keep_their_meaning() {
+    let deny = ["Read(/secrets/**)", "Read(//etc/**)", "Bash(/bin/rm *)"];
+    let users = json!({ "effortLevel": "low", "env": { "A": "1" }, "permissions": { "deny": deny } });
+    let merged = claude::with_users_settings(&target(), users, "/home/a");
+
+    assert_eq!([&merged["effortLevel"], &merged["env"]["A"]], ["low", "1"]);
+    assert_eq!(merged["env"]["CLAUDE_CODE_MAX_CONTEXT_TOKENS"], "40000");
+    assert_eq!(
+        merged["permissions"]["deny"],
+        json!(["Read(//home/a/secrets/**)", deny[1], deny[2], "WebSearch"])
+    );
+}

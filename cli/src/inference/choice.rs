@@ -66,8 +66,7 @@ fn find<'a>(records: &'a [ModelRecord], model: &str) -> Option<&'a ModelRecord> 
 
 /// Takes the model that `pomona launch claude` would, and says which. `other` is the way to name another.
 pub(super) fn usual_model(config: &Config, endpoint: &Endpoint, other: &str) -> anyhow::Result<ModelEntry> {
-    let mut facts = gather_facts(config, endpoint)?;
-    facts.check_cluster()?;
+    let facts = gather_facts(config, endpoint)?;
 
     // Without a model that suits an agent, any other may still answer, or its refusal says why not.
     let mut models = ranked(list_models(config, endpoint, &facts)?, &facts, Tool::Claude);
@@ -83,6 +82,7 @@ pub(super) fn usual_model(config: &Config, endpoint: &Endpoint, other: &str) -> 
     Ok(model)
 }
 
+/// Fails on a machine that has no model and cannot reach its cluster.
 pub(super) fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Result<Facts> {
     let mut loaded = endpoint.readiness()?.loaded;
     if endpoint.is_remote() {
@@ -94,13 +94,15 @@ pub(super) fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Resu
         Err(error) => (Status::default(), endpoint.is_node().then_some(error)),
     };
     loaded.extend(status.loaded.iter().map(ToString::to_string));
-    Ok(Facts {
+    let mut facts = Facts {
         hardware: fleet::own_hardware(config, &status),
         stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
         cluster_error,
-    })
+    };
+    facts.check_cluster()?;
+    Ok(facts)
 }
 
 /// Right after a pull, waits until the node has found the model.

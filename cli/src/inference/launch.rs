@@ -4,13 +4,15 @@ mod local_settings;
 #[cfg(test)]
 mod recipes;
 
+use std::io::IsTerminal;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use pomona_admin::tools::{API_KEY_VARIABLE, Invocation, NO_KEY, Target, Tool, opencode};
+use pomona_admin::shell_word;
+use pomona_admin::tools::{API_KEY_VARIABLE, Invocation, NO_KEY, Target, Tool, codex, opencode};
 use pomona_cluster_config::Config;
 use serde_json::json;
 
@@ -56,14 +58,23 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
             tables::inform(&format!("warning: {warning}"));
         }
     }
+
+    let mut arguments = options.arguments.clone();
     match (tool, &program) {
         (Tool::Codex, Some(_)) => local_settings::prepare_codex(config, &target, &mut invocation)?,
         (Tool::OpenCode, Some(program)) => {
             local_settings::prepare_opencode(command(program, &invocation), &mut invocation)?;
         }
-        (Tool::Claude, Some(_)) | (_, None) => {}
+        (Tool::Claude, _) => {
+            local_settings::prepare_claude(config, &target, &mut arguments, &mut invocation)?
+        }
+        (_, None) => {}
     }
-    invocation.arguments.extend(options.arguments.iter().cloned());
+    if tool == Tool::Codex {
+        invocation.arguments.extend(codex::profile_arguments(&arguments));
+    }
+    invocation.arguments.extend(arguments);
+
     let Some(program) = program else {
         match json {
             true => tables::print_json(&json!({
@@ -74,15 +85,28 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         }
         return Ok(());
     };
-    tables::inform(&format!(
-        "Starting {} with {} ({} tokens of context) at {}",
-        tool.title(),
-        target.model,
-        target.context,
-        target.origin
-    ));
+    announce(options, &target, &endpoint);
     let error = command(&program, &invocation).args(&invocation.arguments).exec();
     bail!("cannot start {}: {error}", program.display())
+}
+
+fn announce(options: &Launch, target: &Target, endpoint: &Endpoint) {
+    let (tool, Target { model, context, origin, .. }) = (options.tool, target);
+    tables::inform(&format!(
+        "Starting {} with {model} ({context} tokens of context) at {origin}",
+        tool.title()
+    ));
+
+    // The agent's own last line names a command that lacks Pomona's settings.
+    if std::io::stderr().is_terminal() {
+        let mut start = format!("pomona launch {}", tool.program());
+        if endpoint.is_remote() {
+            start.push_str(&format!(" --url {}", shell_word(origin)));
+            let root = options.remote.cacert.iter();
+            start.extend(root.map(|root| format!(" --cacert {}", shell_word(&root.to_string_lossy()))));
+        }
+        tables::inform(&tool.resume_advice(&format!("{start} --")));
+    }
 }
 
 /// The program with the invocation's variables and Pomona's key.

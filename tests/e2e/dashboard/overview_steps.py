@@ -93,6 +93,7 @@ def tools_get_their_settings(page: Page) -> None:
     chats = ("Claude Code", "Codex", "OpenCode", "Continue", "aider", "SDKs", "Zed", "VS Code", "Neovim with llama.vim")
     expected = {tool: [ORIGIN, MODEL] for tool in chats} | {
         "Continue's completion": [ORIGIN, "alias qwen2.5-coder"],
+        "VS Code with llama.vscode": [ORIGIN],
         "Neovim with minuet": [ORIGIN, "alias qwen2.5-coder"],
         "Xcode": [f"Port: {ORIGIN.rsplit(':', 1)[1]}"],
         "Claude Code": [ORIGIN, f"pomona launch claude --model {MODEL}"],

@@ -1,16 +1,17 @@
 //! The part of a launch that needs this machine's files: it completes the agent's settings, or refuses to start it.
 
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Seek;
 use std::os::unix::fs::DirBuilderExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use pomona_admin::tools::{Invocation, Target, codex, opencode};
+use pomona_admin::tools::{Invocation, Target, claude, codex, opencode};
 use pomona_cluster_config::Config;
 use pomona_common::durable;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::host::wait::try_wait_for;
 use crate::terminal::tables;
@@ -33,23 +34,52 @@ pub(super) fn prepare_codex(
 
     // Agents on other models may run at the same time.
     let name = target.model.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-    let folder = config.state_folder().agents();
-    let file = std::path::absolute(folder.join(format!("codex-{name}.json")))?;
-    let written = fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&folder)
-        .and_then(|()| durable::write_unsynced(&file, codex::catalogue(target)));
-    match written {
-        Ok(()) => invocation.arguments.extend(codex::catalogue_arguments(&file.to_string_lossy())),
+    match write_private(config, &format!("codex-{name}.json"), &codex::catalogue(target)) {
+        Ok(file) => invocation.arguments.extend(codex::catalogue_arguments(&file)),
         Err(error) => {
-            let file = file.display();
-            tables::inform(&format!(
-                "warning: cannot write {file} ({error}), so Codex asks the endpoint for its catalogue"
-            ));
+            tables::inform(&format!("warning: {error:#}, so Codex asks the endpoint for its catalogue"))
         }
     }
     Ok(())
+}
+
+/// Moves a `--settings` among the user's `arguments` into Pomona's, which it would otherwise replace.
+pub(super) fn prepare_claude(
+    config: &Config,
+    target: &Target,
+    arguments: &mut Vec<String>,
+    invocation: &mut Invocation,
+) -> anyhow::Result<()> {
+    let Some(given) = claude::take_settings(arguments) else {
+        return Ok(());
+    };
+
+    let (text, folder) = if given.trim_start().starts_with('{') {
+        (given, std::env::current_dir()?)
+    } else {
+        let text =
+            fs::read_to_string(&given).with_context(|| format!("cannot read the settings in {given}"))?;
+        (text, std::path::absolute(&given)?.with_file_name(""))
+    };
+    let users: Map<String, Value> = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .context("the value of --settings is not a JSON object")?;
+    let merged = claude::with_users_settings(target, users.into(), &folder.to_string_lossy()).to_string();
+
+    // The user's settings may hold secrets, which every user could read on a command line.
+    let name = format!("claude-{:016x}.json", BuildHasherDefault::<DefaultHasher>::new().hash_one(&merged));
+    invocation.arguments = vec![claude::SETTINGS_FLAG.to_owned(), write_private(config, &name, &merged)?];
+    Ok(())
+}
+
+/// Writes a file into a folder that only this user can open, and returns its absolute path.
+fn write_private(config: &Config, name: &str, contents: &str) -> anyhow::Result<String> {
+    let folder = config.state_folder().agents();
+    let file = std::path::absolute(folder.join(name))?;
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+    created
+        .and_then(|()| durable::write_unsynced(&file, contents))
+        .with_context(|| format!("cannot write {}", file.display()))?;
+    Ok(file.to_string_lossy().into_owned())
 }
 
 fn names_a_provider(settings: &str) -> bool {
