@@ -16,7 +16,7 @@ use time::{Duration, OffsetDateTime};
 use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
 use crate::identity::{Identity, Role, Standing};
-use crate::public_key::Point;
+use crate::public_key::{Point, generate_key};
 use crate::reset::ResetKey;
 use crate::session::Session;
 use crate::tls;
@@ -69,7 +69,7 @@ impl Authority {
             return Self::open(folder);
         }
         fs::create_dir_all(folder).map_err(file_error(folder))?;
-        let key = KeyPair::generate().map_err(certificate_error)?;
+        let key = generate_key().map_err(certificate_error)?;
         let mut params = parameters(new_cluster);
         let now = OffsetDateTime::from(pomona_clocks::wall());
         params.not_before = now - TOLERANCE;
@@ -135,7 +135,7 @@ impl Authority {
     /// # Errors
     /// The system gives no randomness.
     pub fn issue(&self, role: Role) -> Result<Identity, LinkError> {
-        let key = KeyPair::generate().map_err(certificate_error)?;
+        let key = generate_key().map_err(certificate_error)?;
         Ok(Identity {
             cluster: self.cluster,
             role,

@@ -22,7 +22,7 @@ use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
 use crate::membership::Membership;
 pub use crate::public_key::fingerprint_of;
-use crate::public_key::key_print;
+use crate::public_key::{generate_key, key_print};
 use crate::purpose::Purpose;
 use crate::token::JoinToken;
 use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
@@ -50,7 +50,7 @@ impl Applicant {
             let pem = fs::read_to_string(key_file).map_err(file_error(key_file))?;
             KeyPair::from_pem(&pem).map_err(certificate_error)?
         } else {
-            let key = KeyPair::generate().map_err(certificate_error)?;
+            let key = generate_key().map_err(certificate_error)?;
             write_private(key_file, &key.serialize_pem())?;
             key
         };
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn proofs_are_bound_to_request_and_session() -> Result<(), rcgen::Error> {
-        let (key, verifier, session) = (KeyPair::generate()?, TokenVerifier([5; 32]), [6; 32]);
+        let (key, verifier, session) = (generate_key()?, TokenVerifier([5; 32]), [6; 32]);
         let good = request(&key, verifier, &session)?;
         let hold = |request: &JoinRequest, session: &[u8; 32], verifier| {
             Proofs { transcript: transcript(request, session), exporter: *session }.hold(request, verifier)
@@ -315,7 +315,7 @@ mod tests {
         assert!(hold(&good, &session, verifier));
         assert!(!hold(&good, &[7; 32], verifier), "relayed into another session");
         assert!(!hold(&good, &session, TokenVerifier([4; 32])), "another secret");
-        let other_key = KeyPair::generate()?.der_bytes().to_vec();
+        let other_key = generate_key()?.der_bytes().to_vec();
         for changed in [
             JoinRequest { node: NodeId::from_bits(3), ..good.clone() },
             JoinRequest { token: TokenId::from_bits(3), ..good.clone() },

@@ -1,10 +1,15 @@
 //! Public keys and their fingerprints.
 
 use pomona_common::KeyPrint;
-use rcgen::PublicKeyData;
+use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::CertificateDer;
 
 use crate::token::sha256;
+
+/// A new key of P-256, which all versions expect. rcgen's default differs between its versions.
+pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
 
 /// The fingerprint of a certificate's key; `None` when it does not parse.
 pub(crate) fn key_print(certificate: &CertificateDer<'_>) -> Option<KeyPrint> {

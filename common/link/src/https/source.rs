@@ -19,6 +19,7 @@ use super::error::TlsError;
 use super::names::{Names, own_addresses};
 use crate::authority::Authority;
 use crate::files::write_private;
+use crate::public_key::generate_key;
 
 /// Files are compared by content, which also notices a replaced symbolic link.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -143,7 +144,7 @@ async fn reload(acceptor: Arc<Acceptor>, files: Files, mut last: Content) {
 }
 
 fn new_key() -> Result<KeyPair, TlsError> {
-    KeyPair::generate().map_err(|error| TlsError::NotIssued(error.to_string()))
+    generate_key().map_err(|error| TlsError::NotIssued(error.to_string()))
 }
 
 /// Returns the key with its certificates, as PEM.

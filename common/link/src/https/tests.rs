@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pomona_common::{ClusterId, NodeId, limits};
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::CertificateParams;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 
 use super::{Certificates, Names, Tls, TlsError, local_name};
+use crate::public_key::generate_key;
 use crate::{Authority, Role};
 
 /// Longer than every interval and back-off. The tests' clock is paused.
@@ -35,7 +36,7 @@ async fn connect(tls: &Tls, root: &str, name: &'static str) -> Result<(), String
 }
 
 fn self_signed() -> (String, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = generate_key().unwrap();
     let params = CertificateParams::new(vec!["ai.test".to_owned()]).unwrap();
     (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
 }
