@@ -162,7 +162,7 @@ pub struct NodeStatus {
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
-    /// Its gates that are not clear.
+    /// The node's gates that are not clear.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gates: Vec<OpenGate>,
     /// The node's power budget.

@@ -113,7 +113,7 @@ impl ModelRecord {
         (!self.digests.is_adopted()).then(|| self.task())
     }
 
-    /// Whether it is a chat model whose weights Pomona has, without an n-gram table, as a draft model must be.
+    /// Whether the model can draft: a chat model whose weights Pomona has, without an n-gram table.
     pub fn can_draft(&self) -> bool {
         self.known_task() == Some(ModelTask::Chat) && self.digests.table_bytes().is_none()
     }

@@ -229,7 +229,7 @@ impl Request {
         self.class_reason == ClassReason::Default
     }
 
-    /// Whether it is an answer that is marked as interactive. Unmarked requests and embeddings must never keep it out.
+    /// Whether the request generates text and is marked as interactive. Other requests must never keep it out.
     pub fn is_editors(&self) -> bool {
         let is_answer =
             matches!(self.task, Task::Generate | Task::Score | Task::Forward(_) | Task::WarmUp { .. });

@@ -135,7 +135,7 @@ fn variables(target: &Target) -> Vec<(&'static str, String)> {
         // Skills and hooks may still name a vendor's model. This also replaces the user's own headers.
         ("ANTHROPIC_CUSTOM_HEADERS", format!("{FALLBACK_MODEL_HEADER}: {}", target.model)),
         ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".to_owned()),
-        // That view moves the session to a background service, which lacks these variables.
+        // The agent view moves the session to a background service, which lacks these variables.
         ("CLAUDE_CODE_DISABLE_AGENT_VIEW", "1".to_owned()),
     ]);
     variables

@@ -13,7 +13,7 @@ const MAX_TOKEN_BYTES: u64 = 1 << 28;
 /// Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Shape {
-    /// Its files, for which placement reserves memory, apart from `table_bytes`.
+    /// The model's files. Placement reserves memory for all but `table_bytes`.
     pub(crate) download_bytes: u64,
     /// The part of its files that stays on disk.
     pub(crate) table_bytes: u64,

@@ -258,7 +258,7 @@ impl EngineKnobs {
         (open < self.class(class).max_slots).then_some(open)
     }
 
-    /// These knobs with at most [`BASE_BATCH_SLOTS`] for batch.
+    /// The knobs with at most [`BASE_BATCH_SLOTS`] for batch.
     #[must_use]
     pub fn with_base_batch_slots(&self) -> Self {
         let mut knobs = self.clone();
@@ -292,7 +292,7 @@ impl EngineKnobs {
         knobs
     }
 
-    /// These knobs at a pace of `percent`. Below 100 batch has that share of its base slots, rounded up, so that the
+    /// The knobs at a pace of `percent`. Below 100 batch has that share of its base slots, rounded up, so that the
     /// machine stays cool. At 0 batch is paused and none is admitted.
     #[must_use]
     pub fn paced(&self, percent: u32) -> Self {

@@ -48,7 +48,7 @@ pub(crate) struct Adapter {
     reads_calls: bool,
     /// Whether the template shows the results of tools. Otherwise they become a user's messages.
     reads_results: bool,
-    /// Whether it has a variable for the effort of reasoning.
+    /// Whether the template has a variable for the effort of reasoning.
     reads_effort: bool,
     /// Whether absent tools may be `none`, as in transformers. Otherwise they are undefined.
     takes_none: bool,

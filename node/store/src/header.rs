@@ -16,11 +16,11 @@ const HEADER_LIMIT: u64 = 16 * 1024 * 1024;
 pub const START_BYTES: u64 = 8 + HEADER_LIMIT;
 const METADATA: &str = "__metadata__";
 
-/// One weight file and what is in it.
+/// A weight file and what is in it.
 #[derive(Debug, Clone)]
 pub struct TensorFile {
     pub path: PathBuf,
-    /// Its tensors, by their names in a model for text alone.
+    /// The tensors, by their names in a model for text alone.
     pub tensors: BTreeMap<String, TensorInfo>,
 }
 

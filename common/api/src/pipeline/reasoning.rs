@@ -35,7 +35,7 @@ pub(super) fn variables(request: &CompletionRequest, default: Option<Effort>) ->
     variables
 }
 
-/// Asks for a medium effort where nobody has named one, and the template's own is higher. Nobody waits for batch work.
+/// Asks for a medium effort if the variables name none and the template's default is higher. Batch keeps that default.
 pub(super) fn limit_default_effort(variables: &mut Map<String, Value>, class: Class, text: &ModelText) {
     if class != Class::Batch && !has_effort(variables) && text.has_high_default_effort(variables) {
         variables.insert(Effort::FIELD.to_owned(), Effort::Medium.as_str().into());

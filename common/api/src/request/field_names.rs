@@ -72,7 +72,7 @@ const NAMES: &[(Feature, &[&str])] = &[
 /// Sets the features that a request's own protocol has left open.
 ///
 /// # Errors
-/// One of the `checked` names has an invalid value. Other names were once ignored, so their invalid values still are.
+/// A `checked` name has an invalid value. Other names were once ignored, so their invalid values still are.
 pub(crate) fn apply(
     fields: &Map<String, Value>,
     protocol: Protocol,

@@ -44,7 +44,7 @@ pub struct NodeInventory {
     pub lacks_encoders: bool,
     /// Whether it is too old for rerankers that answer `yes` or `no`.
     pub lacks_yes_no: bool,
-    /// Whether it is too old for models with an n-gram table.
+    /// Whether the node is too old for models with an n-gram table.
     pub lacks_ngram_tables: bool,
     /// Whether its version would cut off the answers of a model that it has to replace.
     pub lacks_turns: bool,

@@ -30,7 +30,7 @@ pub enum Rejected {
     /// Its engine is a server of another program.
     Lent,
     NoEngine,
-    /// Its version cannot run this kind of model, such as an encoder.
+    /// The node's version cannot run this kind of model, such as an encoder.
     NoEncoders,
     /// The weights are not there.
     NotStored,
