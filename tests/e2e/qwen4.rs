@@ -30,6 +30,8 @@ fn as_published(folder: &Path) {
     fs::remove_file(folder.join("tokenizer.json")).unwrap();
 
     let mut config: Value = serde_json::from_slice(&fs::read(folder.join("config.json")).unwrap()).unwrap();
+    // The model's own end token is this tokenizer's space.
+    config["text_config"]["eos_token_id"] = 95.into();
     config["vision_config"] = json!({ "model_type": "qwen4_moe", "depth": 27 });
     fs::write(folder.join("config.json"), config.to_string()).unwrap();
 }
