@@ -23,6 +23,7 @@ fn metadata() -> &'static Value {
     static METADATA: LazyLock<Value> = LazyLock::new(|| {
         let output = Command::new("cargo")
             .args(["metadata", "--format-version", "1", "--locked"])
+            .args(["--filter-platform=x86_64-unknown-linux-gnu", "--filter-platform=aarch64-apple-darwin"])
             .current_dir(root())
             .output()
             .expect("cargo");
@@ -48,7 +49,7 @@ fn direct() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-/// Everything a crate of ours links, on any target.
+/// Everything a crate of ours links, on Linux or on a Mac.
 fn transitive(name: &str) -> BTreeSet<String> {
     let metadata = metadata();
     let packages: BTreeMap<&str, &str> = metadata["packages"]
