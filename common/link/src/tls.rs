@@ -280,6 +280,7 @@ fn parse(pem: &str) -> Result<CertificateDer<'static>, LinkError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(tls_error)
 }
 
+#[expect(deprecated, reason = "post-quantum key exchange would need aws-lc")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -140,6 +140,8 @@ fn tls_connector(more_authorities: Option<&[u8]>) -> Result<TlsConnector, String
             return Err("it contains no PEM certificate".to_owned());
         }
     }
+
+    #[expect(deprecated, reason = "post-quantum key exchange would need aws-lc")]
     let provider = Arc::new(crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -31,7 +31,7 @@ impl Proxy {
         if self.url.is_empty() || is_direct {
             return Ok(None);
         }
-        let matcher = Matcher::builder().https(self.url.trim()).build();
+        let matcher = Matcher::builder().https(self.url.trim()).build_lossy();
         match matcher.intercept(origin) {
             Some(proxy) if proxy.uri().scheme_str() == Some("http") => Ok(Some(proxy)),
             _ => Err(
@@ -57,7 +57,7 @@ pub fn bypasses_proxy(no_proxy: &str, server: &Uri) -> bool {
             (_, Some(start)) => host.starts_with(start),
             _ if entry.ends_with('.') => host.starts_with(entry),
             _ => {
-                let matcher = Matcher::builder().all("http://proxy").no(entry).build();
+                let matcher = Matcher::builder().all("http://proxy").no(entry).build_lossy();
                 entry == host || matcher.intercept(server).is_none()
             }
         }
