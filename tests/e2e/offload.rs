@@ -303,20 +303,21 @@ fn valid_knobs_reach_every_node_and_invalid_ones_none() {
         let knobs = seen_knobs();
         knobs["version"] == version && knobs["batch"]["window_ms"] == window
     };
-    eventually("the node has them", SOON, || has(1, 200));
+    // Version 1 stores the node's own value.
+    eventually("the node has them", SOON, || has(2, 200));
     assert!(configured());
     let (_, answer) = post_to(rack.node, "/v1/chat/completions", &greedy("Hello", 3));
-    assert_eq!(answer["pomona"][0]["knob_version"], 1, "{answer}");
+    assert_eq!(answer["pomona"][0]["knob_version"], 2, "{answer}");
     // A restart, of either, forgets nothing; and there is a way back.
     rack.stop();
     rack.start_node("echo:5");
-    eventually("the node has them again", SOON, || has(1, 200));
+    eventually("the node has them again", SOON, || has(2, 200));
     assert!(coordinator.pomona(&["knobs", "set", "batch.window_ms=60"]).0);
-    eventually("the node has the next", SOON, || has(2, 60));
-    assert!(coordinator.pomona(&["knobs", "rollback", "1"]).0);
-    eventually("the node has those of before", SOON, || has(3, 200));
+    eventually("the node has the next", SOON, || has(3, 60));
+    assert!(coordinator.pomona(&["knobs", "rollback", "2"]).0);
+    eventually("the node has those of before", SOON, || has(4, 200));
     let (ok, out, _) = coordinator.pomona(&["knobs", "show"]);
-    assert!(ok && out.contains("Version 3, slice_ms 20"), "{out}");
+    assert!(ok && out.contains("Version 4, slice_ms 20"), "{out}");
 
     // A variable that loses says so.
     assert!(coordinator.pomona(&["knobs", "set", "batch.max_slots=5"]).0);
