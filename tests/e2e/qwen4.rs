@@ -92,7 +92,7 @@ fn a_copy_waits_for_room_for_its_table_and_then_answers() {
 
     coordinator.json(&["model", "place", NAME, "--replicas", "2"]);
     eventually("the plan names the disk", SOON, || {
-        coordinator.json(&["plan", "show"]).to_string().contains("of disk")
+        coordinator.pomona(&["plan", "explain", NAME]).1.contains("of disk")
     });
     assert!(answers(coordinator.coordinator));
 
