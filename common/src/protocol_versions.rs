@@ -128,7 +128,7 @@ pub const PARKING_SINCE: u16 = 28;
 /// The failures `Failure::DeviceFailed` and `Failure::SlowReader`.
 pub const DEVICE_FAILURES_SINCE: u16 = 29;
 
-// 30: 64868c94, c82c95f5, 676ad0e2
+// 30: 64868c94, c82c95f5, 676ad0e2, 7c7daf76
 /// Temporary limits apart from contexts (`Failure::GpuLimited`, `EngineCommand::MemoryShare`,
 /// `EngineEvent::LimitedContexts`).
 pub const GPU_LIMITS_SINCE: u16 = 30;
