@@ -91,16 +91,15 @@ def experts_get_large_chunks(product: Product, context: int) -> str:
         node.serve(models.named(EXPERTS))
         history = [1] * context
         node.complete(history)
-        # Requests of the start may have met, and must not affect this turn.
-        node.idle(61)
+        # The rest also ends the effect of requests that met at the start.
+        agent.finish_canary(node)
         alone = agent.prefill_turn(node, history)
         history = [2] * context
         node.complete(history)
         agent.let_requests_meet(node, second_is_editors=True)
         contended = agent.prefill_turn(node, history)
     chunks = [median_chunk(turn, models.SHAPES[EXPERTS]["num_experts_per_tok"]) for turn in (alone, contended)]
-    # The prompt's last few tokens are one short step, which is not sliced and would hide the slices of the chunks.
-    slices_s = [longest_slice_s(turn[:-1]) for turn in (alone, contended)]
+    slices_s = [longest_slice_s(before_last_step(turn)) for turn in (alone, contended)]
     longest_s = max(longest_slice_s(turn) for turn in (alone, contended))
     score_ratio = new_score_bytes(alone) / peer_score_bytes(EXPERTS, context)
     figures = (
@@ -115,6 +114,15 @@ def experts_get_large_chunks(product: Product, context: int) -> str:
     assert idle_waits(alone) <= MAX_IDLE_WAITS or context > 12_000, figures
     assert score_ratio <= MAX_SCORE_RATIO, figures
     return figures
+
+
+def before_last_step(prefill: list[Evaluation]) -> list[Evaluation]:
+    """Leaves out the prompt's last few tokens. Their step is not sliced, and would hide the slices of the chunks.
+
+    Only that step runs all layers at once. It need not be the last evaluation: a canary may follow the answer, and the
+    log has as much of the canary as this machine has run by then.
+    """
+    return prefill[: prefill.index(max(prefill, key=lambda evaluation: evaluation.launches))]
 
 
 def peer_score_bytes(title: str, context: int) -> int:
@@ -154,7 +162,7 @@ def only_an_editor_keeps_chunks_small(product: Product) -> str:
         after_agent = prefill()
 
     full, of_agent, of_editor = (max(one.chunk_rows for one in turn) for turn in (alone, after_agent, after_editor))
-    slice_s = longest_slice_s(after_editor[:-1])
+    slice_s = longest_slice_s(before_last_step(after_editor))
     figures = (
         f"chunks of {of_agent:,} at once after an agent's request; half a minute after an editor's {of_editor:,} "
         f"in modelled slices of up to {slice_s * 1000:.0f} ms, and after a minute {full:,}"
