@@ -14,6 +14,16 @@ const FIELDS: [&str; 4] = ["url", "image_url", "data", "images"];
 const STARTS: [&str; 6] = ["data:", "iVBOR", "/9j", "\\/9j", "R0lG", "UklG"];
 /// Shorter strings are not worth a note.
 const MIN_IMAGE_BYTES: usize = 1024;
+/// A message is inside the body's object and its list of messages.
+const MESSAGE_DEPTH: usize = 2;
+
+#[derive(Default)]
+struct Images {
+    /// Without their quotes.
+    places: Vec<Range<usize>>,
+    /// The index of the first image in the newest message that has any.
+    first_of_newest: usize,
+}
 
 /// Leaves out old images until the body has at most `most` bytes. Returns false, and changes nothing, if that fails.
 pub(crate) fn leave_out(body: &mut Vec<u8>, most: usize) -> bool {
@@ -23,7 +33,7 @@ pub(crate) fn leave_out(body: &mut Vec<u8>, most: usize) -> bool {
     };
 
     let (mut read, mut written) = (0, 0);
-    for image in &images[..count] {
+    for image in &images.places[..count] {
         body.copy_within(read..image.start, written);
         written += image.start - read;
         body[written..][..LEFT_OUT.len()].copy_from_slice(LEFT_OUT.as_bytes());
@@ -35,8 +45,8 @@ pub(crate) fn leave_out(body: &mut Vec<u8>, most: usize) -> bool {
 }
 
 /// The number of images that end within the first steps, for the fewest steps that save `excess` bytes.
-fn count_to_leave_out(images: &[Range<usize>], excess: usize, step: usize) -> Option<usize> {
-    let savings = images.iter().scan(0, |sum, image| {
+fn count_to_leave_out(images: &Images, excess: usize, step: usize) -> Option<usize> {
+    let savings = images.places.iter().scan(0, |sum, image| {
         *sum += image.len() - LEFT_OUT.len();
         Some(*sum)
     });
@@ -44,14 +54,26 @@ fn count_to_leave_out(images: &[Range<usize>], excess: usize, step: usize) -> Op
 
     let last_needed = savings.iter().position(|saved| *saved >= excess)?;
     let in_steps = savings.partition_point(|saved| *saved <= savings[last_needed].next_multiple_of(step));
-    // The newest image goes only if it has to.
-    Some(in_steps.min(images.len() - 1).max(last_needed + 1))
+    // A request is refused if it loses an image that the user has just sent, so no step reaches into those.
+    Some(in_steps.min(images.first_of_newest).max(last_needed + 1))
 }
 
-/// The places of the images in a JSON text, without their quotes.
-fn find(text: &str) -> Vec<Range<usize>> {
-    let (mut images, mut field, mut at) = (Vec::new(), "", 0);
+/// Finds the images in a JSON text.
+fn find(text: &str) -> Images {
+    let (mut images, mut field, mut at) = (Images::default(), "", 0);
+    let (mut depth, mut before_message) = (0usize, 0);
     while let Some(skipped) = text.get(at..).and_then(|rest| rest.find('"')) {
+        for byte in text[at..at + skipped].bytes() {
+            match byte {
+                b'{' | b'[' => depth += 1,
+                b'}' | b']' => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+            if depth <= MESSAGE_DEPTH {
+                before_message = images.places.len();
+            }
+        }
+
         let start = at + skipped + 1;
         let string = until_quote(&text[start..]);
         at = start + string.len() + 1;
@@ -62,7 +84,8 @@ fn find(text: &str) -> Vec<Range<usize>> {
             && FIELDS.contains(&field)
             && STARTS.iter().any(|start| string.starts_with(start))
         {
-            images.push(start..start + string.len());
+            images.places.push(start..start + string.len());
+            images.first_of_newest = before_message;
         }
     }
     images
@@ -97,6 +120,24 @@ mod tests {
         let mut counts = Vec::from_iter((1..=40).map(left_out));
         counts.dedup();
         assert_eq!(counts, [0, 5, 10, 15, 21, 26, 31]);
+    }
+
+    #[test]
+    fn a_step_spares_the_images_of_the_last_message() {
+        let data = format!("iVBOR{}", "A".repeat(3000));
+        let url = format!("data:image/png;base64,{data}");
+        let with_parts = |part: Value, count| json!({ "role": "user", "content": vec![part; count] });
+        let protocols: [&dyn Fn(usize) -> Value; 3] = [
+            &|count| with_parts(json!({ "image_url": { "url": url }, "text": "]}" }), count),
+            &|count| with_parts(json!({ "source": { "data": data } }), count),
+            &|count| json!({ "role": "user", "images": vec![&data; count] }),
+        ];
+
+        for message in protocols {
+            let body = shrunk(&json!({ "messages": [message(3), message(9)], "model": "a" })).unwrap();
+            assert_eq!(body["messages"][0].to_string().matches(LEFT_OUT).count(), 3);
+            assert_eq!(body["messages"][1], message(9));
+        }
     }
 
     #[test]
