@@ -257,7 +257,7 @@ impl StateFolder {
         self.node().join("usage")
     }
 
-    /// Files that `pomona launch` writes anew for an agent at each start.
+    /// Files that `pomona launch` writes anew for an agent at each start, and removes after a month.
     pub fn agents(&self) -> PathBuf {
         self.root.join("agents")
     }

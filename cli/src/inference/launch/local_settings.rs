@@ -4,8 +4,9 @@ use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Seek;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pomona_admin::tools::{Invocation, Target, claude, codex, opencode};
@@ -18,6 +19,8 @@ use crate::terminal::tables;
 
 /// OpenCode takes a few seconds, and far longer if it installs a user's plugins first.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each start writes its files anew, so no running agent is likely to need an older one.
+const KEPT_FILE_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 pub(super) fn prepare_codex(
     config: &Config,
@@ -79,7 +82,19 @@ fn write_private(config: &Config, name: &str, contents: &str) -> anyhow::Result<
     created
         .and_then(|()| durable::write_unsynced(&file, contents))
         .with_context(|| format!("cannot write {}", file.display()))?;
+
+    remove_old_files(&folder, SystemTime::now());
     Ok(file.to_string_lossy().into_owned())
+}
+
+/// Each model and each set of a user's settings has its own file. A failure here must not stop the launch.
+fn remove_old_files(folder: &Path, now: SystemTime) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|modified| now.duration_since(modified).is_ok_and(|age| age > KEPT_FILE_AGE)) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 fn names_a_provider(settings: &str) -> bool {
@@ -140,5 +155,19 @@ mod tests {
         {
             assert!(!names_a_provider(harmless), "{harmless}");
         }
+    }
+
+    #[test]
+    fn only_files_that_no_start_has_written_for_a_month_are_removed() {
+        let (folder, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        let day = Duration::from_secs(24 * 3600);
+        let files = [now - 31 * day, now - 29 * day, now + day].map(|modified| {
+            let file = tempfile::NamedTempFile::new_in(&folder).unwrap();
+            file.as_file().set_modified(modified).unwrap();
+            file
+        });
+
+        remove_old_files(folder.path(), now);
+        assert_eq!(files.map(|file| file.path().exists()), [false, true, true]);
     }
 }
