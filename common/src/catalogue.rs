@@ -118,6 +118,12 @@ impl ModelRecord {
         self.known_task() == Some(ModelTask::Chat) && self.digests.table_bytes().is_none()
     }
 
+    /// Whether the engine ignores `kv_bits`, as it does for sparse attention. The record shows that only by the n-gram
+    /// table, which all such models have.
+    pub fn ignores_kv_bits(&self) -> bool {
+        self.digests.table_bytes().is_some()
+    }
+
     /// Whether digests and sizes are possible: the sender may be wrong.
     pub fn is_plausible(&self) -> bool {
         let sizes = [self.weight_bytes, self.dequantized_bytes];

@@ -347,7 +347,7 @@ impl Puller {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
         let folder = self.check(&staging.path)?;
-        let total = folder.weight_bytes() + folder.table_bytes();
+        let total = folder.disk_bytes();
         let pulled =
             record::write_version(&staging.path, name.clone(), None, &mut checking(total, progress))?;
         // Conversion and digests take minutes, in which the model may have been removed.

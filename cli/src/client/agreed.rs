@@ -6,7 +6,6 @@ use anyhow::{Context, ensure};
 use pomona_admin::versioned::{Change, Version};
 use pomona_admin::{Changed, Endpoint, Reply};
 use pomona_cluster_config::Config;
-use pomona_common::Class;
 use serde::Serialize;
 
 use crate::client::admin;
@@ -65,17 +64,6 @@ pub(crate) fn numbers(texts: &[String], example: &str) -> anyhow::Result<BTreeMa
         let invalid = || format!("{name} must be a whole number from 0 to {}, not `{value}`", u32::MAX);
         value.parse().ok().with_context(invalid)
     })
-}
-
-/// Prints a row for each name. `columns` has the values of each class, in the order of `Class::ALL`.
-pub(crate) fn by_class<const N: usize>(heading: &str, names: [&str; N], columns: &[[u32; N]; 3]) {
-    let row = |(at, name): (usize, &str)| {
-        let values = columns.iter().map(|column| column[at].to_string());
-        std::iter::once(name.to_owned()).chain(values).collect()
-    };
-    let classes = Class::ALL.iter().map(|class| class.as_str());
-    let header: Vec<&str> = std::iter::once(heading).chain(classes).collect();
-    tables::table(&header, names.into_iter().enumerate().map(row).collect());
 }
 
 /// Prints the author of each version.

@@ -61,8 +61,7 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     let program = pomona_node::engine_path(&config).ok_or(NodeError::NoEngine)?;
     let engine = runtime::current_thread()?.block_on(engine_check::info(&program))?;
     let kv_bits = config.models.get(&model.name).and_then(|model| model.kv_bits);
-    // Sparse attention ignores the setting.
-    let kv_bits = kv_bits.filter(|_| model.digests.table_bytes().is_none());
+    let kv_bits = kv_bits.filter(|_| !model.ignores_kv_bits());
     let folder = store.join(model.name.as_folder());
     let footprint = Footprint::new(&ModelFolder::open(&folder)?, &engine, kv_bits);
     let mut probe = Probe::new(config.probe_power, config.probe_script.clone());

@@ -30,7 +30,13 @@ fn show(ServiceLevels { slos, history }: &ServiceLevels) {
         let slo = slos.class(class);
         [slo.queue, slo.wait_s, slo.ttft_ms, slo.ttft_us_per_token, slo.tok_s]
     });
-    agreed::by_class("SERVICE LEVEL", SLO_NAMES, &columns);
+    let row = |(at, name): (usize, &str)| {
+        let values = columns.iter().map(|column| column[at].to_string());
+        std::iter::once(name.to_owned()).chain(values).collect()
+    };
+    let header = Vec::from_iter(std::iter::once("SERVICE LEVEL").chain(Class::ALL.map(Class::as_str)));
+    tables::table(&header, SLO_NAMES.into_iter().enumerate().map(row).collect());
+
     if Class::ALL.into_iter().any(|class| slos.class(class).follows_prefill_speed(class)) {
         tables::say(
             "A default ttft_us_per_token rises to what each machine needs at its best prefill speed.",

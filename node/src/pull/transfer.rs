@@ -221,7 +221,7 @@ impl Transfer<'_> {
             let checksum = head.remote.checksum.as_ref()?;
             checksum.verify(&self.place.join(mtp::FILE)).ok()?;
         }
-        let mut progress = super::checking(folder.weight_bytes() + folder.table_bytes(), self.progress);
+        let mut progress = super::checking(folder.disk_bytes(), self.progress);
         let found = folder.record(name.clone(), 0, &mut progress).ok()?;
         if kept != stamp(origin, &found) || self.puller.served.replaced_by(&found).is_some() {
             return None;

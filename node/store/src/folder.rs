@@ -133,6 +133,11 @@ impl ModelFolder {
         self.ngram_tables.iter().map(NgramTable::bytes).sum()
     }
 
+    /// Bytes of the weights and the n-gram tables.
+    pub fn disk_bytes(&self) -> u64 {
+        self.weight_bytes() + self.table_bytes()
+    }
+
     /// Bytes of all weights as 32-bit floats.
     pub fn dequantized_bytes(&self) -> u64 {
         let numbers = |name: &str, tensor: &TensorInfo| match tensor.dtype.as_str() {

@@ -1,7 +1,7 @@
 //! Compares the `[models]` settings with this machine's store.
 
 use pomona_cluster_config::Config;
-use pomona_common::ModelName;
+use pomona_common::{ModelName, ModelRecord};
 
 use super::facts::ModelProblem;
 use crate::host::machine::Machine;
@@ -18,9 +18,7 @@ pub(super) fn problems(config: &Config) -> Vec<ModelProblem> {
         if record(model).is_none() {
             problems.push(ModelProblem::NotStored(model.clone()));
         }
-        if settings.kv_bits.is_some()
-            && record(model).is_some_and(|record| record.digests.table_bytes().is_some())
-        {
+        if settings.kv_bits.is_some() && record(model).is_some_and(ModelRecord::ignores_kv_bits) {
             problems.push(ModelProblem::IgnoresKvBits(model.clone()));
         }
         let Some(draft) = settings.draft_model.clone().filter(|_| config.speculation) else {
