@@ -20,7 +20,12 @@ fn build_commit(commit: &str) -> anyhow::Result<PathBuf> {
     if folder.join("pomona").exists() {
         return Ok(folder);
     }
-    let (source, archive) = (folder.join("source"), folder.join("source.tar"));
+
+    // All releases use one path: for an equal version number, cargo would check the earlier release's files for changes.
+    let (source, archive) = (released.join("source"), released.join("source.tar"));
+    if source.exists() {
+        fs::remove_dir_all(&source)?;
+    }
     fs::create_dir_all(&source)?;
     let mut git = Command::new("git");
     git.current_dir(crate::root()).args(["archive", "--output"]).arg(&archive).arg(commit);
@@ -28,6 +33,7 @@ fn build_commit(commit: &str) -> anyhow::Result<PathBuf> {
     // With today's times, or cargo would take the crates of the other release for current.
     let mut tar = Command::new("tar");
     run("tar", tar.arg("-xmf").arg(&archive).arg("-C").arg(&source))?;
+
     let mut command = cargo();
     command
         .current_dir(&source)
@@ -35,6 +41,8 @@ fn build_commit(commit: &str) -> anyhow::Result<PathBuf> {
         .arg("--target-dir")
         .arg(&released);
     run("build of the released version", &mut command)?;
+
+    fs::create_dir_all(&folder)?;
     fs::copy(released.join(CI).join("pomona"), folder.join("pomona"))?;
     Ok(folder)
 }
