@@ -1,10 +1,12 @@
 //! Models on other machines, from an operator's laptop: pulls, removals, and `run`.
 
+use std::time::Duration;
+
 use pomona_tests::file_server::Hub;
-use pomona_tests::{MODEL, Machine, SOON, eventually, gguf};
+use pomona_tests::{MODEL, Machine, SOON, eventually, get_from, gguf, greedy, post_to};
 use serde_json::{Value, json};
 
-use crate::coordinators::founder;
+use crate::coordinators::{founder, three};
 
 const AT_HUB: &str = "team/coder";
 
@@ -117,6 +119,41 @@ fn run_pulls_a_model_once_and_chats_with_it() {
         let (ok, out, errors) = machine.pomona(&["run", AT_HUB, "Hello", "--max-tokens", "3"]);
         assert!(ok && !out.trim().is_empty(), "{errors}");
     }
+}
+
+#[test]
+fn a_model_that_a_node_lists_before_the_catalogue_gets_no_404() {
+    let (hub, coordinator) = (Hub::with_model(AT_HUB), founder());
+    let laptop = node(&coordinator, "laptop", ["--role", "laptop"], &hub.url);
+    let other = Machine::empty();
+    other.pull_model_as(MODEL);
+    let folder = format!("node/models/{MODEL}");
+    std::fs::create_dir_all(laptop.path("node/models")).unwrap();
+
+    // The coordinator wakes to the node's report and the request at once, before it has committed the model.
+    coordinator.signal("STOP");
+    std::fs::rename(other.path(&folder), laptop.path(&folder)).unwrap();
+    eventually("the node lists it", SOON, || get_from(laptop.node, "/v1/models").1.contains(MODEL));
+    let port = laptop.node;
+    let request = std::thread::spawn(move || post_to(port, "/v1/chat/completions", &greedy("Hello", 2)));
+    std::thread::sleep(Duration::from_millis(200));
+    coordinator.signal("CONT");
+
+    let (status, answer) = request.join().unwrap();
+    assert!(matches!(status, 200 | 503), "{status}: {answer}");
+}
+
+#[test]
+fn run_pulls_a_model_and_chats_with_it_without_a_majority() {
+    let hub = Hub::with_model(AT_HUB);
+    let [first, mut second, mut third] = three();
+    let laptop = node(&first, "laptop", ["--role", "laptop"], &hub.url);
+    second.kill();
+    third.kill();
+
+    let (ok, out, errors) = laptop.pomona(&["run", AT_HUB, "Hello", "--max-tokens", "3"]);
+
+    assert!(ok && !out.trim().is_empty(), "{errors}");
 }
 
 #[test]

@@ -138,7 +138,7 @@ pub(crate) fn pull(
 
 /// Gives a running node time to find a new model, so that a script's next request gets no 404 or 503. Returns the
 /// team's name that keeps the model on this machine, if there is one.
-fn await_listing(config: &Config, name: &ModelName) -> Option<String> {
+pub(crate) fn await_listing(config: &Config, name: &ModelName) -> Option<String> {
     if !Machine::of(config).runs_in_any_version(Part::Node) {
         return None;
     }

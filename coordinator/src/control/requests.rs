@@ -127,6 +127,11 @@ impl Requests {
                 let model = self.backend.model(request.model.as_str());
                 let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
                 let answer = match self.check(&request) {
+                    // Without a majority, a model that the node has just stored cannot enter the catalogue.
+                    Err(unknown @ Failure::UnknownModel { .. }) => {
+                        let dispatcher = self.backend.dispatcher.of(self.node);
+                        dispatcher.require_majority(&request).await.and(Err(unknown))
+                    }
                     Err(failure) => Err(failure),
                     Ok(()) if permit.is_err() => Err(Failure::Overloaded {
                         detail: format!(

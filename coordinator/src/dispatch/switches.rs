@@ -79,7 +79,7 @@ impl Dispatcher {
     }
 
     /// Without a quorum no plan can load the model. This refusal tells the asking node to load its own copy.
-    pub(super) async fn require_majority(&self, request: &Request) -> Result<(), Failure> {
+    pub(crate) async fn require_majority(&self, request: &Request) -> Result<(), Failure> {
         let model = &request.model;
         let ingress = self.ingress.and_then(|node| self.sessions.get(node));
         let needs_plan = !request.seek.is_optional()

@@ -36,6 +36,17 @@ impl Ingress {
         }
     }
 
+    /// Turns a coordinator's "unknown model" into a refusal that clients retry, while this endpoint lists the model: the
+    /// store is ahead of the catalogue after a pull.
+    pub(super) fn retriable_if_listed(&self, failure: Failure, model: &ModelName) -> Failure {
+        match failure {
+            Failure::UnknownModel { .. } if self.model(model.as_str()).is_some() => {
+                not_loaded(model, "the cluster's catalogue does not have this machine's copy")
+            }
+            other => other,
+        }
+    }
+
     /// Whether a stored model would take a name of the team, so that the catalogue leaves it out and no plan loads it.
     pub(super) fn stays_local(&self, model: &ModelName) -> bool {
         let catalogue = self.coordinators.catalogue();

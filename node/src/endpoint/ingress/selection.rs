@@ -167,7 +167,8 @@ impl Selection<'_> {
             IngressTarget::Here => Some(self.send_to_engine(request).await),
             IngressTarget::Coordinator(number) => {
                 let session = self.ingress.coordinators.session(number)?;
-                self.send_to_coordinator(&session, request, is_try).await
+                let answer = self.send_to_coordinator(&session, request, is_try).await?;
+                Some(answer.map_err(|failure| self.ingress.retriable_if_listed(failure, &self.request.model)))
             }
         }
     }
