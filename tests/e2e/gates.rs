@@ -41,8 +41,11 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     assert!(ok && shown.contains("Ticket 1: ") && shown.contains("kills ("), "{shown}");
 
     for command in ["status", "doctor"] {
-        let (ok, said, _) = cluster.pomona(&[command]);
-        assert!(ok && said.contains("the kills gate of"), "{said}");
+        // `doctor` fails if a stalled process misses one of its probes.
+        eventually("the gate is a warning", SOON, || {
+            let (ok, said, _) = cluster.pomona(&[command]);
+            ok && said.contains("the kills gate of")
+        });
     }
 
     let name = event["name"].as_str().unwrap();

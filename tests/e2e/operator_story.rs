@@ -59,6 +59,7 @@ fn laptop() -> Machine {
         is_listening && post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
     });
     eventually("it is loaded", SOON, || is_loaded(&laptop, "laptop"));
+    eventually("commands find its node", SOON, || laptop.path("running-node.json").exists());
     laptop
 }
 
