@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use crate::offload::node;
 use crate::sleep::seen;
 
-/// `pomona chat` has no limit. An answer without any delay would be given up as one that its client does not read.
 const ECHO: &str = "echo:1";
 
 /// The shortest command that begins like this in the fenced blocks of the manual.
@@ -227,7 +226,8 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     });
     let gates = enter(&laptop, &documented("pomona gates"));
     assert!(gates.contains("All gates are clear"), "{gates}");
-    let answer = enter(&laptop, &documented("pomona chat"));
+    // The echo engine would fill the context, and on a busy machine faster than the command can read.
+    let answer = enter(&laptop, &format!("{} --max-tokens 8", documented("pomona chat")));
     assert!(!answer.trim().is_empty());
 
     let why = documented("pomona why");

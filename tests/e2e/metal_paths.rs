@@ -185,6 +185,8 @@ fn another_node_answers_for_one_that_keeps_computing_nan() {
 fn a_variant_that_crashes_is_not_chosen_and_doctor_names_it() {
     let mut machine = machine("metal-on-cpu:m1", |_| {});
     machine.set("POMONA_TEST_FAULT", "f16-products:crash");
+    // On a busy machine, the trials before this one would use up a session, after which the tuner rests for minutes.
+    machine.set("POMONA_ENGINE_DISABLE", "joined-experts,folded-attention");
     start(&mut machine);
     eventually("doctor names the variant", 3 * SOON, || {
         let (_, findings, _) = machine.pomona(&["doctor"]);

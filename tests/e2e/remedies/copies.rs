@@ -174,7 +174,11 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     let mut spare = restored(&backup);
     assert!(spare.pomona(&RECOVER).0);
     spare.start_coordinator();
-    run(&mut node, &format!("pomona node connect {} {} --forget-removals", spare.quic(), studio.quic()));
+    run(&mut node, &format!("pomona node connect {} {}", spare.quic(), studio.quic()));
+    // Until its session has timed out, the killed successor still overrules an operator who forgets its notice.
+    let remedy = "pomona node connect --forget-removals";
+    eventually("the node names the remedy", SOON, || node.pomona(&["key", "list"]).2.contains(remedy));
+    run(&mut node, remedy);
     eventually("the key is revoked", SOON, || node.pomona(&["key", "revoke", "leaver"]).0);
     let kept = create_key(&spare, "team", &[]);
 
