@@ -175,7 +175,7 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     assert!(spare.pomona(&RECOVER).0);
     spare.start_coordinator();
     run(&mut node, &format!("pomona node connect {} {}", spare.quic(), studio.quic()));
-    // Until its session has timed out, the killed successor still overrules an operator who forgets its notice.
+    // The node ignores `--forget-removals` until its session with the killed successor has timed out.
     let remedy = "pomona node connect --forget-removals";
     eventually("the node names the remedy", SOON, || node.pomona(&["key", "list"]).2.contains(remedy));
     run(&mut node, remedy);

@@ -41,7 +41,7 @@ impl Ingress {
     pub(super) fn retriable_if_listed(&self, failure: Failure, model: &ModelName) -> Failure {
         match failure {
             Failure::UnknownModel { .. } if self.model(model.as_str()).is_some() => {
-                not_loaded(model, "the cluster's catalogue does not have this machine's copy")
+                not_loaded(model, "the coordinator does not list it; see `pomona status`")
             }
             other => other,
         }
