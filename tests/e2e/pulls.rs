@@ -148,6 +148,8 @@ fn run_pulls_a_model_and_chats_with_it_without_a_majority() {
     let hub = Hub::with_model(AT_HUB);
     let [first, mut second, mut third] = three();
     let laptop = node(&first, "laptop", ["--role", "laptop"], &hub.url);
+    // A node that has just joined loads nothing before its first plan.
+    eventually("it is planned", SOON, || !first.json(&["nodes"])[0]["target"].is_null());
     second.kill();
     third.kill();
 
