@@ -40,13 +40,13 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     let (ok, shown, _) = cluster.pomona(&["gates"]);
     assert!(ok && shown.contains("Ticket 1: ") && shown.contains("kills ("), "{shown}");
 
-    for command in ["status", "doctor"] {
-        // `doctor` fails if a stalled process misses one of its probes.
-        eventually("the gate is a warning", SOON, || {
-            let (ok, said, _) = cluster.pomona(&[command]);
-            ok && said.contains("the kills gate of")
-        });
-    }
+    let (ok, said, _) = cluster.pomona(&["status"]);
+    assert!(ok && said.contains("the kills gate of"), "{said}");
+    // `doctor` fails if a stalled process misses one of its probes.
+    eventually("doctor warns of the gate", SOON, || {
+        let (ok, said, _) = cluster.pomona(&["doctor"]);
+        ok && said.contains("the kills gate of")
+    });
 
     let name = event["name"].as_str().unwrap();
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);

@@ -157,6 +157,7 @@ fn find_or_pull(
     }
 
     let name = store::store(config, typed, None, progress)?.name;
+    // A node's endpoint lists the model before the coordinator can plan it.
     store::await_listing(config, &name);
     let model = try_wait_for(store::CATALOGUE_TIMEOUT, || ChatModel::find(endpoint, name.as_str()))?;
     model.with_context(|| format!("the endpoint does not list {name} yet: see `pomona status`"))
