@@ -9,7 +9,7 @@ use crate::blocks::quantized::product_kernel;
 use crate::runtime::kernel::emulator::tests::{OF_MEMORY, assert_faults};
 use crate::runtime::kernel::emulator::{Emulator, Instance};
 
-/// Together they launch every source, and check its results. They avoid bf16, which a virtual Mac's GPU lacks.
+/// Together they launch every source, and check its results.
 const CASES: [fn(&Emulator); 3] =
     [super::delta::tests::emulated_case, tiled::emulated_case, product_kernel::emulated_case];
 
@@ -54,12 +54,8 @@ fn run_cases() -> Emulator {
 
 #[test]
 fn every_metal_source_has_a_case() {
-    let (emulator, sources) = (run_cases(), all_sources());
-    let launched = BTreeSet::from_iter(emulator.launched());
-    assert_eq!(launched, sources, "a new kernel needs a case in CASES");
-    if let Some(on_metal) = emulator.launched_on_metal() {
-        assert_eq!(BTreeSet::from_iter(on_metal), sources, "not all ran on Metal");
-    }
+    let launched = BTreeSet::from_iter(run_cases().launched());
+    assert_eq!(launched, all_sources(), "a new kernel needs a case in CASES");
 }
 
 #[test]

@@ -12,14 +12,12 @@ mod translation;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
 use std::process::Command;
 use std::rc::Rc;
 
 use mlx_rs::error::Exception;
 use mlx_rs::transforms::eval;
-use mlx_rs::{Array, Device, Dtype};
-use pomona_store::digest;
+use mlx_rs::{Array, Device};
 use tempfile::TempDir;
 
 use super::{Kernel, Launch, Launcher, Source};
@@ -30,8 +28,6 @@ use compiler::Compiler;
 
 /// With this variable, launches must run on Metal, even if all else computes on the CPU.
 const METAL_VARIABLE: &str = "POMONA_TEST_METAL";
-/// Names a folder for the Metal source of each launch in bf16, which a hosted Mac can compile but not run.
-const SOURCES_VARIABLE: &str = "POMONA_TEST_BF16_SOURCES";
 
 /// Counts of an input's bytes in one launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,19 +51,13 @@ struct State {
     compiler: Compiler,
     /// Holds the buffers of the current launch.
     folder: TempDir,
-    gpu: Option<Gpu>,
+    runs_on_metal: bool,
     record: RefCell<Record>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Gpu {
-    has_bf16: bool,
 }
 
 #[derive(Debug, Default)]
 struct Record {
     launched: Vec<String>,
-    launched_on_metal: Vec<String>,
     instances: Vec<Instance>,
     loads: BTreeMap<String, Loads>,
 }
@@ -92,43 +82,33 @@ impl Source {
     }
 }
 
-impl Gpu {
-    fn detect() -> Option<Self> {
-        let is_required = std::env::var_os(METAL_VARIABLE).is_some();
-        if DeviceKind::detect() != DeviceKind::Metal && !is_required {
-            return None;
-        }
-        let name = device::gpu_name().filter(|_| cfg!(target_os = "macos"));
-        let name = name.unwrap_or_else(|| panic!("{METAL_VARIABLE} is set, but MLX finds no Metal device"));
-        Some(Self { has_bf16: !name.contains("Paravirtual") })
+/// Panics if Metal is required and missing, so that no test passes on the CPU instead.
+fn detect_metal() -> bool {
+    let is_required = std::env::var_os(METAL_VARIABLE).is_some();
+    if DeviceKind::detect() != DeviceKind::Metal && !is_required {
+        return false;
     }
 
-    fn takes(self, launch: &Launch<'_>) -> bool {
-        self.has_bf16 || !uses_bf16(launch)
-    }
-}
-
-fn uses_bf16(launch: &Launch<'_>) -> bool {
-    let inputs = launch.inputs.iter().map(|input| input.dtype());
-    let outputs = launch.outputs.iter().map(|(_, dtype)| *dtype);
-    inputs.chain(outputs).chain([launch.dtype]).any(|dtype| dtype == Dtype::Bfloat16)
+    let has_device = cfg!(target_os = "macos") && device::gpu_name().is_some();
+    assert!(has_device, "{METAL_VARIABLE} is set, but MLX finds no Metal device");
+    true
 }
 
 impl Emulator {
     pub(crate) fn new() -> Self {
-        Self::with(Compiler::new(), Gpu::detect())
+        Self::with(Compiler::new(), detect_metal())
     }
 
     /// Compiles with clang, whose checks differ from g++'s.
     pub(crate) fn like_a_mac() -> Self {
-        Self::with(Compiler::like_a_mac(), None)
+        Self::with(Compiler::like_a_mac(), false)
     }
 
-    fn with(compiler: Compiler, gpu: Option<Gpu>) -> Self {
+    fn with(compiler: Compiler, runs_on_metal: bool) -> Self {
         Self(Rc::new(State {
             compiler,
             folder: tempfile::tempdir().unwrap(),
-            gpu,
+            runs_on_metal,
             record: RefCell::default(),
         }))
     }
@@ -146,12 +126,6 @@ impl Emulator {
     /// The kernel's name for each launch without a fault.
     pub(crate) fn launched(&self) -> Vec<String> {
         self.0.record.borrow().launched.clone()
-    }
-
-    /// The same for those that ran on the GPU too; `None` if launches stay on the CPU.
-    pub(crate) fn launched_on_metal(&self) -> Option<Vec<String>> {
-        let record = self.0.record.borrow();
-        self.0.gpu.map(|_| record.launched_on_metal.clone())
     }
 
     /// The instance of each launch without a fault.
@@ -181,7 +155,7 @@ impl EmulatedKernel {
             let fault = String::from_utf8_lossy(&output.stderr);
             return Err(Exception::custom(format!("{fault}; {}", output.status)));
         }
-        self.export(launch, &buffers);
+
         let mut record = self.state.record.borrow_mut();
         record.launched.push(self.name());
         record.instances.push(Instance::new(self.source, launch));
@@ -189,16 +163,6 @@ impl EmulatedKernel {
             record.loads.insert(buffer.name.clone(), loads_of(line, buffer));
         }
         Ok(())
-    }
-
-    fn export(&self, launch: &Launch<'_>, buffers: &[Buffer]) {
-        let folder = std::env::var_os(SOURCES_VARIABLE).map(PathBuf::from);
-        if let Some(folder) = folder.filter(|_| uses_bf16(launch)) {
-            let text = translation::to_metal(self.source, launch, buffers);
-            let file = format!("{}-{}.metal", self.name(), digest::of_bytes(text.as_bytes()));
-            fs::create_dir_all(&folder).unwrap();
-            fs::write(folder.join(file), text).unwrap();
-        }
     }
 
     fn emulated_outputs(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
@@ -215,7 +179,6 @@ impl EmulatedKernel {
         let kernel = Kernel::new(self.source, true).expect("a kernel for Metal");
         let outputs = mlx_rs::with_device(Device::gpu(), || kernel.apply(launch))?;
         eval(&outputs)?;
-        self.state.record.borrow_mut().launched_on_metal.push(self.name());
         Ok(outputs)
     }
 }
@@ -223,7 +186,7 @@ impl EmulatedKernel {
 impl Launcher for EmulatedKernel {
     fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
         self.emulate(launch)?;
-        match self.state.gpu.is_some_and(|gpu| gpu.takes(launch)) {
+        match self.state.runs_on_metal {
             true => self.run_on_metal(launch),
             false => self.emulated_outputs(launch),
         }

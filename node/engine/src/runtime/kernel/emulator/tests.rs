@@ -1,4 +1,4 @@
-use mlx_rs::ops::zeros_dtype;
+use mlx_rs::Dtype;
 
 use super::*;
 use crate::runtime::ops;
@@ -171,7 +171,7 @@ fn mistakes_in_metals_language_do_not_compile() {
 fn an_unset_variable_spoils_the_result() {
     // On a GPU it could be zero by chance.
     device::select_for_test();
-    let emulator = Emulator::with(Compiler::new(), None);
+    let emulator = Emulator::with(Compiler::new(), false);
     let probe = Probe::new(PROBE.replacing(" = make_filled_simdgroup_matrix<float, 8, 8>(0.0f)", ""));
     let numbers = probe.run(&emulator).unwrap();
     assert!(!numbers[0].is_finite() || !emulator.0.compiler.fills_variables);
@@ -195,50 +195,4 @@ fn a_view_keeps_its_misalignment() {
     Probe::new(wide).run(&emulator).unwrap();
     let shifted = Probe { first_column: 2, ..Probe::new(wide) };
     shifted.assert_fault(&emulator, "misaligned");
-}
-
-#[test]
-fn a_gpu_without_bf16_takes_only_launches_without_it() {
-    device::select_for_test();
-    let takes = |has_bf16, dtype| {
-        Gpu { has_bf16 }.takes(&Launch {
-            inputs: &[&zeros_dtype(&[8], dtype).unwrap()],
-            outputs: &[(&[8], Dtype::Float32)],
-            dtype: Dtype::Float32,
-            constants: &[],
-            grid: [32, 1, 1],
-            group: [32, 1, 1],
-        })
-    };
-    assert!(takes(true, Dtype::Bfloat16) && takes(false, Dtype::Float16));
-    assert!(!takes(false, Dtype::Bfloat16));
-}
-
-#[test]
-fn source_for_metals_compiler_has_mlxs_address_spaces() {
-    device::select_for_test();
-    let [x, w, scale, bias] =
-        [&[2, 8, 16][..], &[8], &[], &[7]].map(|shape| zeros_dtype(shape, Dtype::Bfloat16).unwrap());
-    let launch = Launch {
-        inputs: &[&x, &w, &scale, &bias],
-        outputs: &[(&[8], Dtype::Bfloat16), (&[2], Dtype::Float32)],
-        dtype: Dtype::Bfloat16,
-        constants: &[(c"ROWS", 3)],
-        grid: [32, 1, 1],
-        group: [32, 1, 1],
-    };
-    let text = translation::to_metal(PROBE, &launch, &buffer::of_launch(PROBE, &launch).unwrap());
-    for part in [
-        "template <typename T, int ROWS> [[kernel]] void emulator_probe(",
-        "const device bfloat16_t* x [[buffer(0)]]",
-        "const constant int64_t* x_strides [[buffer(2)]]",
-        "const device bfloat16_t* w [[buffer(4)]]",
-        "const constant bfloat16_t& scale [[buffer(5)]]",
-        "const constant bfloat16_t* bias [[buffer(6)]]",
-        "\ndevice float* largest [[buffer(8)]]",
-        "uint thread_index_in_simdgroup [[thread_index_in_simdgroup]]",
-        " emulator_probe<bfloat16_t, 3>;",
-    ] {
-        assert!(text.contains(part), "no `{part}` in {text}");
-    }
 }

@@ -43,31 +43,6 @@ pub(super) fn to_cpp(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) ->
     )
 }
 
-/// The same instance for Metal's own compiler, which needs MLX's headers and no GPU.
-pub(super) fn to_metal(source: Source, launch: &Launch<'_>, buffers: &[Buffer]) -> String {
-    let [template, instance] = template_lists(launch);
-    let declare = |(index, buffer): (usize, &Buffer)| {
-        let (name, item) = (&buffer.name, metal_type(buffer.dtype).0);
-        let is_input = source.inputs.iter().any(|input| input.to_bytes() == name.as_bytes());
-        let kind = match buffer.parameter {
-            Parameter::Pointer if is_input => format!("const device {item}*"),
-            // Shapes and strides are constant, however long they are.
-            Parameter::Pointer | Parameter::ConstantPointer => format!("const constant {item}*"),
-            Parameter::Reference => format!("const constant {item}&"),
-            Parameter::Output => format!("device {item}*"),
-        };
-        format!("{kind} {name} [[buffer({index})]]")
-    };
-    let attributes = attributes(source).map(|(name, kind)| format!("{kind} {name} [[{name}]]"));
-    let parameters = Vec::from_iter(buffers.iter().enumerate().map(declare).chain(attributes)).join(",\n");
-    let (name, header, body) = (source.name.to_str().unwrap(), source.header, source.body);
-    format!(
-        "#include \"mlx/backend/metal/kernels/utils.h\"\n{METAL_HEADER}{header}\n\
-         template <{template}> [[kernel]] void {name}(\n{parameters}) {{\n{body}\n}}\n\
-         template [[host_name(\"{name}\")]] [[kernel]] decltype({name}<{instance}>) {name}<{instance}>;\n"
-    )
-}
-
 /// The template's parameters, and its arguments in this launch.
 fn template_lists(launch: &Launch<'_>) -> [String; 2] {
     let mut template = vec!["typename T".to_owned()];
