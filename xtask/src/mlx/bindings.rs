@@ -1,11 +1,12 @@
 //! Generates the `bindings.rs` of mlx-sys with its own bindgen settings, in a throwaway Cargo project: as a dependency
 //! of xtask, bindgen would delay every first command.
 
+use std::ffi::c_char;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::c_layer::{COMPAT_HEADER, NATIVE_COMPILER};
 use super::cache::{cached, code_of};
@@ -33,11 +34,20 @@ fn main() {
 }
 "##;
 
+/// Type of `mlx_pad`'s mode as bindgen declares it, and as mlx-rs 0.33.0 passes it.
+const PAD_MODE: (&str, &str) = ("*const ::std::os::raw::c_char", "*const i8");
+
 /// Returns the folder of `bindings.rs`.
 pub(super) fn generate(mlx_sys: &Path, platform: Platform) -> anyhow::Result<PathBuf> {
     let lockfile = fs::read_to_string(crate::root().join("Cargo.lock"))?;
     let manifest = manifest(&lockfile)?;
-    let inputs: [&str; 4] = [PROGRAM, &manifest, &code_of(COMPAT_HEADER), &mlx_sys.to_string_lossy()];
+    let (header, sources) = (code_of(COMPAT_HEADER), mlx_sys.to_string_lossy());
+    let mut inputs: Vec<&str> = vec![PROGRAM, &manifest, &header, &sources];
+    let is_char_unsigned = c_char::MIN == 0;
+    if is_char_unsigned {
+        inputs.push(PAD_MODE.1);
+    }
+
     cached(&super::folder(), "bindings", &inputs, |folder| {
         let project = folder.join("bindgen");
         fs::create_dir_all(project.join("src"))?;
@@ -62,8 +72,25 @@ pub(super) fn generate(mlx_sys: &Path, platform: Platform) -> anyhow::Result<Pat
             command.env("LIBCLANG_PATH", LINUX_WHEELS.folder().join("clang/native"));
         }
         run("bindgen", &mut command)?;
+
+        if is_char_unsigned {
+            let file = folder.join("bindings.rs");
+            fs::write(&file, with_signed_pad_mode(&fs::read_to_string(&file)?)?)?;
+        }
         Ok(fs::remove_dir_all(project)?)
     })
+}
+
+/// Lets mlx-rs compile where `c_char` is `u8`, as on Linux for Arm. This can go once its `PadMode` gives a `c_char`.
+fn with_signed_pad_mode(bindings: &str) -> anyhow::Result<String> {
+    // Without rustfmt, bindgen puts a space between all tokens.
+    let start = ["fn mlx_pad(", "fn mlx_pad ("].into_iter().find_map(|opening| bindings.find(opening));
+    let (before, rest) = bindings.split_at(start.context("the bindings lack mlx_pad")?);
+    let (parameters, after) = rest.split_at(rest.find(')').context("mlx_pad's parameters do not end")?);
+
+    let parameters = parameters.replace(" :: ", "::").replace("* const::", "*const ::");
+    ensure!(parameters.matches(PAD_MODE.0).count() == 1, "mlx_pad does not take exactly one string");
+    Ok([before, &parameters.replace(PAD_MODE.0, PAD_MODE.1), after].concat())
 }
 
 /// The project's manifest, with the bindgen that the workspace has downloaded.
@@ -84,4 +111,25 @@ incremental = false
 [workspace]
 "#
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_mode_of_mlx_pad_becomes_signed() {
+        let bindings = |mode: &str| {
+            let string = PAD_MODE.0;
+            format!("fn mlx_pad_symmetric(mode: {string});\nfn mlx_pad(mode: {mode});\nfn z(s: {string});")
+        };
+        assert_eq!(with_signed_pad_mode(&bindings(PAD_MODE.0)).unwrap(), bindings("*const i8"));
+        assert!(with_signed_pad_mode(&bindings("u32")).is_err());
+    }
+
+    #[test]
+    fn unformatted_bindings_are_mended_too() {
+        let mended = with_signed_pad_mode("fn mlx_pad (mode : * const :: std :: os :: raw :: c_char ,) ;");
+        assert_eq!(mended.unwrap(), "fn mlx_pad (mode : *const i8 ,) ;");
+    }
 }
