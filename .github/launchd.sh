@@ -5,6 +5,11 @@ set -euo pipefail
 
 program=$1
 label=dev.pomona.coordinator
+state=${POMONA_STATE:-$HOME/.pomona}
+
+# The state folder also has the cluster's keys, so only named files are kept.
+mkdir -p target/findings
+trap 'cp "$state/coordinator.log" target/findings/daemon-coordinator.log || true' EXIT
 
 pid() {
     sudo launchctl print "system/$label" | awk '$1 == "pid" { print $3; exit }'
@@ -25,12 +30,11 @@ wait_for_successor() {
 
 # The daemon probes the runner's subnet. A denial is macOS's choice, so it only has to come with its remedy.
 check_local_network() {
-    mkdir -p findings
     "$program" listen
-    "$program" doctor --json >findings/daemon-doctor.json || true
-    cp "${POMONA_STATE:-$HOME/.pomona}/network-check.json" findings/daemon-network.json
+    "$program" doctor --json >target/findings/daemon-doctor.json || true
+    cp "$state/network-check.json" target/findings/daemon-network.json
     "$program" listen --off
-    row=$(jq -e '.[] | select(.what == "local network")' findings/daemon-doctor.json)
+    row=$(jq -e '.[] | select(.what == "local network")' target/findings/daemon-doctor.json)
     echo "$row"
     if [[ $(jq -r .level <<<"$row") != ok ]]; then
         jq -e '.advice | contains("-array-add")' <<<"$row"

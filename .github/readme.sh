@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Starts Pomona, and runs README's commands for the other terminal.
-# usage: readme.sh PROGRAM START_COMMAND...      PROGRAM replaces README's target/release/pomona
+# Starts Pomona, runs README's commands for the other terminal, and fails unless the engine has the given back end.
+# usage: readme.sh metal|cpu PROGRAM START_COMMAND...      PROGRAM replaces README's target/release/pomona
 set -euo pipefail
 
-program=$1
-shift
+backend=$1
+program=$2
+shift 2
 commands=$(grep -E '^(target/release/pomona (chat|status)|curl )' "$(dirname "$0")/../README.md")
 
 # In a process group of its own, the start command ends with all its children.
@@ -39,3 +40,14 @@ done <<<"$commands"
 answer=$("$program" chat --temperature 0 --max-tokens 10 'What is the capital of France?' </dev/null)
 printf '\n%s\n' "$answer"
 [[ $answer == *Paris* ]] || exit 1
+
+# An engine that finds no GPU answers on the CPU. The node's report may reach the coordinator after the answer.
+for _ in $(seq 30); do
+    found=$("$program" nodes --json </dev/null | sed -n 's/.*"backend": *"\([^"][^"]*\)".*/\1/p' | sort -u)
+    [[ -z $found ]] || break
+    sleep 1
+done
+if [[ $found != "$backend" ]]; then
+    echo "error: the engine computes with '$found', not with $backend" >&2
+    exit 1
+fi

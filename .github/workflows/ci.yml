@@ -1,5 +1,7 @@
 # Runs README's commands and the tests on Linux and macOS, runs our kernels with Metal, benchmarks beside mlx_lm.server,
 # installs the Mac archive, and checks advisories.
+#
+# A step runs whenever what it needs is there. Long steps have their own time limits, so that a hang hides no later step.
 name: ci
 
 on:
@@ -14,9 +16,9 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
-env:
-  # The GPU of a hosted Mac is paravirtual, and lacks bf16.
-  POMONA_ENGINE_DEVICE: cpu
+defaults:
+  run:
+    shell: bash
 
 jobs:
   # With the Rust that rustup gives a newcomer. The other jobs have the oldest one that Pomona supports.
@@ -26,17 +28,36 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, macos-15, macos-26]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 210
+    env:
+      BACKEND: ${{ startsWith(matrix.runner, 'macos') && 'metal' || 'cpu' }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: ./.github/actions/toolchain
+      - id: toolchain
+        uses: ./.github/actions/toolchain
         with:
           rust: stable
-      - run: .github/readme.sh target/release/pomona cargo xtask up
-      - run: target/release/pomona selftest --json
-      - run: cargo xtask test
+      - id: readme
+        name: README's commands
+        timeout-minutes: 75
+        run: .github/logged.sh readme .github/readme.sh "$BACKEND" target/release/pomona cargo xtask up
+      - id: selftest
+        name: Self-test
+        if: ${{ !cancelled() && hashFiles('target/release/pomona') != '' }}
+        timeout-minutes: 20
+        run: .github/selftest.sh "$BACKEND" target/release/pomona
+      - id: first-tier
+        name: First tier of tests
+        if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
+        timeout-minutes: 100
+        run: .github/logged.sh first-tier cargo xtask test
+      - if: ${{ always() && runner.os == 'macOS' }}
+        uses: ./.github/actions/findings
+        with:
+          name: readme-${{ matrix.runner }}
+          steps: ${{ toJSON(steps) }}
 
   # `cargo xtask verify` works without a network, and so cannot fetch the database of advisories.
   advisories:
@@ -50,102 +71,133 @@ jobs:
       - run: pip install --require-hashes -r xtask/mlx/deny.txt
       - run: cargo-deny check advisories
 
+  # Has the two commands of `.ci/run` as steps, because that script ends after a failed first tier.
   test:
     strategy:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, macos-15, macos-26]
     runs-on: ${{ matrix.runner }}
+    timeout-minutes: 300
+    env:
+      # A hosted Mac has 7 GB, and the second tier runs many engines at once.
+      POMONA_ENGINE_DEVICE: cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: toolchain
+        uses: ./.github/actions/toolchain
+      - id: tools
+        name: Install the tools that the runner lacks
+        run: |
+          if [ "$RUNNER_OS" = macOS ]; then
+            brew install micromamba prometheus
+          else
+            echo "$CONDA/condabin" >>"$GITHUB_PATH"
+            sudo apt-get install -y --no-install-recommends zsh
+          fi
+      - id: first-tier
+        name: First tier, under macOS's default limit of open files
+        if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
+        timeout-minutes: 100
+        run: |
+          ulimit -Sn 256
+          .github/logged.sh first-tier cargo xtask test
+      - id: second-tier
+        name: Second tier, under the same limit
+        if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
+        timeout-minutes: 120
+        run: |
+          ulimit -Sn 256
+          .github/logged.sh second-tier cargo xtask test slow
+      - id: verify
+        name: Lints, and the documentation with rustdoc
+        if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
+        timeout-minutes: 40
+        run: .github/logged.sh verify cargo xtask verify
+      - id: selftest
+        name: Self-test on the CPU
+        if: ${{ !cancelled() && runner.os == 'macOS' && hashFiles('target/ci/pomona') != '' }}
+        timeout-minutes: 20
+        run: .github/selftest.sh cpu target/ci/pomona
+      - if: ${{ always() && runner.os == 'macOS' }}
+        uses: ./.github/actions/findings
+        with:
+          name: test-${{ matrix.runner }}
+          steps: ${{ toJSON(steps) }}
+
+  # Fails unless Metal compiled and ran every kernel. The repository's variable METAL_RUNNER can name a real Mac, which
+  # runs no pull requests.
+  kernels:
+    runs-on: ${{ github.event_name == 'push' && vars.METAL_RUNNER || 'macos-26' }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: ./.github/actions/toolchain
-      - if: runner.os == 'Linux'
-        run: echo "$CONDA/condabin" >>"$GITHUB_PATH"
-      - if: runner.os == 'macOS'
-        run: brew install micromamba prometheus
-      - name: Test under macOS's default limit of open files
-        run: |
-          ulimit -Sn 256
-          .ci/run
-      - name: Check the documentation with rustdoc
-        run: cargo xtask verify
-
-  # Fails unless Metal compiled and ran every kernel. A hosted Mac only compiles the launches in bf16; the repository's
-  # variable METAL_RUNNER can name a real one, which runs no pull requests.
-  kernels:
-    runs-on: ${{ github.event_name == 'push' && vars.METAL_RUNNER || 'macos-26' }}
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v5
+      - id: toolchain
+        uses: ./.github/actions/toolchain
+      - id: kernels
+        name: Kernels on Metal
+        timeout-minutes: 85
+        run: .github/logged.sh kernels cargo xtask test kernels
+      - id: selftest
+        name: Self-test on Metal
+        if: ${{ !cancelled() && hashFiles('target/ci/pomona') != '' }}
+        timeout-minutes: 20
+        run: .github/selftest.sh metal target/ci/pomona
+      - if: ${{ always() }}
+        uses: ./.github/actions/findings
         with:
-          persist-credentials: false
-      - uses: ./.github/actions/toolchain
-      - run: cargo xtask test kernels
-        env:
-          POMONA_TEST_BF16_SOURCES: ${{ runner.temp }}/bf16
-      - name: Compile the kernels in bf16 with Metal
-        if: runner.environment == 'github-hosted'
-        env:
-          # The Command Line Tools have no compiler for Metal.
-          DEVELOPER_DIR: /Applications/Xcode.app/Contents/Developer
-        run: |
-          xcrun metal --version || xcodebuild -downloadComponent MetalToolchain
-          headers=(target/py/metal-*/mlx/include)
-          for kernel in $(git grep -ho 'name: c"pomona_[a-z_]*' node/engine/src | cut -d '"' -f 2); do
-            for source in "$RUNNER_TEMP/bf16/$kernel"-*.metal; do
-              # The languages of macOS 14 and 26.
-              for language in metal3.1 metal4.0; do
-                xcrun metal -std="$language" -fno-fast-math -I "${headers[0]}" -c "$source" -o "$RUNNER_TEMP/kernel.air"
-              done
-            done
-          done
+          name: kernels
+          steps: ${{ toJSON(steps) }}
 
-  # Both servers compute in f32 on the CPU, so this tests the command, and says nothing of a Mac's GPU.
+  # A hosted Mac's GPU is paravirtual, so its speeds predict none of a real Mac.
   bench:
     runs-on: macos-26
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: ./.github/actions/toolchain
+      - id: toolchain
+        uses: ./.github/actions/toolchain
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      - run: cargo xtask build
-      - name: Install mlx-lm
+      - id: build
+        name: Build
+        if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
+        timeout-minutes: 60
+        run: .github/logged.sh build cargo xtask build
+      - id: mlx-lm
+        name: Install mlx-lm
+        if: ${{ !cancelled() }}
+        timeout-minutes: 10
         run: |
           python -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install -r xtask/mlx/oracle.txt
-          cat >"$RUNNER_TEMP/on_cpu.py" <<'PYTHON'
-          import runpy
-          import mlx.core as mx
-          mx.set_default_device(mx.cpu)
-          mx.metal.is_available = lambda: False
-          runpy.run_module("mlx_lm", run_name="__main__")
-          PYTHON
-      - name: Measure Pomona in turn with mlx_lm.server
-        run: |
-          mlx_lm=("$RUNNER_TEMP/venv/bin/python" "$RUNNER_TEMP/on_cpu.py")
-          model=$(cd "$RUNNER_TEMP" && pwd -P)/smollm2
-          "${mlx_lm[@]}" convert --hf-path HuggingFaceTB/SmolLM2-135M-Instruct --dtype float32 --mlx-path "$model"
-          target/release/pomona pull --name smollm2 "$model"
-          mkdir bench
-          "${mlx_lm[@]}" server --host 127.0.0.1 --port 8080 --model "$model" >bench/mlx_lm.log 2>&1 &
-          server=$!
-          trap 'kill "$server"' EXIT
-          curl -fsS --max-time 10 --retry 60 --retry-delay 2 --retry-all-errors http://127.0.0.1:8080/health
-          target/release/pomona bench smollm2 --contexts 1000,4000 --tokens 64 --rounds 3 \
-            --against http://127.0.0.1:8080 --against-model "$model" --json >bench/bench.json
-          jq -e 'any(.summary[]; .ratio != null)' bench/bench.json
-      - uses: actions/upload-artifact@v6
-        if: ${{ !cancelled() }}
+      - id: bench
+        name: Measure Pomona in turn with mlx_lm.server, on a paravirtual GPU
+        if: ${{ !cancelled() && steps.build.outcome == 'success' && steps.mlx-lm.outcome == 'success' }}
+        timeout-minutes: 45
+        run: .github/logged.sh bench-paravirtual-gpu .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+      - id: selftest
+        name: Self-test on Metal
+        if: ${{ !cancelled() && steps.build.outcome == 'success' }}
+        timeout-minutes: 20
+        run: .github/selftest.sh metal target/release/pomona
+      - if: ${{ always() }}
+        uses: ./.github/actions/findings
         with:
-          name: bench-macos
-          path: bench
+          name: bench
+          steps: ${{ toJSON(steps) }}
 
   mac-archive:
     uses: ./.github/workflows/mac-archive.yml
+
+  mac-metal:
+    needs: mac-archive
+    if: ${{ !cancelled() }}
+    uses: ./.github/workflows/mac-metal.yml

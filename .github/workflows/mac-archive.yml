@@ -1,4 +1,4 @@
-# Links the Mac archive on Linux, and installs it on Macs as a user would.
+# Links the Mac archive on Linux, and installs it on Macs as a user would. A release needs these checks and no others.
 name: mac-archive
 
 on:
@@ -37,9 +37,9 @@ jobs:
       matrix:
         runner: [macos-15, macos-26]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 30
+    timeout-minutes: 100
     env:
-      # The GPU of a hosted Mac is paravirtual, and lacks bf16.
+      # Metal must not block a release, so `mac-metal.yml` tries it on other machines.
       POMONA_ENGINE_DEVICE: cpu
     defaults:
       run:
@@ -48,51 +48,60 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - id: download
+        uses: actions/download-artifact@v7
         with:
           name: packages-macos
           path: dist
-      - name: Refuse a quarantined archive
+      - id: quarantine
+        name: Refuse a quarantined archive
+        timeout-minutes: 5
         run: |
-          xattr -w com.apple.quarantine '0081;00000000;Safari;' dist/*.tar.gz
-          if sh dist/install.sh --from dist 2>refusal.txt; then exit 1; fi
-          grep 'xattr -d' refusal.txt
-          xattr -d com.apple.quarantine dist/*.tar.gz
-      - name: Install with the system's tools alone
+          cp -R dist quarantined
+          xattr -w com.apple.quarantine '0081;00000000;Safari;' quarantined/*.tar.gz
+          if .github/logged.sh quarantine sh quarantined/install.sh --from quarantined; then exit 1; fi
+          grep 'xattr -d' target/findings/quarantine.log
+      - id: install
+        name: Install with the system's tools alone
+        if: ${{ !cancelled() && steps.download.outcome == 'success' }}
+        timeout-minutes: 5
+        run: PATH=/usr/bin:/bin .github/logged.sh install sh dist/install.sh --from dist
+      - id: signatures
+        name: Signatures
+        if: ${{ !cancelled() && steps.install.outcome == 'success' }}
+        run: codesign --verify --strict --verbose ~/.local/libexec/pomona/{pomona,pomona-engine,mlx/*.dylib}
+      - id: readme
+        name: README's commands on the CPU
+        if: ${{ !cancelled() && steps.install.outcome == 'success' }}
+        timeout-minutes: 20
+        run: PATH=/usr/bin:/bin .github/logged.sh readme .github/readme.sh cpu ~/.local/bin/pomona ~/.local/bin/pomona up
+      - id: selftest
+        name: Self-test on the CPU
+        if: ${{ !cancelled() && steps.install.outcome == 'success' }}
+        timeout-minutes: 20
+        run: .github/selftest.sh cpu ~/.local/bin/pomona
+      - id: daemon
+        name: Daemon
+        if: ${{ !cancelled() && steps.install.outcome == 'success' }}
+        timeout-minutes: 10
+        run: .github/logged.sh daemon .github/launchd.sh ~/.local/bin/pomona
+      - id: uninstall
+        name: Uninstall
+        if: ${{ !cancelled() && steps.install.outcome == 'success' }}
+        timeout-minutes: 5
+        run: .github/logged.sh uninstall sh dist/install.sh --uninstall
+      - id: formula
+        name: Formula
+        if: ${{ !cancelled() && steps.download.outcome == 'success' }}
+        timeout-minutes: 25
         run: |
-          PATH=/usr/bin:/bin sh dist/install.sh --from dist
-          codesign --verify --strict --verbose ~/.local/libexec/pomona/{pomona,pomona-engine,mlx/*.dylib}
-      - name: README's commands
-        run: PATH=/usr/bin:/bin .github/readme.sh ~/.local/bin/pomona ~/.local/bin/pomona up
-      - name: Self-test on the CPU
-        run: mkdir findings && ~/.local/bin/pomona selftest --json | tee findings/selftest-cpu.json
-      - name: Self-test on the GPU
-        continue-on-error: true
-        run: env -u POMONA_ENGINE_DEVICE ~/.local/bin/pomona selftest --json | tee findings/selftest-gpu.json
-      - name: Daemon
-        run: .github/launchd.sh ~/.local/bin/pomona
-      - name: Formula
-        run: |
-          sh dist/install.sh --uninstall
-          brew tap-new --no-git local/pomona
-          sed "s|^  url \".*/|  url \"file://$PWD/dist/|" dist/pomona.rb >"$(brew --repository local/pomona)/Formula/pomona.rb"
-          brew install local/pomona/pomona
+          .github/logged.sh formula .github/formula.sh
           codesign --verify --strict --verbose "$(brew --prefix pomona)"/libexec/pomona/{pomona,pomona-engine,mlx/*.dylib}
-          .github/readme.sh pomona pomona up
-      - name: Formula's test, which computes on the GPU
+          .github/logged.sh formula-readme .github/readme.sh cpu pomona pomona up
+      - if: ${{ always() }}
+        uses: ./.github/actions/findings
+        # A failed upload says nothing about the package.
         continue-on-error: true
-        run: brew test local/pomona/pomona
-      - name: Record what the sensors' tools print
-        if: ${{ !cancelled() }}
-        run: |
-          mkdir -p findings
-          pmset -g >findings/pmset.txt
-          pmset -g batt >findings/pmset-batt.txt
-          pmset -g assertions >findings/pmset-assertions.txt
-          ioreg -c IOHIDSystem -d 4 >findings/ioreg-input.txt
-          ioreg -n Root -d 1 >findings/ioreg-root.txt
-      - uses: actions/upload-artifact@v6
-        if: ${{ !cancelled() }}
         with:
-          name: findings-${{ matrix.runner }}
-          path: findings
+          name: install-${{ matrix.runner }}
+          steps: ${{ toJSON(steps) }}
