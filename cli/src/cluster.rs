@@ -4,6 +4,7 @@ mod connect;
 pub(crate) mod coordinators;
 pub(crate) mod cut_off;
 pub(crate) mod dial;
+mod forget_removals;
 mod handover;
 pub(crate) mod job_losses;
 pub(crate) mod lan;

@@ -102,6 +102,9 @@ pub enum Failure {
     /// The model has ended its answer in a way that the client cannot use. Never sent to a peer.
     #[error("{0}")]
     BadAnswer(AnswerFault),
+    /// The node cannot tell yet whether a model of this name exists. Never sent to a peer.
+    #[error("this machine does not know the model `{model}` yet: {detail}")]
+    NodeNotReady { model: String, detail: String },
 }
 
 /// The refusal of a request by a [temporary limit](crate::machine::gpu_limits).
@@ -195,6 +198,12 @@ impl Failure {
     /// No model of this name, which is a client's text and may be long.
     pub fn unknown_model(name: &str) -> Self {
         Failure::UnknownModel { model: name.chars().take(limits::MODEL_NAME_CHARS).collect() }
+    }
+
+    /// As [`Self::unknown_model`], at a node whose list of models is incomplete.
+    pub fn node_not_ready(name: &str, detail: &str) -> Self {
+        let model = name.chars().take(limits::MODEL_NAME_CHARS).collect();
+        Failure::NodeNotReady { model, detail: detail.to_owned() }
     }
 
     /// A model of the catalogue that cannot answer here at the moment.
@@ -295,6 +304,7 @@ impl Failure {
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
             | Failure::DuplicateNode { .. }
+            | Failure::NodeNotReady { .. }
             | Failure::DeviceFailed { .. }
             | Failure::SlowReader
             | Failure::BadAnswer(_)
@@ -339,6 +349,7 @@ impl Failure {
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
             | Failure::DuplicateNode { .. }
+            | Failure::NodeNotReady { .. }
             | Failure::DeviceFailed { .. }
             | Failure::SlowReader
             | Failure::GpuLimited(_)

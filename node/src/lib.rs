@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use cluster::coordinators::Coordinators;
-pub use cluster::removals::forget_removals;
+pub use cluster::removals::{forget_removals, saved_removals};
 use machine::share::ShareGate;
 use membership::lease::Lease;
 use session::requests::Drain;
@@ -95,6 +95,8 @@ pub enum NodeError {
 const DEPARTURE_NOTICE_TIME: Duration = Duration::from_secs(3);
 /// How long running answers may go on after the stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait of a start for the list of stored models. Hashing a model whose files have changed takes minutes.
+const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running node; dropping it ends its tasks and its engine.
 pub struct Node {
@@ -138,7 +140,8 @@ impl Node {
         let services = Services::start(config, state, &mut tasks, &stop)?;
         let backend = Arc::new(services.backend(usage.clone()));
         let admin = pomona_admin::Client::new(config.state_folder().admin_socket(), "").into_router();
-        let http = HttpServer::start(listener, pomona_api::router(backend, &config.state, admin), tls);
+        let store = backend.store.clone();
+        let router = pomona_api::router(backend, &config.state, admin);
         let view = services.supervisor.view();
         services.keep_awake(config, &mut tasks, stop.clone());
 
@@ -146,6 +149,12 @@ impl Node {
         let (coordinators, share) = (services.coordinators.clone(), services.share.clone());
         let discovery = services.connect(config, &usage, &mut tasks, &stop).await?;
         pomona_dispatch::end_process_on_panic(&mut tasks);
+
+        // Until now clients have waited in the port's backlog, since the saved catalogue and aliases were not read.
+        if tokio::time::timeout(FIRST_SCAN_TIMEOUT, store.scanned()).await.is_err() {
+            tracing::info!("still reading the stored models: requests for them get 503 until then");
+        }
+        let http = HttpServer::start(listener, router, tls);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
         Ok(Self { id, http, drain, lease, share, vault, view, discovery, coordinators, tasks, stop })
     }

@@ -342,6 +342,7 @@ impl Services {
         tasks.spawn(notice_sleep(self.coordinators.clone(), stop.clone()));
         let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
         tasks.spawn(self.coordinators.clone().follow_given(given, configured, stop.clone()));
+        tasks.spawn(self.coordinators.clone().follow_forgotten_removals(self.stop_writers.clone()));
         if !self.state.on_coordinator {
             let socket = config.state_folder().admin_socket();
             tasks.spawn(admin_proxy::serve(socket, self.coordinators.clone(), own, stop.clone()));

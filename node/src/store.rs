@@ -172,6 +172,10 @@ impl Store {
         let _ = self.scanned.clone().wait_for(|scanned| *scanned).await;
     }
 
+    pub(crate) fn is_scanned(&self) -> bool {
+        *self.scanned.borrow()
+    }
+
     /// The folder of all models.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder

@@ -105,12 +105,14 @@ async fn run_parts(
     }
     let (coordinator, node) = started?;
     let need = || network::Need::of(config, coordinator.as_ref(), node.as_ref());
-    // Before the settings: a command that has waited for those reads the result at once.
+    // Before the settings: a command that has waited for those reads these results at once.
     let checker = network::Checker::start(&config.state, need());
+    if node.is_some() {
+        show_node_to_page(config);
+    }
     let _published = publish_settings(config, file, parts);
     variables::warn_once_connected(config);
     if let Some(node) = &node {
-        show_node_to_page(config);
         match parts {
             Parts::Both => welcome::start(config, node.id(), progress),
             Parts::Node if is_up => welcome::start_joined(config),

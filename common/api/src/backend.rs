@@ -64,6 +64,11 @@ pub trait Backend: Send + Sync + 'static {
         Failure::Unreachable { model }
     }
 
+    /// The reason for which models or aliases may be missing here. An unknown name then gets an error that clients retry.
+    fn why_models_may_be_missing(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Whether this is a node's endpoint, which prefers its own machine.
     fn is_node(&self) -> bool {
         false

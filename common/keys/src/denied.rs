@@ -15,6 +15,11 @@ pub enum Denied {
     /// Unknown, revoked, rotated away, or past its end; strangers do not learn which.
     #[error("invalid API key: it is unknown, expired, revoked or rotated")]
     Invalid,
+    /// The endpoint is a new node's, and the key may be one that no coordinator has sent yet.
+    #[error(
+        "this machine has not received the cluster's API keys yet: retry in a moment, or run `pomona doctor` on it"
+    )]
+    KeysNotReceived,
     /// None of the cluster's keys came, and only a proxy's mark makes the request need one.
     #[error(
         "a request through a proxy or tunnel needs one of this cluster's API keys: send it as `Authorization: Bearer sk-pomona-…` or `x-api-key`; an operator makes one with `pomona key create NAME`"

@@ -110,6 +110,11 @@ impl KeyCache {
         keys.filter_map(|(id, key)| Some((*id, &key.as_ref()?.1)))
     }
 
+    /// Whether a list of keys has arrived, and the record of each key in it.
+    pub fn is_complete(&self) -> bool {
+        self.role.is_some() && self.keys.values().all(Option::is_some)
+    }
+
     /// Whether it knows of any key.
     pub fn has_keys(&self) -> bool {
         self.keys.values().any(Option::is_some)

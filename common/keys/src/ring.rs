@@ -16,13 +16,15 @@ pub struct KeyRing {
     pub spent: BTreeMap<Account, Windows>,
     /// The latest batch of this endpoint that is in it.
     pub charged: Option<Charged>,
+    /// Whether keys may be missing, as before a node's first session.
+    pub is_partial: bool,
 }
 
 impl KeyRing {
     /// The record of a key that is good now.
     ///
     /// # Errors
-    /// [`Denied::Invalid`], whatever is wrong with it.
+    /// As [`Self::valid`], and [`Denied::Invalid`] for a wrong secret.
     pub fn open(&self, key: &KeySecret, now_s: u64) -> Result<&KeyRecord, Denied> {
         let record = self.valid(key.id(), now_s)?;
         let shown = key.hash();
@@ -35,8 +37,12 @@ impl KeyRing {
     /// The record of a key that has not expired. Checks no secret.
     ///
     /// # Errors
-    /// [`Denied::Invalid`].
+    /// [`Denied::KeysNotReceived`] for a key that a partial ring lacks, and otherwise [`Denied::Invalid`].
     pub fn valid(&self, id: KeyId, now_s: u64) -> Result<&KeyRecord, Denied> {
+        if self.is_partial && !self.keys.contains_key(&id) {
+            return Err(Denied::KeysNotReceived);
+        }
+
         let is_current = |record: &&KeyRecord| record.expires_s.is_none_or(|end_s| now_s < end_s);
         self.keys.get(&id).filter(is_current).ok_or(Denied::Invalid)
     }

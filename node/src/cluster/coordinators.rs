@@ -23,6 +23,7 @@ const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
 /// Time for which requests wait for the last coordinator after it fell silent. It may only have stalled.
 const STALL_GRACE: Duration = Duration::from_secs(8);
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REMOVALS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LAPSED_CERTIFICATE: &str = "this machine's certificate expired more than two weeks ago by its clock, so it has to \
     join again: run `pomona token create` on an operator's machine, and the line that it prints here";
 
@@ -114,16 +115,19 @@ impl Coordinators {
     /// Whether another coordinator has said that this one was removed.
     pub(crate) fn is_removed(&self, number: u64) -> bool {
         let facts = self.0.facts.lock();
-        self.0.removals.send_if_modified(|removals| {
-            let has_forgotten = removals.contains(number) && removals.follow_operator();
-            // An operator cannot overrule the coordinators that still run.
-            if has_forgotten {
-                removals.review(&facts);
-            }
-            has_forgotten
-        });
+        self.0
+            .removals
+            .send_if_modified(|removals| removals.contains(number) && removals.follow_operator(&facts));
 
         self.0.removals.borrow().contains(number)
+    }
+
+    /// Follows `--forget-removals` until the stop. That command waits for the outcome, and the next dial may be far off.
+    pub(crate) async fn follow_forgotten_removals(self, stopped: CancellationToken) {
+        while tokio::time::timeout(REMOVALS_POLL_INTERVAL, stopped.cancelled()).await.is_err() {
+            let facts = self.0.facts.lock();
+            self.0.removals.send_if_modified(|removals| removals.follow_operator(&facts));
+        }
     }
 
     /// Waits until a coordinator is known as removed. Cancel-safe.

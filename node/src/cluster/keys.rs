@@ -81,7 +81,10 @@ impl Keys {
         let on_disk: OnDisk = read_json(&path)?;
         // Another cluster's keys open nothing here.
         let on_disk = if on_disk.cluster == cluster { on_disk } else { OnDisk::default() };
-        access.learn(|ring| on_disk.learned.fill(ring));
+        access.learn(|ring| {
+            on_disk.learned.fill(ring);
+            ring.is_partial = cluster.is_some() && !on_disk.learned.is_complete();
+        });
         if on_disk.has_known_key {
             access.note_key();
         }
@@ -108,6 +111,13 @@ impl Keys {
     /// This machine's role in the cluster, if known.
     pub(crate) fn role(&self) -> Option<MachineRole> {
         self.kept().learned.role
+    }
+
+    /// Whether this node belongs to a cluster whose state it has never received. A session sends the catalogue and the
+    /// aliases before the role.
+    pub(crate) fn awaits_first_session(&self) -> bool {
+        let kept = self.kept();
+        kept.cluster.is_some() && kept.learned.role.is_none()
     }
 
     /// Reads keys and role as of one moment.
@@ -149,6 +159,7 @@ impl Keys {
             _ => false,
         };
         if is_new {
+            self.access.learn(|ring| ring.is_partial = ring.is_partial && !kept.learned.is_complete());
             self.access.set_tenancy(kept.tenancy());
             kept.is_written = false;
             self.changes.notify_one();
@@ -237,6 +248,7 @@ impl Keys {
 mod tests {
     use pomona_common::KeyId;
     use pomona_common::policy::key::{KeyHash, KeyRecord};
+    use pomona_keys::Denied;
 
     use super::*;
 
@@ -259,6 +271,41 @@ mod tests {
         assert!(!again.is_empty() && again.role() == Some(role));
         let other = open(cluster(2))?;
         assert!(other.is_empty() && other.role().is_none());
+        Ok(())
+    }
+
+    fn verdict_on(keys: &Keys, id: KeyId) -> Result<(), Denied> {
+        let mut verdict = Ok(());
+        keys.access().learn(|ring| verdict = ring.valid(id, 0).map(drop));
+        verdict
+    }
+
+    #[test]
+    fn no_key_is_called_invalid_until_the_first_keys_have_all_arrived() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let open = |cluster| Keys::open(folder.path(), Access::new(false, 1), cluster);
+        let [valid, later, unknown] = [1, 2, 3].map(KeyId::from_bits);
+        let list = |ids| CoordinatorMessage::Keys { applied: 1, ids, role: MachineRole::Laptop };
+        let keys = open(Some(ClusterId::from_bits(1)))?;
+        assert!(keys.awaits_first_session());
+        assert_eq!(verdict_on(&keys, valid), Err(Denied::KeysNotReceived));
+
+        keys.learn(list(vec![valid]));
+        assert_eq!(verdict_on(&keys, valid), Err(Denied::KeysNotReceived));
+
+        let record = Box::new(KeyRecord::new("ci", KeyHash([1; 32]), 0));
+        keys.learn(CoordinatorMessage::Key { applied: 1, id: valid, record });
+        assert_eq!([valid, unknown].map(|id| verdict_on(&keys, id)), [Ok(()), Err(Denied::Invalid)]);
+        let (path, on_disk) = keys.unwritten().unwrap();
+        write_json(&path, &on_disk)?;
+
+        keys.learn(list(vec![valid, later]));
+        let restarted = open(Some(ClusterId::from_bits(1)))?;
+        let without_cluster = open(None)?;
+        for keys in [keys, restarted, without_cluster] {
+            assert!(!keys.awaits_first_session());
+            assert_eq!(verdict_on(&keys, unknown), Err(Denied::Invalid));
+        }
         Ok(())
     }
 

@@ -75,16 +75,22 @@ impl Removals {
         }
     }
 
-    /// Empties the list if [`forget_removals`] has deleted its file, and returns whether it did.
-    pub(crate) fn follow_operator(&mut self) -> bool {
+    /// Starts the list anew if [`forget_removals`] has deleted its file, and returns whether it did. The new file tells
+    /// the operator's command what is left.
+    pub(crate) fn follow_operator(&mut self, connected: &BTreeMap<u64, CoordinatorFacts>) -> bool {
         let is_deleted = self.is_saved && self.file.as_ref().is_some_and(|file| !file.exists());
-        if is_deleted {
-            // The forgotten notices may be a copy's, whose epoch this node still follows.
-            let forgotten = std::mem::take(&mut self.known.removed);
-            self.known.copy_epoch = self.known.copy_epoch.max(Some(forgotten.epoch));
-            self.is_saved = false;
+        if !is_deleted {
+            return false;
         }
-        is_deleted
+
+        // The forgotten notices may be a copy's, whose epoch this node still follows.
+        let forgotten = std::mem::take(&mut self.known.removed);
+        // An operator cannot overrule the coordinators that still run.
+        let copies = self.known.removed.review(connected);
+        self.known.copy_epoch = self.known.copy_epoch.max(Some(forgotten.epoch)).max(copies.epoch);
+
+        self.save();
+        true
     }
 }
 
@@ -94,6 +100,12 @@ impl Removals {
 /// The state folder cannot be written.
 pub fn forget_removals(state: &StateFolder) -> io::Result<()> {
     files::remove(&state.removed_coordinators())
+}
+
+/// The coordinators that this machine's node refuses; `None` without a saved list.
+pub fn saved_removals(state: &StateFolder) -> Option<RemovedCoordinators> {
+    let on_disk: OnDisk = read_json(&state.removed_coordinators()).ok()?;
+    on_disk.cluster.map(|_| on_disk.removed)
 }
 
 #[cfg(test)]
@@ -107,14 +119,22 @@ mod tests {
         std::fs::create_dir(state.node())?;
         let open = |cluster| Removals::open(&state, ClusterId::from_bits(cluster));
         let removed = RemovedCoordinators { numbers: [1].into(), ..RemovedCoordinators::default() };
-        open(1)?.review(&[(2, CoordinatorFacts { removed, ..CoordinatorFacts::default() })].into());
+        let connected =
+            [(2, CoordinatorFacts { removed: removed.clone(), ..CoordinatorFacts::default() })].into();
+        open(1)?.review(&connected);
 
         let mut restarted = open(1)?;
-        assert!(!restarted.follow_operator() && restarted.contains(1));
+        assert!(!restarted.follow_operator(&BTreeMap::new()) && restarted.contains(1));
         assert!(!open(2)?.contains(1), "another cluster");
 
         forget_removals(&state)?;
-        assert!(restarted.follow_operator() && !restarted.contains(1));
+        assert_eq!(saved_removals(&state), None);
+        assert!(restarted.follow_operator(&connected) && restarted.contains(1), "overruled");
+        assert_eq!(saved_removals(&state), Some(removed));
+
+        forget_removals(&state)?;
+        assert!(restarted.follow_operator(&BTreeMap::new()) && !restarted.contains(1));
+        assert_eq!(saved_removals(&state), Some(RemovedCoordinators::default()));
         Ok(())
     }
 }

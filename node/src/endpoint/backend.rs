@@ -99,6 +99,10 @@ impl Backend for NodeBackend {
         self.ingress.unreachable_failure(model)
     }
 
+    fn why_models_may_be_missing(&self) -> Option<&'static str> {
+        self.ingress.why_models_may_be_missing()
+    }
+
     fn is_node(&self) -> bool {
         true
     }

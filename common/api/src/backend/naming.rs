@@ -64,9 +64,15 @@ fn named<'a>(name: &str, models: &'a [ModelRecord]) -> Option<&'a ModelRecord> {
 /// The model that a request names, and the class from the end of the name. Exact names take precedence over aliases,
 /// and both over names in a client's own notation.
 pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, Option<Class>), Failure> {
+    // Read before the names, which may arrive meanwhile.
+    let why_missing = backend.why_models_may_be_missing();
     let unreachable = &backend.unreachable_models();
+
     let known = EndpointNames { backend, unreachable };
-    let (record, class) = resolve(&known, name).ok_or_else(|| Failure::unknown_model(name))?;
+    let (record, class) = resolve(&known, name).ok_or_else(|| match why_missing {
+        Some(why) => Failure::node_not_ready(name, why),
+        None => Failure::unknown_model(name),
+    })?;
     if named(record.name.as_str(), unreachable).is_some() {
         return Err(backend.unreachable_failure(record.name.to_string()));
     }

@@ -51,6 +51,7 @@ pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
         | Failure::StepFailed { .. }
         | Failure::Unreachable { .. }
         | Failure::DuplicateNode { .. }
+        | Failure::NodeNotReady { .. }
         | Failure::DeviceFailed { .. } => RequestOutcome::Failed,
     }
 }
@@ -131,6 +132,7 @@ impl RetryCause {
             Failure::ModelNotLoaded { .. }
             | Failure::Unreachable { .. }
             | Failure::DuplicateNode { .. }
+            | Failure::NodeNotReady { .. }
             | Failure::UnknownModel { .. } => Some(Self::ModelNotLoaded),
             Failure::ContextExceeded { tokens, context } => {
                 Some(Self::TooSmall(context.saturating_add(1).max(*tokens)))
@@ -156,6 +158,7 @@ impl RetryCause {
             Denied::Model(_) | Denied::Class(_) | Denied::TooMuch { .. } => Some(Self::Forbidden),
             Denied::Missing
             | Denied::Invalid
+            | Denied::KeysNotReceived
             | Denied::Proxied { .. }
             | Denied::Metrics
             | Denied::Rented { .. } => None,
@@ -325,6 +328,7 @@ impl From<&Denied> for ErrorReply {
             Denied::Invalid | Denied::Proxied { has_key: true } | Denied::Rented { has_key: true } => {
                 (StatusCode::UNAUTHORIZED, "authentication_error", "invalid_api_key")
             }
+            Denied::KeysNotReceived => NODE_NOT_READY,
             Denied::Model(_) => (StatusCode::FORBIDDEN, "permission_error", "model_not_allowed"),
             Denied::Class(_) => (StatusCode::FORBIDDEN, "permission_error", "class_not_allowed"),
             Denied::Metrics => (StatusCode::FORBIDDEN, "permission_error", "metrics_not_allowed"),
@@ -384,6 +388,9 @@ fn anthropic_context_message(tokens: u32, context: u32) -> String {
     format!("prompt is too long: {needed} tokens > {context} maximum")
 }
 
+const NODE_NOT_READY: (StatusCode, &str, &str) =
+    (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "node_not_ready");
+
 /// Status, `type` and `code` of a failure.
 fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
     match failure {
@@ -411,6 +418,7 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         Failure::Unreachable { .. } | Failure::DuplicateNode { .. } => {
             (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "cluster_unreachable")
         }
+        Failure::NodeNotReady { .. } => NODE_NOT_READY,
         Failure::CloudLost { .. } => (StatusCode::BAD_GATEWAY, "service_unavailable_error", "cloud_lost"),
         Failure::SlowReader => (StatusCode::REQUEST_TIMEOUT, "timeout_error", "slow_reader"),
         Failure::StepFailed { .. } | Failure::DeviceFailed { .. } => {

@@ -85,6 +85,15 @@ impl Ingress {
         }
     }
 
+    pub(crate) fn why_models_may_be_missing(&self) -> Option<&'static str> {
+        if !self.store.is_scanned() {
+            return Some("its node is still reading the stored models; retry in a moment");
+        }
+        self.keys.awaits_first_session().then_some(
+            "no coordinator has sent the cluster's models; retry in a moment, or run `pomona doctor` on that machine",
+        )
+    }
+
     /// Whether this node has the version that the request was resolved for, in its store or still in its engine.
     pub(super) fn check_digests(&self, request: &Request) -> Result<(), Failure> {
         let Request { model, digests, .. } = request;
