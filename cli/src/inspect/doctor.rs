@@ -5,11 +5,12 @@ mod facts;
 mod findings;
 mod model_settings;
 mod model_versions;
+mod port_probe;
 mod summary;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
@@ -35,11 +36,11 @@ use crate::host::machine::Machine;
 use crate::host::network_check;
 use crate::host::part::Part;
 use crate::host::service;
-use crate::host::settings::running_config;
+use crate::host::settings::{Settings, running_config};
 use crate::host::start::Setup;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
-use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, SleepPrevention, Unreached};
+use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, SleepPrevention, Unreached};
 use findings::{Level, findings};
 pub(crate) use summary::FIRST_START;
 
@@ -108,11 +109,17 @@ fn independent_facts(config: &Config) -> Facts {
     let dial_back = joined.and_then(|joined| joined.dial_back);
     let probes = joined.filter(|_| dial_back.is_none());
     let cluster = cluster_of(config, joined).filter(|_| config.mdns && dial_back.is_none());
-    let ports = [(NODE_PORT, config.node_http), (COORDINATOR_PORT, config.coordinator_http)];
+    let ports = [
+        (NODE_PORT, config.node_http, Part::Node),
+        (COORDINATOR_PORT, config.coordinator_http, Part::Coordinator),
+    ];
     // Against a frozen coordinator each probe waits for its timeout, so they run at the same time.
     let ((status, own), ports, (coordinators, reaches_all), sightings) = thread::scope(|scope| {
         let status = scope.spawn(|| statuses(config));
-        let ports = ports.map(|(what, address)| scope.spawn(move || (what, address, port(address))));
+        let ports = ports.map(|(what, address, part)| {
+            let is_running = Settings::of_running(&config.state, part).is_some();
+            scope.spawn(move || (what, address, port_probe::identify(address, is_running, PROBE_TIMEOUT)))
+        });
         let sightings = scope.spawn(move || cluster.and_then(sightings));
         let coordinators = probes.map(reach).unwrap_or_default();
         (result(status), ports.map(result), coordinators, result(sightings))
@@ -280,18 +287,6 @@ fn selftest(config: &Config) -> Option<Outcome> {
     let program = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx)?;
     let record = Record::read(&Machine::of(config).node_folder())?;
     record.is_current(&program).then_some(record.outcome)
-}
-
-fn port(address: SocketAddr) -> Port {
-    if TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_err() {
-        return Port::Free;
-    }
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().timeout_global(Some(PROBE_TIMEOUT)).proxy(None).build().into();
-    match agent.get(format!("http://{address}/healthz")).call() {
-        Ok(_) => Port::Ours,
-        Err(_) => Port::Taken,
-    }
 }
 
 /// The cluster that this machine joined, or founded.

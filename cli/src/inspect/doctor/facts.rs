@@ -151,6 +151,8 @@ pub(super) enum Port {
     Free,
     /// Pomona listens on the port.
     Ours,
+    /// Pomona runs with the port, and has answered no probe.
+    Stalled,
     /// Another program listens on the port.
     Taken,
 }

@@ -297,11 +297,14 @@ fn backlog(facts: &Facts) -> Option<Finding> {
 fn ports(facts: &Facts) -> impl Iterator<Item = Finding> {
     let ports = facts.ports.iter().copied();
     let used = ports.filter(|(what, ..)| *what != COORDINATOR_PORT || !facts.is_plain_node());
-    used.map(|(what, address, port)| match port {
+    // An older Pomona publishes no settings, and holds its ports while it is frozen.
+    let has_no_status = matches!(facts.status, Some(Err(_)));
+    let judged = move |port| if port == Port::Taken && has_no_status { Port::Stalled } else { port };
+
+    used.map(move |(what, address, port)| match judged(port) {
         Port::Free => good(what, format!("{address} is free")),
         Port::Ours => good(what, format!("Pomona answers at {address}")),
-        // A frozen Pomona holds its ports without answering.
-        Port::Taken if matches!(facts.status, Some(Err(_))) => finding(
+        Port::Stalled => finding(
             Level::Bad,
             what,
             format!("{address} is in use, but Pomona does not respond there"),

@@ -17,7 +17,7 @@ pub(super) fn of(facts: &Facts) -> Value {
     let ports = facts.ports.iter().map(|(what, _, port)| {
         let used_by = match port {
             Port::Free => None,
-            Port::Ours => Some("pomona"),
+            Port::Ours | Port::Stalled => Some("pomona"),
             Port::Taken => Some("another program"),
         };
         json!({ "what": what, "used_by": used_by })
