@@ -37,8 +37,8 @@ pub(crate) fn run(scale: Scale) -> Value {
         }
         let began = Instant::now();
         let (coordinators, nodes) = machines.split_at_mut(COORDINATORS);
-        coordinators.iter_mut().for_each(Machine::start_coordinator);
-        nodes.iter_mut().for_each(|node| node.start_node("echo"));
+        coordinators.iter_mut().for_each(|coordinator| coordinator.spawn_with(&["coordinator"], "none"));
+        nodes.iter_mut().for_each(|node| node.spawn_with(&["node"], "echo"));
         for coordinator in coordinators.iter() {
             eventually("the cluster is whole", SOON, || {
                 is_whole(coordinator, COORDINATORS) && holders(coordinator, MODEL) == NODES

@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex};
 
 use libtest_mimic::{Arguments, Trial};
 use pomona_common::quantile::quantile;
-use pomona_tests::{is_full_run, mdns_forger, udp_relay};
+use pomona_tests::{ignored, is_full_run, mdns_forger, udp_relay};
 use serde_json::{Map, Value, json};
 
 /// How much of a scenario is run.
@@ -77,26 +77,30 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("rolling_restart", update::rolling_restart),
 ];
 
-/// Scenarios that need root or take minutes; `xtask/src/test/selection.rs` says when they run.
-const IGNORED_SCENARIOS: &[(&str, Scenario)] = &[
-    ("lan_discovery", lan_discovery::run),
-    ("nodes_apart", nodes_apart::run),
-    ("paths", paths::run),
-    ("mdns_flood", mdns_flood::run),
-    ("rough_links", rough_links::run),
-    ("memory", memory::run),
-    ("served_memory", served_memory::run),
-    ("key_limits", key_limits::run),
-    ("swap", swap::run),
-    ("tail", tail::run),
-    ("slowed", slowed::run),
-    ("unload", unload::run),
-    ("offload", offload::run),
-    ("kv_move", kv_move::run),
-    ("update", update::run),
-    ("batch_on_echo_nodes", batches::on_echo_nodes),
-    ("batch_on_real_engines", batches::on_real_engines),
-    ("batch_sizes", batches::sizes::run),
+const NAMESPACES: &str = "needs network namespaces";
+const CGROUP: &str = "needs a memory cgroup";
+const LONG: &str = "takes minutes";
+
+/// Each with the reason that `#[ignore]` would have.
+const IGNORED_SCENARIOS: &[(&str, Scenario, &str)] = &[
+    ("lan_discovery", lan_discovery::run, NAMESPACES),
+    ("nodes_apart", nodes_apart::run, NAMESPACES),
+    ("paths", paths::run, NAMESPACES),
+    ("mdns_flood", mdns_flood::run, NAMESPACES),
+    ("rough_links", rough_links::run, NAMESPACES),
+    ("memory", memory::run, CGROUP),
+    ("served_memory", served_memory::run, CGROUP),
+    ("key_limits", key_limits::run, LONG),
+    ("swap", swap::run, LONG),
+    ("tail", tail::run, LONG),
+    ("slowed", slowed::run, LONG),
+    ("unload", unload::run, LONG),
+    ("offload", offload::run, LONG),
+    ("kv_move", kv_move::run, NAMESPACES),
+    ("update", update::run, LONG),
+    ("batch_on_echo_nodes", batches::on_echo_nodes, LONG),
+    ("batch_on_real_engines", batches::on_real_engines, LONG),
+    ("batch_sizes", batches::sizes::run, LONG),
 ];
 
 fn main() -> ExitCode {
@@ -123,8 +127,10 @@ fn run_scenarios() -> ExitCode {
             Ok(())
         })
     };
-    let ignored = IGNORED_SCENARIOS.iter().map(trial);
-    let ignored = ignored.map(|trial| trial.with_ignored_flag(true));
+    let ignored = IGNORED_SCENARIOS.iter().map(|&(name, scenario, reason)| {
+        ignored::print_reason(name, reason);
+        trial(&(name, scenario)).with_ignored_flag(true)
+    });
     let trials = SCENARIOS.iter().map(trial).chain(ignored).collect();
     // Namespaces and control groups are named after the process.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };

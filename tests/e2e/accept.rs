@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, get_from, greedy, hold_stream, post_to, send};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, hold_stream, post_to, send};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
@@ -169,7 +169,6 @@ fn a_tripped_gate_stops_only_runs_on_its_machine() {
     other.pull_model_as("other");
     other.join(&coordinator, &["token", "create", "--name", "fragile"]);
     other.start_node("echo");
-    eventually("it listens", SOON, || get_from(other.node, "/healthz").0 == 200);
     let mut request = greedy("Hi", 1);
     request["model"] = "other".into();
     eventually("it is loaded", SOON, || is_loaded(&coordinator, "mini"));

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, SOON, eventually, installed, programs, root};
+use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, installed, programs, root};
 use serde_json::{Value, json};
 
 use crate::{families, invitation};
@@ -187,7 +187,6 @@ fn launched_agents_change_a_file_despite_their_own_settings() {
     let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
     for (tool, arguments, shell, field) in UNATTENDED {
         let agent = Scripted::start(|_| with_shell(shell, field));
-        eventually("the node runs", SOON, || agent.machine.path("running-node.json").exists());
         let own =
             json!({ "env": { "ANTHROPIC_BASE_URL": agent.base() + "/wrong", "ANTHROPIC_MODEL": "wrong" } });
         agent.configure(".claude/settings.json", &own.to_string());

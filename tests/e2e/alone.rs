@@ -8,7 +8,6 @@ use crate::placement::holders;
 fn isolated_node_serves_its_last_models() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut laptop = Machine::empty();
     laptop.pull_model();
     laptop.join(&coordinator, &["token", "create", "--role", "laptop", "--name", "laptop"]);
@@ -43,7 +42,6 @@ fn isolated_node_serves_its_last_models() {
 
     // What the cluster wants by now counts as soon as it says so.
     coordinator.start_coordinator();
-    eventually("it leads again", SOON, || coordinator.pomona(&["status"]).0);
     let (ok, _, errors) = coordinator.pomona(&["model", "place", MODEL, "--keep", "1"]);
     assert!(ok, "{errors}");
     eventually("it is unloaded", SOON, || holders(&coordinator).is_empty());

@@ -30,7 +30,6 @@ impl Host {
 
     fn found(&mut self) {
         self.machine.start_up("none");
-        eventually("it leads", SOON, || self.machine.pomona(&["status"]).0);
     }
 
     fn join(&mut self, desk: &Host, role: &str, engine: &str) {

@@ -199,7 +199,7 @@ fn machines_that_joined_after_a_backup_keep_their_roles() {
         Vec::from_iter(nodes.map(|node| node["role"].as_str().unwrap().to_owned()))
     };
     laptop.start_node("echo");
-    rented.start_node("echo");
+    rented.spawn_with(&["node"], "echo");
     eventually("the rented one is told why", SOON, || rented.log().contains("joined after the backup"));
     eventually("only the laptop is back", SOON, || roles() == ["laptop"]);
 
@@ -239,7 +239,7 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
     for machine in [&successor, &duplicate] {
         machine.json(&["restore", file]);
     }
-    successor.start_coordinator();
+    successor.spawn_with(&["coordinator"], "none");
     let refusal = format!("coordinator 3, which runs at {} already", third.quic());
     eventually("it does not start beside the original", SOON, || successor.log().contains(&refusal));
     successor.stop();
@@ -248,7 +248,7 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
     successor.start_coordinator();
     eventually("it takes part", SOON, || successor.log().contains("takes part again"));
     assert!(!successor.pomona(&["doctor"]).1.contains("did not start"));
-    duplicate.start_coordinator();
+    duplicate.spawn_with(&["coordinator"], "none");
     let refusal = format!("coordinator 3 runs at {} already", successor.quic());
     eventually("the others refuse a second one", SOON, || duplicate.log().contains(&refusal));
     first.json(&["key", "create", "later"]);
@@ -261,7 +261,7 @@ fn restore_refuses_duplicates_and_foreign_clusters() {
 fn a_copy_is_named_and_joins_as_a_node(backup: &str, operator: &Machine, original: &Machine) {
     let mut copy = Machine::empty();
     copy.json(&["restore", backup]);
-    copy.start_coordinator();
+    copy.spawn_with(&["coordinator"], "none");
     eventually("it does not start", SOON, || copy.log().contains("is a copy of coordinator"));
     copy.stop();
     for command in ["status", "doctor"] {

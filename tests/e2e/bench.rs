@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, SOON, eventually, free_port, get_from};
+use pomona_tests::{Cluster, MODEL, Machine, ModelWeights, free_port};
 use serde_json::{Value, json};
 
 const WATTS: f64 = 20.0;
@@ -141,9 +141,6 @@ fn a_missing_server_or_model_gives_one_sentence() {
 fn a_second_copy_that_does_not_fit_beside_the_node_is_refused() {
     let mut machine = machine(100 << 20);
     machine.start_node("echo");
-    eventually("the node runs", SOON, || {
-        machine.path("running-node.json").exists() && get_from(machine.node, "/healthz").0 == 200
-    });
     let error = refusal(&machine, "--contexts 128");
     assert!(error.contains("`pomona down`"), "{error}");
 }

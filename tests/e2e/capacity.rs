@@ -46,7 +46,6 @@ fn listed(port: u16) -> Value {
 fn prompts_route_by_context_size_or_report_the_largest() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let small = start_node(&coordinator, "small", "16");
     let _large = start_node(&coordinator, "large", "64");
     let [of_small, of_large] =
@@ -89,7 +88,6 @@ fn default_kv_budget_depends_on_the_machine() {
     let mut machine = Machine::empty();
     machine.pull_model();
     machine.start_up("mlx");
-    eventually("it leads", SOON, || machine.pomona(&["status"]).0);
     let node = loaded(&machine, |_| true);
     assert_eq!(node["capacity"]["is_automatic"], true);
     let budget = &node["capacity"]["engine"]["budget"];

@@ -152,7 +152,6 @@ fn a_token_names_the_address_of_a_network_without_a_default_route() {
     let mut machine = Machine::on_lan(&lan.host("10.77.0.10"));
     assert!(machine.program("ip").args(["route", "del", "default"]).status().unwrap().success());
     machine.start_coordinator();
-    eventually("it leads", SOON, || machine.pomona(&["status"]).0);
     assert_eq!(machine.json(&["token", "create"])["coordinator"], "10.77.0.10:7712");
 }
 

@@ -202,7 +202,7 @@ fn cluster_reforms_after_a_full_restart() {
         machine.kill();
     }
     for machine in &mut machines {
-        machine.start_coordinator();
+        machine.spawn_with(&["coordinator"], "none");
     }
     eventually("all are back", SOON, || {
         machines.iter().all(|machine| machine.pomona(&["status"]).0) && machines.iter().any(leads)

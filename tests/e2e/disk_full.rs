@@ -19,7 +19,6 @@ fn coordinator_reports_a_full_disk_without_data_loss() {
     let folder = coordinator.state.path().join("coordinator");
     let mounted = Mounted::at(&folder, ROOM_BYTES);
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     node.pull_model();
     node.join(&coordinator, &["token", "create", "--name", "mini-0"]);

@@ -34,8 +34,7 @@ fn clients_get_right_vectors_and_the_recipe_indexes_the_manual() {
     let embedding = json!({ "model": EMBEDDER, "input": "a" });
     let ranking = json!({ "model": RERANKER, "query": "a", "documents": ["b"] });
     eventually("both models answer", SOON, || {
-        std::net::TcpStream::connect(("127.0.0.1", machine.node)).is_ok()
-            && post_to(machine.node, "/v1/embeddings", &embedding).0 == 200
+        post_to(machine.node, "/v1/embeddings", &embedding).0 == 200
             && post_to(machine.node, "/v1/rerank", &ranking).0 == 200
     });
     let origin = format!("http://127.0.0.1:{}", machine.node);

@@ -45,7 +45,6 @@ fn finished(coordinator: &Machine) -> Vec<u64> {
 fn long_list_spreads_over_nodes_in_order_and_survives_the_death_of_one() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let [_survivor, mut victim] = ["one", "two"].map(|name| {
         let mut node = Machine::empty();
         pull(&node, ModelTask::Embedding);
@@ -147,17 +146,13 @@ fn real_engine_reloads_a_model_whose_weights_were_replaced() {
 fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     pull(&node, ModelTask::Embedding);
     node.join(&coordinator, &["token", "create", "--role", "rack", "--name", "mini"]);
     node.start_node("echo");
     let ports = [node.node, coordinator.coordinator];
     let long = json!({ "model": "embedding", "input": ["a", "z".repeat(100)] });
-    let is_cut = |port| {
-        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-            && post_to(port, "/v1/embeddings", &long).1["pomona"]["truncated_inputs"] == 1
-    };
+    let is_cut = |port| post_to(port, "/v1/embeddings", &long).1["pomona"]["truncated_inputs"] == 1;
     eventually("it is loaded", SOON, || holders(&coordinator).iter().any(|(_, loaded)| *loaded));
     let with_empty = json!({ "model": "embedding", "input": ["a", ""] });
     eventually("an empty text is embedded", SOON, || {

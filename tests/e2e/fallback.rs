@@ -62,7 +62,6 @@ fn bad_lists_are_refused(coordinator: &Machine) {
 fn requests_follow_their_class_fallback_list() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let machines = [("laptop", "laptop"), ("mini", "rack"), ("hired", "rented")]
         .map(|(name, role)| start_node(&coordinator, name, role));
     let [laptop, mini, hired] = ["laptop", "mini", "hired"];
@@ -121,7 +120,6 @@ fn requests_follow_their_class_fallback_list() {
 fn full_or_drained_laptop_forwards_to_the_cluster() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let laptop = node(&coordinator, "laptop", "laptop", "mlx", None);
     let _mini = node(&coordinator, "mini", "rack", "mlx", None);
     let change = |arguments: &[&str]| {

@@ -22,7 +22,6 @@ const ANYWHERE: [&[&str]; 7] = [
 fn commands_time_out_and_name_a_frozen_coordinator() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut laptop = Machine::empty();
     laptop.join(&coordinator, &["token", "create", "--name", "laptop"]);
     laptop.start_node("echo");

@@ -40,13 +40,10 @@ fn last_copy_of_a_crashing_model_stays_with_a_ticket() {
     let (ok, shown, _) = cluster.pomona(&["gates"]);
     assert!(ok && shown.contains("Ticket 1: ") && shown.contains("kills ("), "{shown}");
 
-    let (ok, said, _) = cluster.pomona(&["status"]);
-    assert!(ok && said.contains("the kills gate of"), "{said}");
-    // `doctor` fails if a stalled process misses one of its probes.
-    eventually("doctor warns of the gate", SOON, || {
-        let (ok, said, _) = cluster.pomona(&["doctor"]);
-        ok && said.contains("the kills gate of")
-    });
+    for command in ["status", "doctor"] {
+        let (ok, said, _) = cluster.pomona(&[command]);
+        assert!(ok && said.contains("the kills gate of"), "{said}");
+    }
 
     let name = event["name"].as_str().unwrap();
     let (ok, _, errors) = cluster.pomona(&["gates", "forgive", name, MODEL]);

@@ -23,10 +23,7 @@ fn with_model() -> Machine {
 }
 
 fn await_answer(port: u16, tokens: usize) {
-    eventually("the model answers", SOON, || {
-        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-            && post_to(port, CHAT, &chat(tokens)).0 == 200
-    });
+    eventually("the model answers", SOON, || post_to(port, CHAT, &chat(tokens)).0 == 200);
 }
 
 fn single_mac(mut machine: Machine, engine: &str) -> Machine {

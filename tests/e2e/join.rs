@@ -236,7 +236,6 @@ fn listen_opens_ports_that_other_machines_reach_also_after_a_restart() {
         let status = machine.pomona(&["status"]).1;
         assert!(status.contains("The team: http://10.77.0.10:7711/v1"), "{status}");
     }
-    eventually("commands find its node", SOON, || first.path("running-node.json").exists());
     let errors = first.pomona(&["chat", "Hello"]).2;
     assert!(errors.contains("no model is stored"), "it needs no key: {errors}");
     first.json(&["listen", "--http", "--off"]);

@@ -63,11 +63,6 @@ fn row<'a>(table: &'a str, word: &str) -> Option<&'a str> {
     table.lines().find(|line| line.split_whitespace().any(|cell| cell == word))
 }
 
-fn start_coordinator(coordinator: &mut Machine) {
-    coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
-}
-
 /// Creates a token at one machine, and starts another with the line that this prints. Returns that line.
 fn join(at: &Machine, coordinator: &Machine, machine: &mut Machine, create: &str) -> String {
     let printed = enter(at, create);
@@ -100,7 +95,7 @@ fn mini_is_listed_by_name(laptop: &Machine, coordinator: &Machine) {
 #[test]
 fn rented_mini_is_added_remotely_and_leaves_without_model_loss() {
     let mut coordinator = Machine::empty();
-    start_coordinator(&mut coordinator);
+    coordinator.start_coordinator();
     let mut laptop = Machine::empty();
     laptop.pull_model();
     join(&coordinator, &coordinator, &mut laptop, &documented("pomona token create --operator"));
@@ -156,7 +151,6 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
     // A rack machine would get a copy of the model before the mini leaves.
     coordinator.configure(&pomona_tests::with_battery(""));
     coordinator.start_up(ECHO);
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut mini = Machine::empty();
     mini.pull_model();
     let has_model = || {
@@ -198,7 +192,7 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
 #[test]
 fn hot_laptop_offloads_batch_and_why_explains_it() {
     let mut coordinator = Machine::empty();
-    start_coordinator(&mut coordinator);
+    coordinator.start_coordinator();
     let rack = node(&coordinator, "mini-7", "rack", ECHO, None);
     eventually("the rack answers", SOON, || {
         is_answered_by(&enter(&coordinator, &request(coordinator.coordinator, "")), &rack)
@@ -253,7 +247,7 @@ fn a_team_shares_one_endpoint_with_a_key_for_each_use() {
     let mut coordinator = Machine::empty();
     // On loopback no key is needed otherwise.
     coordinator.set("POMONA_REQUIRE_KEYS", "true");
-    start_coordinator(&mut coordinator);
+    coordinator.start_coordinator();
     let rack = node(&coordinator, "mini-7", "rack", ECHO, None);
     let ask = request(coordinator.coordinator, "");
     let answer = |key: &str| enter(&coordinator, &format!("{ask}{key}"));

@@ -1,7 +1,7 @@
 //! API keys at the coordinator's endpoint: real processes, the admin socket, and `pomona key`.
 
 use pomona_tests::lan::Lan;
-use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, get_from, greedy};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
 
 struct Reply {
@@ -130,7 +130,6 @@ fn a_proxys_requests_need_a_key_also_after_the_last_is_revoked() {
     eventually("the key is gone", SOON, || statuses(created["key"].as_str().unwrap()) == [401; 2]);
     desk.stop();
     desk.start_up("echo");
-    eventually("both ports answer", SOON, || !statuses("none").contains(&0));
     assert_eq!(statuses("none"), [401; 2]);
 
     desk.stop();
@@ -402,7 +401,6 @@ fn key_limits_span_nodes_and_rented_machines_hold_no_keys() {
     assert_eq!(ask(laptop.node, &private, &say(4)).status, 200);
     laptop.stop();
     laptop.start_node("echo");
-    eventually("the laptop is up again", SOON, || get_from(laptop.node, "/healthz").0 == 200);
     assert!(is_known_at(laptop.node, &private));
     let wrong = format!("{}AAAA", &private[..private.len() - 4]);
     assert_eq!(ask(laptop.node, &wrong, &say(4)).code(), "invalid_api_key");

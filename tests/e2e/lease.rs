@@ -90,7 +90,7 @@ fn rented_machine_drains_and_wipes_before_lease_end() {
 
     // A copy of its disk is of no use.
     let mut copy = copy;
-    copy.start_node("echo");
+    copy.spawn_with(&["node"], "echo");
     eventually("a copy is refused", SOON, || copy.log().contains("this node was revoked"));
 }
 
@@ -135,7 +135,7 @@ fn a_rented_machine_leaves_when_evicted_revoked_or_without_a_coordinator() {
     absent.kill();
     let (ok, _, errors) = coordinator.pomona(&["node", "revoke", "absent"]);
     assert!(ok, "{errors}");
-    absent.start_node("echo");
+    absent.spawn_with(&["node"], "echo");
     eventually("it has left", SOON, || absent.has_ended_well());
     assert!(left(&absent).is_empty());
     coordinator.kill();

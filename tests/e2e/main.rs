@@ -91,6 +91,7 @@ mod spans;
 mod stages;
 mod stand_ins;
 mod standby;
+mod startup;
 mod status;
 mod step_failure;
 mod sticky;

@@ -29,7 +29,6 @@ fn the_sample_configuration_scrapes_over_tls_with_a_key() {
     machine.set("POMONA_TLS_ISSUER", "cluster");
     machine.set("POMONA_REQUIRE_KEYS", "true");
     machine.start_coordinator();
-    eventually("it leads", SOON, || machine.pomona(&["status"]).0);
 
     let folder = tempfile::tempdir().unwrap();
     let created = machine.pomona(&["key", "create", "prometheus"]).1;

@@ -84,7 +84,6 @@ fn a_hot_laptop_moves_batch_to_the_rack_and_keeps_interactive_requests() {
     sensors::write_watts(&racks, 40.0);
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let laptop = node(&coordinator, "laptop", "laptop", "echo:20", Some(&script));
     eventually("the laptop answers", SOON, || is_loaded(&coordinator, "laptop"));
 
@@ -277,7 +276,6 @@ fn batch_for_laptops_is_held_and_refused(coordinator: &Machine, laptop: &Machine
 fn valid_knobs_reach_every_node_and_invalid_ones_none() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut rack = node(&coordinator, "rack", "rack", "echo:5", None);
     eventually("it answers", SOON, || is_loaded(&coordinator, "rack"));
     let seen_knobs = || seen(&coordinator, "rack")["report"]["engine"]["knobs"].clone();

@@ -2,7 +2,6 @@
 //! run, its ticket and the report.
 
 use std::fs::{self, File};
-use std::net::TcpStream;
 
 use pomona_tests::transcript::{self, Shown};
 use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, post_to, root};
@@ -55,11 +54,9 @@ fn laptop() -> Machine {
     laptop.pull_model();
     laptop.start_up("echo:2");
     eventually("it answers", SOON, || {
-        let is_listening = TcpStream::connect(("127.0.0.1", laptop.node)).is_ok();
-        is_listening && post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
+        post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
     });
     eventually("it is loaded", SOON, || is_loaded(&laptop, "laptop"));
-    eventually("commands find its node", SOON, || laptop.path("running-node.json").exists());
     laptop
 }
 

@@ -88,8 +88,7 @@ fn a_plain_laptop_copies_a_model_to_itself_within_the_policy() {
     drop(studio);
     laptop.start_node("echo");
     eventually("it answers alone after a restart", SOON, || {
-        std::net::TcpStream::connect(("127.0.0.1", laptop.node)).is_ok()
-            && post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 2)).0 == 200
+        post_to(laptop.node, "/v1/chat/completions", &greedy("Hi", 2)).0 == 200
     });
 }
 

@@ -45,7 +45,6 @@ fn ok(streamed: &Streamed) {
 fn placement_follows_policy_and_capacity() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let _laptop = node(&coordinator, "laptop", "laptop");
     let mut racks = [node(&coordinator, "rack", "rack-1"), node(&coordinator, "rack", "rack-2")];
     eventually("everybody holds it", SOON, || loaded(&coordinator) == ["laptop", "rack-1", "rack-2"]);

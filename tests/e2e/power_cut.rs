@@ -29,8 +29,7 @@ fn completes(command: &mut Command) -> bool {
 fn answers(machine: &Machine) -> bool {
     let mut body = greedy("Hi", 1);
     body["model"] = json!("m");
-    std::net::TcpStream::connect(("127.0.0.1", machine.coordinator)).is_ok()
-        && post_to(machine.coordinator, "/v1/chat/completions", &body).0 == 200
+    post_to(machine.coordinator, "/v1/chat/completions", &body).0 == 200
 }
 
 #[test]

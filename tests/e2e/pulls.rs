@@ -162,7 +162,6 @@ fn run_pulls_a_model_and_chats_with_it_without_a_majority() {
 fn pull_finds_the_running_node_from_a_shell_without_its_address() {
     let mut machine = Machine::empty();
     machine.start_up("echo");
-    eventually("its node has published its settings", SOON, || machine.path("running-node.json").exists());
     machine.set("POMONA_NODE_HTTP", format!("127.0.0.1:{}", pomona_tests::free_port()));
 
     let (ok, out, errors) = machine.pomona(&["pull", gguf().to_str().unwrap(), "--name", "own"]);

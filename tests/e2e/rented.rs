@@ -2,11 +2,8 @@
 
 use pomona_tests::{MODEL, Machine, SOON, eventually, get_from, greedy, post_to};
 
-/// The status of a chat; 0 while the endpoint is not up.
+/// The status of a chat.
 fn chat(port: u16, model: &str) -> u16 {
-    if get_from(port, "/healthz").0 != 200 {
-        return 0;
-    }
     let mut body = greedy("Hello", 2);
     body["model"] = model.into();
     post_to(port, "/v1/chat/completions", &body).0
@@ -65,6 +62,5 @@ fn a_rented_machine_loses_a_private_model_and_serves_nothing_where_keys_are_requ
     team.kill();
     rented.kill();
     rented.start_node("echo");
-    eventually("it is up", SOON, || get_from(rented.node, "/healthz").0 == 200);
     assert_eq!(chat(rented.node, MODEL), 401);
 }

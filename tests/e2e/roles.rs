@@ -8,7 +8,7 @@ use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{GenerationEvent, NodeId, Request};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
-use pomona_tests::{Machine, SOON, eventually};
+use pomona_tests::{Machine, SOON};
 use pomona_wire::Message;
 use tokio::time::timeout;
 
@@ -108,7 +108,6 @@ fn of_coordinators() -> Vec<CoordinatorMessage> {
 fn messages_are_accepted_only_from_authorised_roles() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let machine = Machine::empty();
     machine.join(&coordinator, &["token", "create", "--name", "mini"]);
     let folder = machine.state.path().join("node/membership");

@@ -17,7 +17,6 @@ fn omitted_fields_come_from_overrides_and_then_from_the_model() {
     let mut coordinator = Machine::empty();
     coordinator.turn_off_copies_on_demand();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut nodes = [(); 2].map(|()| Machine::empty());
     nodes[0].pull_model();
     let file = nodes[0].state.path().join(format!("node/models/{MODEL}/generation_config.json"));
@@ -27,9 +26,6 @@ fn omitted_fields_come_from_overrides_and_then_from_the_model() {
         node.start_node("echo");
     }
     let ports = [nodes[0].node, coordinator.coordinator, nodes[1].node];
-    for machine in &nodes {
-        eventually("it listens", SOON, || std::net::TcpStream::connect(("127.0.0.1", machine.node)).is_ok());
-    }
     let everywhere = |what: &str, expected: Value| {
         for port in ports {
             eventually(what, SOON, || used(port, None) == expected);
@@ -90,7 +86,6 @@ fn effort_at(port: u16, path: &str, fields: &Value) -> Option<&'static str> {
 fn a_default_effort_holds_on_every_protocol_and_after_restarts() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     let source = node.path("source");
     model_folder::write(&source, 0);
@@ -101,7 +96,6 @@ fn a_default_effort_holds_on_every_protocol_and_after_restarts() {
     node.start_node("echo");
     let ports = [node.node, coordinator.coordinator];
     let chat_gets = |port: u16, effort: &str| {
-        eventually("it listens", SOON, || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
         eventually(effort, SOON, || effort_at(port, "/v1/chat/completions", &json!({})) == Some(effort));
     };
     chat_gets(ports[1], "");

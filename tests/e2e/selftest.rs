@@ -95,11 +95,9 @@ fn serve(machine: &mut Machine) {
 fn selftest_passes_beside_a_running_node_and_cleans_up() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut machine = Machine::empty();
     machine.join(&coordinator, &["token", "create"]);
     machine.start_node("echo");
-    eventually("its ports are taken", SOON, || get_from(machine.node, "/healthz").0 == 200);
     machine.set("POMONA_ENGINE", "none");
     machine.set("POMONA_REQUIRE_KEYS", "true");
     machine.set("POMONA_API_KEY", "a-secret-of-the-user");
@@ -131,7 +129,6 @@ fn selftest_passes_beside_a_running_node_and_cleans_up() {
 fn a_coordinator_that_does_not_answer_is_skipped() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut machine = Machine::empty();
     machine.join(&coordinator, &["token", "create"]);
     coordinator.stop();
@@ -150,7 +147,6 @@ fn a_bug_report_of_a_failing_member_has_the_cause_and_no_name() {
     let mut coordinator = Machine::empty();
     coordinator.set("POMONA_NODE_NAME", "secret-hub");
     coordinator.start_up("echo");
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let key = batches::create_key(&coordinator, "secret-key", &[]);
     let mut machine = Machine::empty();
     let (model, home) = ("secret-org/secret-model", machine.path("secret home"));

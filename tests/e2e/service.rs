@@ -112,7 +112,6 @@ fn up_service_replaces_a_foreground_process_and_can_be_repeated() {
     stand_in(folder, "launchctl", &start);
     stand_in(folder, "install", "exit 1");
     machine.start_up("echo");
-    eventually("it runs", SOON, || machine.path("running-node.json").exists());
     let up = |machine: &Machine| {
         let mut command = machine.command(&["up", "--service"]);
         command.env("POMONA_ENGINE", "echo").env_remove("SUDO_USER");
@@ -185,7 +184,6 @@ fn doctor_reports(machine: &Machine, what: &str, level: &str) -> bool {
 fn doctor_distinguishes_healthy_and_disconnected_nodes() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = Machine::empty();
     assert!(doctor_reports(&node, "place in the cluster", "warning"), "it has joined nothing");
     node.join(&coordinator, &["token", "create"]);

@@ -6,14 +6,6 @@ use pomona_tests::{Machine, SOON, eventually, get_from};
 use serde_json::{Value, json};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-/// Starts `pomona up`, and waits until it has published its settings.
-fn start(machine: &mut Machine) {
-    machine.start_up("echo");
-    eventually("it runs", SOON, || {
-        machine.path("running-node.json").exists() && machine.pomona(&["status"]).0
-    });
-}
-
 fn setting(machine: &Machine, key: &str) -> Value {
     let shown = machine.json(&["config"]);
     let mut settings = shown["settings"].as_array().unwrap().iter();
@@ -60,7 +52,7 @@ fn the_default_file_is_changed_read_and_mended() {
         assert_eq!(fs::read_to_string(&path).unwrap(), written);
     }
 
-    start(&mut machine);
+    machine.start_up("echo");
     eventually("the node has the file's name", SOON, || machine.pomona(&["nodes"]).1.contains("first"));
     let saved = machine.json(&["config", "set", "node.name", "second"]);
     assert_eq!(saved["restart"], true);
@@ -74,7 +66,7 @@ fn the_default_file_is_changed_read_and_mended() {
     let (_, out, _) = machine.pomona(&["config", "set", "engine.kind", "none"]);
     assert!(out.contains("POMONA_ENGINE overrides engine.kind in the running node"), "{out}");
     machine.stop();
-    start(&mut machine);
+    machine.start_up("echo");
     assert_eq!(setting(&machine, "node.name")["running"], json!({}));
 }
 
@@ -82,7 +74,7 @@ fn the_default_file_is_changed_read_and_mended() {
 fn tls_outlasts_its_variable_until_it_is_turned_off() {
     let mut machine = Machine::empty();
     machine.set("POMONA_TLS_ISSUER", "cluster");
-    start(&mut machine);
+    machine.start_up("echo");
     assert_eq!(serve_tls(&machine), [true, true]);
     let no_tls = ["listen", "--http", "--off", "--no-tls"];
     let (ok, _, errors) = machine.pomona(&no_tls);
@@ -90,7 +82,7 @@ fn tls_outlasts_its_variable_until_it_is_turned_off() {
     machine.stop();
 
     machine.set("POMONA_TLS_ISSUER", "");
-    start(&mut machine);
+    machine.start_up("echo");
     assert_eq!(serve_tls(&machine), [true, true]);
     assert!(machine.log().contains(&no_tls.join(" ")));
     assert_eq!(setting(&machine, "tls.issuer")["source"], "remembered");
@@ -98,14 +90,14 @@ fn tls_outlasts_its_variable_until_it_is_turned_off() {
     machine.json(&no_tls);
     assert_eq!(serve_tls(&machine), [false, true]);
     machine.stop();
-    start(&mut machine);
+    machine.start_up("echo");
     assert_eq!(serve_tls(&machine), [false, false]);
 }
 
 #[test]
 fn listen_turns_tls_on_at_once_and_for_later_starts() {
     let mut machine = Machine::empty();
-    start(&mut machine);
+    machine.start_up("echo");
     let (ok, _, errors) = machine.pomona(&["listen", "--http", "--tls"]);
     assert!(!ok && errors.contains("key create"), "{errors}");
     assert_eq!(serve_tls(&machine), [false, false]);
@@ -114,7 +106,7 @@ fn listen_turns_tls_on_at_once_and_for_later_starts() {
         assert_eq!(serve_tls(&machine), [true, false]);
     }
     machine.stop();
-    start(&mut machine);
+    machine.start_up("echo");
     assert_eq!(serve_tls(&machine), [true, false]);
     assert_eq!(setting(&machine, "tls.issuer")["source"], "pomona listen");
     assert!(!machine.log().contains("--no-tls"));

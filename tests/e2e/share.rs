@@ -27,7 +27,6 @@ fn set_battery(laptop: &Machine, on_battery: bool) {
 fn office() -> Machine {
     let mut office = Machine::empty();
     office.start_coordinator();
-    eventually("it leads", SOON, || office.pomona(&["status"]).0);
     office
 }
 
@@ -149,7 +148,6 @@ fn declining_laptop(office: &Machine) -> Machine {
 fn a_declined_model_is_offered_only_to_its_owner() {
     let mut office = Machine::empty();
     office.start_up(ECHO);
-    eventually("it leads", SOON, || office.pomona(&["status"]).0);
     let laptop = declining_laptop(&office);
 
     for port in [office.coordinator, office.node] {
@@ -191,7 +189,6 @@ fn a_node_is_ready_only_once_the_teams_stored_model_is_loaded() {
 fn a_declined_alias_answers_once_another_machine_pulls_its_model() {
     let mut office = Machine::empty();
     office.start_up(ECHO);
-    eventually("it leads", SOON, || office.pomona(&["status"]).0);
     let _laptop = declining_laptop(&office);
     office.json(&["model", "alias", "default", MODEL]);
     let is_warned = |office: &Machine| office.pomona(&["status"]).1.contains("pull it on another machine");

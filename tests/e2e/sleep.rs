@@ -17,7 +17,6 @@ fn wake_timeout() -> Duration {
 fn coordinator() -> Machine {
     let mut coordinator = Machine::with_clocks();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     coordinator
 }
 
@@ -151,10 +150,10 @@ fn after_days_without_power_the_cluster_forms_again() {
         machine.sleep(72 * HOUR);
     }
     for other in &mut others {
-        other.start_coordinator();
+        other.spawn_with(&["coordinator"], "none");
     }
-    node.start_node("echo");
-    first.start_coordinator();
+    node.spawn_with(&["node"], "echo");
+    first.spawn_with(&["coordinator"], "none");
     for machine in others.iter().chain([&first]) {
         eventually("it is up", SOON, || machine.pomona(&["status"]).0);
         eventually("it answers", SOON, || {
@@ -180,7 +179,6 @@ fn after_days_without_power_the_cluster_forms_again() {
 fn a_node_that_was_off_for_too_long_says_that_it_has_to_join_again() {
     let mut coordinator = Machine::with_clocks();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = node(&coordinator, "rack", "echo");
     let said = |node: &Machine| {
         let (_, out, errors) = node.pomona(&["status"]);
@@ -213,7 +211,6 @@ fn expired_sleeper_needs_manual_approval_again() {
     let mut coordinator = Machine::with_clocks();
     coordinator.configure("[security]\napprove = \"manual\"\n");
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut node = node(&coordinator, "rack", "echo:10");
     let approve = || {
         let (ok, _, errors) = coordinator.pomona(&["node", "approve", "rack", "--yes"]);

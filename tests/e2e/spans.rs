@@ -10,7 +10,6 @@ fn one_id_follows_a_request_to_a_real_engine() {
         machine.set("POMONA_LOG", "info,pomona=debug");
     }
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     node.pull_model();
     node.join(&coordinator, &["token", "create", "--role", "rack"]);
     node.start_node("mlx");

@@ -18,7 +18,6 @@ fn joined(coordinator: &Machine, role: &str, name: &str) -> Machine {
 fn status_is_not_ready_while_a_pinned_model_cannot_answer() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut studio = joined(&coordinator, "rack", "studio");
     assert_eq!(seen(&coordinator, "studio")["state"], "not_started");
     let mut mini = joined(&coordinator, "rack", "mini");

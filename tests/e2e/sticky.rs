@@ -21,7 +21,6 @@ fn ask(at: &Machine, body: &Value) -> (String, ureq::http::Response<ureq::Body>)
 fn conversation_sticks_to_its_cached_prefix() {
     let mut coordinator = Machine::empty();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let nodes = ["one", "two"].map(|name| {
         let mut node = Machine::empty();
         node.pull_model();

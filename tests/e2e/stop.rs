@@ -88,7 +88,6 @@ fn stopped_model_stays_unloaded_over_a_restart_until_a_request() {
 fn busy_stopped_node_gets_no_request_that_another_can_answer() {
     let mut office = Machine::empty();
     office.start_coordinator();
-    eventually("it leads", SOON, || office.pomona(&["status"]).0);
     let mini = member(&office, "rack", "mini-1");
     let _laptop = member(&office, "laptop", "laptop");
     eventually("both have it", SOON, || loaded(&office).len() == 2);
@@ -110,7 +109,6 @@ fn busy_stopped_node_gets_no_request_that_another_can_answer() {
 fn laptop_away_from_its_coordinator_loads_a_stopped_model() {
     let mut office = Machine::empty();
     office.start_coordinator();
-    eventually("it leads", SOON, || office.pomona(&["status"]).0);
     let mut laptop = member(&office, "laptop", "laptop");
     eventually("it is loaded", SOON, || loaded(&laptop).len() == 1);
     laptop.json(&["stop", MODEL]);

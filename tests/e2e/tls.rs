@@ -65,7 +65,6 @@ fn the_printed_root_verifies_a_coordinator_and_a_joined_node() {
     studio.set("POMONA_NODE_NAME", "studio");
     mini.set("POMONA_TLS_ISSUER", "cluster");
     studio.start_coordinator();
-    eventually("the coordinator runs", SOON, || studio.pomona(&["status"]).0);
     mini.pull_model();
     mini.join(&studio, &["token", "create", "--name", "mini"]);
     mini.start_node("echo");

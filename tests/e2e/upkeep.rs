@@ -110,18 +110,14 @@ fn listed(cluster: &Machine, id: &str) -> serde_json::Value {
 
 fn start_up(machine: &mut Machine) {
     machine.start_up("echo");
-    eventually("it is up", SOON, || {
-        machine.path("running-node.json").exists() && listed(machine, &machine.node_id())["connected"] == true
-    });
+    eventually("it is up", SOON, || listed(machine, &machine.node_id())["connected"] == true);
 }
 
 fn joined_node(cluster: &Machine) -> Machine {
     let mut node = Machine::empty();
     node.join(cluster, &["token", "create", "--role", "rack"]);
     node.start_node("echo");
-    eventually("it is connected", SOON, || {
-        node.path("running-node.json").exists() && listed(&node, &node.node_id())["connected"] == true
-    });
+    eventually("it is connected", SOON, || listed(&node, &node.node_id())["connected"] == true);
     node
 }
 
@@ -213,9 +209,7 @@ fn a_signal_during_an_update_leaves_no_drain() {
         assert_eq!(listed(&cluster, &id)["availability"], "Open", "{printed}");
 
         node.start_node("echo");
-        eventually("it is connected", SOON, || {
-            node.path("running-node.json").exists() && listed(&node, &id)["connected"] == true
-        });
+        eventually("it is connected", SOON, || listed(&node, &id)["connected"] == true);
     }
 }
 
@@ -322,8 +316,7 @@ fn the_old_programs_stay_until_the_new_ones_have_answered() {
     machine.json(&["pull", source.to_str().unwrap(), "--name", "m"]);
     machine.start_up("mlx");
     eventually("it is loaded", SOON, || {
-        machine.path("running-node.json").exists()
-            && listed(&machine, &machine.node_id())["report"]["engine"]["models"]["m"].is_object()
+        listed(&machine, &machine.node_id())["report"]["engine"]["models"]["m"].is_object()
     });
 
     // A lone coordinator goes back too, since the new one has not started.

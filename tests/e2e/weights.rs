@@ -20,7 +20,6 @@ fn new_replica_fetches_weights_from_a_peer() {
     let mut coordinator = Machine::empty();
     coordinator.turn_off_copies_on_demand();
     coordinator.start_coordinator();
-    eventually("it leads", SOON, || coordinator.pomona(&["status"]).0);
     let mut nodes = [(); 2].map(|()| Machine::empty());
     nodes[0].pull_model_with(ModelWeights::Real);
     for (node, (name, engine)) in nodes.iter_mut().zip([("first", "echo:50"), ("second", "mlx")]) {

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use libtest_mimic::{Arguments, Trial};
-use pomona_tests::{SOON, file_server, is_full_run};
+use pomona_tests::{SOON, file_server, ignored, is_full_run};
 use serde_json::json;
 
 use crate::checks::{ANY_ANSWER, Check, ON_RACK, answer_of, ask, node_id, wait_for};
@@ -42,13 +42,16 @@ fn main() -> ExitCode {
         file_server::run(address, Path::new(folder));
         return ExitCode::SUCCESS;
     }
-    let forms = [("guide", follow_the_guide as fn()), ("guide_on_macs", macs::follow_the_guide)];
-    let trials = forms.map(|(name, follow)| {
+    let forms = [
+        ("guide", follow_the_guide as fn(), "needs network namespaces"),
+        ("guide_on_macs", macs::follow_the_guide, "needs network namespaces and FUSE"),
+    ];
+    let trials = forms.map(|(name, follow, reason)| {
         let trial = Trial::test(name, move || {
             follow();
             Ok(())
         });
-        // They need root; `xtask/src/test/selection.rs` says when they run.
+        ignored::print_reason(name, reason);
         trial.with_ignored_flag(true)
     });
     // The names of namespaces are those of the process, so one runs at a time.

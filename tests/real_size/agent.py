@@ -69,14 +69,6 @@ def answer(node: Node, history: list[int], tokens: int) -> list[Evaluation]:
     return node.device.take_evaluations()
 
 
-def finish_canary(node: Node) -> None:
-    """Brings the next check of the weights forward, so that none falls into a short measurement."""
-    # A step after a rest starts the check.
-    node.idle(600)
-    node.complete([3])
-    node.idle(10)
-
-
 def assert_sampling_is_in_force(node: Node, model: Model) -> None:
     shown = node.command("model", "sampling", MODEL)
     for name, value in model.sampling.items():

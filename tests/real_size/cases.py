@@ -29,6 +29,7 @@ MAX_SCORE_RATIO = 2
 SLICE_S = 0.030
 MAX_WAIT_S = 4 * SLICE_S
 MAX_CONTENDED_SLICE_S = 2 * SLICE_S
+MAX_LAST_STEP_ROWS = 16
 
 
 def main_job(product: Product) -> str:
@@ -91,8 +92,8 @@ def experts_get_large_chunks(product: Product, context: int) -> str:
         node.serve(models.named(EXPERTS))
         history = [1] * context
         node.complete(history)
-        # The rest also ends the effect of requests that met at the start.
-        agent.finish_canary(node)
+        # Requests of the start may have met, and must not affect this turn.
+        node.idle(61)
         alone = agent.prefill_turn(node, history)
         history = [2] * context
         node.complete(history)
@@ -119,10 +120,12 @@ def experts_get_large_chunks(product: Product, context: int) -> str:
 def before_last_step(prefill: list[Evaluation]) -> list[Evaluation]:
     """Leaves out the prompt's last few tokens. Their step is not sliced, and would hide the slices of the chunks.
 
-    Only that step runs all layers at once. It need not be the last evaluation: a canary may follow the answer, and the
-    log has as much of the canary as this machine has run by then.
+    Only that step may run all layers at once, so it has the most launches. A chunk that has as many was not sliced.
     """
-    return prefill[: prefill.index(max(prefill, key=lambda evaluation: evaluation.launches))]
+    last = prefill.index(max(prefill, key=lambda evaluation: evaluation.launches))
+    rows = max(evaluation.chunk_rows for evaluation in prefill[last:])
+    assert rows <= MAX_LAST_STEP_ROWS, f"a chunk of {rows:,} tokens was not sliced"
+    return prefill[:last]
 
 
 def peer_score_bytes(title: str, context: int) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import models
-from agent import MEASURED_TURN_TOKENS, answer, finish_canary, prefill_turn
+from agent import MEASURED_TURN_TOKENS, answer, prefill_turn
 from manual import Row
 from node import PATIENCE_S, WITHOUT_DISK_CACHE, Product, new_node
 from simulator import (
@@ -95,9 +95,7 @@ def pomona(product: Product, title: str, mac: Mac, context: int) -> Side:
         node.serve(models.named(title))
         history = [1] * context
         node.complete(history)
-        finish_canary(node)
         prefill = prefill_turn(node, history)
-        finish_canary(node)
 
         # The prefill's own answer.
         history.append(0)

@@ -34,7 +34,7 @@ CALM_READINGS = json.loads((Path(__file__).parents[1] / "calm_readings.json").re
 # is answered as by an engine without that command.
 ENGINE_SCRIPT = """#!/bin/sh
 case "$1" in
-"") LD_PRELOAD={preloads} LD_LIBRARY_PATH="$LD_LIBRARY_PATH":{programs} exec {engine} ;;
+"") exec nice -n {niceness} env LD_PRELOAD={preloads} LD_LIBRARY_PATH="$LD_LIBRARY_PATH":{programs} {engine} ;;
 selftest) exit 2 ;;
 *) LD_PRELOAD= exec {engine} "$@" ;;
 esac
@@ -55,7 +55,10 @@ class Product:
         engine = shlex.quote(str(programs / "pomona-engine"))
         # The second tier names a library among the programs that saves MLX processor time.
         preloads = shlex.quote(f"{libraries.device.name} {os.environ.get('POMONA_TEST_PRELOAD', '')}")
-        script.write_text(ENGINE_SCRIPT.format(engine=engine, preloads=preloads, programs=shlex.quote(str(programs))))
+        niceness = int(os.environ.get("POMONA_TEST_NICENESS", "0"))
+        script.write_text(
+            ENGINE_SCRIPT.format(engine=engine, preloads=preloads, programs=shlex.quote(str(programs)), niceness=niceness)
+        )
         script.chmod(0o755)
         return Product(programs, libraries, script)
 
@@ -99,6 +102,8 @@ class Node:
             "POMONA_PROBE_SCRIPT": str(folder / "readings.json"),
             "POMONA_PROBE_INTERVAL_MS": "200",
             "POMONA_MDNS": "false",
+            # A canary's steps would be counted with those of whichever request they follow.
+            "POMONA_TEST_NO_PERIODIC_CANARY": "1",
             "POMONA_FIRST_MODEL": "none",
             "POMONA_DISK_CACHE_MIN_FREE_MIB": "0",
             **{f"POMONA_{name}": f"{LOOPBACK}:{port}" for name, port in zip(LISTENERS, ports, strict=True)},

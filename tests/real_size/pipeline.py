@@ -26,7 +26,6 @@ def a_penalty_keeps_the_pipeline(product: Product) -> str:
 
         history = [1] * agent.FIRST_PROMPT_TOKENS
         node.complete(history)
-        agent.finish_canary(node)
         waits_per_token = idle_waits(agent.answer(node, history, tokens)) / tokens
 
     figures = f"{waits_per_token:.2f} idle waits a token"

@@ -68,8 +68,6 @@ def steps_of_8_tokens_need_no_slices(product: Product) -> str:
         node.serve(models.named(DENSE))
         history = [0] * 1000
         node.complete(history)
-        # A canary has 8 tokens too, and runs layer by layer.
-        agent.finish_canary(node)
         steps = []
         for _ in range(20):
             # The first of an answer's tokens comes from its prompt.

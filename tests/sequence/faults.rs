@@ -55,9 +55,7 @@ fn lose_quorum(world: &mut World, expected: &Expected, step: &Step) -> Outcome {
     } else {
         doctor::names(world, step.choose(&running).unwrap(), &["is unreachable"])?;
     }
-    for machine in down {
-        world.start(expected, machine);
-    }
+    world.start_together(expected, &down);
     Ok(())
 }
 
@@ -83,9 +81,7 @@ fn cut_power(world: &mut World, expected: &Expected, step: &Step) {
     }
     let first = step.variant % machines.len();
     machines.rotate_left(first);
-    for machine in machines {
-        world.start(expected, machine);
-    }
+    world.start_together(expected, &machines);
 }
 
 fn fill_disk(world: &mut World, expected: &Expected, step: &Step) -> Outcome {

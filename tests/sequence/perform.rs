@@ -185,9 +185,7 @@ fn signal(world: &mut World, expected: &Expected, step: &Step) {
             }
             let first = step.variant % machines.len();
             machines.rotate_left(first);
-            for machine in machines {
-                world.start(expected, machine);
-            }
+            world.start_together(expected, &machines);
         }
         Kind::Freeze => {
             world.note(machine, &format!("SIGSTOP, and SIGCONT after {FREEZE:?}"));

@@ -152,9 +152,22 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, expected: &Expected, machine: usize) {
+        let command = self.note_start(expected, machine);
+        self.machines[machine].start_with(&[command], self.engine.name());
+    }
+
+    /// Waits for none of them, so their starts overlap.
+    pub(crate) fn start_together(&mut self, expected: &Expected, machines: &[usize]) {
+        for &machine in machines {
+            let command = self.note_start(expected, machine);
+            self.machines[machine].spawn_with(&[command], self.engine.name());
+        }
+    }
+
+    fn note_start(&mut self, expected: &Expected, machine: usize) -> &'static str {
         let command = if expected.is_coordinator(machine) { "up" } else { "node" };
         self.transcript.push(format!("{}$ pomona {command} &", machine_name(machine)));
-        self.machines[machine].start_with(&[command], self.engine.name());
+        command
     }
 
     pub(crate) fn start_with_failing_gpu(&mut self, expected: &Expected, machine: usize) {

@@ -23,6 +23,7 @@ pub mod case_insensitive;
 pub mod encoder_folder;
 pub mod file_server;
 mod host;
+pub mod ignored;
 pub mod images;
 pub mod invitation;
 pub mod lan;
@@ -167,7 +168,9 @@ impl Cluster {
         if self.engine == "mlx" {
             real_engine::configure(&mut command, self.state.path());
         }
-        self.process = Some(Process::spawn(&mut command).expect("pomona is built"));
+
+        let process = self.process.insert(Process::spawn(&mut command).expect("pomona is built"));
+        processes::await_start(process, self.state.path(), &["node"]);
     }
 
     fn pid(&self) -> u32 {

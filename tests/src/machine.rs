@@ -234,9 +234,9 @@ impl Machine {
         serde_json::from_str(&out).unwrap_or(Value::Null)
     }
 
-    /// Starts its node with this engine (`echo`, `echo:MS`, `mlx`).
+    /// Starts its node with this engine (`echo`, `echo:MS`, `mlx`), as [`Machine::start_with`] does.
     pub fn start_node(&mut self, engine: &str) {
-        self.start(self.command(&["node"]), engine);
+        self.start_with(&["node"], engine);
     }
 
     /// Starts its node in a control group, with its engine. The node reads the group's real limit.
@@ -247,12 +247,18 @@ impl Machine {
 
     /// Starts `pomona up` with this engine.
     pub fn start_up(&mut self, engine: &str) {
-        self.start(self.command(&["up"]), engine);
+        self.start_with(&["up"], engine);
     }
 
-    /// Starts any command that keeps running, with this engine.
+    /// Starts any command that keeps running, with this engine. Returns once the endpoints answer and commands find the
+    /// process. A leader, a session or a loaded model may come later.
     pub fn start_with(&mut self, arguments: &[&str], engine: &str) {
         self.start(self.command(arguments), engine);
+    }
+
+    /// As [`Machine::start_with`], but returns at once: for tests of a start that fails, or of its first moments.
+    pub fn spawn_with(&mut self, arguments: &[&str], engine: &str) {
+        self.spawn(self.command(arguments), engine);
     }
 
     /// As [`Machine::start_with`], on a GPU that [`Machine::fail_gpu`] controls.
@@ -276,10 +282,22 @@ impl Machine {
     }
 
     pub fn start_coordinator(&mut self) {
-        self.start(self.command(&["coordinator"]), "none");
+        self.start_with(&["coordinator"], "none");
     }
 
-    fn start(&mut self, mut command: Command, engine: &str) {
+    fn start(&mut self, command: Command, engine: &str) {
+        // `up` publishes its node last. Other commands run one part, which for `join` depends on the token.
+        let is_up = command.get_args().any(|word| word == "up");
+        let parts: &[&str] = if is_up { &["node"] } else { &["node", "coordinator"] };
+        self.spawn(command, engine);
+
+        // The oldest releases publish no process id.
+        if self.programs == programs() {
+            processes::await_start(self.running.as_mut().expect("something runs"), self.state.path(), parts);
+        }
+    }
+
+    fn spawn(&mut self, mut command: Command, engine: &str) {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)

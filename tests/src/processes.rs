@@ -1,8 +1,11 @@
-//! Processes as `ps` lists them, with the options that Linux and macOS share.
+//! States of running processes. `ps` gets only the options that Linux and macOS share.
 
+use std::path::Path;
 use std::process::Command;
 
-use pomona_rig::resources;
+use pomona_common::StateFolder;
+use pomona_rig::{Process, resources};
+use serde_json::Value;
 
 use crate::{SOON, eventually};
 
@@ -24,6 +27,22 @@ pub(crate) fn engine(parent: u32) -> u32 {
         found.is_some()
     });
     found.expect("an engine")
+}
+
+/// Waits until a process has published the settings of one of these parts, which is the last step of its start.
+pub(crate) fn await_start(process: &mut Process, state: &Path, parts: &[&str]) {
+    let log = || std::fs::read_to_string(state.join("log")).unwrap_or_default();
+    let pid = process.id();
+    let has_published = |part: &&str| {
+        let settings = std::fs::read(StateFolder::new(state).running_settings(part)).unwrap_or_default();
+        // A killed process leaves its file behind.
+        serde_json::from_slice::<Value>(&settings).is_ok_and(|settings| settings["pid"] == pid)
+    };
+
+    eventually("the process has started", SOON, || {
+        assert!(!process.has_ended(), "the process ended during its start:\n{}", log());
+        parts.iter().any(has_published)
+    });
 }
 
 /// `kill` returns at once, and on a busy machine the threads of its target answer requests for a while longer.

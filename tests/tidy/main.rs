@@ -4,6 +4,7 @@
 mod circles;
 mod limits;
 mod manual;
+mod privileges;
 mod profiles;
 mod renames;
 mod settings;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::commands::{exists, output};
+use crate::commands::{exists, is_root};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,9 +15,8 @@ const LOCK_IS_HELD: &str = "Could not get lock";
 /// Installs packages, when this user may.
 pub(crate) fn install(packages: &[&str]) -> anyhow::Result<()> {
     let names = packages.join(" ");
-    let is_root = output("id", Command::new("id").arg("-u"))?.trim() == "0";
     ensure!(
-        is_root && exists("apt-get"),
+        is_root()? && exists("apt-get"),
         "system packages are missing; as root: apt-get install -y --no-install-recommends {names}"
     );
 

@@ -31,6 +31,10 @@ pub(crate) fn output(what: &str, command: &mut Command) -> anyhow::Result<String
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+pub(crate) fn is_root() -> anyhow::Result<bool> {
+    Ok(output("id", Command::new("id").arg("-u"))?.trim() == "0")
+}
+
 /// Cargo, in the workspace's folder.
 pub(crate) fn cargo() -> Command {
     build_tool(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))

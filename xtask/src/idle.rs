@@ -16,8 +16,8 @@ pub(crate) fn verify_beside(
     tests: impl FnOnce(&mut Report) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     if !exists("chrt") {
-        tests(report)?;
-        return verify(&VerifyOptions { skip_rustdoc: true }, report);
+        let tested = tests(report);
+        return tested.and(verify(&VerifyOptions { skip_rustdoc: true }, report));
     }
 
     // In a process of its own, whose core-seconds count only when it is awaited, and so for no step of the tests.

@@ -15,7 +15,7 @@ pub(crate) struct Report {
     ran: Vec<StepTime>,
     tests: Vec<TestTime>,
     skipped: Vec<(String, String)>,
-    last_line: Option<&'static str>,
+    last_line: Option<String>,
 }
 
 struct StepTime {
@@ -57,8 +57,8 @@ impl Report {
     }
 
     /// Sets the line with which the summary ends.
-    pub(crate) fn end_with(&mut self, line: &'static str) {
-        self.last_line = Some(line);
+    pub(crate) fn end_with(&mut self, line: &str) {
+        self.last_line = Some(line.to_owned());
     }
 
     /// Notes that something was not done because this machine cannot.
@@ -109,7 +109,7 @@ impl Report {
             println!("  {name}: {why}");
         }
 
-        if let Some(line) = self.last_line {
+        if let Some(line) = &self.last_line {
             println!("\n{line}");
         }
     }

@@ -3,11 +3,13 @@
 mod affected;
 mod agent_day;
 mod core_seconds;
+mod engine_script;
 mod environment;
 mod journeys;
 mod junit;
 mod nextest;
 mod preload;
+mod privileges;
 mod real_size;
 #[cfg(test)]
 mod scenarios;

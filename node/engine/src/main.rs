@@ -28,6 +28,7 @@ use pomona_store::ModelFolder;
 const COMMAND_QUEUE_CAPACITY: usize = 1024;
 /// Events that may wait for the pipe. When it is full the engine waits: the node is stuck.
 const EVENT_QUEUE_CAPACITY: usize = 8192;
+const NO_PERIODIC_CANARY_VARIABLE: &str = "POMONA_TEST_NO_PERIODIC_CANARY";
 
 /// Batch inference engine of Pomona; started by the node, speaks frames on its pipes.
 #[derive(Parser)]
@@ -201,6 +202,9 @@ fn serve(backend: Backend, launch_limits: Option<LaunchLimits>) {
     let mut worker = Worker::new(backend, event_sender);
     if let Some(limits) = launch_limits {
         worker.limit_launches(limits);
+    }
+    if std::env::var_os(NO_PERIODIC_CANARY_VARIABLE).is_some() {
+        worker.skip_periodic_canary();
     }
     worker.run(&commands);
     drop(commands);

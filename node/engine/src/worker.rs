@@ -95,6 +95,7 @@ pub struct Worker {
     tuner: Tuner,
     /// Whether the node knows [`StepFailed`](pomona_common::Failure::StepFailed). Such nodes begin with `TuningFolder`.
     reports_failed_steps: bool,
+    has_periodic_canary: bool,
     /// Slices of steps and images, parts of loads and pieces of KV that were done.
     progress: u64,
 }
@@ -125,6 +126,7 @@ impl Worker {
             answers: Answers::new(build),
             tuner: Tuner::default(),
             reports_failed_steps: false,
+            has_periodic_canary: true,
             progress: 0,
             backend,
         }
@@ -134,6 +136,11 @@ impl Worker {
     pub fn limit_launches(&mut self, limits: LaunchLimits) {
         self.scheduler.set_launch_limits(limits);
         self.events.reports_device_failures = true;
+    }
+
+    /// For tests that count a device's work. Canaries still run at a load, after a trial, and before KV leaves.
+    pub fn skip_periodic_canary(&mut self) {
+        self.has_periodic_canary = false;
     }
 
     /// Works until the commands end.
@@ -155,7 +162,7 @@ impl Worker {
         self.load_part()?;
         let wait = self.work()?;
         let wait = self.transfer_kv(wait)?;
-        let wait = self.verify_if_due(wait)?;
+        let wait = if self.has_periodic_canary { self.verify_if_due(wait)? } else { wait };
         let wait = self.tune(wait)?;
         Ok(if self.has_load_to_do() { Duration::ZERO } else { wait })
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pomona_tests::{SOON, eventually, images, installed, programs};
+use pomona_tests::{images, installed, programs};
 use serde_json::{Value, json};
 
 use super::{AFTER, Scripted, call};
@@ -88,7 +88,6 @@ struct Terminal {
 impl Terminal {
     fn launch(agent: &Agent) -> Self {
         let node = Scripted::start(|_| agent.turns());
-        eventually("the node runs", SOON, || node.machine.path("running-node.json").exists());
         let project = node.home.path().join("project");
         let project = project.to_str().unwrap();
         let projects = json!({ project: { "hasTrustDialogAccepted": true } });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, SOON, eventually, get_from, greedy, post_to, root};
+use pomona_tests::{Machine, SOON, eventually, greedy, post_to, root};
 
 use super::prometheus::{Prometheus, manual};
 
@@ -94,7 +94,6 @@ fn start_node(coordinator: &Machine, name: &str, role: &str, model: Option<&str>
     }
 
     machine.start_node("echo");
-    eventually("its endpoint listens", SOON, || get_from(machine.node, "/healthz").0 == 200);
     machine
 }
 

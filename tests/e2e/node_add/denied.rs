@@ -17,9 +17,7 @@ fn restart(desk: &mut Machine, denial: &Denial) {
     for (name, _) in variables {
         desk.set(name, "");
     }
-    eventually("it serves its model", SOON, || {
-        desk.path("running-node.json").exists() && desk.pomona(&["ps"]).1.contains(MODEL)
-    });
+    eventually("it serves its model", SOON, || desk.pomona(&["ps"]).1.contains(MODEL));
 }
 
 #[test]

@@ -29,9 +29,7 @@ fn recovered_copy(real: &mut [Machine]) -> Machine {
 }
 
 fn await_status(what: &str, port: u16, key: &str, status: u16) {
-    eventually(what, SOON, || {
-        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() && status_of_key(port, key) == status
-    });
+    eventually(what, SOON, || status_of_key(port, key) == status);
 }
 
 #[test]
@@ -143,8 +141,6 @@ fn a_retired_coordinators_remedy_keeps_the_quorum_of_the_others() {
 
     third.start_coordinator();
     second.stop();
-    // An operator's confirmation cannot be taken back, so the third has to be known to answer.
-    eventually("the third runs", SOON, || third.pomona(&["status"]).0);
     assert!(second.pomona(&["coordinator", "move"]).2.contains("counts on this one"));
 
     second.start_coordinator();
@@ -168,6 +164,9 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     let mut studio = add_coordinator(&laptop);
     eventually("it moves", SOON, || laptop.pomona(&["coordinator", "move"]).0);
     await_refusal_by(&node, 1);
+    let overruled =
+        View::Output(&["node", "connect", "--forget-removals"]).shows(&node, "No removal was forgotten");
+    assert!(refuses(&node, 1));
     laptop.stop();
     studio.kill();
 
@@ -175,10 +174,11 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     assert!(spare.pomona(&RECOVER).0);
     spare.start_coordinator();
     run(&mut node, &format!("pomona node connect {} {}", spare.quic(), studio.quic()));
-    // The node ignores `--forget-removals` until its session with the killed successor has timed out.
-    let remedy = "pomona node connect --forget-removals";
-    eventually("the node names the remedy", SOON, || node.pomona(&["key", "list"]).2.contains(remedy));
-    run(&mut node, remedy);
+    // The killed successor overrules the operator until its session has timed out.
+    let remedy = overruled.command();
+    eventually("the node names the remedy", SOON, || node.pomona(&["key", "list"]).2.contains(&remedy));
+    let said = run(&mut node, &remedy);
+    assert!(said.contains("Saved.") && !said.contains("No removal"), "{said}");
     eventually("the key is revoked", SOON, || node.pomona(&["key", "revoke", "leaver"]).0);
     let kept = create_key(&spare, "team", &[]);
 

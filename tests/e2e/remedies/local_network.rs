@@ -1,7 +1,7 @@
 //! Services that macOS denies the local network, while commands are exempt.
 
 use pomona_tests::lan::{Denial, Lan};
-use pomona_tests::{Machine, SOON, eventually, programs};
+use pomona_tests::{Machine, programs};
 use serde_json::Value;
 
 use super::warning::View::{Dashboard, Doctor};
@@ -130,9 +130,5 @@ fn a_filtered_process_on_linux_is_named_for_as_long_as_it_runs() {
     assert!(desk.path("network-check.json").exists());
     assert_eq!(level(&desk), None, "a killed process's result does not count");
     run(&mut desk, "pomona coordinator");
-    let author = format!("\"pid\":{},", desk.pid());
-    eventually("it runs", SOON, || {
-        std::fs::read_to_string(desk.path("running-coordinator.json")).unwrap().contains(&author)
-    });
     assert_eq!(level(&desk), None);
 }

@@ -1,4 +1,4 @@
-//! The real engine behind a script that saves it processor time. Only tests on Linux have one; benchmarks never do.
+//! The real engine behind a script that lowers its priority, and on Linux saves it processor time. Benchmarks have none.
 
 use std::process::Command;
 

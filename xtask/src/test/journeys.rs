@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::apt;
-use crate::commands::exists;
+use crate::commands::{exists, is_root};
 
 /// Debian's packages, each with a file of it. The machines' `PATH` has only the system's folders.
 const TOOLS: [(&str, &str); 3] =
@@ -23,6 +23,12 @@ pub(super) fn install_tools() -> anyhow::Result<()> {
 /// A real Mac has a disk that ignores letter case, and the rest.
 pub(super) fn install_mac_tools() -> anyhow::Result<()> {
     if cfg!(target_os = "macos") { Ok(()) } else { install(&MAC) }
+}
+
+/// Without `ip` not even root can make a network. Other users could not use it.
+pub(super) fn install_iproute2_as_root() -> anyhow::Result<()> {
+    let is_missing = cfg!(target_os = "linux") && is_root()? && !exists("ip");
+    if is_missing { apt::install(&["iproute2"]) } else { Ok(()) }
 }
 
 pub(super) fn install_zsh() -> anyhow::Result<()> {

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use anyhow::Context;
 use serde_json::Value;
 
-use super::{core_seconds, environment, junit, preload};
+use super::{core_seconds, engine_script, environment, junit, preload};
 use crate::commands::{self, WORKSPACE, build_tool, cargo, cargo_all, output};
 use crate::python;
 use crate::report::{Report, TestTime};
@@ -16,20 +17,38 @@ const TARGETS: [&str; 5] =
     ["--tests", "--bin=pomona", "--bin=pomona-engine", "--bin=scripted-engine", "--bin=failing-gpu"];
 /// Selects the profile in which a hung test ends after ten minutes.
 pub(super) const FIRST_TIER_PROFILE: [&str; 2] = ["--profile", "first-tier"];
+pub(super) const SEED_VARIABLES: [&str; 2] = ["PROPTEST_RNG_SEED", "POMONA_TEST_SEED"];
 const SHOWN_FAILURES: usize = 3;
 
 /// The built programs and tests of one profile.
 pub(super) struct Built {
     /// Folder of the programs.
     pub(super) programs: PathBuf,
+    /// Replaces the fixed seed of the tests that draw their inputs.
+    pub(super) seed: Option<u32>,
     nextest: PathBuf,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct ListedTest {
+    pub(super) binary_id: String,
+    pub(super) program: PathBuf,
+    pub(super) name: String,
+}
+
+/// The filterset of exactly these tests.
+pub(super) fn filterset_of(tests: &[ListedTest]) -> String {
+    let filters =
+        tests.iter().map(|test| format!(" or (binary_id(={}) and test(={}))", test.binary_id, test.name));
+    std::iter::once("none()".to_owned()).chain(filters).collect()
 }
 
 impl Built {
     pub(super) fn build(profile: &str) -> anyhow::Result<Self> {
-        let built = Self { programs: crate::target().join(profile), nextest: install()? };
+        let built = Self { programs: crate::target().join(profile), seed: None, nextest: install()? };
         commands::run("build", cargo_all("build", profile).args(TARGETS))?;
         preload::build(&built.programs)?;
+        engine_script::write(&built.programs)?;
 
         // With these two lists a run needs no cargo, whose lock the lints hold meanwhile.
         let mut list = built.nextest("list");
@@ -55,23 +74,31 @@ impl Built {
             .args(["--run-ignored", "all", "--no-tests", "fail", "--filterset", filterset])
             .env("POMONA_TEST_PROGRAMS", &self.programs)
             .env("POMONA_TEST_CORE_SECONDS", core_seconds_folder());
-        preload::configure(&mut command, &self.programs);
+        command.envs(self.seed.iter().flat_map(|seed| SEED_VARIABLES.map(|name| (name, seed.to_string()))));
+        preload::configure(&mut command);
+        engine_script::configure(&mut command, &self.programs);
         command
     }
 
-    /// Returns the filterset of the ignored tests among those of this one. A filterset cannot ask for that attribute.
-    pub(super) fn ignored_tests(&self, filterset: &str) -> anyhow::Result<String> {
+    /// Lists the ignored tests among those of a filterset. A filterset cannot ask for that attribute.
+    pub(super) fn ignored_tests(&self, filterset: &str) -> anyhow::Result<Vec<ListedTest>> {
         let mut list = self.without_cargo("list");
         list.args(["--run-ignored", "only", "--message-format", "json", "--filterset", filterset]);
         let listed: Value = serde_json::from_str(&output("nextest list", &mut list)?)?;
 
-        let mut filters = vec!["none()".to_owned()];
-        for (binary, suite) in listed["rust-suites"].as_object().into_iter().flatten() {
+        let mut ignored = Vec::new();
+        for (binary_id, suite) in listed["rust-suites"].as_object().into_iter().flatten() {
+            let program =
+                suite["binary-path"].as_str().context("nextest lists tests without their program")?;
             let tests = suite["testcases"].as_object().into_iter().flatten();
             let matching = tests.filter(|(_, test)| test["filter-match"]["status"] == "matches");
-            filters.extend(matching.map(|(name, _)| format!("(binary_id(={binary}) and test(={name}))")));
+            ignored.extend(matching.map(|(name, _)| ListedTest {
+                binary_id: binary_id.clone(),
+                program: program.into(),
+                name: name.clone(),
+            }));
         }
-        Ok(filters.join(" or "))
+        Ok(ignored)
     }
 
     fn without_cargo(&self, subcommand: &str) -> Command {

@@ -1,9 +1,5 @@
 //! The tests that a run may leave out, as nextest filtersets. They count as skipped. An ignored test that is not named
-//! here always runs.
-
-use std::fs;
-use std::path::Path;
-use std::process::Command;
+//! here runs, unless it lacks its [privileges](super::privileges).
 
 use crate::commands::exists;
 
@@ -84,23 +80,8 @@ pub(super) const ALERTS: Group =
 pub(super) const JOURNEYS: Group = Group { name: "the guide's commands", filterset: "binary(=journeys)" };
 pub(super) const ZSH: Group =
     Group { name: "commands pasted into zsh", filterset: "binary(=tidy) and test(/^zsh::/)" };
-pub(super) const MAC_DISK: Group = Group {
-    name: "tests on a disk that ignores letter case",
-    filterset: "test(/case_insensitive_disk/) or (binary(=journeys) and test(=guide_on_macs))",
-};
 pub(super) const SSH: Group =
     Group { name: "`node add` against sshd", filterset: "binary(=e2e) and test(/^node_add::/)" };
-const NAMESPACES: Group = Group {
-    name: "tests in network namespaces or on a tmpfs",
-    filterset: "(binary(=cluster) and test(/^(lan_discovery|nodes_apart|paths|mdns_flood|rough_links)$/)) \
-                or (binary(=e2e) and test(/^disk_full::|without_a_default_route|that_other_machines_reach/)) \
-                or (binary(=e2e) and test(/public_endpoint_requires_a_key|^remedies::(network|services)::/)) \
-                or (binary(=e2e) and test(/^remedies::local_network::|^node_add::denied::/))",
-};
-const CGROUPS: Group = Group {
-    name: "scenarios under a memory limit",
-    filterset: "binary(=cluster) and test(/^(memory|served_memory)$/)",
-};
 const REAL_SIZE: Group =
     Group { name: "models at real size", filterset: "test(=test::scenarios::models_run_at_real_size)" };
 const SYSTEMD: Group = Group {
@@ -111,14 +92,7 @@ const SYSTEMD: Group = Group {
 /// The groups that this machine cannot run, with the reason.
 pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
     let has_systemd = exists("systemd-analyze");
-    let has_fuse = fs::File::options().read(true).write(true).open("/dev/fuse").is_ok();
-    let has_namespaces = can_make_namespaces();
-    let without_namespaces = "they need root on Linux, and iproute2";
     [
-        (NAMESPACES, has_namespaces, without_namespaces),
-        (JOURNEYS, has_namespaces, without_namespaces),
-        (MAC_DISK, cfg!(target_os = "macos") || (has_namespaces && has_fuse), "they need root and /dev/fuse"),
-        (CGROUPS, can_limit_memory(), "memory cgroups need root on Linux"),
         (REAL_SIZE, cfg!(target_os = "linux"), super::real_size::NEEDS_LINUX),
         (SYSTEMD, has_systemd, "systemd-analyze is not installed"),
     ]
@@ -131,22 +105,4 @@ pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
 pub(super) fn all_but(groups: &[Group]) -> String {
     let exclusions = groups.iter().map(|group| format!(" and not ({})", group.filterset));
     std::iter::once("all()".to_owned()).chain(exclusions).collect()
-}
-
-fn can_make_namespaces() -> bool {
-    let probe = Command::new("unshare")
-        .args(["--net", "--mount", "ip", "link", "add", "br0", "type", "bridge"])
-        .output();
-    probe.is_ok_and(|probe| probe.status.success())
-}
-
-fn can_limit_memory() -> bool {
-    let has_limit = |(root, limit): (&str, &str)| {
-        let group = Path::new(root).join(format!("pomona-probe-{}", std::process::id()));
-        let has_limit = fs::create_dir(&group).is_ok() && group.join(limit).exists();
-        let _ = fs::remove_dir(group);
-        has_limit
-    };
-    let versions = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
-    versions.into_iter().any(has_limit)
 }

@@ -1,7 +1,7 @@
 //! Divides the usual tests into two tiers. The first needs only what the build needs, and the second is all the rest.
 
 use super::ON_METALS_PATHS;
-use super::nextest::Built;
+use super::nextest::{Built, filterset_of};
 use super::selection::{REAL_PROCESSES, SCENARIOS};
 
 /// The tests of `tests/e2e` in the first tier. They cover the main job on tiny models, and so download none.
@@ -53,7 +53,7 @@ impl Tiers {
 fn first_tier(built: &Built) -> anyhow::Result<String> {
     let processes = format!("{REAL_PROCESSES} or {SCENARIOS}");
     // A crate's test is ignored if it needs a tool, a download or minutes.
-    let ignored = built.ignored_tests(&format!("not ({processes})"))?;
+    let ignored = filterset_of(&built.ignored_tests(&format!("not ({processes})"))?);
     let main_job = MAIN_JOB.map(|name| format!("test(={name})")).join(" or ");
 
     Ok(format!(

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::journeys;
+use super::privileges::Privilege;
 use super::selection::{self, Group};
 use crate::commands::{output, rustup_add};
 use crate::report::Report;
@@ -16,6 +17,7 @@ pub(super) struct TestTools {
     pub(super) variables: Vec<(&'static str, PathBuf)>,
     /// The groups that cannot run here.
     pub(super) skipped: Vec<Group>,
+    pub(super) lacking: Vec<Privilege>,
 }
 
 impl TestTools {
@@ -43,11 +45,14 @@ impl TestTools {
             None => skipped.push(selection::ADDRESS_SPACES),
         }
 
-        skipped.extend(install_system_tools(report)?);
         if report.require(selection::DRAFT_COVERAGE.name, install_rust_books())?.is_none() {
             skipped.push(selection::DRAFT_COVERAGE);
         }
-        Ok(Self { variables, skipped })
+
+        report.require("networks of tests", journeys::install_iproute2_as_root())?;
+        let mut tools = Self { variables, skipped, lacking: Privilege::lacking()? };
+        tools.install_system_tools(report)?;
+        Ok(tools)
     }
 
     /// Adds other programs' servers. Only one test needs Qwen, so the others run where it does not download.
@@ -59,26 +64,39 @@ impl TestTools {
         }
         Ok(())
     }
-}
 
-/// Installs the system's packages that groups of tests need. Returns the groups that cannot run here.
-fn install_system_tools(report: &mut Report) -> anyhow::Result<Vec<Group>> {
-    let mut skipped = Vec::new();
-    for (group, why) in selection::unavailable() {
-        report.skip(group.name, why);
-        skipped.push(group);
-    }
-    for (group, install) in [
-        (selection::JOURNEYS, journeys::install_tools as fn() -> _),
-        (selection::SSH, journeys::install_sshd),
-        (selection::ZSH, journeys::install_zsh),
-        (selection::MAC_DISK, journeys::install_mac_tools),
-    ] {
-        if !skipped.contains(&group) && report.require(group.name, install())?.is_none() {
-            skipped.push(group);
+    /// Installs the system's packages for the tests that can run here.
+    fn install_system_tools(&mut self, report: &mut Report) -> anyhow::Result<()> {
+        for (group, why) in selection::unavailable() {
+            report.skip(group.name, why);
+            self.skipped.push(group);
         }
+
+        let mut needed = vec![
+            (selection::SSH, journeys::install_sshd as fn() -> _),
+            (selection::ZSH, journeys::install_zsh),
+        ];
+        if self.lacking.contains(&Privilege::Namespaces) {
+            report.skip(
+                "full disks in the sequences of commands",
+                "they need root on Linux; the other steps run",
+            );
+        } else {
+            needed.push((selection::JOURNEYS, journeys::install_tools));
+        }
+        for (group, install) in needed {
+            if report.require(group.name, install())?.is_none() {
+                self.skipped.push(group);
+            }
+        }
+
+        if !self.lacking.contains(&Privilege::Fuse)
+            && report.require("a disk that ignores letter case", journeys::install_mac_tools())?.is_none()
+        {
+            self.lacking.push(Privilege::Fuse);
+        }
+        Ok(())
     }
-    Ok(skipped)
 }
 
 /// Rust's books are real English and Chinese prose. A minimal toolchain lacks them.

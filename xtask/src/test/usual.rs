@@ -1,13 +1,15 @@
 //! The usual tests, in their two tiers: `cargo xtask test` and `cargo xtask test slow`.
 
+use std::hash::{BuildHasher, RandomState};
+
 use anyhow::anyhow;
 
 use super::affected::{ENGINE, TestSelection};
-use super::environment;
-use super::nextest::{Built, FIRST_TIER_PROFILE};
+use super::nextest::{Built, FIRST_TIER_PROFILE, SEED_VARIABLES};
 use super::selection::{self, Group};
 use super::tiers::{LEFT_OUT, Tiers};
 use super::tools::TestTools;
+use super::{environment, privileges};
 use crate::commands::CI;
 use crate::report::{Report, in_ci};
 use crate::{dist, idle, up};
@@ -49,7 +51,8 @@ impl UsualTests<'_> {
                 let mut of_tools = Report::default();
                 (TestTools::install(&mut of_tools), of_tools)
             });
-            let built = report.step("build, and downloads beside it", || Built::build(CI))?;
+            let mut built = report.step("build, and downloads beside it", || Built::build(CI))?;
+            built.seed = self.is_full.then(|| announce_new_seed(report));
 
             // Only after the build, which would wait for clippy's lock.
             with_verify_in_ci(report, |report| {
@@ -97,22 +100,35 @@ impl UsualTests<'_> {
 
     fn run_tests(&self, built: &Built, tools: TestTools, report: &mut Report) -> anyhow::Result<()> {
         let (selected, tiers) = (self.selected.filterset(), self.tiers.filterset(built)?);
-        let mut command =
-            built.tests(&format!("({selected}) and ({tiers}) and {}", selection::all_but(&tools.skipped)));
+        let wanted = format!("({selected}) and ({tiers}) and {}", selection::all_but(&tools.skipped));
+        let left_out = privileges::leave_out(built, &wanted, &tools.lacking, report)?;
+
+        let mut command = built.tests(&format!("{wanted} and not ({left_out})"));
         environment::remove_proxies(&mut command);
         // OpenBLAS's threads spin while they wait for each other, which wastes cores that tests share.
         command.envs(tools.variables).env("OPENBLAS_NUM_THREADS", "1");
         if self.tiers == Tiers::First {
             command.args(FIRST_TIER_PROFILE);
         }
-        super::nextest::run("tests", &mut command, report)?;
+        let tested = super::nextest::run("tests", &mut command, report);
 
         // A run of nextest has each test once, so the second back end needs a run of its own.
         if self.tiers.has_first() && self.selected.has_package(ENGINE) {
-            super::metals_paths(built, self.is_full, report)?;
+            return tested.and(super::metals_paths(built, self.is_full, report));
         }
-        Ok(())
+        tested
     }
+}
+
+/// Draws a seed, so that property tests meet other inputs than in CI.
+fn announce_new_seed(report: &mut Report) -> u32 {
+    let seed = RandomState::new().hash_one(()) as u32;
+
+    let variables = SEED_VARIABLES.map(|name| format!("{name}={seed}")).join(" ");
+    let line = format!("The seed is {seed}. To repeat its tests: {variables} cargo xtask test all");
+    println!("\n{line}");
+    report.end_with(&line);
+    seed
 }
 
 /// In CI, `verify` gets the processor time that the downloads and tests leave while they wait.

@@ -42,7 +42,6 @@ fn assert_exact(emulator: &Emulator, dtype: Dtype, packing: Packing, [rows, outp
     }
 }
 
-/// In f16, which a hosted Mac can run too.
 pub(crate) fn emulated_case(emulator: &Emulator) {
     assert_exact(emulator, Dtype::Float16, USUAL, [13, 41, 320]);
 }
