@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::arguments::Connect;
 use crate::client::admin;
-use crate::cluster::forget_removals::{ForgetOutcome, OVERRULED, forget_removals};
+use crate::cluster::forget_removals::{ForgetOutcome, forget_removals};
 use crate::cluster::lan;
 use crate::terminal::tables;
 
@@ -54,7 +54,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
     if given != before {
         file.write(&given)?;
     }
-    let is_overruled = options.forget_removals && forget_removals(config)? == ForgetOutcome::Overruled;
+    let forgetting = options.forget_removals.then(|| forget_removals(config)).transpose()?;
     let own = prober.has_coordinator.then(|| config.own_coordinator());
     let seen = match config.mdns {
         true => lan::found_on_lan(prober.cluster)?,
@@ -75,19 +75,17 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
     let dial_back = pomona_node::dial_back_address(config)?;
     let is_connected = dial_back.is_some() && admin::get(config, &pomona_admin::PING).is_ok();
     if json {
+        let overruled = forgetting.as_ref().map_or(&[][..], ForgetOutcome::overruled);
         let dial_back = dial_back.map(|address| json!({ "address": address, "connected": is_connected }));
-        tables::print_json(&json!({ "addresses": rows, "dial_back": dial_back, "overruled": is_overruled }));
+        tables::print_json(&json!({ "addresses": rows, "dial_back": dial_back, "overruled": overruled }));
         return Ok(());
     }
     tables::table(&["address", "source", "answers"], rows.iter().map(cells).collect());
-    if !options.addresses.is_empty()
-        || !options.forget.is_empty()
-        || (options.forget_removals && !is_overruled)
-    {
+    if !options.addresses.is_empty() || !options.forget.is_empty() {
         tables::say("Saved. A running node follows within seconds.");
     }
-    if is_overruled {
-        tables::say(OVERRULED);
+    if let Some(outcome) = forgetting {
+        tables::say(&outcome.message());
     }
     if let Some(address) = dial_back {
         let state = match is_connected {

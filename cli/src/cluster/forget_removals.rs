@@ -8,19 +8,55 @@ use pomona_node::saved_removals;
 
 use crate::host::part::Part;
 use crate::host::settings::Settings;
+use crate::terminal::format::some_of;
 
 /// A node writes its new list within a second. Nodes before 0.8.0 may write none.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) const OVERRULED: &str = "No removal was forgotten: a coordinator that this node is connected to still lists them all. \
-    If that coordinator is wrong, stop it. A few seconds after it has stopped, run `pomona node connect --forget-removals` again.";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ForgetOutcome {
-    Saved,
-    /// The running node has learned every removal again.
-    Overruled,
+    Forgotten,
+    /// The running node has learned again that these coordinators were removed.
+    Overruled(Vec<u64>),
+    /// The running node has not responded.
+    Unconfirmed,
+}
+
+impl ForgetOutcome {
+    fn of(before: &RemovedCoordinators, after: &RemovedCoordinators) -> Self {
+        let returned: Vec<u64> =
+            before.numbers.iter().copied().filter(|number| after.contains(*number)).collect();
+
+        if returned.is_empty() { Self::Forgotten } else { Self::Overruled(returned) }
+    }
+
+    pub(super) fn overruled(&self) -> &[u64] {
+        match self {
+            Self::Overruled(numbers) => numbers,
+            Self::Forgotten | Self::Unconfirmed => &[],
+        }
+    }
+
+    pub(super) fn message(&self) -> String {
+        match self {
+            Self::Forgotten => "The node has forgotten the removals.".to_owned(),
+            Self::Overruled(numbers) => {
+                let names: Vec<String> =
+                    numbers.iter().map(|number| format!("coordinator {number}")).collect();
+                format!(
+                    "The node still refuses {}: a coordinator that it is connected to has overruled this command. If that \
+                     coordinator is wrong, stop it, wait a few seconds, and run `pomona node connect --forget-removals` again.",
+                    some_of(&names)
+                )
+            }
+            Self::Unconfirmed => {
+                "The running node has not confirmed that it has forgotten the removals. A coordinator that \
+                                  it is connected to may overrule this command."
+                    .to_owned()
+            }
+        }
+    }
 }
 
 pub(super) fn forget_removals(config: &Config) -> anyhow::Result<ForgetOutcome> {
@@ -30,41 +66,38 @@ pub(super) fn forget_removals(config: &Config) -> anyhow::Result<ForgetOutcome> 
 
     let is_running = Settings::of_running(&config.state, Part::Node).is_some();
     let Some(before) = before.filter(|_| is_running) else {
-        return Ok(ForgetOutcome::Saved);
+        return Ok(ForgetOutcome::Forgotten);
     };
 
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     while Instant::now() < deadline {
         if let Some(after) = saved_removals(&state) {
-            return Ok(outcome(&before, &after));
+            return Ok(ForgetOutcome::of(&before, &after));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(ForgetOutcome::Saved)
-}
-
-fn outcome(before: &RemovedCoordinators, after: &RemovedCoordinators) -> ForgetOutcome {
-    let had_any = !before.numbers.is_empty() || !before.ranges.is_empty();
-    let has_all = before.numbers.is_subset(&after.numbers) && before.ranges.is_subset(&after.ranges);
-
-    if had_any && has_all { ForgetOutcome::Overruled } else { ForgetOutcome::Saved }
+    Ok(ForgetOutcome::Unconfirmed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn removed(numbers: &[u64]) -> RemovedCoordinators {
-        RemovedCoordinators { numbers: numbers.iter().copied().collect(), ..RemovedCoordinators::default() }
+    fn outcome(before: &[u64], after: &[u64]) -> ForgetOutcome {
+        let removed = |numbers: &[u64]| RemovedCoordinators {
+            numbers: numbers.iter().copied().collect(),
+            ..RemovedCoordinators::default()
+        };
+        ForgetOutcome::of(&removed(before), &removed(after))
     }
 
     #[test]
-    fn the_operator_is_overruled_only_if_every_removal_returns() {
-        assert_eq!(outcome(&removed(&[1, 3]), &removed(&[1, 3])), ForgetOutcome::Overruled);
-        assert_eq!(outcome(&removed(&[1]), &removed(&[1, 4])), ForgetOutcome::Overruled);
+    fn the_operator_is_overruled_for_each_removal_that_returns() {
+        assert_eq!(outcome(&[1, 3], &[1, 3]), ForgetOutcome::Overruled(vec![1, 3]));
+        assert_eq!(outcome(&[1, 3], &[1, 4]), ForgetOutcome::Overruled(vec![1]));
 
-        assert_eq!(outcome(&removed(&[1]), &removed(&[])), ForgetOutcome::Saved);
-        assert_eq!(outcome(&removed(&[1, 3]), &removed(&[2, 3])), ForgetOutcome::Saved);
-        assert_eq!(outcome(&removed(&[]), &removed(&[])), ForgetOutcome::Saved);
+        assert_eq!(outcome(&[1], &[]), ForgetOutcome::Forgotten);
+        assert_eq!(outcome(&[1], &[2]), ForgetOutcome::Forgotten);
+        assert_eq!(outcome(&[], &[]), ForgetOutcome::Forgotten);
     }
 }

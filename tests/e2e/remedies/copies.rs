@@ -165,7 +165,7 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     eventually("it moves", SOON, || laptop.pomona(&["coordinator", "move"]).0);
     await_refusal_by(&node, 1);
     let overruled =
-        View::Output(&["node", "connect", "--forget-removals"]).shows(&node, "No removal was forgotten");
+        View::Output(&["node", "connect", "--forget-removals"]).shows(&node, "still refuses coordinator 1:");
     assert!(refuses(&node, 1));
     laptop.stop();
     studio.kill();
@@ -178,7 +178,7 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     let remedy = overruled.command();
     eventually("the node names the remedy", SOON, || node.pomona(&["key", "list"]).2.contains(&remedy));
     let said = run(&mut node, &remedy);
-    assert!(said.contains("Saved.") && !said.contains("No removal"), "{said}");
+    assert!(!said.contains("still refuses"), "{said}");
     eventually("the key is revoked", SOON, || node.pomona(&["key", "revoke", "leaver"]).0);
     let kept = create_key(&spare, "team", &[]);
 
