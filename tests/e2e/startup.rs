@@ -104,21 +104,33 @@ fn a_joined_node_calls_nothing_unknown_before_its_first_session() {
 
 #[test]
 fn a_slow_store_does_not_hold_the_start_up() {
-    let mut machine = Machine::empty();
-    machine.pull_model();
+    let mut machine = rack();
+    machine.stop();
     // Reading a pipe blocks the store's first scan, as a large model's hashing does.
     let slow = machine.path("node/models/slow");
     let record = slow.join("pomona.json");
     fs::create_dir(&slow).unwrap();
     assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
 
-    machine.start_node("echo");
-    let (status, answer) = post_to(machine.node, CHAT, &chat(MODEL));
-    assert!(status == 503 && answer.to_string().contains("still reading"), "{status}: {answer}");
+    machine.start_up("echo");
+    for model in [MODEL, ALIAS, "no-such"] {
+        let (status, answer) = post_to(machine.node, CHAT, &chat(model));
+        assert!(status == 503 && answer.to_string().contains("still reading"), "{status}: {answer}");
+    }
 
     let writer = fs::File::options().write(true).open(&record).unwrap();
     fs::remove_dir_all(slow).unwrap();
     drop(writer);
     eventually("the model answers", SOON, || status_of(&machine, MODEL) == 200);
-    assert_eq!(status_of(&machine, "no-such"), 404, "a node without a cluster waits for no coordinator");
+    assert_eq!(status_of(&machine, "no-such"), 404);
+}
+
+#[test]
+fn a_node_without_a_cluster_waits_for_no_session() {
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    machine.start_node("echo");
+
+    eventually("the model answers", SOON, || status_of(&machine, MODEL) == 200);
+    assert_eq!(status_of(&machine, "no-such"), 404);
 }

@@ -61,7 +61,7 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn is_not_loaded(&self) -> bool {
-        self.code.as_deref() == Some("model_not_loaded")
+        matches!(self.code.as_deref(), Some("model_not_loaded" | "node_not_ready"))
     }
 
     pub(crate) fn is_unknown_model(&self) -> bool {
