@@ -17,7 +17,7 @@ for findings in "$@"; do
     if ! failed=$(jq -er 'with_entries(select(.value.outcome != "success")) | keys | join(", ")' "$findings/steps.json"); then
         echo "- **Metal on $runner has no result**: its job ended early."
     elif [[ -n $failed ]]; then
-        echo "- **Metal failed on $runner.** Steps that did not pass: $failed."
+        echo "- **The job with Metal failed on $runner.** Steps that did not pass: $failed."
     else
         echo "- Metal passed on $runner, with a paravirtual GPU."
     fi

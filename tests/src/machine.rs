@@ -289,11 +289,14 @@ impl Machine {
         // `up` publishes its node last. Other commands run one part, which for `join` depends on the token.
         let is_up = command.get_args().any(|word| word == "up");
         let parts: &[&str] = if is_up { &["node"] } else { &["node", "coordinator"] };
+        // A test may have given the machine another state folder.
+        let state = command.get_envs().find(|(name, _)| *name == "POMONA_STATE").and_then(|(_, state)| state);
+        let state = PathBuf::from(state.expect("a state folder"));
         self.spawn(command, engine);
 
         // The oldest releases publish no process id.
         if self.programs == programs() {
-            processes::await_start(self.running.as_mut().expect("something runs"), self.state.path(), parts);
+            processes::await_start(self.running.as_mut().expect("something runs"), &state, parts);
         }
     }
 

@@ -40,7 +40,7 @@ use crate::host::settings::{Settings, running_config};
 use crate::host::start::Setup;
 use crate::terminal::format::counted;
 use crate::terminal::tables;
-use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, SleepPrevention, Unreached};
+use facts::{COORDINATOR_PORT, Certificate, Facts, NODE_PORT, Port, SleepPrevention, Unreached};
 use findings::{Level, findings};
 pub(crate) use summary::FIRST_START;
 
@@ -109,17 +109,10 @@ fn independent_facts(config: &Config) -> Facts {
     let dial_back = joined.and_then(|joined| joined.dial_back);
     let probes = joined.filter(|_| dial_back.is_none());
     let cluster = cluster_of(config, joined).filter(|_| config.mdns && dial_back.is_none());
-    let ports = [
-        (NODE_PORT, config.node_http, Part::Node),
-        (COORDINATOR_PORT, config.coordinator_http, Part::Coordinator),
-    ];
     // Against a frozen coordinator each probe waits for its timeout, so they run at the same time.
     let ((status, own), ports, (coordinators, reaches_all), sightings) = thread::scope(|scope| {
         let status = scope.spawn(|| statuses(config));
-        let ports = ports.map(|(what, address, part)| {
-            let is_running = Settings::of_running(&config.state, part).is_some();
-            scope.spawn(move || (what, address, port_probe::identify(address, is_running, PROBE_TIMEOUT)))
-        });
+        let ports = [Part::Node, Part::Coordinator].map(|part| scope.spawn(move || http_port(config, part)));
         let sightings = scope.spawn(move || cluster.and_then(sightings));
         let coordinators = probes.map(reach).unwrap_or_default();
         (result(status), ports.map(result), coordinators, result(sightings))
@@ -287,6 +280,16 @@ fn selftest(config: &Config) -> Option<Outcome> {
     let program = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx)?;
     let record = Record::read(&Machine::of(config).node_folder())?;
     record.is_current(&program).then_some(record.outcome)
+}
+
+fn http_port(config: &Config, part: Part) -> (&'static str, SocketAddr, Port) {
+    let (what, address) = match part {
+        Part::Node => (NODE_PORT, config.node_http),
+        Part::Coordinator => (COORDINATOR_PORT, config.coordinator_http),
+    };
+    let is_running = Settings::of_running(&config.state, part).is_some();
+
+    (what, address, port_probe::identify(address, is_running, PROBE_TIMEOUT))
 }
 
 /// The cluster that this machine joined, or founded.

@@ -19,16 +19,15 @@ const NICENESS_VARIABLE: &str = "POMONA_TEST_NICENESS";
 
 /// Writes the script into the folder of the programs.
 pub(super) fn write(programs: &Path) -> anyhow::Result<()> {
-    let mut lines = vec!["#!/bin/sh".to_owned()];
-    if cfg!(target_os = "linux") {
-        lines.push(format!(
-            r#"export LD_PRELOAD="{CHEAP_MLX} $LD_PRELOAD" LD_LIBRARY_PATH="${{0%/*}}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}""#
-        ));
-    }
-    lines.push(format!(r#"exec nice -n {NICENESS} "${{0%/*}}/pomona-engine" "$@""#));
+    // The library keeps itself from a program's children, so `nice` must not load it.
+    let preloading = format!(
+        r#"env LD_PRELOAD="{CHEAP_MLX} $LD_PRELOAD" LD_LIBRARY_PATH="${{0%/*}}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}""#
+    );
+    let preloading = if cfg!(target_os = "linux") { preloading.as_str() } else { "" };
+    let line = format!(r#"exec nice -n {NICENESS} {preloading} "${{0%/*}}/pomona-engine" "$@""#);
 
     let script = programs.join(SCRIPT);
-    write_if_changed(&script, &(lines.join("\n") + "\n"))?;
+    write_if_changed(&script, &format!("#!/bin/sh\n{line}\n"))?;
     Ok(fs::set_permissions(script, fs::Permissions::from_mode(0o755))?)
 }
 
