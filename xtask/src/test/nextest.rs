@@ -29,7 +29,7 @@ pub(super) struct Built {
     nextest: PathBuf,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct ListedTest {
     pub(super) binary_id: String,
     pub(super) program: PathBuf,

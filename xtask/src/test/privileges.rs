@@ -1,11 +1,10 @@
 //! Leaves out the tests that need root where this user lacks it. A test declares its need in its reason for `#[ignore]`.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use super::nextest::{Built, ListedTest, filterset_of};
 use super::selection::REAL_PROCESSES;
@@ -71,31 +70,24 @@ pub(super) fn leave_out(
         return Ok(filterset_of(&left_out));
     }
 
-    let ignored = built.ignored_tests(&format!("({REAL_PROCESSES}) and ({filterset})"))?;
-    for tests in ignored.chunk_by(|a, b| a.program == b.program) {
-        let reasons = reasons_of(tests)?;
-        for test in tests {
-            let reason = reasons.get(&test.name).map_or("", String::as_str);
-            if let Some(privilege) = lacking.iter().find(|privilege| privilege.is_named_in(reason)) {
-                report.skip(&test.name, &format!("it needs {}", privilege.requirement()));
-                left_out.push(test.clone());
-            }
+    for test in built.ignored_tests(&format!("({REAL_PROCESSES}) and ({filterset})"))? {
+        let reason = reason_of(&test)?;
+        if let Some(privilege) = lacking.iter().find(|privilege| privilege.is_named_in(&reason)) {
+            report.skip(&test.name, &format!("it needs {}", privilege.requirement()));
+            left_out.push(test);
         }
     }
     Ok(filterset_of(&left_out))
 }
 
-/// Asks the program of some ignored tests to run them, at which it only prints their reasons. nextest lists none.
-fn reasons_of(tests: &[ListedTest]) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut program = Command::new(&tests[0].program);
-    program.args(["--color", "never", "--exact"]).args(tests.iter().map(|test| &test.name));
+/// Asks the program of an ignored test to run it, at which it only prints the reason. nextest lists none.
+fn reason_of(test: &ListedTest) -> anyhow::Result<String> {
+    let mut program = Command::new(&test.program);
+    let printed = output(&test.name, program.args(["--color", "never", "--exact", &test.name]))?;
 
-    Ok(parse_reasons(&output("the reasons of ignored tests", &mut program)?))
-}
-
-fn parse_reasons(printed: &str) -> BTreeMap<String, String> {
-    let lines = printed.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored, "));
-    lines.map(|(name, reason)| (name.to_owned(), reason.to_owned())).collect()
+    let opening = format!("test {} ... ignored, ", test.name);
+    let reason = printed.lines().find_map(|line| line.strip_prefix(&opening));
+    Ok(reason.with_context(|| format!("the test {} is ignored without a reason", test.name))?.to_owned())
 }
 
 fn can_make_namespaces() -> bool {
@@ -127,7 +119,7 @@ mod tests {
         let listed =
             ListedTest { binary_id: String::new(), program: std::env::current_exe()?, name: name.into() };
 
-        assert_eq!(reasons_of(&[listed])?, [(name.into(), "needs the built programs".into())].into());
+        assert_eq!(reason_of(&listed)?, "needs the built programs");
         Ok(())
     }
 
