@@ -25,6 +25,7 @@ fn status_of(machine: &Machine, model: &str) -> u16 {
 /// A Mac with a coordinator, the model and its alias.
 fn rack() -> Machine {
     let mut rack = Machine::empty();
+    rack.turn_off_copies_on_demand();
     rack.pull_model();
     rack.start_up("echo");
 
@@ -100,6 +101,15 @@ fn a_joined_node_calls_nothing_unknown_before_its_first_session() {
     laptop.start_node("echo");
     eventually("an unknown model gets 404 again", SOON, || status_of(&laptop, "no-such") == 404);
     assert_eq!([list_with(&key).0, list_with(&revoked).0], [200, 401]);
+
+    // A node that is killed in its first second has saved the catalogue, but not the keys.
+    laptop.stop();
+    fs::remove_file(laptop.path("node/keys")).unwrap();
+    laptop.start_node("echo");
+    eventually("the saved catalogue counts", SOON, || {
+        post_to(port, CHAT, &chat(ALIAS)).1["error"]["code"] == "cluster_unreachable"
+    });
+    assert_eq!(list_with(&key).0, 503);
 }
 
 #[test]

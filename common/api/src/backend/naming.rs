@@ -68,14 +68,15 @@ pub fn find_model<B: Backend>(backend: &B, name: &str) -> Result<(ModelRecord, O
     let why_missing = backend.why_models_may_be_missing();
     let unreachable = &backend.unreachable_models();
 
-    let failure = match resolve(&EndpointNames { backend, unreachable }, name) {
-        Some((record, class)) if named(record.name.as_str(), unreachable).is_none() => {
-            return Ok((record, class));
-        }
-        Some((record, _)) => backend.unreachable_failure(record.name.to_string()),
+    let known = EndpointNames { backend, unreachable };
+    let (record, class) = resolve(&known, name).ok_or_else(|| match why_missing {
+        Some(why) => Failure::node_not_ready(name, why),
         None => Failure::unknown_model(name),
-    };
-    Err(why_missing.map_or(failure, |why| Failure::node_not_ready(name, why)))
+    })?;
+    if named(record.name.as_str(), unreachable).is_some() {
+        return Err(backend.unreachable_failure(record.name.to_string()));
+    }
+    Ok((record, class))
 }
 
 fn resolve(known: &impl Names, name: &str) -> Option<(ModelRecord, Option<Class>)> {

@@ -71,7 +71,8 @@ impl Ingress {
 
     /// The cluster's last known models that are not in this store, while no coordinator offers them.
     pub(crate) fn unreachable_models(&self) -> Vec<ModelRecord> {
-        if self.has_elsewhere() || self.coordinators.is_revoked() {
+        // Before the first scan, the node's own models would seem to be elsewhere.
+        if self.has_elsewhere() || self.coordinators.is_revoked() || !self.store.is_scanned() {
             return Vec::new();
         }
         let stored = self.store.models().borrow().clone();
@@ -90,7 +91,7 @@ impl Ingress {
             return Some("its node is still reading the stored models; retry in a moment");
         }
         self.keys.awaits_first_session().then_some(
-            "no coordinator has sent the cluster's models; retry in a moment, or run `pomona doctor` on that machine",
+            "its node has not received the cluster's state from a coordinator; retry in a moment, or run `pomona doctor` on that machine",
         )
     }
 
