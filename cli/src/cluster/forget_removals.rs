@@ -52,7 +52,7 @@ impl ForgetOutcome {
             }
             Self::Unconfirmed => {
                 "The running node has not confirmed that it has forgotten the removals. A coordinator that \
-                                  it is connected to may overrule this command."
+                 it is connected to may overrule this command."
                     .to_owned()
             }
         }

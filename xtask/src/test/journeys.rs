@@ -1,6 +1,7 @@
 //! The programs that the machines of `tests/journeys`, the tests of `node add` and the stand-ins for a Mac run.
 
 use std::path::Path;
+use std::process::Command;
 
 use crate::apt;
 use crate::commands::{exists, is_root};
@@ -27,7 +28,9 @@ pub(super) fn install_mac_tools() -> anyhow::Result<()> {
 
 /// Without `ip` not even root can make a network. Other users could not use it.
 pub(super) fn install_iproute2_as_root() -> anyhow::Result<()> {
-    let is_missing = cfg!(target_os = "linux") && is_root()? && !exists("ip");
+    // `exists` would ask for `--version`, which `ip` refuses.
+    let is_missing =
+        cfg!(target_os = "linux") && is_root()? && Command::new("ip").arg("-V").output().is_err();
     if is_missing { apt::install(&["iproute2"]) } else { Ok(()) }
 }
 
