@@ -154,6 +154,8 @@ fn the_owners_commands_stay_on_the_laptop_and_a_job_says_that_it_needs_it() {
         }
     }
     eventually("the laptop has answered all", SOON, || requests(&laptop, "laptop").as_u64() >= Some(5));
+    // A machine without requests is listed once it has been a member for a second.
+    eventually("the report lists the mini", SOON, || !requests(&laptop, "mini-9").is_null());
     assert_eq!(requests(&laptop, "mini-9"), 0);
 
     let said = printed(&laptop, "pomona batch run rows.csv --prompt {number} --max-tokens 2");
