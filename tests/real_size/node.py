@@ -81,7 +81,7 @@ class Node:
         self.folder = folder
         self.state = folder / "state"
         self.device = Device(mac, folder)
-        self.port = ports[0]
+        self.port, self.node_port, self.quic_port, _ = ports
         self._process: subprocess.Popen[bytes] | None = None
         (self.state / "node/models").mkdir(parents=True)
         # The simulated device supplies the memory.
@@ -140,15 +140,36 @@ class Node:
         """Starts the engine with a tiny model: until one runs, a node on Linux plans with weights in f32."""
         tiny = models.tiny()
         self._store(tiny, "tiny")
-        with (self.folder / "node.log").open("wb") as log:
+        self.launch("up")
+        self.wait_until("the engine runs", lambda: self._answers("tiny", tiny))
+
+    def launch(self, subcommand: str) -> None:
+        with (self.folder / "node.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [self.product.programs / "pomona", "up"],
+                [self.product.programs / "pomona", subcommand],
                 env=self._environment | preloading(self.product.libraries.host),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
             )
-        self.wait_until("the engine runs", lambda: self._answers("tiny", tiny))
+
+    def kill(self) -> None:
+        """Ends the process and its engine without a farewell, as a power cut does."""
+        if self._process is None:
+            return
+        children = list(children_of(self._process.pid)) if self._process.poll() is None else []
+        self._process.kill()
+        for child in children:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
+        self._process.wait()
+        self._process = None
+
+    def sense(self, **readings: object) -> None:
+        path = self.folder / "readings.json"
+        partial = path.with_suffix(".partial")
+        partial.write_text(json.dumps(json.loads(path.read_text()) | readings))
+        partial.rename(path)
 
     def stop(self) -> None:
         if self._process is None:
@@ -176,11 +197,9 @@ class Node:
 
     @contextlib.contextmanager
     def on_battery(self) -> Iterator[None]:
-        path = self.folder / "readings.json"
-        before = path.read_text()
-        path.write_text(json.dumps(json.loads(before) | {"on_battery": True}))
+        self.sense(on_battery=True)
         yield
-        path.write_text(before)
+        self.sense(on_battery=False)
 
     def batch_slots(self) -> int:
         """Returns what the engine has reported last."""
@@ -212,8 +231,8 @@ class Node:
         self.wait_until("the idle time has passed", lambda: not self.device.idle_file.exists())
 
     @contextlib.contextmanager
-    def open(self, path: str, body: Json | None = None) -> Iterator[http.client.HTTPResponse]:
-        connection = http.client.HTTPConnection(LOOPBACK, self.port, timeout=PATIENCE_S)
+    def open(self, path: str, body: Json | None = None, port: int | None = None) -> Iterator[http.client.HTTPResponse]:
+        connection = http.client.HTTPConnection(LOOPBACK, port or self.port, timeout=PATIENCE_S)
         with contextlib.closing(connection):
             if body is None:
                 connection.request("GET", path)

@@ -37,7 +37,8 @@ class Libraries:
     host: Path
 
     @staticmethod
-    def build(mlx_headers: Path, folder: Path) -> "Libraries":
+    def build(mlx_headers: Path, folder: Path, clock: str = "clock") -> "Libraries":
+        """With the `clock` named `paced_clock`, modelled time passes on the wall's clock too."""
         folder.mkdir(parents=True, exist_ok=True)
         inputs = [*sorted(SOURCES.iterdir()), mlx_headers / "mlx/version.h"]
         digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()[:12]
@@ -52,7 +53,7 @@ class Libraries:
                 partial.rename(path)
             return path
 
-        return Libraries(library("device", "null_metal.cpp", "clock.cpp"), library("host", "host.cpp"))
+        return Libraries(library(f"device-{clock}", "null_metal.cpp", f"{clock}.cpp"), library("host", "host.cpp"))
 
 
 @dataclass(frozen=True)

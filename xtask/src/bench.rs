@@ -3,6 +3,7 @@
 
 pub(crate) mod agent;
 mod before;
+mod cluster;
 mod embeddings;
 mod engine;
 mod families;
@@ -13,6 +14,7 @@ mod idle;
 mod images;
 mod kv_bits;
 mod machines;
+mod percentiles;
 mod prompts;
 mod rack;
 mod results;
@@ -42,6 +44,10 @@ use crate::{figures, mlx, up};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
+    /// Jobs and bursts on up to eight simulated Macs, rented and unequal ones too, against HAProxy with least connections.
+    Cluster,
+    /// A stream's pause when its Mac dies, a write's wait when the leader dies, and the time until work leaves a hot laptop.
+    Recovery,
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
     /// Prefix-cache hits and memory over the long conversations of a coding agent, against mlx_lm.server.
@@ -73,7 +79,7 @@ pub(crate) enum Kind {
     /// Rewrite docs/reference/benchmarks.md and README's figures from the results in docs/reference/benchmarks, such as those of another machine.
     Page,
     /// Latency that coordinator and QUIC add, with the echo engine, and requests per second that one
-    /// coordinator core handles.
+    /// coordinator core handles, against LiteLLM's proxy.
     Gateway,
     /// `gateway` and a prompt of 100,000 tokens, against the build in POMONA_BENCH_BEFORE. Writes no file.
     Before,
@@ -121,6 +127,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Gpu => return gpu::gpu(gpu, rounds),
         Kind::Before => return before::compare(&programs, rounds),
         Kind::Page => return figures::write_page(),
+        Kind::Cluster => ("cluster", cluster::throughput(&programs)),
+        Kind::Recovery => ("recovery", cluster::recovery(&programs)),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
         Kind::Agent => ("agent", agent::agent(rounds)),
         Kind::Families => ("families", families::families(&programs, rounds)),
@@ -133,7 +141,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Embeddings => ("embeddings", embeddings::embeddings(&programs, rounds)),
         Kind::Stages => ("stages", stages::stages(&programs, rounds)),
         Kind::Images => ("images", images::images(&programs, rounds)),
-        Kind::Gateway => ("gateway", gateway::gateway(&programs)),
+        Kind::Gateway => ("gateway", gateway::beside_litellm(&programs)),
         Kind::Viewer => ("viewer", viewer::viewer(&programs).map(|figures| (figures, Value::Null))),
         Kind::Idle => ("idle", idle::idle(&programs).map(|figures| (figures, Value::Null))),
         Kind::Telemetry => ("telemetry", of_crate("pomona-decide", "telemetry")),
@@ -145,6 +153,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
     let notes: &[&str] = match kind {
+        Kind::Cluster | Kind::Recovery => &cluster::NOTES,
         Kind::Agent => &agent::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
@@ -157,7 +166,9 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
 /// Builds the programs that a benchmark starts.
 fn build_for(kind: Kind) -> anyhow::Result<()> {
     match kind {
-        Kind::Engine
+        Kind::Cluster
+        | Kind::Recovery
+        | Kind::Engine
         | Kind::Agent
         | Kind::Families
         | Kind::Prompts

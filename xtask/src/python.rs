@@ -69,7 +69,6 @@ fn pip(requirements: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
 }
 
 /// A current Python, for scripts that need only its standard library.
-#[cfg(test)]
 pub(crate) fn without_packages() -> anyhow::Result<Command> {
     Ok(Command::new(interpreter::supported()?))
 }

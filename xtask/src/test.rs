@@ -10,7 +10,7 @@ mod junit;
 mod nextest;
 mod preload;
 mod privileges;
-mod real_size;
+pub(crate) mod real_size;
 #[cfg(test)]
 mod scenarios;
 mod selection;

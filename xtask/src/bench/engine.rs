@@ -82,8 +82,7 @@ fn figures(raw: &[Value]) -> Value {
             "unloaded_p50_s": aggregate.derived(unloaded),
             "loaded_requests": count,
             "loaded_p50_s": aggregate.derived(quantile(&loaded, 0.5)),
-            "loaded_p95_s": aggregate.derived(quantile(&loaded, 0.95)),
-            "p95_over_unloaded": aggregate.derived(quantile(&loaded, 0.95) / unloaded),
+            "p50_over_unloaded": aggregate.derived(quantile(&loaded, 0.5) / unloaded),
             "aggregate_tok_s": aggregate.cell(),
             "aggregate_ratio": ratio(&aggregate, &of("mlx_lm", "/mixed/aggregate_tok_s")),
         });

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use pomona_rig::resources::{cpu_s, pin, pinned};
+use pomona_rig::servers::Server;
 use pomona_rig::{Ports, Process};
 use serde_json::{Value, json};
 
 use super::machines::{join_rack, plain_pomona};
 use super::{quantile, resident_mb, work_folder};
 use crate::commands::output;
-use crate::model;
+use crate::{model, python};
 
 /// Requests on each side, one after the other.
 const PAIRS: usize = 4000;
@@ -26,6 +27,15 @@ const CONNECTIONS: usize = 32;
 const SECONDS: u64 = 10;
 
 pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
+    measure(programs, None)
+}
+
+/// The same, and the same for LiteLLM's proxy in the coordinator's place.
+pub(super) fn beside_litellm(programs: &Path) -> anyhow::Result<(Value, Value)> {
+    measure(programs, Some(&python::install("litellm")?))
+}
+
+fn measure(programs: &Path, litellm: Option<&Path>) -> anyhow::Result<(Value, Value)> {
     let work = work_folder("gateway")?;
     let name = model::ensure(&work.join("node"), &programs.join("pomona"))?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -35,8 +45,10 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     };
 
     let (ports, coordinator, serving) = start(programs, &work, &all)?;
-    let pairs = pairs(ports, name)?;
-    let added: Vec<f64> = pairs.iter().map(|(direct, through)| through - direct).collect();
+    let proxy = litellm.map(|packages| start_litellm(packages, &work, ports.node, name)).transpose()?;
+    let proxy_pairs = proxy.as_ref().map(|proxy| pairs(ports.node, proxy.port, name)).transpose()?;
+    let pairs = pairs(ports.node, ports.coordinator, name)?;
+    let added = added_ms(&pairs);
     let direct: Vec<f64> = pairs.iter().map(|pair| pair.0).collect();
     for pid in children(serving.id())?.into_iter().chain([serving.id(), std::process::id()]) {
         pin(pid, &others)?;
@@ -45,10 +57,14 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     let before = cpu_s(coordinator.id())?;
     let through = flood(ports.coordinator, name)?;
     let used = cpu_s(coordinator.id())? - before;
+    let of_proxy =
+        proxy.zip(proxy_pairs).map(|(proxy, pairs)| litellm_figures(&proxy, &pairs, name)).transpose()?;
     pin(std::process::id(), &all)?;
+
     let requests = through * SECONDS as f64;
-    let figures = json!({
+    let mut figures = json!({
         "cores": cores,
+        "pairs": PAIRS,
         "direct_p50_ms": quantile(&direct, 0.5),
         "added_p50_ms": quantile(&added, 0.5),
         "added_p95_ms": quantile(&added, 0.95),
@@ -59,7 +75,50 @@ pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
         "coordinator_alone_would_do_req_s": requests / used,
         "coordinator_rss_mb": resident_mb(coordinator.id())?,
     });
-    Ok((figures, json!({ "pairs_ms": pairs })))
+    if let Some(of_proxy) = of_proxy {
+        figures["litellm"] = of_proxy;
+    }
+    Ok((figures, Value::Null))
+}
+
+fn added_ms(pairs: &[(f64, f64)]) -> Vec<f64> {
+    pairs.iter().map(|(direct, through)| through - direct).collect()
+}
+
+/// Starts the proxy on the coordinator's core, in front of a node.
+fn start_litellm(packages: &Path, work: &Path, node_port: u16, model: &str) -> anyhow::Result<Server> {
+    let api_base = format!("http://127.0.0.1:{node_port}/v1");
+    let parameters = json!({ "model": format!("text-completion-openai/{model}"), "api_base": api_base, "api_key": "none" });
+    let configuration = work.join("litellm.yaml");
+    // JSON is YAML.
+    let models = json!({ "model_list": [{ "model_name": model, "litellm_params": parameters }] });
+    std::fs::write(&configuration, models.to_string())?;
+
+    let mut command = python::python(packages);
+    command
+        .arg(packages.join("bin/litellm"))
+        .arg("--config")
+        .arg(configuration)
+        .args(["--telemetry", "False"]);
+    command.env("LITELLM_LOCAL_MODEL_COST_MAP", "True").env("NO_PROXY", "*");
+    let proxy = Server::start(&mut command, &work.join("litellm.log"), "/health/liveliness")?;
+    pin(proxy.process.id(), "0")?;
+    Ok(proxy)
+}
+
+fn litellm_figures(proxy: &Server, pairs: &[(f64, f64)], model: &str) -> anyhow::Result<Value> {
+    let before = cpu_s(proxy.process.id())?;
+    let rate = flood(proxy.port, model)?;
+    let used = cpu_s(proxy.process.id())? - before;
+
+    let added = added_ms(pairs);
+    Ok(json!({
+        "added_p50_ms": quantile(&added, 0.5),
+        "added_p95_ms": quantile(&added, 0.95),
+        "req_s": rate,
+        "us_per_request": used * 1e6 / (rate * SECONDS as f64),
+        "rss_mb": resident_mb(proxy.process.id())?,
+    }))
 }
 
 /// Starts a coordinator, and on `node_cores` a node with the echo engine whose store is in `work/node`.
@@ -93,22 +152,22 @@ fn children(pid: u32) -> anyhow::Result<Vec<u32>> {
     Ok(text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// Milliseconds of requests straight to the node and through the coordinator. The order alternates,
+/// Milliseconds of requests straight to the node and through a gateway. The order alternates,
 /// so that neither side always follows the other.
-fn pairs(ports: Ports, model: &str) -> anyhow::Result<Vec<(f64, f64)>> {
-    let mut node = Client::connect(ports.node, model)?;
-    let mut coordinator = Client::connect(ports.coordinator, model)?;
+fn pairs(node_port: u16, gateway_port: u16, model: &str) -> anyhow::Result<Vec<(f64, f64)>> {
+    let mut node = Client::connect(node_port, model)?;
+    let mut gateway = Client::connect(gateway_port, model)?;
     for _ in 0..200 {
         node.ask()?;
-        coordinator.ask()?;
+        gateway.ask()?;
     }
     let mut pairs = Vec::with_capacity(PAIRS);
     for i in 0..PAIRS {
         pairs.push(if i % 2 == 0 {
             let direct = node.ask()?;
-            (direct, coordinator.ask()?)
+            (direct, gateway.ask()?)
         } else {
-            let through = coordinator.ask()?;
+            let through = gateway.ask()?;
             (node.ask()?, through)
         });
     }

@@ -12,6 +12,7 @@ use pomona_rig::resources::peak_rss_kib;
 use serde_json::{Value, json};
 
 use self::client::{Answer, Client};
+use super::percentiles::p95;
 use super::results::{Bound, Group, Results};
 use super::single::Single;
 use super::{before, quantile, source, work_folder};
@@ -148,8 +149,9 @@ fn report_editor(rounds: &[Round], tokens: u64, group: &mut Group<'_>) {
     group.set("prompt", tokens);
     group.set("idle requests", idle.len());
     group.set("beside requests", beside.len());
-    for (name, q) in [("p50", 0.5), ("p95", 0.95)] {
-        let (idle_s, beside_s) = (quantile(&idle, q), quantile(&beside, q));
+    let medians = ("p50", (quantile(&idle, 0.5), quantile(&beside, 0.5)));
+    let tails = p95(&idle).zip(p95(&beside)).map(|seconds| ("p95", seconds));
+    for (name, (idle_s, beside_s)) in std::iter::once(medians).chain(tails) {
         group.set(&format!("idle {name}, s"), idle_s);
         group.set(&format!("beside {name}, s"), beside_s);
         group.require(&format!("{name} over idle"), beside_s / idle_s, Bound::AtMost(MAX_SLOWDOWN));

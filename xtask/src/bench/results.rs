@@ -106,7 +106,7 @@ impl Group<'_> {
         self.results.raw[&self.name] = samples;
     }
 
-    fn check(&mut self, row: &str, value: f64, bound: Bound) {
+    pub(super) fn check(&mut self, row: &str, value: f64, bound: Bound) {
         if !bound.holds(value) {
             self.fail(&anyhow!("{row} is {value:.5}, required {bound}"));
         }

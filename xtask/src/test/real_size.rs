@@ -10,7 +10,7 @@ use crate::python;
 use crate::report::Report;
 
 const STEP: &str = "models at real size";
-pub(super) const NEEDS_LINUX: &str = "the simulated Metal device needs Linux";
+pub(crate) const NEEDS_LINUX: &str = "the simulated Metal device needs Linux";
 /// Set to `1`, the long form writes its figures into the manual.
 const WRITE_VARIABLE: &str = "POMONA_TEST_WRITE_MANUAL";
 
@@ -31,10 +31,15 @@ pub(super) fn long(programs: &Path, report: &mut Report) -> anyhow::Result<()> {
     report.step(STEP, || run(STEP, &mut command))
 }
 
-fn harness(mut interpreter: Command, programs: &Path) -> Command {
+fn harness(interpreter: Command, programs: &Path) -> Command {
+    script(interpreter, "__main__.py", programs)
+}
+
+/// The command of a script of `tests/real_size`, with the arguments that each of them takes.
+pub(crate) fn script(mut interpreter: Command, file: &str, programs: &Path) -> Command {
     interpreter
         .arg("-B")
-        .arg(crate::root().join("tests/real_size"))
+        .arg(crate::root().join("tests/real_size").join(file))
         .arg("--programs")
         .arg(programs)
         .arg("--mlx-headers")

@@ -1,0 +1,26 @@
+// Holds the simulated device's clock to the wall's, so that several simulated Macs can work side by side. A modelled
+// second takes 1 / PACE_SPEED real ones. PACE_LOG gets the wall's time and the seconds of work so far, many times a second.
+#define advance_clock advance_modelled_clock
+#include "clock.cpp"
+#undef advance_clock
+
+void advance_clock(double seconds) {
+  // Delays of a busy host up to this long are caught up with.
+  constexpr long SLACK_NS = 150'000'000;
+  constexpr double LOG_INTERVAL_S = 0.05;
+  static const double speed = atof(getenv("PACE_SPEED"));
+  static FILE* const log = fopen(getenv("PACE_LOG"), "a");
+  static long due_ns = 0;
+  static double work_s = 0, logged_s = 0;
+
+  advance_modelled_clock(seconds);
+  work_s += seconds / speed;
+  due_ns = std::max(due_ns, real_ns() - SLACK_NS) + static_cast<long>(seconds / speed * SECOND_NS);
+  const timespec due = from_ns(due_ns);
+  while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &due, nullptr) == EINTR) {}
+
+  if (work_s - logged_s < LOG_INTERVAL_S) return;
+  logged_s = work_s;
+  fprintf(log, "%.3f %.3f\n", real_ns() / 1e9, work_s);
+  fflush(log);
+}

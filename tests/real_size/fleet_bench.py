@@ -1,0 +1,45 @@
+"""Runs the cases of `cargo xtask bench cluster` or `bench recovery`. Prints each case's figures or its error."""
+
+import argparse
+import json
+import sys
+import time
+import traceback
+from pathlib import Path
+
+import recovery
+import throughput
+from node import Product
+from simulator import Libraries
+
+CASES = {"cluster": throughput.cases, "recovery": recovery.cases}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("benchmark", choices=CASES)
+    parser.add_argument("--programs", type=Path, required=True, help="folder of pomona and pomona-engine")
+    parser.add_argument("--mlx-headers", type=Path, required=True, help="MLX's folder `include`")
+    parser.add_argument("--build", type=Path, required=True, help="folder for the compiled device")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this")
+    arguments = parser.parse_args()
+
+    build = arguments.build.resolve()
+    product = Product.prepare(arguments.programs.resolve(), Libraries.build(arguments.mlx_headers, build, "paced_clock"), build)
+
+    results = {}
+    for name, case in CASES[arguments.benchmark](product).items():
+        if arguments.only not in name:
+            continue
+        began = time.monotonic()
+        try:
+            results[name] = case()
+        except Exception as error:  # noqa: BLE001 - the other cases go on
+            traceback.print_exc()
+            results[name] = {"error": str(error) or type(error).__name__}
+        print(f"[{time.monotonic() - began:5.1f} s] {name}: {results[name]}", file=sys.stderr)
+    print(json.dumps(results))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,137 @@
+//! Measures clusters of real processes whose engines run on the simulated Metal device: `tests/real_size/fleet_bench.py`
+//! takes the times, and this module makes ratios of them.
+
+use std::path::Path;
+
+use anyhow::{Context, anyhow, ensure};
+use serde_json::Value;
+
+use super::results::{Bound, Results};
+use crate::commands::{exists, output};
+use crate::test::real_size;
+use crate::{apt, python};
+
+pub(super) const NOTES: [&str; 1] =
+    ["**The engines' times are modelled.** Routing, queues, slots and caches are the product's own."];
+
+/// The jobs that also run through HAProxy.
+const BALANCED_JOBS: [&str; 8] = [
+    "1,000 lines on 2",
+    "1,000 lines on 4",
+    "1,000 lines on 8",
+    "1,000 lines on 1+7",
+    "100 lines on 4",
+    "100 lines on 1+3",
+    "100 lines on Ultra+M4",
+    "2,000 lines on Ultra+M4",
+];
+const JOB_S: &str = "job, s";
+
+/// A case, the case that it is compared with, their figure, and the largest ratio.
+const COMPARISONS: [(&str, &str, &str, f64); 4] = [
+    ("100 lines on 1+3", "100 lines on 4", JOB_S, 1.15),
+    ("1,000 lines on 1+7", "1,000 lines on 8", JOB_S, 1.15),
+    ("512 texts on 1+3", "512 texts on 4", "median, s", 1.3),
+    ("100 lines on Ultra+M4", "100 lines on Ultra", JOB_S, 1.1),
+];
+
+pub(super) fn throughput(programs: &Path) -> anyhow::Result<(Value, Value)> {
+    if !exists("haproxy") {
+        apt::install(&["haproxy"])?;
+    }
+
+    let cases = run_cases("cluster", programs)?;
+    Ok((throughput_figures(&cases).figures, cases))
+}
+
+pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
+    let cases = run_cases("recovery", programs)?;
+
+    let mut results = Results::default();
+    for (name, case) in cases.as_object().into_iter().flatten() {
+        let mut group = results.group(name);
+        match case.as_array() {
+            Some(samples) => {
+                group.set("samples", samples.len());
+                let seconds = samples.iter().map(|sample| sample.as_f64().context("no number"));
+                group.median("s", seconds.collect(), None);
+            }
+            None => group.fail(&anyhow!("{}", case["error"])),
+        }
+    }
+    Ok((results.figures, Value::Null))
+}
+
+fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
+    ensure!(cfg!(target_os = "linux"), "{}", real_size::NEEDS_LINUX);
+    let mut command = real_size::script(python::without_packages()?, "fleet_bench.py", programs);
+    let text = output(benchmark, command.arg(benchmark))?;
+    Ok(serde_json::from_str(&text)?)
+}
+
+fn throughput_figures(cases: &Value) -> Results {
+    let mut results = Results::default();
+    let figure = |case: &str, name: &str| cases[case][name].as_f64().unwrap_or(f64::NAN);
+
+    for (name, case) in cases.as_object().into_iter().flatten() {
+        let mut group = results.group(name);
+        if let Some(error) = case["error"].as_str() {
+            group.fail(&anyhow!("{error}"));
+            continue;
+        }
+        case.as_object().into_iter().flatten().for_each(|(row, value)| group.set(row, value.clone()));
+    }
+
+    for job in BALANCED_JOBS {
+        let ratio = figure(job, JOB_S) / figure(job, "HAProxy, s");
+        results.group(job).require("over HAProxy", ratio, Bound::AtMost(1.05));
+    }
+    for (case, base, name, bound) in COMPARISONS {
+        results.group(case).require(
+            "over its base",
+            figure(case, name) / figure(base, name),
+            Bound::AtMost(bound),
+        );
+    }
+
+    let mini_rate = 1000.0 / figure("1,000 lines on 1", JOB_S);
+    for (case, minis) in BALANCED_JOBS.into_iter().zip([2.0, 4.0, 8.0, 8.0]) {
+        results.group(case).set("of the sum", 1000.0 / figure(case, JOB_S) / (minis * mini_rate));
+    }
+    let (unequal, sum) =
+        ("2,000 lines on Ultra+M4", 2000.0 / figure("2,000 lines on Ultra", JOB_S) + mini_rate);
+    results.group(unequal).require("of the sum", 2000.0 / figure(unequal, JOB_S) / sum, Bound::AtLeast(0.95));
+
+    for (case, name, bound) in [
+        ("1,000 lines on 8", "busy", Bound::AtLeast(0.95)),
+        ("64 requests on 1+3", "refused", Bound::AtMost(0.0)),
+        ("second model", "Macs at work", Bound::AtLeast(4.0)),
+    ] {
+        results.group(case).check(name, figure(case, name), bound);
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ratios_divide_times_and_rates_and_a_failed_case_misses_its_bounds() {
+        let results = throughput_figures(&json!({
+            "1,000 lines on 1": { JOB_S: 1000.0 },
+            "1,000 lines on 4": { JOB_S: 500.0, "HAProxy, s": 250.0 },
+            "2,000 lines on Ultra": { JOB_S: 500.0 },
+            "2,000 lines on Ultra+M4": { JOB_S: 400.0, "HAProxy, s": 400.0 },
+            "second model": { "error": "timed out" },
+        }));
+
+        let is_missed = |text: &str| results.missed.iter().any(|missed| missed.starts_with(text));
+        assert_eq!(results.figures["1,000 lines on 4"]["of the sum"], 0.5);
+        assert_eq!(results.figures["2,000 lines on Ultra+M4"]["of the sum (at least 0.95)"], 1.0);
+        assert!(is_missed("1,000 lines on 4: over HAProxy is 2.0") && !is_missed("2,000 lines on Ultra+M4"));
+        assert!(is_missed("second model: timed out") && is_missed("second model: Macs at work is NaN"));
+    }
+}
