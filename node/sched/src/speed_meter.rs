@@ -1,5 +1,6 @@
 //! Learns how fast this machine runs a model, for routing between machines. So it measures what would be the same for
-//! any request: steps of prompts alone, and steps of one answer without drafts from its own text.
+//! any request: steps of prompts alone, and steps of one answer without drafts from its own text. A batch job has few
+//! of either, so steps in which prompts outweigh the answers beside them stand in until then.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use pomona_common::machine::speed::ModelSpeed;
 
 use crate::draft_depth::Source;
 use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost};
-use crate::step::Step;
+use crate::step::{RowWork, Step};
 
 /// Seconds of work that an average covers.
 const MEMORY_S: f64 = 10.0;
@@ -22,6 +23,8 @@ const STALE_AFTER: Duration = Duration::from_secs(600);
 const TRUSTED_TOKENS: f64 = 512.0;
 /// Tokens below which the fixed cost of a step is much of its time.
 const LONG_CHUNK_TOKENS: f64 = 128.0;
+/// Tokens from which a step of prompts and answers is bound by arithmetic.
+const MIXED_STEP_TOKENS: u32 = 64;
 /// Part of a short chunk's time that is assumed to grow with its tokens. Too low a guess brings a long prompt, which
 /// corrects it; too high a one keeps long prompts away.
 const SHORT_CHUNK_SHARE: f64 = 0.5;
@@ -32,6 +35,7 @@ const LONG_CONTEXT: u32 = 8192;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SpeedMeter {
     long_chunks: Average,
+    mixed_steps: Average,
     short_chunks: Average,
     short_contexts: Average,
     long_contexts: Average,
@@ -57,26 +61,29 @@ impl SpeedMeter {
                 average.note(seconds, 1.0 + accepted as f64, now);
             }
             rows if rows.iter().all(|row| row.len >= MIN_CHUNK_TOKENS) => {
-                let weighed =
-                    rows.iter().map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2));
-                let (seconds, tokens) = (took.as_secs_f64(), weighed.sum::<f64>());
+                let (seconds, tokens) = (took.as_secs_f64(), weighed_tokens(rows, cost));
                 if tokens >= LONG_CHUNK_TOKENS {
                     self.long_chunks.note(seconds, tokens, now);
                 } else {
                     self.short_chunks.note(seconds * SHORT_CHUNK_SHARE, tokens, now);
                 }
             }
-            _ => {}
+            rows => {
+                let tokens: u32 = rows.iter().map(|row| row.len).sum();
+                if tokens >= MIXED_STEP_TOKENS && tokens as usize >= 2 * rows.len() {
+                    self.mixed_steps.note(took.as_secs_f64(), weighed_tokens(rows, cost), now);
+                }
+            }
         }
     }
 
     /// Seconds of a prompt token without context at the best settled speed, or else at the latest one.
     pub(crate) fn best_prefill_s(&self, now: Duration) -> Option<f64> {
-        self.long_chunks.best.or(self.prefill_s(now))
+        self.long_chunks.best.or(self.long_chunks.rate(now)).or(self.short_chunks.rate(now))
     }
 
     fn prefill_s(&self, now: Duration) -> Option<f64> {
-        self.long_chunks.rate(now).or(self.short_chunks.rate(now))
+        self.long_chunks.rate(now).or(self.mixed_steps.rate(now)).or(self.short_chunks.rate(now))
     }
 
     pub(crate) fn speed(&self, cost: PrefillCost, now: Duration) -> ModelSpeed {
@@ -92,6 +99,11 @@ impl SpeedMeter {
             staging: None,
         }
     }
+}
+
+/// The tokens without context that take as long as these rows.
+fn weighed_tokens(rows: &[RowWork], cost: PrefillCost) -> f64 {
+    rows.iter().map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2)).sum()
 }
 
 /// Seconds per token of the latest work.
@@ -157,7 +169,6 @@ mod tests {
     use super::*;
     use crate::KvSlot;
     use crate::draft_depth::Drafting;
-    use crate::step::RowWork;
     use crate::tier::Tier;
 
     #[derive(Default)]
@@ -223,12 +234,19 @@ mod tests {
     }
 
     #[test]
-    fn batched_and_mixed_steps_do_not_count() {
+    fn batched_steps_do_not_count_and_mixed_ones_only_until_a_prompt_has_run_alone() {
         let mut engine = Engine::default();
         engine.run(10, &step(&[(100, 1)]), 20, 0);
-        engine.run(500, &step(&[(100, 1), (300, 1)]), 35, 0);
-        engine.run(50, &step(&[(100, 1), (0, 512)]), 900, 0);
+        engine.run(500, &step(&[(100, 1); 64]), 350, 0);
         assert_eq!((engine.prefill_us(), engine.decode_ms()), (None, Some(20)));
+
+        let mixed = step(&[(0, 1), (0, 999)]);
+        engine.run(2, &mixed, 6000, 0);
+        assert!(engine.prefill_us().is_some_and(|us| us.abs_diff(4000) < 10), "{:?}", engine.prefill_us());
+
+        engine.run(1, &step(&[(0, 1000)]), 3000, 0);
+        engine.run(50, &mixed, 6000, 0);
+        assert_eq!((engine.prefill_us(), engine.decode_ms()), (Some(2000), Some(20)));
     }
 
     #[test]
