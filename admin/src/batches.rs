@@ -76,6 +76,9 @@ pub struct ListedJob {
     pub status: String,
     /// Why an unfinished job makes no progress.
     pub waiting: Option<String>,
+    /// Why a running job is no faster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed_limit: Option<String>,
     /// Why it failed.
     pub error: Option<String>,
     pub created_s: u64,
@@ -103,10 +106,18 @@ pub struct JobMachine {
 }
 
 /// The response of [`LIST`].
-pub fn list(state: &ClusterState, waiting: impl Fn(&JobRecord) -> Option<String>) -> Vec<ListedJob> {
+pub fn list(
+    state: &ClusterState,
+    waiting: impl Fn(&JobRecord) -> Option<String>,
+    speed_limit: impl Fn(&JobRecord) -> Option<String>,
+) -> Vec<ListedJob> {
     let mut jobs = Vec::from_iter(&state.batches.jobs);
     jobs.sort_by_key(|(_, job)| (job.status.has_ended(), Reverse(job.number)));
-    jobs.into_iter().map(|(id, job)| listed(state, *id, job, waiting(job))).collect()
+    let describe = |(id, job): (&BatchId, &JobRecord)| ListedJob {
+        speed_limit: speed_limit(job),
+        ..listed(state, *id, job, waiting(job))
+    };
+    jobs.into_iter().map(describe).collect()
 }
 
 pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
@@ -126,6 +137,7 @@ pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Optio
         input: input.cloned(),
         status: job.status.as_str().to_owned(),
         waiting,
+        speed_limit: None,
         error,
         created_s: spec.created_s,
         expires_s: spec.expires_s,
@@ -211,7 +223,7 @@ mod tests {
         }
         let totals = &mut state.batches.jobs.get_mut(&BatchId::from_bits(1)).unwrap().totals;
         totals.lines_by_node = [(laptop, 1), (mini, 3)].into();
-        let jobs = serde_json::to_value(list(&state, |_| None)).unwrap();
+        let jobs = serde_json::to_value(list(&state, |_| None, |_| None)).unwrap();
         for (pointer, expected) in [
             ("/0/id", json!(format!("msgbatch_{:032x}", 1))),
             ("/0/input", json!("reviews.csv")),

@@ -278,7 +278,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
                 let facts = facts_of_older_node(&backend.replica.known(), id, &report);
                 connected.snapshot_mut().set_facts(facts);
             }
-            let has_news = connected.snapshot_mut().set_report(*report);
+            let has_news = connected.set_report(*report);
             if has_news {
                 sessions.update_offer();
                 sessions.changed.notify_one();

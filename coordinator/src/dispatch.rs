@@ -1,6 +1,7 @@
 //! Dispatch of requests: asks the nodes in the order that `pomona_decide::dispatch` gives, and then the clouds.
 
 pub(crate) mod clouds;
+mod rebalancing;
 mod stages;
 mod standby;
 mod stops;
@@ -8,7 +9,6 @@ mod switches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -216,7 +216,7 @@ impl Dispatcher {
                     stores_model,
                     report,
                     report_age: connected.report_age(),
-                    in_flight: connected.in_flight.load(Ordering::Relaxed),
+                    in_flight: connected.in_flight(),
                     just_ended: connected.just_ended(),
                     context: reported.admitted_context(model),
                     speed: reported.model_speeds.get(model).copied(),
@@ -292,14 +292,14 @@ impl Dispatcher {
         let mut sent = self.request_for(search, hashes, node, connected.session.version());
         let stages = self.offer_stages(search, node, &mut sent);
         // Counted before the node is asked, so that simultaneous requests spread.
-        let in_flight = InFlight::new(connected.clone()).vouching_for(&sent);
+        let in_flight = InFlight::new(connected.clone(), &sent).vouching_for(&sent);
 
         let answer = pomona_dispatch::request_from_node(&connected.session, node, sent, GRANT_TIMEOUT).await;
         Some(answer.map(|granted| {
             self.affinity.lock().note(hashes, node, self.began.elapsed());
             let flow = self.sessions.flows.begin((self.ingress, node, class));
             // The maker is the node that was asked, whatever it reports.
-            granted.made_by(node).holding((in_flight.granted(class), flow)).with_stages(stages)
+            granted.made_by(node).holding((in_flight.granted(), flow)).with_stages(stages)
         }))
     }
 
@@ -388,6 +388,10 @@ impl Targets for Dispatcher {
         }
     }
 
+    fn faster_node(&self, node: NodeId, line: &Request) -> Option<NodeId> {
+        self.find_faster_node(node, line)
+    }
+
     async fn finds_place(&self, parked_on: NodeId, request: &Request) {
         self.await_other_place(request, parked_on).await;
     }
@@ -399,7 +403,9 @@ impl Targets for Dispatcher {
     fn moved(&self, rest: &Request, from: NodeId, to: NodeId) {
         let reported =
             self.sessions.get(from).filter(|node| node.session.is_open()).map(|node| node.snapshot());
-        self.moves.add(rest, (from, to), reason_for_move(&self.replica.known(), from, reported.as_deref()));
+        let reason = reason_for_move(&self.replica.known(), from, reported.as_deref());
+        let is_outpaced = || rest.hints.is_job_line && self.is_outpaced(from, &rest.model);
+        self.moves.add(rest, (from, to), reason.or_else(|| is_outpaced().then_some("was slower")));
     }
 
     fn migrations(&self) -> &Semaphore {

@@ -6,6 +6,7 @@ mod failover;
 mod losses;
 mod one_copy;
 mod owners;
+mod unequal_macs;
 mod versions;
 
 use pomona_common::ModelTask;

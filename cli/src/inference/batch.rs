@@ -110,7 +110,12 @@ pub(crate) fn run(
             jobs if jobs.is_empty() => {
                 tables::say("You have no jobs: `pomona batch run FILE` starts one.");
             }
-            jobs => tables::table(&job::LIST_HEADER, jobs.iter().map(Job::list_row).collect()),
+            jobs => {
+                tables::table(&job::LIST_HEADER, jobs.iter().map(Job::list_row).collect());
+                for Job { id, details, .. } in &jobs {
+                    job::say_progress(id, details.waiting.as_deref(), details.speed_limit.as_deref());
+                }
+            }
         },
     }
     Ok(ExitCode::SUCCESS)

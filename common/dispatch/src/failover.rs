@@ -27,6 +27,8 @@ const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(200);
 /// Wait between two searches for a better target.
 const MIGRATION_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a job's line looks for a faster node. A free slot there idles for at most that long.
+const REBALANCE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts an answer for another ingress, which holds the request itself when all targets are full.
 ///
@@ -100,10 +102,12 @@ impl<T: Targets> Forwarder<T> {
         let mut migration = Migration::Shed;
         let asked = Instant::now();
         let mut not_before = asked;
+        let mut next_rebalance = asked + REBALANCE_INTERVAL;
         let mut is_stopped = false;
         loop {
             let held_until = search.as_ref().and_then(|search| search.held_until);
             let may_leave_parking = self.failover.is_behind_model() && !is_stopped;
+            let may_rebalance = search.is_none() && !is_stopped && self.is_movable_line();
             let next = tokio::select! {
                 // Events come before a search's result.
                 biased;
@@ -131,6 +135,11 @@ impl<T: Targets> Forwarder<T> {
                     search = Some(Search::start(targets, request, self.failover.target()));
                     continue;
                 }
+                () = tokio::time::sleep_until(next_rebalance.max(not_before)), if may_rebalance => {
+                    (migration, search) = (Migration::Slow, self.search_faster(targets));
+                    next_rebalance = Instant::now() + REBALANCE_INTERVAL;
+                    continue;
+                }
             };
             match next {
                 Next::Wait => {}
@@ -139,12 +148,7 @@ impl<T: Targets> Forwarder<T> {
                     if migration == Migration::Late {
                         search = None;
                     }
-                    // The last free slot is kept for the end.
-                    if self.client.capacity() <= 1 {
-                        let _ = self.client.try_send(GenerationEvent::Failed(Failure::SlowReader));
-                        return;
-                    }
-                    if self.client.try_send(event).is_err() {
+                    if !self.pass(event) {
                         return;
                     }
                 }
@@ -159,6 +163,26 @@ impl<T: Targets> Forwarder<T> {
                 }
             }
         }
+    }
+
+    /// Passes an event to the client. Returns false if the answer is over.
+    fn pass(&self, event: GenerationEvent) -> bool {
+        // The last free slot is kept for the end.
+        if self.client.capacity() <= 1 {
+            let _ = self.client.try_send(GenerationEvent::Failed(Failure::SlowReader));
+            return false;
+        }
+        self.client.try_send(event).is_ok()
+    }
+
+    fn is_movable_line(&self) -> bool {
+        self.failover.rest().hints.is_job_line && self.failover.may_migrate()
+    }
+
+    fn search_faster<'a>(&self, targets: &'a T) -> Option<Search<'a, T>> {
+        let (target, line) = (self.failover.target(), self.failover.rest());
+        targets.faster_node(target, line)?;
+        Some(Search::start_faster(targets, line.clone(), target))
     }
 
     /// Continues on another target after the current one is lost. Returns false if the answer is over.
@@ -196,6 +220,7 @@ impl<T: Targets> Forwarder<T> {
             }
             Found::WarmUpFailed => self.handover.on_failed(),
             Found::Nothing => self.handover.on_refused(),
+            Found::Overtaken => return Duration::ZERO,
         }
         MIGRATION_INTERVAL
     }

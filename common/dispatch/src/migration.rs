@@ -25,6 +25,8 @@ pub(crate) enum Migration {
     Late,
     /// The target sheds work, or is drained.
     Shed,
+    /// A faster node has a free slot for a job's line.
+    Slow,
 }
 
 /// Result of a search.
@@ -35,6 +37,8 @@ pub(crate) enum Found<T: Targets> {
     WarmUpFailed,
     /// No target took the request, or the reason to move is gone.
     Nothing,
+    /// Other lines have taken the faster node's free slots.
+    Overtaken,
 }
 
 /// A running search for a better target, or a warm-up there. Dropping it cancels either.
@@ -51,6 +55,14 @@ impl<'a, T: Targets> Search<'a, T> {
         Self {
             held_until: is_switch.then(|| Instant::now() + SWITCH_HOLD),
             future: Box::pin(find_better(targets, request, current)),
+        }
+    }
+
+    /// Moves a job's line without a warm-up, since nobody waits for its next token.
+    pub(crate) fn start_faster(targets: &'a T, line: Request, current: T::Target) -> Self {
+        Self {
+            held_until: Some(Instant::now() + SWITCH_HOLD),
+            future: Box::pin(find_faster(targets, line, current)),
         }
     }
 
@@ -129,6 +141,21 @@ async fn find_better<T: Targets>(targets: &T, request: Request, current: T::Targ
         warmed = warm_up(stream, request.resume.len()) => warmed.map_or(Found::WarmUpFailed, Found::Warmed),
         () = recovers(targets, current, &request) => Found::Nothing,
         () = tokio::time::sleep(limits::WARM_UP_WAIT) => Found::WarmUpFailed,
+    }
+}
+
+async fn find_faster<T: Targets>(targets: &T, mut line: Request, current: T::Target) -> Found<T> {
+    // Lines that decided at the same moment would all leave, so each decides again in its turn.
+    let _permit = targets.migrations().acquire().await;
+    let Some(node) = targets.faster_node(current, &line) else {
+        return Found::Overtaken;
+    };
+
+    line.seek = Seek::At(node);
+    match targets.select(&line, &[current]).await {
+        Ok(grant) => Found::Target(grant),
+        Err(_) if targets.faster_node(current, &line).is_none() => Found::Overtaken,
+        Err(_) => Found::Nothing,
     }
 }
 

@@ -59,6 +59,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// The node on which a job's line would end clearly sooner than at its target, and that has a free slot.
+    fn faster_node(&self, _target: Self::Target, _line: &Request) -> Option<NodeId> {
+        None
+    }
+
     /// Waits until a request that is parked behind another model would get its own sooner elsewhere. Cancel-safe.
     fn finds_place(&self, _parked_on: Self::Target, _request: &Request) -> impl Future<Output = ()> + Send {
         std::future::pending()

@@ -29,7 +29,7 @@ impl ReportAge {
 pub struct Candidate {
     pub node: NodeId,
     pub report_age: ReportAge,
-    /// Sequences waiting and running there, by the last report.
+    /// Sequences waiting and running there: the reported ones, corrected by this router's own since then.
     pub queued: u32,
     /// Sequences this router has sent there and not seen end.
     pub in_flight: u32,
@@ -47,6 +47,8 @@ pub struct Candidate {
     pub slots: u32,
     /// Whether all of them are taken, or the memory that the prompt needs.
     pub full: bool,
+    /// Whether the node is full only through requests that it has not reported yet.
+    pub has_just_filled: bool,
     /// Cached prefix of the prompt, as far as known (see [`Affinity`](crate::Affinity)).
     pub warm: PrefixHit,
     /// `None` if it reports none for the model: an older node, or an adopted server.
@@ -88,17 +90,19 @@ impl Candidate {
     }
 
     /// The candidate for an encoding, without the reported sequences of its model. Many parts of a list end between
-    /// two reports, so the node that was busier at the last one would idle until the next. `of_class` counts the
-    /// reported sequences of all models.
+    /// two reports, so the node that was busier at the last one would idle until the next. `of_other_models` counts
+    /// the other reported sequences of its class.
     #[must_use]
-    pub fn for_encoding(self, class: Class, of_class: u32) -> Self {
-        let of_other_models = of_class.saturating_sub(self.queued);
-        let full = match class {
-            Class::Batch => of_other_models.max(self.in_flight) >= self.slots,
+    pub fn for_encoding(self, class: Class, of_other_models: u32) -> Self {
+        let encoding = Self { queued: 0, rivals: self.rivals.min(self.in_flight), ..self };
+        match class {
+            Class::Batch => {
+                let full = of_other_models.max(self.in_flight) >= self.slots;
+                Self { full, has_just_filled: false, ..encoding }
+            }
             // `in_flight` includes batch, which takes none of their slots.
-            Class::Interactive | Class::Background => self.full,
-        };
-        Self { queued: 0, rivals: self.rivals.min(self.in_flight), full, ..self }
+            Class::Interactive | Class::Background => encoding,
+        }
     }
 
     pub(crate) fn load(&self) -> u32 {
@@ -108,6 +112,11 @@ impl Candidate {
     /// Reasons to ask it last.
     pub(crate) fn unfit(&self) -> [bool; 4] {
         [self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
+    }
+
+    /// Whether nothing but its load or a tight context speaks against the node.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.unfit()[..3] == [false; 3] && self.context.refusal().is_none()
     }
 
     /// Part of the sort key that precedes load.
@@ -150,6 +159,7 @@ impl Candidate {
             is_personal: false,
             slots: 4,
             full: false,
+            has_just_filled: false,
             warm: PrefixHit::default(),
             speed: None,
             context: ContextFit::Whole,

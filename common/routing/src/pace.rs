@@ -15,7 +15,7 @@ use crate::work::Work;
 /// Times within this factor of the best are equal: measurements differ by less, and chips by more.
 const EQUAL_TIME_FACTOR: f64 = 1.25;
 /// A conversation leaves its cache only to save this share of its time, and [`MIN_SAVING`].
-const MIN_SAVED_SHARE: f64 = 0.25;
+pub(crate) const MIN_SAVED_SHARE: f64 = 0.25;
 const MIN_SAVING: Duration = Duration::from_secs(2);
 
 /// A candidate with the cached tokens that [speak for it](Candidate::warm_for).

@@ -11,6 +11,7 @@ use pomona_common::{Class, NodeId, Request};
 use crate::candidate::{Candidate, WORTH_WAITING};
 use crate::pace::{Entrant, by_finishing_time};
 use crate::rendezvous::Rendezvous;
+use crate::sharing::with_shared_ranks;
 use crate::work::Work;
 
 /// Longest queue in which a batch request waits for its cached prefix, at nodes of the first kind while no node is
@@ -30,14 +31,17 @@ pub struct Route {
 /// kinds, the earliest expected finish, the longest cached prefix (unless the node is much busier than others of its
 /// kind), the lowest load, room for the longest answer, the conversation's [`Rendezvous`] order.
 ///
-/// Batch ignores times, and ends with the id. For it, a full node counts as free if a slot comes free soon and it has
-/// much more of the conversation than the nodes with free slots (if there are none: than those of the first kind). If a
-/// node refuses, the next one is asked.
+/// Rack and rented Macs are one kind for bulk work, and for other work once they are full.
+///
+/// Batch ignores times, and ends with the fallback list and the id. For it, a full node counts as free if a slot comes
+/// free soon and it has much more of the conversation than the nodes with free slots (if there are none: than those of
+/// the first kind). If a node refuses, the next one is asked.
 pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
     let class = request.class;
+    let candidates = &with_shared_ranks(candidates, request);
     let warm = |c: &Candidate| c.warm_for(class, candidates);
     // A tight context is no drawback where every node has one.
-    let is_healthy = |c: &&Candidate| c.unfit()[..3] == [false; 3] && c.context.refusal().is_none();
+    let is_healthy = |c: &&Candidate| c.is_healthy();
     let all_tight = candidates.iter().filter(is_healthy).all(|c| c.context.is_poor());
     let fit = || candidates.iter().filter(is_healthy).filter(|c| all_tight || !c.context.is_poor());
     let of_free = fit().filter(|c| !c.full).map(warm).max();
@@ -81,7 +85,7 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
 }
 
 fn by_prefix_and_load(mut group: Vec<Entrant<'_>>) -> Vec<(&Candidate, &'static str)> {
-    group.sort_by_key(|(c, warm)| (Reverse(*warm), c.load(), c.context, c.node));
+    group.sort_by_key(|(c, warm)| (Reverse(*warm), c.load(), c.context));
     let reason = |warm: u32| match warm {
         0 => "least loaded replica",
         1.. => "it has the prefix cached",

@@ -12,14 +12,17 @@
 //! | name a source of KV for each | [`Search::request_for`] |
 //! | if none was asked, say why | [`Cluster::refusal_of_owner`], [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
 //!
-//! After the answer, [`Cluster::standby_targets`] chooses the node for its standby copy.
+//! While a job's line runs, [`Cluster::faster_node`] may move it. After the answer,
+//! [`Cluster::standby_targets`] chooses the node for its standby copy.
 
 mod candidates;
 mod cluster;
 mod deadline;
+mod in_flight;
 mod kv_source;
 mod not_loaded;
 mod owners;
+mod rebalancing;
 mod search;
 mod standby;
 mod stops;
@@ -27,6 +30,7 @@ mod stops;
 mod tests;
 
 pub use cluster::{Cluster, NodeSnapshot};
+pub use in_flight::{InFlightRequests, RequestKind};
 pub use kv_source::KvSource;
 pub use not_loaded::not_loaded;
 pub use search::{Search, is_handover, waits_for_replica};

@@ -44,7 +44,7 @@ pub use ladder::{Ladder, NodeSignals, STALLED_REASON, StalledBatch, standing};
 pub use lease::{Lease, Leases, Phase};
 pub use patience::PlanningDelay;
 pub use planner::{
-    Explanation, Inventory, LastCopy, NodeInventory, PlanOutcome, StoreInventory, Verdict, explain,
+    Explanation, Inventory, LastCopy, NodeInventory, NodeSessionView, PlanOutcome, Verdict, explain,
     last_copies, last_copies_on, plan,
 };
 pub use presence::{Presence, presence};

@@ -12,6 +12,7 @@ mod explain;
 mod fit;
 mod giving_way;
 mod inventory;
+mod jobs;
 mod last_copies;
 mod own_copies;
 mod rejection;
@@ -31,7 +32,8 @@ pub use copies::MAX_CONCURRENT_COPIES;
 pub use explain::{Explanation, Verdict, explain};
 pub(crate) use fit::RESERVE_DISK_BYTES;
 use fit::{Site, sites};
-pub use inventory::{Inventory, NodeInventory, StoreInventory};
+pub use inventory::{Inventory, NodeInventory, NodeSessionView};
+pub use jobs::speed_limit;
 pub use last_copies::{LastCopy, copy_duration_s, last_copies, last_copies_on};
 pub use own_copies::{admit_own_copy, policy_allows_copy};
 pub use rejection::Rejected;
@@ -59,6 +61,7 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
     // First, so that the room of these models is free for others.
     planning.give_up_impossible();
     planning.unload_overfull();
+    planning.end_job_replicas();
     // Earlier models get the room when memory is short.
     let order = planning.order();
     let mut unplaced = BTreeMap::new();
@@ -75,6 +78,7 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
             }
         }
     }
+    planning.add_job_replicas();
     PlanOutcome { step: planning.step(), unplaced }
 }
 

@@ -15,8 +15,9 @@ use crate::batches::waiting;
 pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::LIST, |admin: AdminCaller, [], ()| {
-            let state = admin.backend.replica.known();
-            ready(Ok(api::list(&state, |job| waiting::reason(&admin.backend, job))))
+            let (backend, state) = (&admin.backend, admin.backend.replica.known());
+            let speed_limit = |job: &_| waiting::speed_limit(backend, &state, job);
+            ready(Ok(api::list(&state, |job| waiting::reason(backend, job), speed_limit)))
         })
         .add(&api::CANCEL, cancel)
 }

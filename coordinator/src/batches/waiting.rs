@@ -1,4 +1,4 @@
-//! Explains why a job makes no progress, from what any coordinator knows and from what the leader has noted.
+//! Explains why a job makes no progress or is no faster, from what any coordinator knows and from what the leader has noted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{Audience, KeyId, ModelName, NodeId, Pools};
-use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope};
+use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope, planner};
 
 use crate::endpoint::backend::CoordinatorBackend;
-use crate::nodes::inventory::signals;
+use crate::nodes::inventory::{inventory, signals};
 
 /// Batch work often yields for a moment, which needs no explanation.
 const NOTABLE_STALL: Duration = Duration::from_secs(10);
@@ -74,6 +74,18 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
+}
+
+/// Why a running job is no faster.
+pub(crate) fn speed_limit(
+    backend: &CoordinatorBackend,
+    state: &ClusterState,
+    job: &JobRecord,
+) -> Option<String> {
+    if job.status != JobStatus::InProgress {
+        return None;
+    }
+    planner::speed_limit(state, &inventory(&backend.sessions), job, wall_s())
 }
 
 /// The connected nodes that have loaded a job's model, and may take its lines. `None` for a job of several models.

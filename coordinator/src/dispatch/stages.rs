@@ -1,7 +1,6 @@
 //! Shared prefills: the shell around `pomona_decide::stages`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use pomona_common::{Failure, NodeId, Request};
 use pomona_decide::dispatch::Search;
@@ -77,13 +76,13 @@ async fn ask_stage(
 ) -> Result<GrantedStream, Failure> {
     let connected = sessions.get(node).ok_or(Failure::NodeLost)?;
     // Replicas are not reserved by a plan, since most plans are for prompts that turn out to be cached.
-    if node != decoder && connected.in_flight.load(Ordering::Relaxed) > 0 {
+    if node != decoder && connected.in_flight().total() > 0 {
         return Err(Failure::Overloaded {
             detail: "the machine is no longer idle".to_owned(),
             retry_after_s: 1,
         });
     }
-    let (in_flight, class) = (InFlight::new(connected.clone()), request.class);
+    let (in_flight, class) = (InFlight::new(connected.clone(), &request), request.class);
     let granted =
         pomona_dispatch::request_from_node(&connected.session, node, request, GRANT_TIMEOUT).await?;
     Ok(granted.holding((in_flight, sessions.flows.begin((ingress, node, class)))))

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use pomona_common::machine::report::REPORT_LAG;
+use pomona_common::machine::report::{NodeReport, REPORT_LAG};
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{Class, MachineRole, ModelName, ModelRecord, Request, limits};
+use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
@@ -43,8 +43,6 @@ pub(crate) struct Connected {
     /// Random number of its process.
     pub(crate) instance: u64,
     pub(crate) since: Instant,
-    /// Requests from this coordinator that run there.
-    pub(crate) in_flight: AtomicU32,
     /// Notified when another node needs its weights through this coordinator.
     pub(crate) give: tokio::sync::Notify,
     soft: Mutex<SoftState>,
@@ -53,6 +51,7 @@ pub(crate) struct Connected {
 #[derive(Debug, Default)]
 struct SoftState {
     snapshot: Arc<Snapshot>,
+    in_flight: InFlightRequests,
     /// Models of the catalogue that it has asked for and does not store yet, and since when.
     requested: BTreeMap<ModelName, Instant>,
     /// KV that it may fetch for requests in flight.
@@ -71,7 +70,6 @@ impl Connected {
             version: hello.version,
             instance: hello.instance,
             since: Instant::now(),
-            in_flight: AtomicU32::new(0),
             give: tokio::sync::Notify::new(),
             soft: Mutex::new(SoftState { snapshot: Arc::new(snapshot), ..SoftState::default() }),
         }
@@ -85,6 +83,18 @@ impl Connected {
     /// Locks the snapshot to record a message. It is copied only if a reader still holds it.
     pub(crate) fn snapshot_mut(&self) -> MappedMutexGuard<'_, Snapshot> {
         MutexGuard::map(self.soft(), |soft| Arc::make_mut(&mut soft.snapshot))
+    }
+
+    /// As [`Snapshot::set_report`], and notes which requests the report can know of.
+    pub(crate) fn set_report(&self, report: NodeReport) -> bool {
+        let SoftState { snapshot, in_flight, .. } = &mut *self.soft();
+        in_flight.note_report();
+        Arc::make_mut(snapshot).set_report(report)
+    }
+
+    /// Requests from this coordinator that run there.
+    pub(crate) fn in_flight(&self) -> InFlightRequests {
+        self.soft().in_flight
     }
 
     /// Records the models in its store, which ends the requests for them.
@@ -198,19 +208,20 @@ impl Connected {
 /// Counts a request while it runs on a node.
 pub(crate) struct InFlight {
     connected: Arc<Connected>,
+    kind: RequestKind,
     kv_request: Option<Arc<KvRequest>>,
-    /// Whether the node has granted it, and it is no batch.
-    is_rival: bool,
+    is_granted: bool,
 }
 
 impl InFlight {
-    pub(crate) fn new(connected: Arc<Connected>) -> Self {
-        connected.in_flight.fetch_add(1, Ordering::Relaxed);
-        Self { connected, kv_request: None, is_rival: false }
+    pub(crate) fn new(connected: Arc<Connected>, request: &Request) -> Self {
+        let kind = RequestKind::of(request);
+        connected.soft().in_flight.begin(kind);
+        Self { connected, kind, kv_request: None, is_granted: false }
     }
 
-    pub(crate) fn granted(mut self, class: Class) -> Self {
-        self.is_rival = class != Class::Batch;
+    pub(crate) fn granted(mut self) -> Self {
+        self.is_granted = true;
         self
     }
 
@@ -224,8 +235,8 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.connected.in_flight.fetch_sub(1, Ordering::Relaxed);
-        if self.is_rival {
+        self.connected.soft().in_flight.end(self.kind);
+        if self.is_granted && self.kind.class != Class::Batch {
             self.connected.note_end();
         }
         if let Some(request) = &self.kv_request {

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{ModelName, NodeId};
-use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSignals, StoreInventory};
+use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSessionView, NodeSignals};
 
 use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
@@ -17,28 +16,21 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
 
 fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Option<NodeInventory> {
     let snapshot = connected.snapshot();
-    let report = snapshot.report.as_ref()?;
-    let protocol = connected.session.version();
-    let store =
-        StoreInventory { stored: snapshot.stored.clone(), serves: true, disk_free: snapshot.disk_free };
-    let copy = snapshot.progress.iter().find(|progress| progress.is_copy);
-    let mut node = NodeInventory {
-        versions: snapshot.versions.clone(),
-        removed: snapshot.removed.clone(),
-        copying: copy.map(|progress| progress.model.clone()),
+    Some(NodeInventory::of(NodeSessionView {
+        protocol: connected.session.version(),
+        report: snapshot.report.as_ref()?,
+        report_age: connected.report_age(),
+        facts: &snapshot.facts,
+        capacity: snapshot.capacity.as_deref(),
+        stored: &snapshot.stored,
+        versions: &snapshot.versions,
+        removed: &snapshot.removed,
+        progress: &snapshot.progress,
+        disk_free: snapshot.disk_free,
         audience: snapshot.audience,
+        joules_per_token: sessions.collector.joules_per_token(id),
         copy_on_demand: sessions.copy_on_demand,
-        lacks_encoders: protocol < ENCODINGS_SINCE,
-        lacks_yes_no: protocol < YES_NO_SINCE,
-        lacks_ngram_tables: protocol < NGRAM_TABLES_SINCE,
-        lacks_turns: protocol < TURNS_SINCE,
-        ..NodeInventory::of(report, connected.report_age(), store, sessions.collector.joules_per_token(id))
-    };
-    node.apply_facts(&snapshot.facts);
-    if let Some(capacity) = &snapshot.capacity {
-        node.apply_capacity(capacity);
-    }
-    Some(node)
+    }))
 }
 
 /// Signals for the ladder from the nodes that have reported.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::join::duplicate_message;
@@ -88,7 +87,7 @@ impl Sessions {
     /// Whether an answer of any node passes through here.
     pub(crate) fn any_in_flight(&self) -> bool {
         let nodes = self.lock();
-        nodes.values().any(|node| node.in_flight.load(Ordering::Relaxed) > 0)
+        nodes.values().any(|node| node.in_flight().total() > 0)
     }
 
     /// Ends all sessions; the nodes dial anew.

@@ -143,7 +143,7 @@ impl Snapshot {
     }
 
     /// Returns whether the report is the first of this session, or has other loaded models or another obstacle.
-    pub(crate) fn set_report(&mut self, report: NodeReport) -> bool {
+    pub(super) fn set_report(&mut self, report: NodeReport) -> bool {
         let now = Instant::now();
         let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
         self.stands_since = stands.then(|| self.stands_since.unwrap_or(now));

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, Failure, NodeId, Request, Seek, ShedLevel};
+use pomona_decide::dispatch::RequestKind;
 use pomona_routing::{FailoverStream, Handover, Next};
 
 use migration::Search;
@@ -86,7 +87,11 @@ pub trait Targets<P> {
     /// Best other target for a request that seeks a better one.
     fn better(&self, request: &Request, than: P) -> Option<P>;
     /// A target is asked.
-    fn chosen(&self, _place: P) {}
+    fn chosen(&self, _place: P, _request: &Request) {}
+    /// A clearly faster target with a free slot for a job's line, and its node.
+    fn faster(&self, _line: &Request, _than: P) -> Option<(P, NodeId)> {
+        None
+    }
     /// Time that a target has to grant or refuse a request, in milliseconds.
     fn grant(&self, seek: Seek) -> u64;
 }
@@ -174,7 +179,7 @@ impl<P: Copy + Eq> Answer<P> {
             Some((place, seek)) => {
                 let request = Box::new(Request { seek, ..places.prepare(request, place, avoid) });
                 self.stage = Stage::Asked((place, seek), now);
-                places.chosen(place);
+                places.chosen(place, &request);
                 vec![Effect::Open(place, number, request)]
             }
             None if now >= self.since + patience => {
@@ -213,10 +218,18 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// Current target of each answer.
-    pub fn in_flight(&self) -> Vec<P> {
-        let searches = self.answers.values().filter_map(|answer| answer.better);
-        let places = self.answers.values().filter_map(Answer::place);
-        places.chain(searches.map(|search| search.place)).collect()
+    pub fn in_flight(&self) -> Vec<(P, RequestKind)> {
+        let targets = |answer: &Answer<P>| {
+            let kind = RequestKind::of(&answer.request);
+            let places = answer.place().into_iter().chain(answer.better.map(|search| search.place));
+            places.map(move |place| (place, kind))
+        };
+        self.answers.values().flat_map(targets).collect()
+    }
+
+    /// Whether no target has refused or failed an answer yet.
+    pub fn is_first_try(&self, number: u64) -> bool {
+        self.answers.get(&number).is_some_and(|answer| answer.relay.is_none() && answer.refused.is_empty())
     }
 
     /// The node that generates an answer now.

@@ -2,30 +2,32 @@
 
 mod errands;
 mod events;
+mod queueing;
 mod switches;
 mod view;
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_clocks::SleepWatch;
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{GateCounters, Speeds};
-use pomona_common::machine::plausible::keep_plausible;
 use pomona_common::machine::report::{NodeReport, REPORT_LAG};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding};
+use pomona_common::protocol_versions::PROTOCOL;
+use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding, limits};
+use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
-    ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSignals, PlanningDelay, Presence,
-    StoreInventory, apply, lease, plan, presence,
+    ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSessionView, NodeSignals,
+    PlanningDelay, Presence, Telemetry, apply, lease, plan, presence,
 };
 use pomona_routing::{Affinity, ReportAge};
 
@@ -52,6 +54,8 @@ pub struct Connected {
     audience: Audience,
     facts: NodeFacts,
     report: Option<(u64, Arc<NodeReport>)>,
+    /// The coordinator's open requests there when the report arrived.
+    open_at_report: Vec<RequestKind>,
     gate_counters: Option<Arc<GateCounters>>,
     speeds: Option<Speeds>,
     model_speeds: ModelSpeeds,
@@ -72,6 +76,17 @@ impl Connected {
     fn report_age(&self, awake: u64) -> ReportAge {
         let reported_at = self.report.as_ref().map_or(self.since, |(at, _)| *at);
         report_age(awake - reported_at)
+    }
+
+    /// Its counts, given the coordinator's open requests on all nodes.
+    fn in_flight(&self, id: NodeId, open: &[(NodeId, RequestKind)]) -> InFlightRequests {
+        let mut counts = InFlightRequests::default();
+        self.open_at_report.iter().for_each(|kind| counts.begin(*kind));
+        counts.note_report();
+        self.open_at_report.iter().for_each(|kind| counts.end(*kind));
+
+        open.iter().filter(|(node, _)| *node == id).for_each(|(_, kind)| counts.begin(*kind));
+        counts
     }
 }
 
@@ -97,6 +112,7 @@ pub struct Coordinator {
     /// When answers other than batch ended lately, and where.
     ends: Vec<(u64, NodeId)>,
     errands: Errands,
+    telemetry: Telemetry,
     /// The earlier rule, if it replaces routing by finishing time.
     pub by_load: Option<ByLoad>,
     /// Router that replaces the product's.
@@ -126,6 +142,7 @@ impl Coordinator {
             affinity: Affinity::default(),
             ends: Vec::new(),
             errands: Errands::default(),
+            telemetry: Telemetry::new(limits::NODES),
             by_load: None,
             router: None,
             watch: SleepWatch::default(),
@@ -159,10 +176,22 @@ impl Coordinator {
         let awake = self.machine.awake(now);
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
-            let store = StoreInventory { stored: connected.stored.clone(), ..StoreInventory::default() };
-            let mut node = NodeInventory::of(report, report_age(awake - at), store, None);
-            node.audience = connected.audience;
-            node.apply_facts(&connected.facts);
+            let node = NodeInventory::of(NodeSessionView {
+                protocol: PROTOCOL,
+                report,
+                report_age: report_age(awake - at),
+                facts: &connected.facts,
+                capacity: Some(&connected.capacity),
+                stored: &connected.stored,
+                audience: connected.audience,
+                joules_per_token: self.telemetry.joules_per_token(*id, awake / 1000),
+                // Simulated nodes have one version of each model, and copy no weights.
+                versions: &BTreeMap::new(),
+                removed: &BTreeSet::new(),
+                progress: &[],
+                disk_free: None,
+                copy_on_demand: false,
+            });
             Some((*id, node))
         });
         seen.collect()
@@ -223,6 +252,13 @@ impl Coordinator {
         effects
     }
 
+    /// The node of each open request.
+    fn in_flight(&self) -> Vec<(NodeId, RequestKind)> {
+        let mut open = self.answers.in_flight();
+        open.extend(self.errands.in_flight());
+        open
+    }
+
     /// Gives the answers a view of the cluster.
     fn with_view<T>(
         &mut self,
@@ -230,9 +266,8 @@ impl Coordinator {
         now_s: u64,
         visit: impl FnOnce(&mut Answers<NodeId>, &View<'_>) -> T,
     ) -> T {
+        let in_flight = self.in_flight();
         let mut answers = std::mem::take(&mut self.answers);
-        let mut in_flight = answers.in_flight();
-        in_flight.extend(self.errands.in_flight());
         let view = View {
             coordinator: self,
             in_flight: RefCell::new(in_flight),
@@ -390,6 +425,7 @@ impl Coordinator {
             audience: Audience::Team,
             facts: NodeFacts::default(),
             report: None,
+            open_at_report: Vec::new(),
             gate_counters: None,
             speeds: None,
             model_speeds: ModelSpeeds::new(),
@@ -455,6 +491,7 @@ impl Coordinator {
     }
 
     fn learn(&mut self, node: NodeId, message: NodeMessage, awake: u64, now_s: u64) -> Vec<Effect> {
+        let open = if matches!(message, NodeMessage::Report(_)) { self.in_flight() } else { Vec::new() };
         let Some(connected) = self.sessions.get_mut(&node) else {
             return Vec::new();
         };
@@ -464,7 +501,9 @@ impl Coordinator {
             }
             NodeMessage::Store { models } => connected.stored = models,
             NodeMessage::Report(mut report) => {
-                keep_plausible(&mut report);
+                self.telemetry.ingest(awake / 1000, node, &mut report);
+                let own = open.into_iter().filter(|(target, _)| *target == node);
+                connected.open_at_report = own.map(|(_, kind)| kind).collect();
                 connected.report = Some((awake, Arc::from(report)));
             }
             NodeMessage::GateCounters(gate_counters) => {

@@ -82,6 +82,16 @@ impl Kind {
         ]
     }
 
+    /// The same machine with a faster or slower chip.
+    #[must_use]
+    pub fn times_as_fast(&self, factor: f64) -> Self {
+        let mut kind = self.clone();
+        for number in [&mut kind.prefill_tok_s, &mut kind.decode_tok_s, &mut kind.bandwidth_gb_s] {
+            number.value *= factor;
+        }
+        kind
+    }
+
     /// Draws a machine of this kind: each number varies by up to this share. Memory bandwidth scales with the decode
     /// speed that it determines, and heat never makes a machine faster.
     #[must_use]

@@ -307,15 +307,14 @@ impl Node {
         }));
         let speeds = NodeMessage::Speeds(self.engine.speeds());
         let model_speeds = NodeMessage::ModelSpeeds(self.engine.model_speeds());
-        let capacity = self.offload.as_ref().map(|_| self.engine.capacity());
-        let capacity = capacity.map(|capacity| NodeMessage::Capacity(Box::new(capacity)));
+        let capacity = NodeMessage::Capacity(Box::new(self.engine.capacity()));
         let facts = self.reports_use.then(|| NodeMessage::Facts(Box::new(self.facts(now))));
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
             let messages = [report.clone(), gate_counters.clone(), speeds.clone(), model_speeds.clone()]
                 .into_iter()
-                .chain(capacity.clone())
+                .chain([capacity.clone()])
                 .chain(spent);
             let messages = facts.clone().into_iter().chain(messages);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));

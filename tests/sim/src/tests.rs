@@ -4,6 +4,7 @@ mod kv;
 mod memory;
 mod offload;
 mod paced_agents;
+mod rented;
 mod slowed;
 mod small_team;
 mod standstills;

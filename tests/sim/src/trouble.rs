@@ -24,6 +24,10 @@ const RELIABLE_PAIR: (Id, Id) = (Id::Coordinator(1), Id::Node(0));
 /// A node with so little memory that one model fits there and two do not.
 const SMALL_NODE: usize = 4;
 const SMALL_GIB: f64 = 7.5;
+/// The rented Mac has a chip of the next tier.
+const RENTED_SPEED: f64 = 2.0;
+/// Requests of a script that sends them all at once: more than a node has slots for any class.
+const BURST_REQUESTS: u32 = 40;
 /// How long the trouble lasts, when everything is well again, and when the run ends, in milliseconds.
 const FAULTS_END_MS: u64 = 200_000;
 const HEAL_AT_MS: u64 = 270_000;
@@ -50,10 +54,15 @@ fn role(node: usize) -> MachineRole {
 fn founding() -> Vec<Command> {
     let roles: Vec<MachineRole> = (0..NODES).map(role).collect();
     let mut commands = cluster::founding(&roles, &[record(0), record(1)]);
-    let policy = ModelPolicy { replicas: Replicas::Count(2), keep: Keep::Always, ..ModelPolicy::default() };
+    let policy = ModelPolicy { keep: Keep::Always, ..with_replicas(2) };
     commands.push(cluster::place(model(0), policy));
     commands.extend((0..NODES).map(|node| quotas::make_key(node_id(node))));
     commands
+}
+
+/// The reliable node has to keep a replica, and its energy readings may rank it last.
+fn with_replicas(count: u32) -> ModelPolicy {
+    ModelPolicy { replicas: Replicas::Count(count), pins: [node_id(0)].into(), ..ModelPolicy::default() }
 }
 
 pub fn request(model: ModelName, class: Class, tokens: u32) -> ClientRequest {
@@ -75,6 +84,9 @@ pub fn world(seed: u64) -> World {
             MachineRole::Rack | MachineRole::Rented => "mini-m4-pro",
         };
         let mut mac = Mac::new(kinds[kind].clone());
+        if role(node) == MachineRole::Rented {
+            mac.kind = mac.kind.times_as_fast(RENTED_SPEED);
+        }
         if node == SMALL_NODE {
             mac.kind.memory_gib.value = SMALL_GIB;
             mac.person.bytes = -2.5e9;
@@ -98,6 +110,7 @@ pub fn trouble(world: &mut World) {
     schedule_spills(world);
     schedule_key_usage(world);
     schedule_requests(world);
+    schedule_burst(world);
 }
 
 fn schedule_faults(world: &mut World) {
@@ -204,8 +217,9 @@ fn use_laptop(world: &mut World, at: u64) {
 }
 
 fn wedge_engine(world: &mut World, at: u64) {
+    // A search asks three nodes, and a wedged one looks idle. So at most two rack or rented Macs are wedged.
+    let node = world.random.between(1, SMALL_NODE as u64) as usize;
     // Some resume before the watchdog acts.
-    let node = world.random.between(1, NODES as u64) as usize;
     let span = world.random.between(1_000, 70_000);
     let how = one_of(world, [Wedged::Mute, Wedged::Reporting]);
     world.at(at, Action::Wedge(node, Some(how)));
@@ -221,10 +235,7 @@ fn override_memory(world: &mut World, at: u64) {
 }
 
 fn change_replicas(world: &mut World, at: u64) {
-    let policy = ModelPolicy {
-        replicas: Replicas::Count(world.random.between(1, 4) as u32),
-        ..ModelPolicy::default()
-    };
+    let policy = with_replicas(world.random.between(1, 4) as u32);
     let model = model(0);
     world.at(at, Action::Commit(Command::SetPolicy { model, policy }));
 }
@@ -277,6 +288,19 @@ fn schedule_requests(world: &mut World) {
             entry = Id::Node(world.random.between(0, NODES as u64) as usize);
         }
         world.at(at, Action::Ask(entry, request(model, class, tokens)));
+    }
+}
+
+/// Batch requests are lines of a job here, so that faults also meet lines that move to the faster Mac.
+fn schedule_burst(world: &mut World) {
+    let at = world.random.between(6_000, FAULTS_END_MS);
+    let coordinator = Id::Coordinator(world.random.between(1, COORDINATORS + 1));
+    let class = one_of(world, [Class::Interactive, Class::Batch]);
+
+    for tokens in 1..=BURST_REQUESTS {
+        let request =
+            ClientRequest { is_job_line: class == Class::Batch, ..request(model(1), class, tokens) };
+        world.at(at, Action::Ask(coordinator, request));
     }
 }
 

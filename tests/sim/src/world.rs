@@ -417,6 +417,7 @@ impl World {
                     }
                     if let Wire::Open(_, request) = &wire {
                         self.check_is_not_declined(id, request);
+                        self.check_does_not_queue_beside_idle(number, id, request);
                     }
                     let session = self.coordinator(number).session(id);
                     if let Some(node) = self.nodes.iter().position(|node| node.id == id) {

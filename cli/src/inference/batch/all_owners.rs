@@ -5,6 +5,7 @@ use pomona_admin::batches::{self as api, ListedJob};
 use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
+use super::job::say_progress;
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::terminal::format::{ago, or_dash};
@@ -25,11 +26,8 @@ pub(super) fn list(config: &Config, endpoint: &Endpoint, json: bool) -> anyhow::
         tables::say("The cluster has no jobs.");
     } else {
         tables::table(&HEADER, listed.value.iter().map(row).collect());
-        // Below the table: a long cell would give each row several lines.
         for job in &listed.value {
-            if let Some(why) = &job.waiting {
-                tables::say(&format!("{} waits: {}", job.id, printable(why)));
-            }
+            say_progress(&job.id, job.waiting.as_deref(), job.speed_limit.as_deref());
         }
     }
     Ok(())

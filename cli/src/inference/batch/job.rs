@@ -9,8 +9,18 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::terminal::format::{ago, counted, or_dash};
+use crate::terminal::tables;
 
 pub(super) const LIST_HEADER: [&str; 6] = ["ID", "FILE", "STATUS", "DONE", "FAILED", "AGE"];
+
+/// Prints why a job waits, or else what limits its speed. In a list's table, that would give each row several lines.
+pub(super) fn say_progress(id: &str, waiting: Option<&str>, speed_limit: Option<&str>) {
+    match (waiting, speed_limit) {
+        (Some(why), _) => tables::say(&format!("{id} waits: {}", printable(why))),
+        (None, Some(limit)) => tables::say(&format!("{id} runs: {}", printable(limit))),
+        (None, None) => {}
+    }
+}
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Job {
@@ -45,6 +55,8 @@ pub(super) struct Details {
     metered_tokens: u64,
     machines: Vec<Machine>,
     pub(super) waiting: Option<String>,
+    /// Absent from coordinators before 0.8.0.
+    pub(super) speed_limit: Option<String>,
     copies_warning: Option<String>,
     /// The nodes that could take its lines now. Absent for several models, and from coordinators before 0.7.0.
     pub(super) eligible_nodes: Option<Vec<NodeId>>,

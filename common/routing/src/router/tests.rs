@@ -28,10 +28,7 @@ fn parts_of_a_list_spread_evenly_despite_stale_reports() {
     let reported_full = Candidate { queued: 16, full: true, ..idle(1) };
     let mut nodes = [reported_full, idle(2)];
     for _ in 0..16 {
-        let seen = |node: Candidate| {
-            let of_class = node.queued;
-            node.for_encoding(Class::Batch, of_class)
-        };
+        let seen = |node: Candidate| node.for_encoding(Class::Batch, 0);
         let first = order_of(Class::Batch, &nodes.clone().map(seen))[0];
         nodes[first as usize - 1].in_flight += 1;
         assert!(nodes[0].in_flight.abs_diff(nodes[1].in_flight) <= 1);
@@ -69,7 +66,7 @@ fn only_batch_queues_for_its_cached_prefix() {
     assert_eq!(of(batch, [512, 9000], 7), [2, 1]);
     assert_eq!(of(batch, [512, 9000], 8), [1, 2], "too much busier");
     let waiting = |in_flight| {
-        let behind_rack = Candidate { rank: 1, ..at(2, 9000, true, in_flight) };
+        let behind_rack = Candidate { rank: 1, is_personal: true, ..at(2, 9000, true, in_flight) };
         order_of(batch, &[at(1, 0, true, 20), behind_rack])
     };
     assert_eq!(waiting(7), [2, 1]);
@@ -78,7 +75,7 @@ fn only_batch_queues_for_its_cached_prefix() {
         assert_eq!(of(class, [0, 9000], 4), [1, 2]);
     }
     // If all are full, it waits where its prefix is, or else in the order of machine kinds.
-    let laptop = |warm| Candidate { rank: 1, ..at(1, warm, true, 4) };
+    let laptop = |warm| Candidate { rank: 1, is_personal: true, ..at(1, warm, true, 4) };
     assert_eq!(order_of(batch, &[laptop(9000), at(2, 0, true, 4)]), [1, 2]);
     assert_eq!(order_of(batch, &[laptop(1000), at(2, 0, true, 4)]), [2, 1]);
     assert_eq!(order_of(batch, &[laptop(9000), at(2, 1024, true, 4)]), [1, 2]);
@@ -104,7 +101,7 @@ fn only_batch_queues_for_its_cached_prefix() {
 fn batch_tolerates_a_longer_rack_queue_for_a_prefix_hit() {
     let of = |minis: [(u32, PrefixHit); 2], laptop: u32| {
         let mini = |id, (in_flight, warm)| Candidate { warm, in_flight, full: in_flight >= 4, ..idle(id) };
-        let laptop = Candidate { rank: 1, in_flight: laptop, ..idle(3) };
+        let laptop = Candidate { rank: 1, is_personal: true, in_flight: laptop, ..idle(3) };
         let nodes = [mini(1, minis[0]), mini(2, minis[1]), laptop];
         order_of(Class::Batch, &nodes)
     };
@@ -133,6 +130,7 @@ fn fresh_and_idle_nodes_come_first() {
         draining: id == 5,
         is_shedding: id == 6,
         rank: if id == 7 || id == 8 { 1 } else { 0 },
+        is_personal: id == 7 || id == 8,
         full: id == 8 || id == 9,
         ..idle(id)
     };

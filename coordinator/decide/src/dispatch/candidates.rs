@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use pomona_common::machine::report::EngineReport;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, NodeId, Request, Task};
-use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge};
+use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_laptops};
 
 use super::cluster::{Cluster, NodeSnapshot};
+use super::in_flight::InFlightRequests;
 use crate::batch_slots::batch_slots;
 use crate::fallback::RequestScope;
 
@@ -46,6 +47,7 @@ impl Cluster<'_> {
                     is_personal: state.is_personal(node.id),
                     slots: 0,
                     full: false,
+                    has_just_filled: false,
                     warm: PrefixHit::default(),
                     speed: None,
                     context: ContextFit::of(request, None),
@@ -58,7 +60,11 @@ impl Cluster<'_> {
     fn loaded(&self, request: &Request, hits: &Hits) -> Vec<Candidate> {
         let record = self.state.catalogue.get(&request.model);
         let memory = PromptMemory::of(request, record.map_or(0, |record| record.kv_bytes_per_token));
-        self.nodes.iter().filter_map(|node| self.candidate(request, memory, hits, node)).collect()
+        let mut candidates: Vec<Candidate> =
+            self.nodes.iter().filter_map(|node| self.candidate(request, memory, hits, node)).collect();
+
+        hold_back_laptops(&mut candidates);
+        candidates
     }
 
     fn candidate(
@@ -72,19 +78,22 @@ impl Cluster<'_> {
         let rank = self.rank(request, node)?;
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let loaded = engine.models.get(&request.model)?;
-        let of_class = sequences_of_class(request, engine);
+        let of_model = loaded.running.saturating_add(loaded.waiting);
         let slots = open_slots(request, engine);
+        let reported = reported_sequences(request, engine);
+        let taken = taken_slots(request, engine, &node.in_flight);
         let shed_level = state.shedding(node.id).shed_level;
+
         let hit = hits.get(&node.id);
         let cached = hit.map_or(0, |hit| hit.tokens);
-        let ahead = requests_ahead(request, engine, node.in_flight);
-        let memory = memory.behind(ahead.unreported + ahead.waiting);
-        let lacks_memory = memory.would_wait(engine, node.context, cached);
+        let lacks_memory = |ahead| memory.behind(ahead).would_wait(engine, node.context, cached);
+        let full = taken >= slots || lacks_memory(requests_ahead(request, engine, &node.in_flight));
+
         let candidate = Candidate {
             node: node.id,
             report_age: node.report_age,
-            queued: loaded.running + loaded.waiting,
-            in_flight: node.in_flight,
+            queued: node.in_flight.estimate_total(of_model),
+            in_flight: node.in_flight.total(),
             rivals: rivals(engine, node),
             draining: self.is_leaving(request, node)
                 || state.gates.relocates(node.id, &request.model, self.now_s),
@@ -92,13 +101,14 @@ impl Cluster<'_> {
             rank,
             is_personal: state.is_personal(node.id),
             slots,
-            full: of_class + ahead.unreported >= slots || lacks_memory,
-            warm: Candidate::warmth(hit, request.class, shed_level, of_class >= slots, slots),
+            full,
+            has_just_filled: full && reported < slots && !lacks_memory(0),
+            warm: Candidate::warmth(hit, request.class, shed_level, reported >= slots, slots),
             speed: node.speed,
             context: ContextFit::of(request, node.context),
         };
         if request.task.encoding().is_some() {
-            return Some(candidate.for_encoding(request.class, of_class));
+            return Some(candidate.for_encoding(request.class, reported.saturating_sub(of_model)));
         }
         Some(candidate)
     }
@@ -121,16 +131,18 @@ impl Cluster<'_> {
 /// Slots of its class that a request may take.
 fn open_slots(request: &Request, engine: &EngineReport) -> u32 {
     match request.class {
-        Class::Interactive if request.has_default_class() => {
-            engine.knobs.interactive.max_slots - engine.knobs.editor_slots()
-        }
+        Class::Interactive if request.has_default_class() => unmarked_slots(engine),
         Class::Batch => batch_slots(engine),
         class => engine.knobs.class(class).max_slots,
     }
 }
 
-/// Reported sequences of the request's class, of all models.
-fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
+fn unmarked_slots(engine: &EngineReport) -> u32 {
+    engine.knobs.interactive.max_slots - engine.knobs.editor_slots()
+}
+
+/// Reported sequences of the request's class that come before it, of all models.
+fn reported_sequences(request: &Request, engine: &EngineReport) -> u32 {
     let class = engine.classes.get(&request.class);
     // An editor passes the queue.
     let reported =
@@ -139,35 +151,45 @@ fn sequences_of_class(request: &Request, engine: &EngineReport) -> u32 {
     reported.saturating_sub(request.seek.node().is_some().into())
 }
 
+/// Sequences of the request's class that come before it now.
+fn taken_slots(request: &Request, engine: &EngineReport, in_flight: &InFlightRequests) -> u32 {
+    let reported = reported_sequences(request, engine);
+    if !request.is_editors() {
+        return in_flight.estimate(request.class, reported);
+    }
+
+    // A burst of unmarked requests leaves the editors' slots free.
+    let all = in_flight.estimate(request.class, sequences(engine, request.class));
+    all.min(reported.max(unmarked_slots(engine)).saturating_add(in_flight.new_editors()))
+}
+
+fn sequences(engine: &EngineReport, class: Class) -> u32 {
+    engine.classes.get(&class).map_or(0, |report| report.running.saturating_add(report.waiting))
+}
+
+fn sequences_but_batch(engine: &EngineReport) -> u32 {
+    sequences(engine, Class::Interactive).saturating_add(sequences(engine, Class::Background))
+}
+
+fn in_flight_but_batch(in_flight: &InFlightRequests) -> u32 {
+    in_flight.total() - in_flight.of_class(Class::Batch)
+}
+
 /// Sequences other than batch, by the report or by this coordinator's newer count.
 fn rivals(engine: &EngineReport, node: &NodeSnapshot) -> u32 {
-    let count = |class| {
-        let report = engine.classes.get(&class);
-        report.map_or(0, |report| report.running.saturating_add(report.waiting))
-    };
-    let reported = count(Class::Interactive).saturating_add(count(Class::Background));
     // After a quick tool call, an agent's previous turn would be its rival.
-    let running = reported.saturating_sub(node.just_ended);
-    running.max(node.in_flight.saturating_sub(count(Class::Batch)))
+    let running = sequences_but_batch(engine).saturating_sub(node.just_ended);
+    running.max(in_flight_but_batch(&node.in_flight))
 }
 
-/// Requests at a node that hold no slot and no memory by its last report.
-#[derive(Default)]
-struct RequestsAhead {
-    unreported: u32,
-    /// Of the same class.
-    waiting: u32,
-}
+/// Requests that hold no memory by the node's last report, and get theirs first. Batch gives its memory up.
+fn requests_ahead(request: &Request, engine: &EngineReport, in_flight: &InFlightRequests) -> u32 {
+    if request.class == Class::Batch {
+        return 0;
+    }
 
-/// Running requests count only against a handover: a laptop hands over many answers within one report's interval.
-fn requests_ahead(request: &Request, engine: &EngineReport, in_flight: u32) -> RequestsAhead {
-    if !request.seek.is_optional() || request.class == Class::Batch {
-        return RequestsAhead::default();
-    }
-    let reported = engine.classes.values().map(|class| class.running + class.waiting);
-    let class = engine.classes.get(&request.class);
-    RequestsAhead {
-        unreported: in_flight.saturating_sub(reported.sum()),
-        waiting: class.map_or(0, |class| class.waiting),
-    }
+    let unreported = in_flight_but_batch(in_flight).saturating_sub(sequences_but_batch(engine));
+    // A handover has to start at once.
+    let queue = engine.classes.get(&request.class).filter(|_| request.seek.is_optional());
+    unreported.saturating_add(queue.map_or(0, |class| class.waiting))
 }

@@ -7,6 +7,7 @@ use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::{Audience, ModelName, NodeId, Request};
 use pomona_routing::ReportAge;
 
+use super::in_flight::InFlightRequests;
 use crate::state::ClusterState;
 
 /// The replicated state and the connected nodes at one moment.
@@ -29,8 +30,7 @@ pub struct NodeSnapshot {
     /// `None` before its first report.
     pub report: Option<Arc<NodeReport>>,
     pub report_age: ReportAge,
-    /// Requests from this coordinator that run there.
-    pub in_flight: u32,
+    pub in_flight: InFlightRequests,
     /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,
     /// Usable context of the request's model in tokens, if reported.

@@ -1,5 +1,6 @@
 //! Each row of a table changes one cluster of four idle nodes that all have the model.
 
+mod bursts;
 mod owners;
 mod refusals;
 mod requests;
@@ -94,7 +95,7 @@ impl Scene {
                 stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
-                in_flight: 0,
+                in_flight: InFlightRequests::default(),
                 just_ended: 0,
                 context: None,
                 speed: None,
@@ -143,6 +144,12 @@ impl Scene {
     fn engine(&mut self, id: NodeId) -> &mut EngineReport {
         let report = Arc::make_mut(self.node(id).report.as_mut().unwrap());
         report.engine.as_mut().unwrap()
+    }
+
+    /// Opens so many requests like the scene's on a node.
+    fn send(&mut self, id: NodeId, count: u32) {
+        let kind = RequestKind::of(&self.request);
+        (0..count).for_each(|_| self.node(id).in_flight.begin(kind));
     }
 
     fn fill_slots(&mut self, id: NodeId) {

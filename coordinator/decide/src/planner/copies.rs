@@ -12,7 +12,7 @@ use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::{ModelPolicy, Replicas};
 
 /// Replicas on rack and rented machines that a model in demand gets, so that it survives the loss of one.
-const SHARED_REPLICAS: usize = 2;
+pub(super) const SHARED_REPLICAS: usize = 2;
 /// Nodes that may be copying weights when a further copy on demand starts.
 pub const MAX_CONCURRENT_COPIES: usize = 4;
 /// Running copies of one model, which may all read from one laptop.
@@ -77,7 +77,7 @@ impl<'a> Planning<'a> {
         best.map(|(site, victims)| (site.id, victims))
     }
 
-    fn may_start_copy(&self, model: &ModelRecord) -> bool {
+    pub(super) fn may_start_copy(&self, model: &ModelRecord) -> bool {
         let unfinished = || self.sites.values().filter(|site| site.awaits(model));
         let running = unfinished().filter(|site| site.serves(&model.name)).count();
         running < MAX_RUNNING_PER_MODEL

@@ -368,6 +368,15 @@ impl<'a> Site<'a> {
         is_mac && !is_critical && self.homeless.contains(&model.name)
     }
 
+    /// Its KV budget once the planned weights have changed by these bytes.
+    pub(crate) fn kv_budget_after(&self, added: u64, freed: u64) -> u64 {
+        let weights = self.planned.saturating_add(added).saturating_sub(freed);
+        match self.node.memory_total.filter(|_| self.node.has_automatic_budget) {
+            Some(total) => MemoryBudget::for_machine(total, self.node.gpu(), weights).kv,
+            None => self.node.kv_budget,
+        }
+    }
+
     /// Whether a further model would leave one that it holds less context than an agent needs.
     fn shortens_context(&self, model: &ModelRecord) -> bool {
         let need = self.need(model);

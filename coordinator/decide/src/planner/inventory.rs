@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::machine::capacity::{GpuLimit, NodeCapacity, kv_floor};
 use pomona_common::machine::conditions::Supply;
-use pomona_common::machine::report::{ADOPTED_BACKEND, NodeReport, Thermal};
+use pomona_common::machine::report::{ADOPTED_BACKEND, LoadedModel, ModelProgress, NodeReport, Thermal};
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{Audience, ModelName, ModelRecord, NodeId};
-
 use pomona_routing::ReportAge;
+
+use crate::batch_slots::batch_slots;
 
 pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 
@@ -63,6 +65,11 @@ pub struct NodeInventory {
     pub loaded: BTreeSet<ModelName>,
     /// Of those, the ones that work on something.
     pub busy: BTreeSet<ModelName>,
+    /// Of those, the ones whose requests wait for a slot.
+    pub queued: BTreeSet<ModelName>,
+    pub batch_slots: u32,
+    /// Usable contexts of the loaded models, in tokens.
+    pub contexts: BTreeMap<ModelName, u32>,
     /// See [`NodeFacts::uses`].
     pub uses: Option<BTreeMap<ModelName, ModelUse>>,
     /// Whether its engine caches prefixes in memory.
@@ -83,12 +90,24 @@ pub struct NodeInventory {
     pub report_age: ReportAge,
 }
 
-/// What a connected node says about its store.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct StoreInventory {
-    pub stored: Vec<ModelRecord>,
-    pub serves: bool,
+/// What a coordinator has learned in its session with a node.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeSessionView<'a> {
+    pub protocol: u16,
+    pub report: &'a NodeReport,
+    pub report_age: ReportAge,
+    pub facts: &'a NodeFacts,
+    /// `None` for nodes before protocol 18.
+    pub capacity: Option<&'a NodeCapacity>,
+    pub stored: &'a [ModelRecord],
+    pub versions: &'a BTreeMap<ModelName, ModelVersions>,
+    pub removed: &'a BTreeSet<ModelName>,
+    pub progress: &'a [ModelProgress],
     pub disk_free: Option<u64>,
+    pub audience: Audience,
+    pub joules_per_token: Option<f32>,
+    /// The coordinator's setting.
+    pub copy_on_demand: bool,
 }
 
 impl NodeInventory {
@@ -99,35 +118,29 @@ impl NodeInventory {
             || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
     }
 
-    /// What the last report says, with what is in the node's store.
-    pub fn of(
-        report: &NodeReport,
-        report_age: ReportAge,
-        store: StoreInventory,
-        joules_per_token: Option<f32>,
-    ) -> Self {
+    /// The planner's input for one node, in coordinators and in the simulator.
+    pub fn of(session: NodeSessionView<'_>) -> Self {
+        let NodeSessionView { protocol, report, facts, .. } = session;
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
-        let backend = report.engine.as_ref().map(|engine| engine.build.backend.as_str());
-        let mut loaded = BTreeSet::new();
-        let mut busy = BTreeSet::new();
-        for (name, model) in report.engine.iter().flat_map(|engine| &engine.models) {
-            loaded.insert(name.clone());
-            if model.running > 0 || model.waiting > 0 {
-                busy.insert(name.clone());
-            }
-        }
         let works = [activity.indexing, activity.video, activity.capture];
-        Self {
-            stored: store.stored,
-            versions: BTreeMap::new(),
-            serves: store.serves,
-            audience: Audience::Team,
-            disk_free: store.disk_free,
-            copy_on_demand: false,
-            copying: None,
-            removed: BTreeSet::new(),
+        let backend = report.engine.as_ref().map(|engine| engine.build.backend.as_str());
+        let copy = session.progress.iter().find(|progress| progress.is_copy);
+        let models_with = |holds: fn(&LoadedModel) -> bool| {
+            let models = report.engine.iter().flat_map(|engine| &engine.models);
+            models.filter(|(_, model)| holds(model)).map(|(name, _)| name.clone()).collect()
+        };
+
+        let mut node = Self {
+            stored: session.stored.to_vec(),
+            versions: session.versions.clone(),
+            serves: true,
+            audience: session.audience,
+            disk_free: session.disk_free,
+            copy_on_demand: session.copy_on_demand,
+            copying: copy.map(|progress| progress.model.clone()),
+            removed: session.removed.clone(),
             memory_total: machine.memory_total.value().map(|bytes| bytes.get()),
             memory_available: machine.memory_available.value().map(|bytes| bytes.get()),
             pressure: machine.pressure.value().map(|percent| percent.get()),
@@ -136,25 +149,32 @@ impl NodeInventory {
             gpu_limit: None,
             has_dedicated_gpu: backend == Some("cuda"),
             lacks_engine: report.kv_budget_bytes == 0,
-            lacks_encoders: false,
-            lacks_yes_no: false,
-            lacks_ngram_tables: false,
-            lacks_turns: false,
+            lacks_encoders: protocol < ENCODINGS_SINCE,
+            lacks_yes_no: protocol < YES_NO_SINCE,
+            lacks_ngram_tables: protocol < NGRAM_TABLES_SINCE,
+            lacks_turns: protocol < TURNS_SINCE,
             lent: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
-            loaded,
-            busy,
-            uses: None,
+            loaded: models_with(|_| true),
+            busy: models_with(|model| model.running > 0 || model.waiting > 0),
+            queued: models_with(|model| model.waiting > 0),
+            batch_slots: report.engine.as_ref().map_or(0, batch_slots),
+            contexts: BTreeMap::new(),
+            uses: facts.uses.clone(),
             has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
-            failed_loads: BTreeSet::new(),
-            joules_per_token,
+            failed_loads: facts.failed_loads.clone(),
+            joules_per_token: session.joules_per_token,
             thermal: machine.thermal.value(),
             supply: conditions.supply.value(),
             low_power: conditions.low_power.value(),
             occupied: works.iter().any(|reading| reading.value() == Some(true)),
-            report_age,
+            report_age: session.report_age,
+        };
+        if let Some(capacity) = session.capacity {
+            node.apply_capacity(capacity);
         }
+        node
     }
 
     pub(crate) fn gpu(&self) -> Option<GpuLimit> {
@@ -162,14 +182,10 @@ impl NodeInventory {
         Some(if self.has_dedicated_gpu { GpuLimit::Dedicated(bytes) } else { GpuLimit::Unified(bytes) })
     }
 
-    pub fn apply_facts(&mut self, facts: &NodeFacts) {
-        self.uses.clone_from(&facts.uses);
-        self.failed_loads.clone_from(&facts.failed_loads);
-    }
-
     /// Adds what nodes report since protocol 18. Cached prefixes count as available, because a load evicts them.
     pub fn apply_capacity(&mut self, capacity: &NodeCapacity) {
         self.has_cached_kv = capacity.evictable() > 0;
+        self.contexts = capacity.engine.as_ref().map(|engine| engine.contexts.clone()).unwrap_or_default();
         let Some(total) = self.memory_total.filter(|_| !self.lacks_engine) else {
             return;
         };

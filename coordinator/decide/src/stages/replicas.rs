@@ -125,7 +125,7 @@ impl Cluster<'_> {
         let is_able = node.protocol >= STAGES_SINCE
             && engine.models.contains_key(&request.model)
             && ContextFit::of(request, node.context).refusal().is_none();
-        let is_free = node.in_flight == 0
+        let is_free = node.in_flight.total() == 0
             && !node.report_age.is_late()
             && !state.availability(id, self.now_s).is_draining()
             && !state.gates.relocates(id, &request.model, self.now_s)

@@ -1,5 +1,7 @@
 //! Copies on demand and last copies, in clusters whose nodes pass weights to each other.
 
+mod jobs;
+
 use pomona_common::Request;
 use pomona_decide::placement::DEMAND_WINDOW_S;
 use pomona_decide::planner::{MAX_CONCURRENT_COPIES, Switch};

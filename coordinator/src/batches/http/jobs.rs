@@ -33,6 +33,7 @@ fn render(call: &Call, state: &ClusterState, id: BatchId, job: &JobRecord) -> Va
     if !job.status.has_ended() {
         object["pomona"]["eligible_nodes"] =
             serde_json::json!(waiting::eligible_nodes(&call.service.backend, state, job));
+        object["pomona"]["speed_limit"] = json!(waiting::speed_limit(&call.service.backend, state, job));
     }
     object
 }

@@ -1,11 +1,9 @@
 //! Sizes the window of lines in flight by the batch slots of the nodes.
 
-use std::sync::atomic::Ordering;
-
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::KeyTerms;
 use pomona_common::{Audience, BatchOwner, Class, ModelName, NodeId};
-use pomona_decide::batch_slots::batch_slots;
+use pomona_decide::batch_slots::{batch_slots, lines_of_key, lines_on_node};
 use pomona_decide::{ClusterState, RequestScope};
 
 use super::shares::{Demand, Destination};
@@ -20,22 +18,14 @@ enum Capacity {
     Closed(u32),
 }
 
-/// Half as many lines as a node has slots wait in its queue: a slot is refilled at once, and other clients' batch
-/// requests wait behind few lines. Lines on a closed node must not use up the windows of others. Without any node, one
-/// line is sent, so that the planner sees the demand.
+/// Lines on a closed node must not use up the windows of others. Without any node, one line is sent, so that the
+/// planner sees the demand.
 fn window(nodes: impl Iterator<Item = Capacity>) -> u32 {
     let lines = nodes.map(|node| match node {
-        Capacity::Open(slots) => slots.saturating_add(slots.div_ceil(2)),
+        Capacity::Open(slots) => lines_on_node(slots),
         Capacity::Closed(held) => held,
     });
     lines.fold(0, u32::saturating_add).max(1)
-}
-
-/// Leaves one of a key's concurrent requests to its other clients.
-fn owner_limit(terms: &KeyTerms, model: Option<&ModelName>) -> u32 {
-    let of_model = model.and_then(|model| terms.of_models.get(model)?.concurrency);
-    let limit = terms.limits.concurrency.into_iter().chain(of_model).min();
-    limit.map_or(u32::MAX, |limit| limit.saturating_sub(1).max(1))
 }
 
 fn capacities(
@@ -60,7 +50,7 @@ fn capacities(
         let batch = engine.classes.get(&Class::Batch);
         let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));
         Some(match is_closed {
-            true => Capacity::Closed(reported.min(connected.in_flight.load(Ordering::Relaxed))),
+            true => Capacity::Closed(reported.min(connected.in_flight().of_class(Class::Batch))),
             false => Capacity::Open(batch_slots(engine)),
         })
     });
@@ -80,7 +70,7 @@ pub(super) fn demand(
     Demand {
         owner,
         window: window(capacities(state, sessions, &destination, state.job_origin(owner)).into_iter()),
-        owner_limit: terms.map_or(u32::MAX, |terms| owner_limit(terms, destination.model.as_ref())),
+        owner_limit: terms.map_or(u32::MAX, |terms| lines_of_key(terms, destination.model.as_ref())),
         destination,
         bytes,
     }
@@ -98,15 +88,5 @@ mod tests {
         assert_eq!(of(&[Open(10), Open(1)]), 17);
         assert_eq!(of(&[Open(10), Closed(0)]), 15);
         assert_eq!(of(&[Open(10), Closed(4)]), 19);
-    }
-
-    #[test]
-    fn a_key_keeps_one_request_for_other_clients() {
-        let (mut terms, model) = (KeyTerms::default(), "m".parse::<ModelName>().unwrap());
-        assert_eq!(owner_limit(&terms, Some(&model)), u32::MAX);
-        terms.limits.concurrency = Some(8);
-        terms.of_models.entry(model.clone()).or_default().concurrency = Some(1);
-        assert_eq!(owner_limit(&terms, None), 7);
-        assert_eq!(owner_limit(&terms, Some(&model)), 1);
     }
 }

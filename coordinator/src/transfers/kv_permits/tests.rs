@@ -64,9 +64,9 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
 
     assert!(refusal(&state, &sessions, &request, None, TARGET).is_none());
     assert!(refusal(&state, &sessions, &request, Some(TARGET), TARGET).is_some());
-    drop(InFlight::new(at_target.clone()).vouching_for(&dispatched));
+    drop(InFlight::new(at_target.clone(), &dispatched).vouching_for(&dispatched));
     assert_eq!(ask(7).await, refused, "after the request");
-    let _running = InFlight::new(at_target).vouching_for(&dispatched);
+    let _running = InFlight::new(at_target, &dispatched).vouching_for(&dispatched);
     assert_eq!(ask(8).await, refused, "another salt");
     let granted = ask(7).await;
     let KvVerdict::Granted { ticket, address } = granted else {

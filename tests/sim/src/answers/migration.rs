@@ -23,7 +23,7 @@ pub(super) struct Search<P> {
 }
 
 impl<P: Copy + Eq> Answer<P> {
-    /// Asks a better target to take over if this one sheds the answer or starts it late.
+    /// Asks a better target to take over if this one sheds the answer, starts it late, or is slow at a job's line.
     pub(super) fn look_for_better(
         &mut self,
         number: u64,
@@ -56,6 +56,13 @@ impl<P: Copy + Eq> Answer<P> {
         let Some(relay) = self.relay.as_ref().filter(|relay| is_due && relay.may_migrate()) else {
             return Vec::new();
         };
+        if !is_shed && let Some((place, node)) = places.faster(relay.rest(), source) {
+            let sent = Request { seek: Seek::At(node), ..places.prepare(relay.rest(), place, &[source]) };
+            self.better = Some(Search { place, at: now, is_late: false, warm_up: None, node: None });
+            *asking += 1;
+            places.chosen(place, &sent);
+            return vec![Effect::Open(place, number, Box::new(sent))];
+        }
         if !is_shed && (is_batch || !relay.is_silent() || !places.comes_late(number)) {
             return Vec::new();
         }

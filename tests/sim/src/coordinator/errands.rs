@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{FinishReason, NodeId, Request};
+use pomona_decide::dispatch::RequestKind;
 use pomona_routing::standby::{CopyOutcome, CopyQueue};
 
 use crate::wire::Wire;
@@ -19,7 +20,7 @@ pub(super) type StageRequests = Vec<(NodeId, Request)>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Errand {
-    Stage { answer: u64 },
+    Stage { answer: u64, kind: RequestKind },
     Copy { holder: NodeId },
 }
 
@@ -37,9 +38,11 @@ impl Errands {
     }
 
     /// The node of each running stage.
-    pub(super) fn in_flight(&self) -> impl Iterator<Item = NodeId> {
-        let stages = self.running.values();
-        stages.filter(|(_, errand)| matches!(errand, Errand::Stage { .. })).map(|(node, _)| *node)
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = (NodeId, RequestKind)> {
+        self.running.values().filter_map(|(node, errand)| match errand {
+            Errand::Stage { kind, .. } => Some((*node, *kind)),
+            Errand::Copy { .. } => None,
+        })
     }
 
     /// Starts an answer's stages, unless a helper has become `busy` since the plan.
@@ -49,7 +52,10 @@ impl Errands {
         if helpers.any(|(node, _)| busy.contains(node)) {
             return Vec::new();
         }
-        let start = |(node, request)| self.start(node, request, Errand::Stage { answer });
+        let start = |(node, request): (NodeId, Request)| {
+            let kind = RequestKind::of(&request);
+            self.start(node, request, Errand::Stage { answer, kind })
+        };
         stages.into_iter().map(start).collect()
     }
 
@@ -57,7 +63,7 @@ impl Errands {
         self.offered.remove(&answer);
         let mut cancels = Vec::new();
         self.running.retain(|number, (node, errand)| {
-            let ends = *errand == Errand::Stage { answer };
+            let ends = matches!(*errand, Errand::Stage { answer: own, .. } if own == answer);
             cancels.extend(ends.then_some((*node, Wire::Cancel(*number))));
             !ends
         });
@@ -98,7 +104,7 @@ impl Errands {
     /// A simulated stage ends by itself only if it fails.
     fn end(&mut self, number: u64, outcome: CopyOutcome) -> Vec<Order> {
         match self.running.remove(&number) {
-            Some((_, Errand::Stage { answer })) => return self.end_stages(answer),
+            Some((_, Errand::Stage { answer, .. })) => return self.end_stages(answer),
             Some((_, Errand::Copy { holder })) => self.copies.finish(holder, outcome),
             None => {}
         }

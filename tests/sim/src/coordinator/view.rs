@@ -7,7 +7,7 @@ use std::time::Duration;
 use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
-use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, Search};
+use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, RequestKind, Search};
 use pomona_decide::planner::Switch;
 use pomona_decide::stages::stage_request;
 use pomona_routing::{Holders, PrefixHashes, PrefixHit};
@@ -22,7 +22,7 @@ const GRANT_TIMEOUT_MS: u64 = 5_000;
 /// Input for routing answers.
 pub(super) struct View<'a> {
     pub(super) coordinator: &'a Coordinator,
-    pub(super) in_flight: RefCell<Vec<NodeId>>,
+    pub(super) in_flight: RefCell<Vec<(NodeId, RequestKind)>>,
     /// Stages that were planned, by the number of their answer.
     pub(super) offered: RefCell<Vec<(u64, StageRequests)>>,
     pub(super) now: u64,
@@ -53,7 +53,7 @@ impl View<'_> {
                 stores_model: connected.stored.iter().any(|record| record.name == request.model),
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
-                in_flight: in_flight.iter().filter(|target| *target == id).count() as u32,
+                in_flight: connected.in_flight(*id, &in_flight),
                 just_ended: self.just_ended(*id),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
@@ -178,8 +178,16 @@ impl Targets<NodeId> for View<'_> {
         self.tries(request, &[than]).first().copied()
     }
 
-    fn chosen(&self, place: NodeId) {
-        self.in_flight.borrow_mut().push(place);
+    fn chosen(&self, place: NodeId, request: &Request) {
+        self.in_flight.borrow_mut().push((place, RequestKind::of(request)));
+    }
+
+    fn faster(&self, line: &Request, than: NodeId) -> Option<(NodeId, NodeId)> {
+        // Spares every other answer a snapshot at each tick.
+        if !line.hints.is_job_line {
+            return None;
+        }
+        self.snapshot(line).faster_node(line, than, &self.warm(line)).map(|node| (node, node))
     }
 
     fn grant(&self, _seek: Seek) -> u64 {

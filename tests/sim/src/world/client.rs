@@ -40,6 +40,7 @@ pub struct ClientRequest {
     pub tokens: u32,
     /// Whether the endpoint knows its program, as an editor's.
     pub is_marked: bool,
+    pub is_job_line: bool,
     /// See [`Hints::boundaries`].
     pub boundaries: Vec<u32>,
 }
@@ -61,7 +62,7 @@ pub enum End {
 impl ClientRequest {
     /// An unmarked completion.
     pub fn new(model: ModelName, class: Class, prompt: Vec<u32>, tokens: u32) -> Self {
-        Self { model, class, prompt, tokens, is_marked: false, boundaries: Vec::new() }
+        Self { model, class, prompt, tokens, is_marked: false, is_job_line: false, boundaries: Vec::new() }
     }
 
     /// The request as an endpoint makes it, with the answer's number as its id.
@@ -72,7 +73,7 @@ impl ClientRequest {
             class_reason: if self.is_marked { ClassReason::Client } else { ClassReason::Default },
             prompt: self.prompt.into(),
             max_tokens: self.tokens,
-            hints: Hints { boundaries: self.boundaries, ..Hints::default() },
+            hints: Hints { boundaries: self.boundaries, is_job_line: self.is_job_line, ..Hints::default() },
             ..Request::new(self.model)
         }
     }

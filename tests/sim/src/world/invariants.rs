@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::{Class, ModelName, NodeId, ShedLevel};
+use pomona_common::{Class, ModelName, NodeId, Request, ShedLevel};
 use pomona_decide::{ClusterState, Command, PlanStep, STALLED_REASON, ShedRecord};
 
 use crate::node::Node;
@@ -74,6 +74,19 @@ impl World {
         }
         let now = self.now;
         self.broken.extend(broken.into_iter().map(|text| format!("{now}: {text}")));
+    }
+
+    /// Checks a request that a coordinator sends.
+    pub(crate) fn check_does_not_queue_beside_idle(&mut self, number: u64, to: NodeId, request: &Request) {
+        let (now, now_s) = (self.now, self.now_s_at(number));
+        if let Some(idle) = self.coordinator(number).idle_beside_queue(to, request, now, now_s) {
+            let class = request.class;
+            self.broken.push(format!(
+                "{now}: {class} work queues at {}, and {} is idle",
+                to.short(),
+                idle.short()
+            ));
+        }
     }
 
     fn plan_breaks(&self, state: &ClusterState, step: &PlanStep) -> Vec<String> {

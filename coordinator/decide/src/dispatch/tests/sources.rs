@@ -53,7 +53,9 @@ fn a_conversation_is_found_whichever_node_holds_it_and_whichever_is_asked() {
         let mut scene = four_racks(conversation);
         let standby = order(&scene).into_iter().find(|node| *node != holder);
         for node in &mut scene.nodes {
-            node.in_flight = u32::from(node.id != idle);
+            if node.id != idle {
+                node.in_flight.begin(RequestKind::of(&scene.request));
+            }
         }
         let found = asked(&scene);
         assert_eq!(found[0], Some(idle));

@@ -40,8 +40,8 @@ impl Scene {
 fn the_earliest_finish_wins_among_machines_of_one_kind() {
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[SPARE, RACK, RENTED]),
-        ("a little busy", |scene| scene.node(SPARE).in_flight = 1, &[SPARE, RACK, RENTED]),
-        ("busy", |scene| scene.node(SPARE).in_flight = 5, &[RACK, SPARE, RENTED]),
+        ("a little busy", |scene| scene.send(SPARE, 1), &[SPARE, RACK, RENTED]),
+        ("busy", |scene| scene.send(SPARE, 5), &[RACK, SPARE, RENTED]),
         (
             "busy with requests of others",
             |scene| scene.engine(SPARE).classes.entry(Class::Background).or_default().running = 5,
@@ -50,7 +50,8 @@ fn the_earliest_finish_wins_among_machines_of_one_kind() {
         (
             "busy with batch, which yields",
             |scene| {
-                scene.node(SPARE).in_flight = 5;
+                let batch = RequestKind { class: Class::Batch, is_editors: false };
+                (0..5).for_each(|_| scene.node(SPARE).in_flight.begin(batch));
                 scene.engine(SPARE).classes.entry(Class::Batch).or_default().running = 5;
             },
             &[SPARE, RACK, RENTED],
@@ -64,7 +65,7 @@ fn a_better_target_finishes_within_the_bound() {
     let cases: &[Case<&[NodeId]>] = &[
         ("bounded", |_| {}, &[SPARE, RENTED]),
         ("unbounded", |scene| scene.request.hints.finish_within_ms = None, &[SPARE, RACK, RENTED]),
-        ("busy", |scene| scene.node(SPARE).in_flight = 2, &[RENTED]),
+        ("busy", |scene| scene.send(SPARE, 2), &[RENTED]),
         ("reports no speed", |scene| scene.node(SPARE).speed = None, &[RENTED]),
         (
             "has yet to measure it",
@@ -119,7 +120,7 @@ fn answers_that_have_ended_since_the_report_are_no_rivals() {
         let classes = &mut scene.engine(SPARE).classes;
         classes.entry(Class::Background).or_default().running = 5;
         scene.node(SPARE).just_ended = just_ended;
-        scene.node(SPARE).in_flight = in_flight;
+        scene.send(SPARE, in_flight);
         scene.tries()[0]
     };
     assert_eq!([first(0, 0), first(5, 0), first(5, 5)], [RACK, SPARE, RACK]);

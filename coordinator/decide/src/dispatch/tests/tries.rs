@@ -7,7 +7,7 @@ fn the_three_best_permitted_nodes_are_tried() {
     const OTHERS: &[NodeId] = &[SPARE, RENTED, LAPTOP];
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[RACK, SPARE, RENTED]),
-        ("busier", |scene| scene.node(RACK).in_flight = 1, &[SPARE, RACK, RENTED]),
+        ("busier", |scene| scene.send(RACK, 1), &[SPARE, RACK, RENTED]),
         ("cached", |scene| scene.cache_prefix(SPARE), &[SPARE, RACK, RENTED]),
         ("private", Scene::make_private, &[RACK, SPARE, LAPTOP]),
         ("forwarded", |scene| scene.ingress = Some(RACK), &[RACK, SPARE, RENTED]),
@@ -61,14 +61,14 @@ fn a_better_target_starts_at_once_and_is_another_node() {
         ("the current target", |scene| scene.avoid = vec![RACK], OTHERS),
         ("only planned", |scene| scene.nodes.iter_mut().for_each(|node| node.report = None), &[]),
         ("full", |scene| scene.fill_slots(RACK), OTHERS),
-        ("full since its report", |scene| scene.node(RACK).in_flight = 100, OTHERS),
+        ("full since its report", |scene| scene.send(RACK, 100), OTHERS),
         (
-            "batch counts only reports",
+            "batch too, and no laptop takes the surplus",
             |scene| {
                 scene.request.class = Class::Batch;
-                scene.node(RACK).in_flight = 100;
+                scene.send(RACK, 100);
             },
-            &[SPARE, RACK, RENTED],
+            OTHERS,
         ),
         ("batch may go to a laptop", |scene| scene.shed(RACK, Class::Batch), &[SPARE, RENTED, LAPTOP]),
         (

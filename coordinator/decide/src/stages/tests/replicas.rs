@@ -11,7 +11,7 @@ use pomona_common::{
 use pomona_routing::ReportAge;
 
 use super::*;
-use crate::dispatch::{Cluster, NodeSnapshot, Search};
+use crate::dispatch::{Cluster, InFlightRequests, NodeSnapshot, RequestKind, Search};
 use crate::records::placement::Availability;
 use crate::state::{ClusterState, NodeRecord};
 
@@ -60,7 +60,7 @@ impl Scene {
                 stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
-                in_flight: 0,
+                in_flight: InFlightRequests::default(),
                 just_ended: 0,
                 context: None,
                 speed: Some(MINI),
@@ -124,7 +124,7 @@ fn other_replicas_are_left_out() {
         ("other version", |s| s.nodes[1].is_outdated = true),
         ("not loaded", |s| s.engine(1).models.clear()),
         ("small context", |s| s.nodes[1].context = Some(TOKENS)),
-        ("just asked", |s| s.nodes[1].in_flight = 1),
+        ("just asked", |s| s.nodes[1].in_flight.begin(RequestKind::of(&s.request))),
         ("busy", |s| s.report_running(1, 1)),
         ("silent", |s| s.nodes[1].report_age.age_ms = 60_000),
         ("far away", |s| s.nodes[1].report_age.line = Line::Wan),
@@ -145,7 +145,7 @@ fn other_replicas_are_left_out() {
 fn the_decoder_has_to_be_an_idle_rack_machine_with_memory() {
     let cases: &[Case] = &[
         ("laptop", |s| s.set_role(DECODER, MachineRole::Laptop)),
-        ("just asked", |s| s.nodes[0].in_flight = 1),
+        ("just asked", |s| s.nodes[0].in_flight.begin(RequestKind::of(&s.request))),
         ("busy", |s| s.report_running(0, 2)),
         ("older", |s| s.nodes[0].protocol = STAGES_SINCE - 1),
         ("outside the pools", |s| s.request.pools = Pools::only([MachineRole::Laptop])),

@@ -1,0 +1,102 @@
+//! Estimates for how long running jobs will have lines to send.
+
+use std::collections::BTreeMap;
+
+use pomona_common::policy::key::KeyTerms;
+use pomona_common::{BatchOwner, ModelName, ModelRecord, NodeId, Pools};
+
+use super::obstacle::JobObstacle;
+use crate::batch_slots::lines_on_node;
+use crate::fallback::RequestScope;
+use crate::planner::Planning;
+use crate::planner::fit::Site;
+use crate::records::batch_jobs::JobStatus;
+use crate::state::ClusterState;
+
+/// Rate at which a busy node gives weights, in bytes a second. The job keeps every source busy.
+const COPY_BYTES_PER_S: u64 = 40 << 20;
+/// Assumed rate of a load from an SSD, and the seconds that the plan and the reports around it take.
+const LOAD_BYTES_PER_S: u64 = 1 << 30;
+const LOAD_OVERHEAD_S: u64 = 5;
+
+/// The running jobs of one owner with one model.
+pub(super) struct Backlog<'a> {
+    pub(super) model: &'a ModelRecord,
+    pub(super) owner: BatchOwner,
+    pub(super) terms: Option<&'a KeyTerms>,
+    pools: Pools,
+    origin: Option<NodeId>,
+    remaining_lines: u64,
+    finished_lines: u64,
+    /// Since the start of the oldest job.
+    elapsed_s: u64,
+}
+
+/// Jobs whose lines name several models have none, since the state does not list those models.
+pub(super) fn backlogs(state: &ClusterState, now_s: u64) -> Vec<Backlog<'_>> {
+    let mut found: BTreeMap<(&ModelName, BatchOwner), Backlog<'_>> = BTreeMap::new();
+    for job in state.batches.jobs.values().filter(|job| job.status == JobStatus::InProgress) {
+        let Some(model) = job.spec.model.as_ref().and_then(|name| state.catalogue.get(name)) else {
+            continue;
+        };
+
+        let owner = job.spec.owner;
+        let backlog =
+            found.entry((&model.name, owner)).or_insert_with(|| Backlog::empty(state, model, owner));
+        backlog.remaining_lines += u64::from(job.remaining());
+        backlog.finished_lines += u64::from(job.totals.lines());
+        backlog.elapsed_s = backlog.elapsed_s.max(now_s.saturating_sub(job.spec.created_s));
+    }
+    found.into_values().collect()
+}
+
+impl<'a> Backlog<'a> {
+    fn empty(state: &'a ClusterState, model: &'a ModelRecord, owner: BatchOwner) -> Self {
+        let terms = owner.key().and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
+        Self {
+            model,
+            owner,
+            terms,
+            pools: terms.map(KeyTerms::reach).unwrap_or_default(),
+            origin: state.job_origin(owner),
+            remaining_lines: 0,
+            finished_lines: 0,
+            elapsed_s: 0,
+        }
+    }
+}
+
+impl<'a> Planning<'a> {
+    pub(super) fn may_take_lines(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> bool {
+        let scope = RequestScope::of_batch(&backlog.model.name, &backlog.pools, backlog.origin);
+        self.state.rank_for(scope, site.id, site.node.audience).is_some()
+    }
+
+    /// The nodes that are to hold a backlog's model, and may take its lines.
+    pub(super) fn replicas_for(&self, backlog: &Backlog<'a>) -> Vec<&Site<'a>> {
+        let holders = self.sites.values().filter(|site| site.serves(&backlog.model.name));
+        holders.filter(|site| self.may_take_lines(site, backlog)).collect()
+    }
+
+    /// Checks that lines will still be waiting to be sent when a node has copied and loaded their model.
+    pub(super) fn outlasts_copy(&self, backlog: &Backlog<'a>, site: &Site<'a>) -> Result<(), JobObstacle> {
+        let model = backlog.model;
+        let replicas = self.replicas_for(backlog);
+        let working: Vec<_> = replicas.iter().filter(|site| site.node.loaded.contains(&model.name)).collect();
+        // Without a queue, something other than the number of Macs limits the job, such as its key.
+        if !working.iter().any(|site| site.node.queued.contains(&model.name)) {
+            return Err(JobObstacle::NoQueue);
+        }
+
+        // Lines in flight count as finished, so this is a lower bound even before the first result.
+        let in_flight: u64 = working.iter().map(|site| u64::from(lines_on_node(site.node.batch_slots))).sum();
+        let unsent = backlog.remaining_lines.saturating_sub(in_flight);
+        let at_present_s =
+            unsent.saturating_mul(backlog.elapsed_s) / (backlog.finished_lines + in_flight).max(1);
+        let with_planned_s = at_present_s.saturating_mul(working.len() as u64) / replicas.len() as u64;
+
+        let copy_s = if site.stored(model).is_some() { 0 } else { model.disk_bytes() / COPY_BYTES_PER_S };
+        let ready_s = copy_s + model.weight_bytes / LOAD_BYTES_PER_S + LOAD_OVERHEAD_S;
+        if with_planned_s > ready_s { Ok(()) } else { Err(JobObstacle::EndsSoon) }
+    }
+}

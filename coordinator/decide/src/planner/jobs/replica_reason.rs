@@ -1,0 +1,23 @@
+//! The plan's reason for a replica that a batch job has caused.
+//!
+//! The replicated reason is the only record of the models that made way, so a new leader brings them back too. Stored
+//! plans have this text: keep reading it if it ever changes.
+
+use pomona_common::{ModelName, ModelRecord};
+
+const OPENING: &str = "for a long batch job";
+
+pub(super) fn write(replaced: &[&ModelRecord]) -> String {
+    if replaced.is_empty() {
+        return OPENING.to_owned();
+    }
+
+    let names: Vec<String> = replaced.iter().map(|model| format!("`{}`", model.name)).collect();
+    format!("{OPENING}, in place of {}", names.join(", "))
+}
+
+/// The models that made way; `None` for the reason of any other replica.
+pub(super) fn read(reason: &str) -> Option<Vec<ModelName>> {
+    let quoted = reason.strip_prefix(OPENING)?.split('`').skip(1).step_by(2);
+    Some(quoted.filter_map(|name| name.parse().ok()).collect())
+}

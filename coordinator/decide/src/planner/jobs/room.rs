@@ -1,0 +1,153 @@
+//! Decides whether a node can take a batch job's model, and which of its models make way.
+
+use pomona_common::{MachineRole, ModelName, ModelRecord};
+
+use super::backlog::Backlog;
+use super::obstacle::JobObstacle;
+use crate::planner::Planning;
+use crate::planner::copies::SHARED_REPLICAS;
+use crate::planner::fit::Site;
+use crate::planner::rejection::Rejected;
+use crate::records::placement::{Replicas, USE_STEP_S};
+
+/// Seconds without a request on a node after which a model may make way there.
+pub(super) const UNUSED_S: u64 = 15 * 60;
+/// A sequence cannot use one part in so many of the KV budget: an engine keeps some for short requests, and a row has
+/// state that does not grow with its tokens.
+const BUDGET_MARGIN_DIVISOR: u64 = 8;
+
+impl<'a> Planning<'a> {
+    /// The models that a node unloads for a further replica.
+    pub(super) fn room_for_job(
+        &self,
+        site: &Site<'a>,
+        backlog: &Backlog<'a>,
+    ) -> Result<Vec<&'a ModelRecord>, JobObstacle> {
+        let model = backlog.model;
+        let policy = self.state.placement.policy(&model.name);
+        self.check_permitted(site, backlog)?;
+
+        let victims = match site.could_copy(model, &policy) {
+            Ok(()) => Vec::new(),
+            Err(
+                Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoMemoryNow { .. },
+            ) if site.could_ever_run(model) && !site.holds.is_empty() => {
+                self.unused_victims(site, model).ok_or(JobObstacle::ModelsStay)?
+            }
+            Err(rejected) => return Err(JobObstacle::Rejected(rejected)),
+        };
+        if self.shortens_offered_context(site, model, &victims) {
+            return Err(JobObstacle::ShortensContext);
+        }
+
+        self.outlasts_copy(backlog, site)?;
+        if site.stored(model).is_none() && !self.may_start_copy(model) {
+            return Err(JobObstacle::OtherCopiesFirst);
+        }
+        Ok(victims)
+    }
+
+    fn check_permitted(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Result<(), JobObstacle> {
+        let model = backlog.model;
+        let policy = self.state.placement.policy(&model.name);
+
+        let obstacle = if site.is_barred_from(model) {
+            JobObstacle::Rejected(Rejected::Private)
+        } else if !site.node.audience.is_team() {
+            JobObstacle::Rejected(Rejected::Declines)
+        } else if site.record.role == MachineRole::Laptop || !self.may_take_lines(site, backlog) {
+            JobObstacle::NotAllowed
+        } else if !site.node.copy_on_demand {
+            JobObstacle::CopiesAreOff
+        } else if policy.replicas != Replicas::Everywhere {
+            JobObstacle::ReplicaCount
+        } else if site.has_given_up(model) {
+            JobObstacle::HasFailed
+        } else if self.is_idle(model, &policy) {
+            JobObstacle::NoQueue
+        } else {
+            return Ok(());
+        };
+        Err(obstacle)
+    }
+
+    /// The fewest unused models whose memory suffices. The planner would load a needless victim again at once.
+    fn unused_victims(&self, site: &Site<'a>, model: &ModelRecord) -> Option<Vec<&'a ModelRecord>> {
+        let mut victims =
+            self.records(site.holds.iter().copied().filter(|name| self.may_make_way(site, name)));
+        site.fits(model, &victims).ok()?;
+
+        victims.sort_by_key(|victim| self.rank(victim));
+        for spared in victims.clone() {
+            let others: Vec<_> = victims.iter().copied().filter(|other| other.name != spared.name).collect();
+            if site.fits(model, &others).is_ok() {
+                victims = others;
+            }
+        }
+        Some(victims)
+    }
+
+    fn may_make_way(&self, site: &Site<'a>, held: &ModelName) -> bool {
+        let policy = self.state.placement.policy(held);
+        policy.replicas == Replicas::Everywhere
+            && !policy.keeps_on(site.id)
+            && self.idle_s(site, held).is_some_and(|idle_s| idle_s >= UNUSED_S)
+            && self.other_shared_replicas(site, held).count() >= SHARED_REPLICAS
+    }
+
+    /// Seconds since a loaded model's last request on a node; `None` while it works, or is not loaded.
+    pub(super) fn idle_s(&self, site: &Site<'a>, model: &ModelName) -> Option<u64> {
+        if !site.node.loaded.contains(model) || site.node.busy.contains(model) {
+            return None;
+        }
+        if site.node.uses.is_some() {
+            return site.reported_use(model).map(|used| used.idle_s);
+        }
+
+        // A node up to 0.5.0 does not tell, so the use in the whole cluster counts. Its record may be a step old.
+        Some(self.now_s.saturating_sub(self.state.placement.used_s(model) + USE_STEP_S))
+    }
+
+    /// The other rack and rented Macs that answer for a model, and go on doing so.
+    pub(super) fn other_shared_replicas(
+        &self,
+        site: &Site<'a>,
+        model: &ModelName,
+    ) -> impl Iterator<Item = &Site<'a>> {
+        self.sites.values().filter(move |other| {
+            other.id != site.id
+                && other.takes_copies()
+                && other.serves(model)
+                && other.node.loaded.contains(model)
+        })
+    }
+
+    /// Whether a model would lose context on this node that no other one has. Clients are told the largest context.
+    fn shortens_offered_context(
+        &self,
+        site: &Site<'a>,
+        added: &ModelRecord,
+        victims: &[&ModelRecord],
+    ) -> bool {
+        let budget_before = site.kv_budget_after(0, 0);
+        let budget_after = site.kv_budget_after(site.need(added), site.need_of_all(victims));
+
+        self.records(site.holds.iter().copied()).into_iter().any(|held| {
+            let Some(&tokens) = site.node.contexts.get(&held.name) else {
+                return false;
+            };
+            let bytes = held.kv_bytes_per_token.saturating_mul(tokens.into());
+            let suffices = |budget: u64| {
+                budget >= budget_before
+                    || (tokens >= held.context && bytes <= budget - budget / BUDGET_MARGIN_DIVISOR)
+            };
+
+            let stays_here = suffices(budget_after) && victims.iter().all(|victim| victim.name != held.name);
+            // A report does not show the loads that are planned, so the budget counts too.
+            let stays_elsewhere = self.other_shared_replicas(site, &held.name).any(|other| {
+                other.node.contexts.get(&held.name) >= Some(&tokens) && suffices(other.kv_budget_after(0, 0))
+            });
+            !stays_here && !stays_elsewhere
+        })
+    }
+}

@@ -1,0 +1,277 @@
+//! Replicas for long batch jobs. Model 0 is the team's chat model, and model 1 is the job's.
+
+use std::collections::BTreeMap;
+
+use pomona_common::policy::key::KeyRecord;
+use pomona_common::protocol::model_use::ModelUse;
+use pomona_common::{BatchDialect, BatchEndpoint, BatchId, BatchOwner, KeyId, Pools};
+use pomona_decide::planner::speed_limit;
+use pomona_decide::{JobRecord, JobSpec, JobStatus, JobTimes, JobTotals};
+use pomona_keys::KeySecret;
+
+use super::*;
+
+const CHAT: usize = 0;
+const JOB: usize = 1;
+const JOB_ID: BatchId = BatchId::from_bits(1);
+const KEY: KeyId = KeyId::from_bits(1);
+const QUARTER_HOUR_S: u64 = 15 * 60;
+
+/// Two rack minis, two rented ones and a laptop, which all have the chat model. The first mini has the job's too.
+fn team(gib: u64) -> World {
+    let mut world = cluster(
+        &[18, 18],
+        &[
+            (Rack, 128, 500, &[CHAT, JOB]),
+            (Rack, gib, 500, &[CHAT]),
+            (Rented, gib, 500, &[CHAT]),
+            (Rented, gib, 500, &[CHAT]),
+            (Laptop, 128, 500, &[CHAT]),
+        ],
+    );
+    world.state.keys.keys.insert(KEY, KeyRecord::new("night", KeySecret::new(KEY, 7).hash(), 0));
+    world.used(CHAT, 0);
+    world.settle_with_copies();
+    world
+}
+
+fn roomy_team() -> World {
+    team(64)
+}
+
+/// Only the first mini holds both models. The chat model has been unused on the others for a quarter of an hour.
+fn tight_team() -> World {
+    let mut world = team(32);
+    (1..4).for_each(|i| world.set_idle(i, CHAT, QUARTER_HOUR_S));
+    world
+}
+
+impl World {
+    /// A job that has finished 100 lines in 10 minutes.
+    fn start_job(&mut self, lines: u32) {
+        let spec = JobSpec {
+            owner: BatchOwner::Key(KEY),
+            dialect: BatchDialect::OpenAi,
+            endpoint: BatchEndpoint::Chat,
+            input_file: None,
+            lines,
+            model: Some(name(JOB)),
+            metadata: BTreeMap::new(),
+            created_s: self.now_s - 600,
+            expires_s: u64::MAX,
+            output_expires_after_s: None,
+        };
+        let job = JobRecord {
+            number: 1,
+            spec,
+            status: JobStatus::InProgress,
+            times: JobTimes::default(),
+            input: None,
+            segments: Vec::new(),
+            sealed: 0,
+            totals: JobTotals { succeeded: 100, ..JobTotals::default() },
+            output_file: None,
+            error_file: None,
+            errors: Vec::new(),
+        };
+        self.state.batches.jobs.insert(JOB_ID, job);
+
+        self.used(JOB, 0);
+        self.inventory.values_mut().for_each(|node| node.batch_slots = 32);
+        self.node(0).queued.insert(name(JOB));
+    }
+
+    fn end_job(&mut self) {
+        self.state.batches.jobs.get_mut(&JOB_ID).unwrap().status = JobStatus::Completed;
+        self.node(0).queued.clear();
+    }
+
+    fn set_idle(&mut self, i: usize, model: usize, idle_s: u64) {
+        self.node(i).uses.get_or_insert_default().insert(name(model), ModelUse { class: None, idle_s });
+    }
+
+    fn speed_limit(&self) -> String {
+        speed_limit(&self.state, &self.inventory, &self.state.batches.jobs[&JOB_ID], self.now_s).unwrap()
+    }
+
+    fn key_terms(&mut self) -> &mut pomona_common::policy::key::KeyTerms {
+        &mut self.state.keys.keys.get_mut(&KEY).unwrap().terms
+    }
+
+    fn cordon(&mut self, i: usize) {
+        let availability = Availability::Cordoned;
+        apply(&mut self.state, &Command::SetAvailability { node: node(i), availability });
+    }
+}
+
+/// A name, a change after the start of a long job, the holders of its model, and a part of what its owner is told.
+type Case = (&'static str, fn(&mut World), &'static [usize], &'static str);
+
+fn check(base: fn() -> World, cases: &[Case]) {
+    for (case, change, holders, limit) in cases {
+        let mut world = base();
+        world.start_job(50_000);
+        change(&mut world);
+
+        world.settle_with_copies();
+
+        assert_eq!(world.holders(JOB), *holders, "{case}");
+        assert!(world.speed_limit().contains(limit), "{case}: {}", world.speed_limit());
+    }
+}
+
+#[test]
+fn a_long_job_gets_every_rack_and_rented_mac_with_room_that_may_take_it() {
+    // Any model in demand gets a second replica.
+    let cases: &[Case] = &[
+        ("long", |_| {}, &[0, 1, 2, 3], "it has every rack and rented Mac (4)"),
+        (
+            "private",
+            |world| world.make_private(JOB),
+            &[0, 1],
+            "2 of 4 rack and rented Macs (n2: the model is private",
+        ),
+        ("cordoned", |world| world.cordon(3), &[0, 1, 2], "n3: cordoned"),
+        ("the key's pools", |world| world.key_terms().pools = Pools::only([Rack]), &[0, 1], "key's pools"),
+        (
+            "the model's pools",
+            |world| world.policy(JOB, ModelPolicy { pools: [Rack].into(), ..ModelPolicy::default() }),
+            &[0, 1],
+            "policy excludes rented",
+        ),
+        (
+            "a number of replicas",
+            |world| world.policy(JOB, ModelPolicy { replicas: Replicas::Count(1), ..ModelPolicy::default() }),
+            &[0],
+            "fixed number of replicas",
+        ),
+        (
+            "no copies on demand",
+            |world| world.inventory.values_mut().for_each(|node| node.copy_on_demand = false),
+            &[0],
+            "`placement.copy_on_demand` is off",
+        ),
+        ("it ends before a copy", |world| world.start_job(250), &[0, 1], "would end before"),
+        (
+            "its key limits it",
+            |world| {
+                world.key_terms().limits.concurrency = Some(9);
+                world.node(0).queued.clear();
+            },
+            &[0, 1],
+            "lets it use 8 of 64 batch slots",
+        ),
+    ];
+    check(roomy_team, cases);
+}
+
+#[test]
+fn a_long_job_replaces_only_unused_models_that_keep_two_replicas() {
+    const STAY: &str = "its memory holds models that";
+    let cases: &[Case] = &[
+        ("unused", |_| {}, &[0, 1, 2], STAY),
+        ("used lately", |world| world.set_idle(1, CHAT, QUARTER_HOUR_S - 1), &[0, 2, 3], STAY),
+        ("busy", |world| world.node(2).busy = [name(CHAT)].into(), &[0, 1, 3], STAY),
+        (
+            "pinned",
+            |world| {
+                world.policy(CHAT, ModelPolicy { pins: [node(1), node(2)].into(), ..ModelPolicy::default() })
+            },
+            &[0, 3],
+            STAY,
+        ),
+        (
+            "always kept",
+            |world| world.policy(CHAT, ModelPolicy { keep: Keep::Always, ..ModelPolicy::default() }),
+            &[0],
+            STAY,
+        ),
+        (
+            "a number of replicas",
+            |world| {
+                world.policy(CHAT, ModelPolicy { replicas: Replicas::Count(5), ..ModelPolicy::default() })
+            },
+            &[0],
+            STAY,
+        ),
+        ("older nodes do not tell", |world| (1..4).for_each(|i| world.node(i).uses = None), &[0], STAY),
+    ];
+    check(tight_team, cases);
+}
+
+#[test]
+fn the_replaced_model_returns_after_the_job_and_stays() {
+    let mut world = tight_team();
+    world.start_job(50_000);
+    world.settle_with_copies();
+    assert_eq!(world.holders(CHAT), [0, 3, 4]);
+
+    for i in [1, 2] {
+        world.set_idle(i, JOB, 60);
+    }
+    assert!(!world.step(), "a pause within the job");
+
+    world.end_job();
+    world.set_idle(2, JOB, 5);
+    world.settle_with_copies();
+    assert_eq!(world.holders(JOB), [0, 2], "the next job may follow");
+
+    world.set_idle(2, JOB, 60);
+    world.settle_with_copies();
+    assert_eq!([world.holders(CHAT), world.holders(JOB)], [vec![0, 1, 2, 3, 4], vec![0]]);
+
+    (1..4).for_each(|i| world.set_idle(i, CHAT, 0));
+    world.start_job(50_000);
+    assert!(!world.step(), "a model that has just returned makes way for no further job");
+}
+
+#[test]
+fn a_replaced_model_returns_during_the_job_if_it_loses_another_replica() {
+    let mut world = tight_team();
+    world.start_job(50_000);
+    world.settle_with_copies();
+
+    world.inventory.remove(&node(3));
+    world.settle();
+
+    assert_eq!(world.holders(JOB), [0, 2]);
+    assert!(world.holders(CHAT).contains(&1));
+}
+
+#[test]
+fn a_copy_ends_with_its_job() {
+    let mut world = roomy_team();
+    world.used(JOB, 0);
+    world.settle_with_copies();
+    world.start_job(50_000);
+    world.step();
+    assert_eq!(world.planned_copies().len(), 2);
+
+    world.end_job();
+    world.step();
+
+    assert_eq!(world.planned_copies().len(), 0);
+}
+
+#[test]
+fn one_mac_keeps_the_context_that_clients_were_told() {
+    const KV_BYTES_PER_TOKEN: u64 = 100_000;
+    let holders_with = |trained: u32| {
+        let mut world = cluster(&[18, 4], &[(Rack, 64, 500, &[JOB]), (Rack, 64, 500, &[JOB])]);
+        let chat = world.state.catalogue.get_mut(&name(CHAT)).unwrap();
+        (chat.kv_bytes_per_token, chat.context) = (KV_BYTES_PER_TOKEN, trained);
+        for i in 2..5 {
+            world.join(i, (Rack, 64, 500, &[CHAT]));
+            world.node(i).apply_capacity(&automatic(None, 0));
+            let budget = MemoryBudget::for_machine(64 * GIB, None, 18 * GIB).kv;
+            world.node(i).contexts = [(name(CHAT), trained.min((budget / KV_BYTES_PER_TOKEN) as u32))].into();
+        }
+        world.used(CHAT, 0);
+        world.start_job(50_000);
+
+        world.settle_with_copies();
+        world.holders(JOB).len()
+    };
+
+    assert_eq!([holders_with(1_000_000), holders_with(131_072)], [4, 5]);
+}

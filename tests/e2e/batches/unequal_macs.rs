@@ -1,0 +1,55 @@
+//! A job on a slow rack Mac and a fast rented one.
+
+use pomona_tests::batches::{CHAT, Client, assert_billed_once, create_key, input, text_of};
+use pomona_tests::{MODEL, Machine, SOON, eventually, greedy};
+use serde_json::Value;
+
+use crate::coordinators::founder;
+use crate::sleep::seen;
+
+const LINES: usize = 8;
+/// The slow Mac would need a quarter of an hour for a line.
+const SLOW_ENGINE: &str = "echo:1000";
+const ANSWER_TOKENS: u32 = 900;
+
+fn line(index: usize) -> Value {
+    greedy(&format!("Question {index}"), ANSWER_TOKENS)
+}
+
+fn node(coordinator: &Machine, name: &str, role: &[&str], engine: &str) -> Machine {
+    let mut node = Machine::empty();
+    node.pull_model();
+    node.join(coordinator, &[&["token", "create", "--name", name], role].concat());
+    node.start_node(engine);
+    eventually("its speed is known", SOON, || {
+        seen(coordinator, name)["model_speeds"][MODEL]["decode_ns_per_token"].is_u64()
+    });
+    node
+}
+
+#[test]
+fn running_lines_leave_a_slow_mac_and_each_has_one_result_and_one_charge() {
+    let coordinator = founder();
+    let _slow = node(&coordinator, "slow", &["--role", "rack"], SLOW_ENGINE);
+    let key = &create_key(&coordinator, "night", &[]);
+    let client = Client { port: coordinator.coordinator, key };
+    client.wait_ready();
+
+    let id = client.submit(&input((0..LINES).map(line)));
+    eventually("all lines run on the slow Mac", SOON, || {
+        seen(&coordinator, "slow")["report"]["engine"]["classes"]["batch"]["running"] == LINES
+    });
+    let (_, listed, _) = coordinator.pomona(&["batch", "list", "--all"]);
+    assert!(listed.contains(&format!("{id} runs: it has every rack and rented Mac (1)")), "{listed}");
+
+    let fast = node(&coordinator, "fast", &["--role", "rented", "--lease-hours", "24"], "echo:1");
+    let output = client.complete_output(&id, LINES);
+
+    assert_billed_once(&coordinator, "night", &output);
+    for (index, result) in output.iter().enumerate() {
+        let answer = &result["response"]["body"];
+        assert_eq!(answer["pomona"][0]["node"], fast.node_id().trim(), "line {index}");
+        let direct = Client { port: fast.node, key: "none" }.ok("POST", CHAT, &line(index));
+        assert_eq!(text_of(answer), text_of(&direct), "line {index}");
+    }
+}
