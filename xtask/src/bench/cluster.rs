@@ -2,12 +2,13 @@
 //! takes the times, and this module makes ratios of them.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, anyhow, ensure};
 use serde_json::Value;
 
 use super::results::{Bound, Results};
-use crate::commands::{exists, output};
+use crate::commands::output;
 use crate::test::real_size;
 use crate::{apt, python};
 
@@ -36,7 +37,8 @@ const COMPARISONS: [(&str, &str, &str, f64); 4] = [
 ];
 
 pub(super) fn throughput(programs: &Path) -> anyhow::Result<(Value, Value)> {
-    if !exists("haproxy") {
+    // HAProxy has no `--version`, by which other programs are found.
+    if Command::new("haproxy").arg("-v").output().is_err() {
         apt::install(&["haproxy"])?;
     }
 
