@@ -175,8 +175,11 @@ impl<T: Targets> Forwarder<T> {
         self.client.try_send(event).is_ok()
     }
 
+    /// A parked line has its own search, whose longer interval would begin anew at each look for a faster node.
     fn is_movable_line(&self) -> bool {
-        self.failover.rest().hints.is_job_line && self.failover.may_migrate()
+        self.failover.rest().hints.is_job_line
+            && self.failover.may_migrate()
+            && !self.failover.is_behind_model()
     }
 
     fn search_faster<'a>(&self, targets: &'a T) -> Option<Search<'a, T>> {
@@ -354,6 +357,8 @@ async fn find_replacement<T: Targets>(
 
 #[cfg(test)]
 mod handover_tests;
+#[cfg(test)]
+mod line_tests;
 #[cfg(test)]
 mod step_failure_tests;
 

@@ -11,13 +11,13 @@ struct Scene {
     line: Request,
 }
 
-fn speed(factor: f64) -> Option<ModelSpeed> {
-    Some(ModelSpeed {
+fn speed(factor: f64) -> ModelSpeed {
+    ModelSpeed {
         prefill_ns_per_token: Some((4.6e6 / factor) as u64),
         context_unit: u32::MAX,
         decode_ns_per_token: Some((52e6 / factor) as u64),
         staging: None,
-    })
+    }
 }
 
 impl Scene {
@@ -30,8 +30,8 @@ impl Scene {
             ..Request::new("m".parse().unwrap())
         };
         Self {
-            slow: Candidate { in_flight: SLOTS, slots: SLOTS, speed: speed(1.0), ..Candidate::idle(1) },
-            fast: Candidate { slots: SLOTS, speed: speed(7.0), ..Candidate::idle(2) },
+            slow: Candidate { in_flight: SLOTS, slots: SLOTS, speed: Some(speed(1.0)), ..Candidate::idle(1) },
+            fast: Candidate { slots: SLOTS, speed: Some(speed(7.0)), ..Candidate::idle(2) },
             line,
         }
     }
@@ -61,7 +61,7 @@ fn a_line_moves_to_a_clearly_faster_mac_with_a_free_slot() {
         ("idle", |_| {}),
         ("one slot is free", |scene| scene.fast.in_flight = SLOTS - 1),
         ("the last line", |scene| scene.slow.in_flight = 1),
-        ("twice as fast", |scene| scene.fast.speed = speed(2.0)),
+        ("twice as fast", |scene| scene.fast.speed = Some(speed(2.0))),
         ("only prefills are measured", |scene| scene.fast_speed().decode_ns_per_token = None),
         ("only answers are measured", |scene| scene.fast_speed().prefill_ns_per_token = None),
         ("it is queued", |scene| (scene.slow.in_flight, scene.line.resume) = (48, Vec::new())),
@@ -72,11 +72,11 @@ fn a_line_moves_to_a_clearly_faster_mac_with_a_free_slot() {
 #[test]
 fn a_line_stays_between_similar_macs_on_laptops_and_where_moving_gains_nothing() {
     let cases: &[Case] = &[
-        ("equal", |scene| scene.fast.speed = speed(1.0)),
-        ("similar", |scene| scene.fast.speed = speed(1.5)),
-        ("slower", |scene| scene.fast.speed = speed(0.1)),
+        ("equal", |scene| scene.fast.speed = Some(speed(1.0))),
+        ("similar", |scene| scene.fast.speed = Some(speed(1.5))),
+        ("slower", |scene| scene.fast.speed = Some(speed(0.1))),
         ("equal but for drafts", |scene| {
-            scene.fast.speed = speed(1.0);
+            scene.fast.speed = Some(speed(1.0));
             scene.fast_speed().decode_ns_per_token = Some(25_000_000);
         }),
         ("not measured", |scene| scene.fast.speed = Some(ModelSpeed::default())),
@@ -99,7 +99,7 @@ fn a_line_stays_between_similar_macs_on_laptops_and_where_moving_gains_nothing()
 #[test]
 fn a_mac_of_half_the_speed_keeps_a_part_of_its_lines() {
     let mut scene = Scene::new();
-    scene.fast.speed = speed(2.0);
+    scene.fast.speed = Some(speed(2.0));
 
     while scene.moves() && scene.slow.in_flight > 0 {
         scene.slow.in_flight -= 1;
