@@ -6,7 +6,18 @@ import time
 from collections.abc import Callable
 
 import models
-from fleet import LAYER_DIVISOR, M4, ULTRA, Machine, Writer, minis, part_of_9b, pull_embedding_gemma, started, stored
+from fleet import (
+    LAYER_DIVISOR,
+    M4,
+    ULTRA,
+    Machine,
+    Writer,
+    minis,
+    part_of_9b,
+    pull_embedding_gemma,
+    started,
+    stored,
+)
 from fleet_loads import as_job, chats, letters, statuses, submit, through_haproxy
 from node import MODEL, Json, Product
 from simulator import Mac
