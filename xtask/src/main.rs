@@ -29,6 +29,7 @@ mod released;
 mod report;
 mod servers;
 mod sim;
+mod simulated_mac;
 mod test;
 mod up;
 mod verify;

@@ -10,7 +10,7 @@ mod junit;
 mod nextest;
 mod preload;
 mod privileges;
-pub(crate) mod real_size;
+mod real_size;
 #[cfg(test)]
 mod scenarios;
 mod selection;

@@ -9,8 +9,7 @@ use serde_json::Value;
 
 use super::results::{Bound, Results};
 use crate::commands::output;
-use crate::test::real_size;
-use crate::{apt, python};
+use crate::{apt, python, simulated_mac};
 
 pub(super) const NOTES: [&str; 1] =
     ["**The engines' times are modelled.** Routing, queues, slots and caches are the product's own."];
@@ -65,8 +64,8 @@ pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
 }
 
 fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
-    ensure!(cfg!(target_os = "linux"), "{}", real_size::NEEDS_LINUX);
-    let mut command = real_size::script(python::without_packages()?, "fleet_bench.py", programs);
+    ensure!(cfg!(target_os = "linux"), "{}", simulated_mac::NEEDS_LINUX);
+    let mut command = simulated_mac::script(python::without_packages()?, "fleet_bench.py", programs);
     let text = output(benchmark, command.arg(benchmark))?;
     Ok(serde_json::from_str(&text)?)
 }

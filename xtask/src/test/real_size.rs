@@ -4,13 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::commands::run;
-use crate::mlx::platform::LINUX_WHEELS;
-use crate::mlx::wheels::HEADERS;
 use crate::python;
 use crate::report::Report;
+use crate::simulated_mac::{NEEDS_LINUX, script};
 
 const STEP: &str = "models at real size";
-pub(crate) const NEEDS_LINUX: &str = "the simulated Metal device needs Linux";
 /// Set to `1`, the long form writes its figures into the manual.
 const WRITE_VARIABLE: &str = "POMONA_TEST_WRITE_MANUAL";
 
@@ -33,18 +31,4 @@ pub(super) fn long(programs: &Path, report: &mut Report) -> anyhow::Result<()> {
 
 fn harness(interpreter: Command, programs: &Path) -> Command {
     script(interpreter, "__main__.py", programs)
-}
-
-/// The command of a script of `tests/real_size`, with the arguments that each of them takes.
-pub(crate) fn script(mut interpreter: Command, file: &str, programs: &Path) -> Command {
-    interpreter
-        .arg("-B")
-        .arg(crate::root().join("tests/real_size").join(file))
-        .arg("--programs")
-        .arg(programs)
-        .arg("--mlx-headers")
-        .arg(LINUX_WHEELS.folder().join(HEADERS))
-        .arg("--build")
-        .arg(crate::target().join("real-size"));
-    interpreter
 }

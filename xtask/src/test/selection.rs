@@ -93,7 +93,7 @@ const SYSTEMD: Group = Group {
 pub(super) fn unavailable() -> Vec<(Group, &'static str)> {
     let has_systemd = exists("systemd-analyze");
     [
-        (REAL_SIZE, cfg!(target_os = "linux"), super::real_size::NEEDS_LINUX),
+        (REAL_SIZE, cfg!(target_os = "linux"), crate::simulated_mac::NEEDS_LINUX),
         (SYSTEMD, has_systemd, "systemd-analyze is not installed"),
     ]
     .into_iter()
