@@ -58,7 +58,7 @@ impl<'a, T: Targets> Search<'a, T> {
         }
     }
 
-    /// Moves a job's line without a warm-up, since nobody waits for its next token.
+    /// Moves a job's line without a warm-up, since no client waits for its next token.
     pub(crate) fn start_faster(targets: &'a T, line: Request, current: T::Target) -> Self {
         Self {
             held_until: Some(Instant::now() + SWITCH_HOLD),

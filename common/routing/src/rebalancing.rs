@@ -58,8 +58,10 @@ struct PairedTimes {
 
 impl PairedTimes {
     fn of(source: ModelSpeed, target: ModelSpeed) -> Option<Self> {
-        let has_prefill = source.prefill_ns_per_token.and(target.prefill_ns_per_token).is_some();
-        let has_decode = source.decode_ns_per_token.and(target.decode_ns_per_token).is_some();
+        // An engine that reports no time at all gives no ratio.
+        let have_both = |times: [Option<u64>; 2]| times.iter().all(|ns| ns.is_some_and(|ns| ns > 0));
+        let has_prefill = have_both([source.prefill_ns_per_token, target.prefill_ns_per_token]);
+        let has_decode = have_both([source.decode_ns_per_token, target.decode_ns_per_token]);
 
         let times = |speed: ModelSpeed| {
             let prefill = speed.prefill_ns_per_token.filter(|_| has_prefill).map(|ns| ns as f64);

@@ -78,7 +78,7 @@ impl Connected {
         report_age(awake - reported_at)
     }
 
-    /// Its counts, given the coordinator's open requests on all nodes.
+    /// The node's counts, given the coordinator's open requests on all nodes.
     fn in_flight(&self, id: NodeId, open: &[(NodeId, RequestKind)]) -> InFlightRequests {
         let mut counts = InFlightRequests::default();
         self.open_at_report.iter().for_each(|kind| counts.begin(*kind));

@@ -80,6 +80,9 @@ fn a_line_stays_between_similar_macs_on_laptops_and_where_moving_gains_nothing()
             scene.fast_speed().decode_ns_per_token = Some(25_000_000);
         }),
         ("not measured", |scene| scene.fast.speed = Some(ModelSpeed::default())),
+        ("equal, and claims prefills without time", |scene| {
+            scene.fast.speed = Some(ModelSpeed { prefill_ns_per_token: Some(0), ..speed(1.0) });
+        }),
         ("an adopted server", |scene| scene.slow.speed = None),
         ("to a laptop", |scene| scene.fast.is_personal = true),
         ("from a laptop", |scene| scene.slow.is_personal = true),

@@ -368,7 +368,7 @@ impl<'a> Site<'a> {
         is_mac && !is_critical && self.homeless.contains(&model.name)
     }
 
-    /// Its KV budget once the planned weights have changed by these bytes.
+    /// The KV budget once the planned weights have changed by these bytes.
     pub(crate) fn kv_budget_after(&self, added: u64, freed: u64) -> u64 {
         let weights = self.planned.saturating_add(added).saturating_sub(freed);
         match self.node.memory_total.filter(|_| self.node.has_automatic_budget) {
