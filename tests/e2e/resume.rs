@@ -51,7 +51,7 @@ fn streams_survive_the_death_of_their_node_and_of_their_engine() {
     let cluster = Cluster::start(ENGINE);
     let mut machine = Machine::empty();
     machine.pull_model();
-    let text = token(&cluster, &[]);
+    let text = token(&cluster, &["--role", "rack"]);
     let (ok, _, errors) = machine.pomona(&["join", &text, "--coordinator", &cluster.quic()]);
     assert!(ok, "{errors}");
     machine.start_node(ENGINE);

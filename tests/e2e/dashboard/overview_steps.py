@@ -176,7 +176,8 @@ def old_bookmarks_lead_to_their_content(page: Page) -> None:
 
 
 def a_hot_laptop_hands_over(page: Page) -> None:
-    pomona("fallback", "set", "batch=laptop,rack")
+    # An idle laptop opens few batch slots, so the rack would get the rest of the burst.
+    pomona("fallback", "set", "batch=laptop")
     view = show(page, "Overview")
     complete(50, tier="priority")
     today = view.get_by_role("region", name="Today")
@@ -187,6 +188,7 @@ def a_hot_laptop_hands_over(page: Page) -> None:
         answers = clients.map(complete, [STREAM_TOKENS] * STREAMS)
         expect(laptop).to_contain_text(f"{STREAMS} batch")
         expect(view.get_by_role("img", name=f"{STREAMS} batch from the team's endpoint to laptop-4")).to_be_visible()
+        pomona("fallback", "set", "batch=laptop,rack")
         set_watts(60)
         # First, because the arrows of moves fade.
         expect(view.get_by_role("img", name="batch moved from laptop-4 to mini-7")).to_be_visible()
