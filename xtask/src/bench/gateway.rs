@@ -25,6 +25,8 @@ const PAIRS: usize = 4000;
 /// Connections that send as fast as answers come.
 const CONNECTIONS: usize = 32;
 const SECONDS: u64 = 10;
+/// LiteLLM does not start without a key. A cluster without keys ignores it.
+const KEY: &str = "sk-litellm-bench";
 
 pub(super) fn gateway(programs: &Path) -> anyhow::Result<(Value, Value)> {
     measure(programs, None)
@@ -100,7 +102,7 @@ fn start_litellm(packages: &Path, work: &Path, node_port: u16, model: &str) -> a
         .arg("--config")
         .arg(configuration)
         .args(["--telemetry", "False"]);
-    command.env("LITELLM_LOCAL_MODEL_COST_MAP", "True").env("NO_PROXY", "*");
+    command.env("LITELLM_LOCAL_MODEL_COST_MAP", "True").env("NO_PROXY", "*").env("LITELLM_MASTER_KEY", KEY);
     let proxy = Server::start(&mut command, &work.join("litellm.log"), "/health/liveliness")?;
     pin(proxy.process.id(), "0")?;
     Ok(proxy)
@@ -223,7 +225,7 @@ impl Client {
         let body = json!({ "model": model, "prompt": prompt, "max_tokens": 1, "temperature": 0 }).to_string();
         let request = format!(
             "POST /v1/completions HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\ncontent-type: application/json\r\n\
-             content-length: {}\r\n\r\n{body}",
+             authorization: Bearer {KEY}\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
         Ok(Self { reader: BufReader::new(stream), request: request.into_bytes(), answer: Vec::new() })
