@@ -58,6 +58,7 @@ pub struct PlanOutcome {
 /// Plans; `now_s` is in seconds since 1970.
 pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutcome {
     let mut planning = Planning::new(state, inventory, now_s);
+    planning.mark_job_demand();
     // First, so that the room of these models is free for others.
     planning.give_up_impossible();
     planning.unload_overfull();

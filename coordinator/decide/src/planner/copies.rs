@@ -64,7 +64,7 @@ impl<'a> Planning<'a> {
         let replicas = shared().filter(|site| site.serves(&model.name)).count();
         let may_copy = self.may_start_copy(model);
         let candidates = shared()
-            .filter(|site| !site.holds.contains(&model.name))
+            .filter(|site| !site.holds.contains(&model.name) && site.is_requested(&model.name))
             .filter(|site| may_copy || site.stored(model).is_some())
             .filter(|site| match goal {
                 CopyGoal::Redundancy => replicas < SHARED_REPLICAS,

@@ -5,11 +5,11 @@ use std::fmt;
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
-use crate::planner::fit::{Site, sites};
+use crate::planner::fit::Site;
 use crate::planner::inventory::Inventory;
-use crate::planner::pools_of;
 use crate::planner::rejection::Rejected;
 use crate::planner::score::{Score, score};
+use crate::planner::{Planning, pools_of};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
@@ -67,7 +67,10 @@ pub fn explain(
 ) -> Option<Explanation> {
     let record = state.catalogue.get(model)?;
     let policy = state.placement.policy(model);
-    let sites = sites(state, inventory, now_s);
+    let mut planning = Planning::new(state, inventory, now_s);
+    planning.mark_job_demand();
+    let sites = planning.sites;
+
     let mut nodes = Vec::new();
     for (id, node) in &state.nodes {
         let site = sites.get(id);

@@ -39,6 +39,8 @@ pub(crate) struct Site<'a> {
     now_s: u64,
     /// Models that no other node can take.
     pub(crate) homeless: BTreeSet<&'a ModelName>,
+    /// Models that only batch jobs keep in demand.
+    pub(crate) wanted_only_by_jobs: BTreeSet<&'a ModelName>,
     /// What is stored there, sorted by name.
     stored: Vec<&'a ModelRecord>,
     /// Digests of the weights that other nodes could give, each with whether an owner allows it.
@@ -74,6 +76,7 @@ impl<'a> Site<'a> {
             state,
             now_s,
             homeless: BTreeSet::new(),
+            wanted_only_by_jobs: BTreeSet::new(),
             stored,
             offered,
             holds: BTreeSet::new(),
@@ -243,7 +246,7 @@ impl<'a> Site<'a> {
     /// Whether it could be given a model that it does not hold.
     pub(crate) fn could_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_take(model, policy)?;
-        let is_requested = self.state.placement.is_in_demand(&model.name, self.now_s);
+        let is_requested = self.is_requested(&model.name);
         match self.fits(model, &[]) {
             Err(Rejected::Pressure(_) | Rejected::NoMemoryNow { .. })
                 if is_requested && self.may_compress_for(model) => {}
@@ -254,6 +257,11 @@ impl<'a> Site<'a> {
             return Err(Rejected::ShortensContext);
         }
         Ok(())
+    }
+
+    /// Whether the rules for models in demand apply to a model here.
+    pub(crate) fn is_requested(&self, model: &ModelName) -> bool {
+        self.state.placement.is_in_demand(model, self.now_s) && !self.wanted_only_by_jobs.contains(model)
     }
 
     /// Whether next turns elsewhere may need its KV, which a rented Mac has only in memory. An operator's drain does not
@@ -377,23 +385,26 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether a further model would leave one that it holds less context than an agent needs.
-    fn shortens_context(&self, model: &ModelRecord) -> bool {
+    /// Whether a model, held or not, leaves another one less context than an agent needs.
+    pub(crate) fn shortens_context(&self, model: &ModelRecord) -> bool {
         let need = self.need(model);
-        let node = self.node;
-        let Some(total) = node.memory_total.filter(|_| node.has_automatic_budget && need > 0) else {
+        if need == 0 || !self.node.has_automatic_budget || self.node.memory_total.is_none() {
             return false;
-        };
-        let left = MemoryBudget::for_machine(total, node.gpu(), self.planned.saturating_add(need)).kv;
+        }
+
+        let added = if self.holds.contains(&model.name) { 0 } else { need };
+        let left = self.kv_budget_after(added, 0);
+        let others = || self.held().filter(|held| held.name != model.name);
         // Small encoders load anyway: they take little of the budget.
         if !model.task().is_chat() {
-            let encoders = self.held().filter(|held| !held.task().is_chat());
+            let encoders = others().filter(|held| !held.task().is_chat());
             let bytes = encoders.map(|held| self.need(held)).fold(need, u64::saturating_add);
             if bytes <= left / KV_PER_ENCODER_BYTE {
                 return false;
             }
         }
-        self.held()
+
+        others()
             .any(|held| held.kv_bytes_per_token.saturating_mul(held.context.min(AGENT_CONTEXT).into()) > left)
     }
 

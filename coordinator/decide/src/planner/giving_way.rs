@@ -27,6 +27,20 @@ impl MemoryClaim {
     }
 }
 
+/// Drops each victim in turn if the memory of the others suffices.
+pub(super) fn spare_unneeded(
+    mut victims: Vec<&ModelRecord>,
+    suffice: impl Fn(&[&ModelRecord]) -> bool,
+) -> Vec<&ModelRecord> {
+    for spared in victims.clone() {
+        let others: Vec<_> = victims.iter().copied().filter(|other| other.name != spared.name).collect();
+        if suffice(&others) {
+            victims = others;
+        }
+    }
+    victims
+}
+
 impl<'a> Planning<'a> {
     /// The models that a node gives up for the claim, or why it does not, if other models are the reason.
     pub(super) fn giving_way(
@@ -64,28 +78,12 @@ impl<'a> Planning<'a> {
             }));
         }
 
-        let victims = self.spare_unneeded(site, model, victims);
+        let victims = spare_unneeded(victims, |others| self.fits_instead(site, model, others));
         // The load needs a move too.
         if victims.len() >= MAX_MOVES_PER_PLAN {
             return Err(None);
         }
         Ok(victims)
-    }
-
-    /// Drops each victim in turn if the model fits without its memory.
-    fn spare_unneeded(
-        &self,
-        site: &Site<'a>,
-        model: &ModelRecord,
-        mut victims: Vec<&'a ModelRecord>,
-    ) -> Vec<&'a ModelRecord> {
-        for spared in victims.clone() {
-            let others = Vec::from_iter(victims.iter().copied().filter(|other| other.name != spared.name));
-            if self.fits_instead(site, model, &others) {
-                victims = others;
-            }
-        }
-        victims
     }
 
     fn reason_to_stay(&self, site: &Site<'a>, held: &ModelName, claim: MemoryClaim) -> Option<&'static str> {

@@ -2,6 +2,7 @@
 //!
 //! | module | decides |
 //! |---|---|
+//! | `sole_demand` | which models the rules for demand leave to these rules |
 //! | `backlog` | whether a job lasts long enough for a further replica |
 //! | `room` | whether a node can take that replica, and which models make way |
 //! | `release` | when those models return |
@@ -12,6 +13,7 @@ mod obstacle;
 mod release;
 mod replica_reason;
 mod room;
+mod sole_demand;
 mod speed_limit;
 
 use pomona_common::{ModelRecord, NodeId};

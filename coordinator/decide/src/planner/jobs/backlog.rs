@@ -9,6 +9,7 @@ use super::obstacle::JobObstacle;
 use crate::batch_slots::lines_on_node;
 use crate::fallback::RequestScope;
 use crate::planner::Planning;
+use crate::planner::copies::SHARED_REPLICAS;
 use crate::planner::fit::Site;
 use crate::records::batch_jobs::JobStatus;
 use crate::state::ClusterState;
@@ -84,7 +85,10 @@ impl<'a> Planning<'a> {
         let replicas = self.replicas_for(backlog);
         let working: Vec<_> = replicas.iter().filter(|site| site.node.loaded.contains(&model.name)).collect();
         // Without a queue, something other than the number of Macs limits the job, such as its key.
-        if !working.iter().any(|site| site.node.queued.contains(&model.name)) {
+        // A second replica still lets the job survive the loss of the first.
+        let has_queue = working.iter().any(|site| site.node.queued.contains(&model.name));
+        let lacks_second = replicas.iter().filter(|site| site.takes_copies()).count() < SHARED_REPLICAS;
+        if working.is_empty() || !(has_queue || lacks_second) {
             return Err(JobObstacle::NoQueue);
         }
 

@@ -28,7 +28,7 @@ impl fmt::Display for JobObstacle {
             Self::HasFailed => "the model has failed there, and `pomona logs` there says why",
             Self::ShortensContext => "the model would shorten the context of another one",
             Self::ModelsStay => {
-                "its memory holds models that are pinned, were used there within 15 minutes, or are last replicas"
+                "its memory holds models that a policy keeps, that were used there within 15 minutes, or that are last replicas"
             }
             Self::NoQueue => "no line waits for a slot",
             Self::EndsSoon => "the job would end before the model is there",

@@ -1,6 +1,6 @@
-//! Brings back the models that made way for a batch job.
+//! Brings back the models that made way for a batch job, and the context that its model took from others.
 //!
-//! A job's model that fits beside the others stays, like any stored model.
+//! A replica that leaves agents their context stays, because the default policy would load the stored model again.
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
@@ -81,7 +81,7 @@ impl<'a> Planning<'a> {
         if !has_job && site.awaits(model) {
             return Some("its batch job ended before the copy");
         }
-        if !self.would_stay_swapped(site, replica) {
+        if !self.would_stay_unloaded(site, replica) {
             return None;
         }
 
@@ -102,17 +102,19 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether the former models fit again, and the rules for models in demand would not replace them at once.
-    fn would_stay_swapped(&self, site: &Site<'a>, replica: &JobReplica<'a>) -> bool {
+    /// Whether the former models fit again, and no other rule would load the job's model again at once.
+    fn would_stay_unloaded(&self, site: &Site<'a>, replica: &JobReplica<'a>) -> bool {
         let JobReplica { model, replaced, .. } = replica;
-        if replaced.is_empty() || replaced.iter().any(|former| site.fits(former, &[model]).is_err()) {
-            return false;
+        let has_other_replica = self.other_shared_replicas(site, &model.name).next().is_some();
+        let is_unwanted = !self.is_in_demand(model) || (has_other_replica && !site.is_requested(&model.name));
+        if replaced.is_empty() {
+            return is_unwanted && site.shortens_context(model);
         }
 
-        let has_other_replica = self.other_shared_replicas(site, &model.name).next().is_some();
-        !self.is_in_demand(model)
-            || site.has_failed(model)
-            || (has_other_replica && replaced.iter().any(|former| self.is_in_demand(former)))
+        replaced.iter().all(|former| site.fits(former, &[model]).is_ok())
+            && (is_unwanted
+                || site.has_failed(model)
+                || (has_other_replica && replaced.iter().any(|former| self.is_in_demand(former))))
     }
 
     fn is_in_demand(&self, model: &ModelRecord) -> bool {

@@ -7,6 +7,7 @@ use super::obstacle::JobObstacle;
 use crate::planner::Planning;
 use crate::planner::copies::SHARED_REPLICAS;
 use crate::planner::fit::Site;
+use crate::planner::giving_way::spare_unneeded;
 use crate::planner::rejection::Rejected;
 use crate::records::placement::{Replicas, USE_STEP_S};
 
@@ -78,13 +79,7 @@ impl<'a> Planning<'a> {
         site.fits(model, &victims).ok()?;
 
         victims.sort_by_key(|victim| self.rank(victim));
-        for spared in victims.clone() {
-            let others: Vec<_> = victims.iter().copied().filter(|other| other.name != spared.name).collect();
-            if site.fits(model, &others).is_ok() {
-                victims = others;
-            }
-        }
-        Some(victims)
+        Some(spare_unneeded(victims, |others| site.fits(model, others).is_ok()))
     }
 
     fn may_make_way(&self, site: &Site<'a>, held: &ModelName) -> bool {

@@ -55,7 +55,9 @@ impl<'a> Planning<'a> {
             return "the cluster has only laptops, which keep to their power budgets".to_owned();
         }
         if unused.is_empty() {
-            return format!("it has every rack and rented Mac ({total}), so only a further Mac would help");
+            return format!(
+                "it has every rack and rented Mac ({total}), and shares them with their other work"
+            );
         }
         let named = unused[..unused.len().min(MAX_NAMED_MACHINES)].join("; ");
         format!("it has {} of {total} rack and rented Macs ({named})", total - unused.len())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::policy::key::KeyRecord;
 use pomona_common::protocol::model_use::ModelUse;
-use pomona_common::{BatchDialect, BatchEndpoint, BatchId, BatchOwner, KeyId, Pools};
+use pomona_common::{BatchDialect, BatchEndpoint, BatchId, BatchOwner, Class, KeyId, Pools};
 use pomona_decide::planner::speed_limit;
 use pomona_decide::{JobRecord, JobSpec, JobStatus, JobTimes, JobTotals};
 use pomona_keys::KeySecret;
@@ -82,12 +82,21 @@ impl World {
     }
 
     fn end_job(&mut self) {
-        self.state.batches.jobs.get_mut(&JOB_ID).unwrap().status = JobStatus::Completed;
+        let job = self.state.batches.jobs.get_mut(&JOB_ID).unwrap();
+        job.status = JobStatus::Completed;
+        job.times.ended_s = Some(self.now_s);
         self.node(0).queued.clear();
     }
 
     fn set_idle(&mut self, i: usize, model: usize, idle_s: u64) {
         self.node(i).uses.get_or_insert_default().insert(name(model), ModelUse { class: None, idle_s });
+    }
+
+    fn set_user(&mut self, i: usize, model: usize, class: Class) {
+        self.node(i)
+            .uses
+            .get_or_insert_default()
+            .insert(name(model), ModelUse { class: Some(class), idle_s: 0 });
     }
 
     fn speed_limit(&self) -> String {
@@ -122,7 +131,6 @@ fn check(base: fn() -> World, cases: &[Case]) {
 
 #[test]
 fn a_long_job_gets_every_rack_and_rented_mac_with_room_that_may_take_it() {
-    // Any model in demand gets a second replica.
     let cases: &[Case] = &[
         ("long", |_| {}, &[0, 1, 2, 3], "it has every rack and rented Mac (4)"),
         (
@@ -151,7 +159,16 @@ fn a_long_job_gets_every_rack_and_rented_mac_with_room_that_may_take_it() {
             &[0],
             "`placement.copy_on_demand` is off",
         ),
-        ("it ends before a copy", |world| world.start_job(250), &[0, 1], "would end before"),
+        ("it ends before a copy", |world| world.start_job(250), &[0], "would end before"),
+        (
+            "people use its model too",
+            |world| {
+                world.start_job(250);
+                world.set_user(0, JOB, Class::Interactive);
+            },
+            &[0, 1],
+            "would end before",
+        ),
         (
             "its key limits it",
             |world| {
@@ -253,19 +270,28 @@ fn a_copy_ends_with_its_job() {
     assert_eq!(world.planned_copies().len(), 0);
 }
 
+/// Two minis with the job's model, and three with a chat model that was trained for so many tokens.
+fn team_with_context(trained: u32, job_gib: u64) -> World {
+    const KV_BYTES_PER_TOKEN: u64 = 100_000;
+    let mut world = cluster(&[18, job_gib], &[(Rack, 64, 500, &[JOB]), (Rack, 64, 500, &[JOB])]);
+    let chat = world.state.catalogue.get_mut(&name(CHAT)).unwrap();
+    chat.kv_bytes_per_token = KV_BYTES_PER_TOKEN;
+    chat.context = trained;
+
+    for i in 2..5 {
+        world.join(i, (Rack, 64, 500, &[CHAT]));
+        world.node(i).apply_capacity(&automatic(None, 0));
+        let budget = MemoryBudget::for_machine(64 * GIB, None, 18 * GIB).kv;
+        world.node(i).contexts = [(name(CHAT), trained.min((budget / KV_BYTES_PER_TOKEN) as u32))].into();
+    }
+    world.settle();
+    world
+}
+
 #[test]
 fn one_mac_keeps_the_context_that_clients_were_told() {
-    const KV_BYTES_PER_TOKEN: u64 = 100_000;
     let holders_with = |trained: u32| {
-        let mut world = cluster(&[18, 4], &[(Rack, 64, 500, &[JOB]), (Rack, 64, 500, &[JOB])]);
-        let chat = world.state.catalogue.get_mut(&name(CHAT)).unwrap();
-        (chat.kv_bytes_per_token, chat.context) = (KV_BYTES_PER_TOKEN, trained);
-        for i in 2..5 {
-            world.join(i, (Rack, 64, 500, &[CHAT]));
-            world.node(i).apply_capacity(&automatic(None, 0));
-            let budget = MemoryBudget::for_machine(64 * GIB, None, 18 * GIB).kv;
-            world.node(i).contexts = [(name(CHAT), trained.min((budget / KV_BYTES_PER_TOKEN) as u32))].into();
-        }
+        let mut world = team_with_context(trained, 4);
         world.used(CHAT, 0);
         world.start_job(50_000);
 
@@ -274,4 +300,36 @@ fn one_mac_keeps_the_context_that_clients_were_told() {
     };
 
     assert_eq!([holders_with(1_000_000), holders_with(131_072)], [4, 5]);
+}
+
+#[test]
+fn each_nights_job_gives_back_the_context_that_agents_need() {
+    let mut world = team_with_context(131_072, 32);
+
+    for night in ["with copies", "with stored weights"] {
+        world.now_s += 24 * 3600;
+        world.start_job(500_000);
+        world.settle_with_copies();
+        assert_eq!(world.holders(JOB), [0, 1, 2, 3], "{night}");
+
+        world.end_job();
+        (2..4).for_each(|i| world.set_idle(i, JOB, 60));
+        world.settle_with_copies();
+        assert_eq!(world.holders(JOB), [0, 1], "{night}");
+        (2..4).for_each(|i| world.node(i).uses = None);
+    }
+}
+
+#[test]
+fn a_short_job_leaves_no_demand_behind_but_a_later_request_does() {
+    let mut world = roomy_team();
+    world.start_job(250);
+    world.end_job();
+
+    world.now_s += 600;
+    assert!(!world.step());
+
+    world.used(JOB, 0);
+    world.settle_with_copies();
+    assert_eq!(world.holders(JOB), [0, 1]);
 }
