@@ -115,11 +115,13 @@ impl NgramTable {
         let floats = ["BF16", "F16", "F32"].as_slice();
         let expected = match packing {
             None => vec![(floats, width)],
-            Some(Packing { mode: Mode::Affine, group_size, bits })
-                if width.is_multiple_of(group_size.into()) =>
-            {
-                let by_group = (floats, width / u64::from(group_size));
-                vec![(&["U32"][..], width * u64::from(bits) / 32), by_group, by_group]
+            Some(Packing { mode, group_size, bits }) if width.is_multiple_of(group_size.into()) => {
+                let weight = (["U32"].as_slice(), width * u64::from(bits) / 32);
+                let groups = width / u64::from(group_size);
+                match mode {
+                    Mode::Affine => vec![weight, (floats, groups), (floats, groups)],
+                    Mode::Mxfp4 | Mode::Mxfp8 | Mode::Nvfp4 => vec![weight, (["U8"].as_slice(), groups)],
+                }
             }
             Some(_) => return Err("has a quantisation that is not supported for an n-gram table".into()),
         };

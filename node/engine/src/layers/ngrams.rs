@@ -102,11 +102,11 @@ impl Ngrams {
         let parts = self.reader.read(&rows).map_err(|error| unreadable(&error))?;
         let parts = parts.iter().zip(&table.parts).map(|(bytes, part)| matrix(bytes, part));
         match (&parts.collect::<Result<Vec<_>, _>>()?[..], table.packing) {
-            ([weight, scales, biases], Some(packing)) => {
+            ([weight, scales, biases @ ..], Some(packing)) => {
                 let rows = Quantized {
                     weight: weight.clone(),
                     scales: scales.clone(),
-                    biases: Some(biases.clone()),
+                    biases: biases.first().cloned(),
                     packing,
                 };
                 rows.dense(backend.dtype)
@@ -158,6 +158,7 @@ fn on_host(tokens: &Array) -> Result<&[u32], Exception> {
 fn matrix(bytes: &[u8], part: &RowPart) -> Result<Array, Exception> {
     let dtype = match part.dtype.as_str() {
         "U32" => Dtype::Uint32,
+        "U8" => Dtype::Uint8,
         "BF16" => Dtype::Bfloat16,
         "F16" => Dtype::Float16,
         _ => Dtype::Float32,

@@ -223,6 +223,7 @@ fn chunks((config, scratch): (DecoderConfig, u64), generation: u32, tokens_per_s
         tokens: vec![0; 104_000],
         max_new: 1,
         begun: false,
+        claim: Default::default(),
     };
     scheduler.submit(prompt, Duration::ZERO).unwrap();
     scheduler.admit(Duration::ZERO);

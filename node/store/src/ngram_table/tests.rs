@@ -169,3 +169,25 @@ fn ngrams_stop_at_the_end_of_a_text_and_at_the_start_of_the_prompt() {
     let [of_both, other] = [last(&[5, 6, 7]), last(&[4, 6, 7])];
     assert!(of_both[..8] == other[..8] && of_both[8..] != other[8..]);
 }
+
+#[test]
+fn a_table_of_small_floats_has_a_byte_for_each_scale_and_no_biases() {
+    for (mode, group_size, bits) in [("mxfp4", 32, 4), ("mxfp8", 32, 8), ("nvfp4", 16, 4)] {
+        let folder = folder(64, |name, tensor| {
+            if name.ends_with(".weight") {
+                tensor["shape"][1] = (160 * bits / 32).into();
+            } else if name.ends_with(".scales") {
+                tensor["dtype"] = "U8".into();
+                tensor["shape"][1] = (160 / group_size).into();
+            }
+            !name.ends_with(".biases")
+        });
+        let path = folder.path().join("config.json");
+        let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        config["quantization"] = json!({ "mode": mode, "group_size": group_size, "bits": bits });
+        fs::write(path, config.to_string()).unwrap();
+
+        let bytes: Vec<u64> = table_of(&folder).parts.iter().map(|part| part.bytes).collect();
+        assert_eq!(bytes, [160 * bits / 8, 160 / group_size], "{mode}");
+    }
+}
