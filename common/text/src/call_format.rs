@@ -88,7 +88,11 @@ impl CallFormat {
         };
         // Most vocabularies have these as ordinary tokens.
         let usual = [reasoning::OPEN, reasoning::CLOSE, OPEN, CLOSE].into_iter().chain(tags::KEY_VALUE);
-        marks.extend(usual.filter(|tag| template.contains(*tag) && any_is_special(&[*tag], special)));
+        // A model that was tuned to reason may have kept a plain template.
+        let think = [reasoning::OPEN, reasoning::CLOSE];
+        let has_think_tokens = think.iter().all(|tag| any_is_special(&[*tag], special));
+        let is_written = |tag: &&str| template.contains(*tag) || (has_think_tokens && think.contains(tag));
+        marks.extend(usual.filter(|tag| is_written(tag) && any_is_special(&[*tag], special)));
         marks
     }
 

@@ -109,8 +109,10 @@ impl ModelText {
         let special: Vec<String> = special.map(|token| token.content.clone()).collect();
         let known = added.iter().filter(|(id, _)| **id < bundle.vocab);
         let added = known.map(|(id, token)| (*id, token.content.as_str()));
+        let tags = reasoning::Tags::of_vocabulary(|tag| tokenizer.token_to_id(tag).is_some());
         Self {
-            template: Template::new(&bundle, &special).map(|template| template.with_added_tokens(added)),
+            template: Template::new(&bundle, &special)
+                .map(|template| template.with_added_tokens(added).with_vocabulary_tags(tags)),
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
@@ -191,7 +193,7 @@ impl ModelText {
         let template = self.template.as_ref().ok();
         match template.and_then(Template::channels) {
             Some(channels) => AnswerParser::of_channels(channels, start, tools),
-            None => AnswerParser::new(start, template.and_then(|template| template.reasoning), tools),
+            None => AnswerParser::new(start, template.and_then(Template::answer_tags), tools),
         }
     }
 

@@ -22,6 +22,11 @@ impl Tags {
         special.iter().any(|token| token == MISTRAL.close).then_some(MISTRAL)
     }
 
+    /// `<think>` and `</think>`, if each is a token. A model that was tuned to reason may have kept a plain template.
+    pub(crate) fn of_vocabulary(is_token: impl Fn(&str) -> bool) -> Option<Self> {
+        (is_token(OPEN) && is_token(CLOSE)).then_some(Self { open: OPEN, close: CLOSE })
+    }
+
     /// Those of a chat template.
     pub(crate) fn of(template: &str) -> Option<Self> {
         let known = [(OPEN, CLOSE), ("<|channel>thought", "<channel|>"), (MISTRAL.open, MISTRAL.close)];

@@ -22,6 +22,8 @@ pub(crate) struct Template {
     marks: Vec<&'static str>,
     /// Tags around the model's reasoning, if it reasons.
     pub(crate) reasoning: Option<Tags>,
+    /// Tags that the model may write although its template names none.
+    vocabulary_tags: Option<Tags>,
     /// Whether tags of reasoning and calls are text for the model. Grammars hold no special tokens.
     pub(crate) tags_are_text: bool,
     /// Added tokens with the mark that begins a call.
@@ -51,6 +53,7 @@ impl Template {
             calls,
             marks: calls.marks(&bundle.chat_template, special),
             reasoning,
+            vocabulary_tags: None,
             tags_are_text: call_format::tags_are_text(reasoning, special),
         })
     }
@@ -62,6 +65,19 @@ impl Template {
         let mut opening_tokens: Vec<u32> = openings.map(|(id, _)| id).collect();
         opening_tokens.sort_unstable();
         Self { opening_tokens, ..self }
+    }
+
+    pub(crate) fn with_vocabulary_tags(self, vocabulary_tags: Option<Tags>) -> Self {
+        Self { vocabulary_tags, ..self }
+    }
+
+    /// The tags at which an answer is split.
+    pub(crate) fn answer_tags(&self) -> Option<Tags> {
+        self.reasoning.or(self.vocabulary_tags)
+    }
+
+    fn opens_reasoning(&self, prompt: &str) -> bool {
+        self.answer_tags().is_some_and(|tags| prompt.trim_end().ends_with(tags.open))
     }
 
     /// Special tokens that are a part of calls and reasoning.
@@ -89,8 +105,8 @@ impl Template {
         let is_text = !continued.is_empty() || self.begins_with_text(conversation);
         let opened_text = text_header.filter(|_| call.is_none() && is_text);
         let grammar = self.grammar(conversation, opened_text.is_some());
-        let tags = self.reasoning.as_ref();
-        let mut is_reasoning = tags.is_some_and(|tags| text.trim_end().ends_with(tags.open));
+        let mut is_reasoning = self.opens_reasoning(&text);
+        let tags = if is_reasoning { self.answer_tags() } else { self.reasoning };
         let can_reason = self.can_reason(conversation) && continued.is_empty();
         if let Some(tags) = tags.filter(|_| is_reasoning && !can_reason) {
             text.push_str(&format!("\n{}\n\n", tags.close));
@@ -114,7 +130,7 @@ impl Template {
             is_call: call.is_some(),
             is_typed: conversation.grammar.is_some(),
             opening: call.unwrap_or_else(|| opened_text.unwrap_or_default().to_owned()),
-            is_reasoning,
+            is_reasoning: is_reasoning || self.opens_reasoning(continued),
         };
         // An answer that is continued is a text, whose opening comes before it.
         match start.is_call {

@@ -292,3 +292,33 @@ fn calls_and_results_that_a_template_drops_are_written_as_text() -> Result<(), T
     }
     Ok(())
 }
+
+#[test]
+fn reasoning_is_split_off_if_the_vocabulary_has_both_tags() {
+    use crate::{ModelText, Part};
+
+    let reasoning = |vocabulary: &str, opening: &str, answer: &str| {
+        let tokenizer =
+            format!(r#"{{"version":"1.0","model":{{"type":"BPE","vocab":{{{vocabulary}}},"merges":[]}}}}"#);
+        let bundle = TextBundle {
+            tokenizer_json: tokenizer.into(),
+            chat_template: format!("{{{{ messages[0].content }}}}(assistant){opening}"),
+            stop_tokens: Vec::new(),
+            bos_token: String::new(),
+            eos_token: String::new(),
+            add_bos: false,
+            vocab: 2,
+        };
+        let text = ModelText::new(bundle).unwrap();
+        assert!(!text.can_reason());
+
+        let start = text.render_chat(&conversation(&hello(), &[])).unwrap().start;
+        text.parser(&start, Vec::new().into()).push(answer).contains(&Part::Reasoning("Hm".into()))
+    };
+
+    let both = r#""<think>":0,"</think>":1"#;
+    assert!(reasoning(both, "", "<think>Hm</think>Four."));
+    assert!(reasoning(both, "<think>\n", "Hm</think>Four."));
+    assert!(!reasoning(both, "", "Write <think>Hm</think> there."));
+    assert!(!reasoning(r#""<think>":0"#, "", "<think>Hm</think>Four."));
+}
