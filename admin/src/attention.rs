@@ -78,6 +78,7 @@ impl Attention {
         items.extend(cluster::coordinators(status));
         items.extend(cluster::not_ready(status));
         items.extend(cluster::last_copies(status));
+        items.extend(cluster::busiest_caller(status));
         items.extend(clocks::wrong(status));
 
         let open = facts.tickets.iter().filter(|ticket| !ticket.closed);

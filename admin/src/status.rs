@@ -66,6 +66,20 @@ pub struct Status {
     /// The folder of the answering coordinator's ledger, while that is full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_ledger: Option<String>,
+    /// For operators, while requests are refused for lack of slots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_caller: Option<BusiestCaller>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BusiestCaller {
+    /// The name of its API key.
+    pub key: Option<String>,
+    /// For a caller without a key: the machine of the endpoint that it calls.
+    pub machine: Option<String>,
+    /// Its running and waiting requests, at the machines that refuse.
+    pub requests: usize,
 }
 
 /// A clock that is off by more than the cluster tolerates. `by_s` is negative for one that is behind.
@@ -244,6 +258,7 @@ impl Status {
             wrong_clocks,
             removed_but_running: BTreeMap::new(),
             full_ledger: None,
+            busiest_caller: None,
         }
     }
 }

@@ -197,13 +197,12 @@ impl Failure {
 
     /// No model of this name, which is a client's text and may be long.
     pub fn unknown_model(name: &str) -> Self {
-        Failure::UnknownModel { model: name.chars().take(limits::MODEL_NAME_CHARS).collect() }
+        Failure::UnknownModel { model: shortened(name) }
     }
 
     /// As [`Self::unknown_model`], at a node whose list of models is incomplete.
     pub fn node_not_ready(name: &str, detail: &str) -> Self {
-        let model = name.chars().take(limits::MODEL_NAME_CHARS).collect();
-        Failure::NodeNotReady { model, detail: detail.to_owned() }
+        Failure::NodeNotReady { model: shortened(name), detail: detail.to_owned() }
     }
 
     /// A model of the catalogue that cannot answer here at the moment.
@@ -359,6 +358,10 @@ impl Failure {
             | Failure::CloudLost { .. } => false,
         }
     }
+}
+
+fn shortened(name: &str) -> String {
+    name.chars().take(limits::MODEL_NAME_CHARS).collect()
 }
 
 fn unavailability(detail: &str) -> &'static str {

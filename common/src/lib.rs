@@ -42,6 +42,7 @@ pub use id::{BatchId, ClusterId, FileId, KeyId, ModelName, NodeId, RequestId, To
 pub use machine::line::Line;
 pub use machine::share::{Audience, Share};
 pub use policy::alias::{AliasPattern, Aliases};
+pub use policy::callers::{CallerId, QueueClaim};
 pub use policy::class::{Class, ClassReason, PerClass};
 pub use policy::cloud::{CloudName, Money, Prices, ServerAddress};
 pub use policy::effort::Effort;

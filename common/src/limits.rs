@@ -128,7 +128,7 @@ pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Open HTTP connections of one listener. More than requests, so that a refused one still gets its 429.
 pub const HTTP_CONNECTIONS: usize = 4096;
 /// Requests of one class that an endpoint answers at once. Each class has its own limit, and so have editors: batch and
-/// scripts cannot block the others.
+/// scripts cannot block the others. Callers [share](crate::policy::callers::SharedLimit) it.
 pub const REQUESTS_OF_CLASS: usize = 512;
 /// Files and sockets that a process may open: all connections of two listeners, and what else it needs.
 pub const OPEN_FILES: u64 = 2 * HTTP_CONNECTIONS as u64 + 1024;

@@ -1,6 +1,7 @@
 //! What a cluster agrees on: classes, knobs, service levels, keys, clouds and plans.
 
 pub mod alias;
+pub mod callers;
 pub mod class;
 pub mod cloud;
 pub mod effort;

@@ -18,6 +18,7 @@ use crate::catalogue::ModelDigests;
 use crate::failure::{Failure, InvalidCode};
 use crate::id::{ModelName, NodeId, RequestId};
 use crate::limits;
+use crate::policy::callers::{CallerId, QueueClaim};
 use crate::policy::class::{Class, ClassReason};
 use crate::policy::role::Pools;
 use crate::policy::sampling::Sampling;
@@ -174,6 +175,9 @@ pub struct Hints {
     /// The request is a line of a batch job, which runs a refused line again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_job_line: bool,
+    /// The client's request has begun, and this is a later answer or part of it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_later_answer: bool,
     /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
@@ -239,6 +243,16 @@ impl Request {
     /// A key that sorts the most urgent request first: by class, and an editor's before others.
     pub fn urgency(&self) -> impl Ord + use<> {
         (self.class, !self.is_editors())
+    }
+
+    pub fn caller(&self) -> CallerId {
+        CallerId::new(self.cache_salt, self.hints.origin)
+    }
+
+    pub fn queue_claim(&self) -> QueueClaim {
+        let is_internal = matches!(self.task, Task::Canary | Task::Copy { .. } | Task::Stage(_));
+        let is_rest = self.hints.is_job_line || self.hints.is_later_answer || !self.resume.is_empty();
+        QueueClaim { caller: self.caller(), is_accepted: is_internal || is_rest }
     }
 
     /// Tokens of the prompt and of the answer so far.

@@ -51,6 +51,7 @@ use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits,
 };
 use pomona_node_decide::Strain;
+use pomona_node_decide::power_saving::PowerSaving;
 use pomona_probe::KillCause;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -230,6 +231,10 @@ impl Supervisor {
     pub(crate) fn note_machine(&self, machine: &MachineReport, family: ProcessTree) {
         self.machine.note(machine, family);
         self.prompts.note_strain(Strain::of(machine));
+    }
+
+    pub(crate) fn power_saving(&self) -> PowerSaving {
+        self.machine.power_saving()
     }
 
     /// Records another node's answer to a request that came to this one.

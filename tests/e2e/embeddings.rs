@@ -1,7 +1,8 @@
 //! Embeddings and reranking by the cluster's own engines, on a tiny BERT.
 
 use pomona_common::{ModelTask, limits};
-use pomona_tests::{Machine, SOON, encoder_folder, eventually, get_from, post_to, send};
+use pomona_tests::batches::create_key;
+use pomona_tests::{Machine, SOON, agent, encoder_folder, eventually, get_from, post_to, send};
 use serde_json::{Value, json};
 
 use crate::placement::holders;
@@ -189,4 +190,37 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
         coordinator.pomona(&["model", "truncate", "embedding", "off"]).0
     });
     eventually("the node refuses", SOON, || post_to(ports[0], "/v1/embeddings", &long).0 == 400);
+}
+
+#[test]
+fn an_unplugged_laptop_embeds_an_unmarked_list_unless_it_is_hot() {
+    let mut laptop = Machine::empty();
+    let readings = |thermal: &str| json!({ "has_battery": true, "on_battery": true, "battery_percent": 90, "thermal": thermal });
+    laptop.script_sensors(&readings("serious"));
+    pull(&laptop, ModelTask::Embedding);
+    laptop.start_up("echo:1");
+    laptop.json(&["fallback", "set", "batch=rack,local"]);
+    let batch_key = create_key(&laptop, "index", &["--allow-class", "batch"]);
+
+    let own = laptop.node;
+
+    // The class that a list has run in; `None` after a refusal.
+    let class = |port: u16, path: &str, key: &str| {
+        let request = agent().post(format!("http://127.0.0.1:{port}{path}"));
+        let body = json!({ "model": "embedding", "input": texts(9) });
+        let response = request.header("authorization", format!("Bearer {key}")).send_json(body).unwrap();
+        (response.status() == 200).then(|| response.headers()["x-pomona-class"].to_str().unwrap().to_owned())
+    };
+    let unmarked = || class(own, "/v1/embeddings", "none");
+    eventually("a search is answered", SOON, || {
+        post_to(laptop.node, "/v1/embeddings", &json!({ "model": "embedding", "input": "a" })).0 == 200
+    });
+    eventually("heat refuses the list", SOON, || unmarked().is_none());
+
+    laptop.script_sensors(&readings("nominal"));
+    eventually("the list runs as background work", SOON, || unmarked().as_deref() == Some("background"));
+    assert_eq!(class(laptop.node, "/api/embed", "none").as_deref(), Some("background"));
+    assert_eq!(class(laptop.node, "/batch/v1/embeddings", "none"), None);
+    assert_eq!(class(laptop.node, "/v1/embeddings", &batch_key), None);
+    assert_eq!(class(laptop.coordinator, "/v1/embeddings", "none"), None);
 }

@@ -15,9 +15,19 @@ fn chat(tokens: usize) -> Value {
 }
 
 fn with_model() -> Machine {
+    with_context(model_folder::CONTEXT)
+}
+
+fn with_context(tokens: usize) -> Machine {
     let machine = Machine::with_clocks();
     let source = machine.path("source");
     model_folder::write(&source, 0);
+
+    let path = source.join("config.json");
+    let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    config["max_position_embeddings"] = tokens.into();
+    std::fs::write(path, config.to_string()).unwrap();
+
     machine.json(&["pull", source.to_str().unwrap(), "--name", "m"]);
     machine
 }
@@ -87,6 +97,30 @@ fn long_prompts_go_to_another_mac_and_take_the_model_off_none() {
 
     eventually("both still have the model", SOON, || holders() == 2);
     assert_eq!(first.json(&["gates"])["kills"], json!([]));
+}
+
+#[test]
+fn a_prompts_second_kill_sends_it_to_another_mac_until_the_limit_expires() {
+    const LONG: usize = 20_000;
+    let first = single_mac(with_context(2 * LONG), ECHO);
+    let mut second = with_context(2 * LONG);
+    second.join(&first, &["token", "create", "--role", "rack", "--name", "second"]);
+    second.start_node(ECHO);
+    let holders = || first.json(&["ps"]).as_array().unwrap().len();
+    eventually("both have the model", SOON, || holders() == 2);
+    first.kill_engine_at(10_000);
+
+    for turn in 0..3 {
+        assert_eq!(post_to(first.node, CHAT, &chat(LONG + turn)).0, 200);
+        eventually("both still have the model", SOON, || holders() == 2);
+    }
+    assert_eq!(engines_lost(&first), 2, "the first request and its retry");
+    let is_named = || first.pomona(&["gates"]).1.contains("tokens or more for m");
+    eventually("`gates` names the limit", SOON, is_named);
+    assert!(!first.pomona(&["gates"]).1.contains("All gates are clear"));
+
+    first.sleep(AFTER_LIMIT_S);
+    eventually("the limit expires", SOON, || !is_named());
 }
 
 /// Returns the Mac, and a job whose short lines are done and whose long ones wait.

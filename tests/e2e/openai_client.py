@@ -20,6 +20,11 @@ for chunk in client.chat.completions.create(**ask, stream=True, stream_options={
     usage = chunk.usage or usage
 assert text == "The capital of France is Paris." and usage.completion_tokens > 0, (text, usage)
 
+# The SDK keeps answers in a list, and looks them up by their indexes.
+with client.chat.completions.stream(**dict(ask, temperature=1), n=16, max_tokens=3) as stream:
+    snapshots = [event.snapshot for event in stream if event.type == "chunk"]
+assert [choice.index for choice in snapshots[-1].choices] == list(range(16)), snapshots[-1]
+
 completion = client.completions.create(model=model, prompt="The capital of France is", max_tokens=4, temperature=0, logprobs=2)
 assert "Paris" in completion.choices[0].text
 assert len(completion.choices[0].logprobs.tokens) == 4

@@ -1,6 +1,7 @@
 //! Each test makes a state, takes the remedy out of what is printed, runs it, and sees the warning go.
 //! `remedies/README.md` lists every warning with its test, or with the reason why it has none.
 
+mod callers;
 mod coordinators;
 mod copies;
 mod former_coordinators;

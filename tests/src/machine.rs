@@ -281,6 +281,11 @@ impl Machine {
         std::fs::write(self.path(GPU_FAULT), text).expect("a file");
     }
 
+    /// From now on the system kills its engine at requests with so many tokens or more.
+    pub fn kill_engine_at(&self, tokens: u32) {
+        std::fs::write(self.path(GPU_FAULT), format!("kill {tokens}")).expect("a file");
+    }
+
     pub fn start_coordinator(&mut self) {
         self.start_with(&["coordinator"], "none");
     }

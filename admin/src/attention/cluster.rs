@@ -10,7 +10,8 @@ use super::Severity::{Bad, Warn};
 use crate::coordinators::CoordinatorStatus;
 use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
-use crate::status::{NodeStatus, Status};
+use crate::shell_word;
+use crate::status::{BusiestCaller, NodeStatus, Status};
 
 /// The remedy for a coordinator that has stopped writing.
 pub const MEND_DISK: &str = "free space on its disk, or repair the disk: it then goes on by itself";
@@ -70,6 +71,25 @@ pub fn full_ledger(status: &Status) -> Option<Item> {
         format!("the ledger of coordinator {} is full, so reports lack new usage", status.raft.number),
         format!("move the folders of old months out of {folder}, and likewise on the other coordinators"),
     ))
+}
+
+/// The caller with the most requests, while some are refused for lack of slots.
+pub fn busiest_caller(status: &Status) -> Option<Item> {
+    let BusiestCaller { key, machine, requests } = status.busiest_caller.as_ref()?;
+    let caller = match (key, machine) {
+        (Some(key), _) => format!("the key {key}"),
+        (None, Some(machine)) => format!("a client without a key on {machine}"),
+        (None, None) => "a client without a key".to_owned(),
+    };
+    let remedy = match key {
+        Some(key) => {
+            format!("add a Mac, or run `pomona key change {} --limit concurrency=16`", shell_word(key))
+        }
+        None => "add a Mac, or send fewer requests at once".to_owned(),
+    };
+
+    let problem = format!("requests are refused for lack of slots, and {caller} has the most ({requests})");
+    Some(Item::new(Warn, problem, remedy))
 }
 
 /// The removed coordinators that still run. Those of an older version go on admitting revoked keys.

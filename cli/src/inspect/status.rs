@@ -4,7 +4,9 @@ mod brief;
 mod view;
 
 use pomona_admin::attention::clocks;
-use pomona_admin::attention::cluster::{MEND_DISK, full_ledger, own_removal, removed_but_running};
+use pomona_admin::attention::cluster::{
+    MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
+};
 use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
@@ -44,6 +46,7 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let items = own_removal(status)
         .into_iter()
         .chain(full_ledger(status))
+        .chain(busiest_caller(status))
         .chain(removed_but_running(status))
         .chain(clocks::wrong(status));
     let mut notes = Vec::from_iter(items.map(|item| format!("warning: {}: {}", item.problem, item.remedy)));

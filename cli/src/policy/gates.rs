@@ -23,8 +23,10 @@ pub(crate) fn run(config: &Config, command: Option<&GatesCommand>, json: bool) -
     match command.unwrap_or(&GatesCommand::Show) {
         GatesCommand::Show if json => tables::print_json(&fetch()?.json),
         GatesCommand::Show => {
-            show(&fetch()?.value);
-            for line in status::alerts(&admin::status(config)?) {
+            let status = admin::status(config)?;
+            let has_limits = status.nodes.iter().any(|node| !node.gpu_limits.is_empty());
+            show(&fetch()?.value, has_limits);
+            for line in status::alerts(&status) {
                 tables::say(&line);
             }
         }
@@ -42,8 +44,12 @@ pub(crate) fn run(config: &Config, command: Option<&GatesCommand>, json: bool) -
     Ok(())
 }
 
-fn show(gates: &Gates) {
-    if gates.open.is_empty() {
+fn show(gates: &Gates, has_limits: bool) {
+    if gates.open.is_empty() && has_limits {
+        tables::say(
+            "No gate has tripped, but a node limits lengths or memory after a failure of its engine.",
+        );
+    } else if gates.open.is_empty() {
         tables::say("All gates are clear.");
     } else {
         let rows = gates.open.iter().map(row).collect();

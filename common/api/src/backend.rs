@@ -18,8 +18,8 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{
-    Aliases, AnswerSource, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults,
-    Slo, TextRequest,
+    Aliases, AnswerSource, CallerId, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request,
+    SamplingDefaults, Slo, TextRequest,
 };
 use pomona_text::ModelText;
 use tokio::sync::mpsc;
@@ -123,6 +123,14 @@ pub trait Backend: Send + Sync + 'static {
         text: Result<&TextRequest, &'static str>,
     ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send;
 
+    /// Starts a part of a list whose batch class is only a guess, and returns the class in which it runs.
+    fn start_guessed_batch(
+        &self,
+        part: Request,
+    ) -> impl Future<Output = Result<(GenerationStream, Class), Failure>> + Send {
+        async { Ok((self.generate(part, Err(NO_CLOUD_FOR_VECTORS)).await?, Class::Batch)) }
+    }
+
     /// Starts a request that only fills the cache. That is of use where the caller's next request will run.
     fn fill_cache(&self, request: Request) -> impl Future<Output = Result<GenerationStream, Failure>> + Send {
         self.generate(request, Err("the request only fills the cache"))
@@ -168,7 +176,14 @@ pub trait Backend: Send + Sync + 'static {
     fn loaded(&self, origin: Option<NodeId>) -> Vec<ModelName>;
 }
 
+/// The reason why no cloud embeds or reranks.
+pub const NO_CLOUD_FOR_VECTORS: &str = "the vectors and scores of another model are not comparable";
+
 /// The node on a caller's machine, by which a node tells its owner's requests from other people's.
 pub(crate) fn origin_of(backend: &impl Backend, caller: &Caller) -> Option<NodeId> {
     caller.origin(|| backend.own_node())
+}
+
+pub(crate) fn caller_id(backend: &impl Backend, caller: &Caller) -> CallerId {
+    CallerId::new(caller.cache_salt(), origin_of(backend, caller))
 }

@@ -6,9 +6,8 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pomona_api::GenerationStream;
-use pomona_common::{Failure, Fallback, PerClass, Request, limits};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use pomona_api::{CallerPermit, CallerSemaphore, GenerationStream};
+use pomona_common::{CallerId, Failure, Fallback, PerClass, Request, limits};
 use tokio::time::Instant;
 
 use crate::failover::start;
@@ -18,13 +17,13 @@ use crate::targets::Targets;
 /// Slots for requests held at one endpoint, by class and for editors: batch and scripts must not crowd out the rest.
 #[derive(Debug)]
 pub struct Waiting {
-    of_class: PerClass<Semaphore>,
-    of_editors: Semaphore,
+    of_class: PerClass<CallerSemaphore>,
+    of_editors: CallerSemaphore,
 }
 
 impl Default for Waiting {
     fn default() -> Self {
-        let slots = || Semaphore::new(limits::QUEUE.capacity);
+        let slots = || CallerSemaphore::new(limits::QUEUE.capacity);
         Self { of_class: PerClass::from_fn(|_| slots()), of_editors: slots() }
     }
 }
@@ -86,6 +85,7 @@ impl Waiting {
     {
         let held = Mutex::new(Held {
             slots: if request.is_editors() { &self.of_editors } else { &self.of_class[request.class] },
+            caller: request.caller(),
             deadline: Instant::now() + hold,
             permit: None,
             overloaded: None,
@@ -135,9 +135,10 @@ where
 
 /// State of one request between its attempts.
 struct Held<'a> {
-    slots: &'a Semaphore,
+    slots: &'a CallerSemaphore,
+    caller: CallerId,
     deadline: Instant,
-    permit: Option<SemaphorePermit<'a>>,
+    permit: Option<CallerPermit>,
     /// The last refusal for lack of capacity.
     overloaded: Option<Failure>,
 }
@@ -152,7 +153,7 @@ impl Held<'_> {
             (refused, _) => return refused,
         };
         // A request keeps its slot between attempts. Without one it is refused at once.
-        self.permit = self.permit.take().or_else(|| self.slots.try_acquire().ok());
+        self.permit = self.permit.take().or_else(|| self.slots.try_acquire(self.caller));
         if self.permit.is_none() {
             return Refused::Final(overloaded);
         }
@@ -202,6 +203,11 @@ mod tests {
 
     fn request(class: Class) -> Request {
         Request { class, ..Request::new("m".parse().unwrap()) }
+    }
+
+    fn fill(waiting: &Waiting, class: Class) -> Vec<CallerPermit> {
+        let take = |_| waiting.of_class[class].try_acquire(CallerId::default()).unwrap();
+        (0..limits::QUEUE.capacity).map(take).collect()
     }
 
     fn full(retry_after_s: u32) -> Failure {
@@ -307,16 +313,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn held_requests_are_bounded() {
+    async fn held_requests_are_bounded_for_each_class_and_lock_no_other_caller_out() {
         let waiting = Waiting::default();
-        let all = waiting.of_class[Class::Batch].try_acquire_many(limits::QUEUE.capacity as u32);
-        assert!(all.is_ok());
-        let (began, hold) = (Instant::now(), Duration::from_secs(3));
-        for (class, held) in [(Class::Batch, Duration::ZERO), (Class::Interactive, hold)] {
-            let outcome =
-                waiting.hold(&request(class), hold, || async { Err(Refused::Final(full(1))) }).await;
+        let _all = fill(&waiting, Class::Batch);
+        let hold = Duration::from_secs(3);
+        let colleague = Request { cache_salt: 7, ..request(Class::Batch) };
+
+        for (request, held) in
+            [(request(Class::Batch), Duration::ZERO), (request(Class::Interactive), hold), (colleague, hold)]
+        {
+            let began = Instant::now();
+            let outcome = waiting.hold(&request, hold, || async { Err(Refused::Final(full(1))) }).await;
             assert!(outcome.is_err());
-            assert_eq!(began.elapsed(), held, "{class}");
+            assert_eq!(began.elapsed(), held, "{}", request.class);
         }
     }
 
@@ -386,8 +395,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_editor_is_held_however_many_unmarked_requests_are() {
         let waiting = Waiting::default();
-        let _all =
-            waiting.of_class[Class::Interactive].try_acquire_many(limits::QUEUE.capacity as u32).unwrap();
+        let _all = fill(&waiting, Class::Interactive);
         let (began, hold) = (Instant::now(), Duration::from_secs(3));
 
         for (class_reason, held) in [(ClassReason::Default, Duration::ZERO), (ClassReason::Endpoint, hold)] {

@@ -88,7 +88,7 @@ impl GpuLimits {
     pub fn clauses(&self) -> impl Iterator<Item = String> {
         let lengths = self.lengths.iter().map(|(model, LengthLimit { tokens, left_s, .. })| {
             let minutes = left_s.div_ceil(60);
-            format!("its GPU failed at a long prompt, so it refuses {tokens} tokens or more for {model} during the next {minutes} min")
+            format!("its engine failed at a long prompt, so it refuses {tokens} tokens or more for {model} during the next {minutes} min")
         });
         let memory = self.memory.as_ref().map(|MemoryLimit { percent, left_s, .. }| {
             let minutes = left_s.div_ceil(60);

@@ -7,10 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ModelName;
 use crate::machine::gpu_limits::GpuLimits;
+use crate::policy::callers::CallerId;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
 use crate::protocol::stall_cause::StallCause;
+
+/// Callers that a node names at most.
+pub const MAX_BUSIEST_CALLERS: usize = 4;
 
 /// Never rename a field or a variant in it: the names are on the wire.
 ///
@@ -42,4 +46,7 @@ pub struct NodeFacts {
     /// [numbers](crate::machine::gate_counters::GateCounters::answers). Their TTFT budgets follow from it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub best_prefill_ms: BTreeMap<u64, u32>,
+    /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub busiest_callers: Vec<(CallerId, u32)>,
 }

@@ -1,5 +1,6 @@
 //! The cluster's status.
 
+mod busiest_caller;
 mod clocks;
 
 use std::collections::BTreeMap;
@@ -78,6 +79,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         team: Some(team_endpoint(admin.listening.http())),
         length_refusals: backend.length_refusals(),
         full_ledger: admin.peers.ledger().full_folder(),
+        busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
     }
 }

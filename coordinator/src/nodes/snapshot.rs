@@ -13,7 +13,7 @@ use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
-use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
@@ -179,6 +179,7 @@ impl Snapshot {
 
     pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
+        facts.busiest_callers.truncate(MAX_BUSIEST_CALLERS);
         while facts.best_prefill_ms.len() > limits::FIRST_TOKENS {
             facts.best_prefill_ms.pop_first();
         }

@@ -11,6 +11,7 @@ pub mod gpu_backoff;
 pub mod ingress;
 pub mod offload;
 pub mod pace;
+pub mod power_saving;
 pub mod promptness;
 pub mod reload;
 pub mod scarcity;

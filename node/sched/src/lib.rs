@@ -115,4 +115,4 @@ pub use tier::Tier;
 pub use tuning::{Samples, StallWatch, Tuning, TuningPace, judge, slow_from};
 
 /// Revision of the scheduling rules; reported with every engine.
-pub const REVISION: &str = "sched-5";
+pub const REVISION: &str = "sched-6";

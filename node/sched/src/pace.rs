@@ -102,6 +102,7 @@ mod tests {
             max_new: 4000,
             is_unmarked: false,
             begun: false,
+            claim: Default::default(),
             caching: crate::Caching::default(),
         };
         scheduler.submit(new, now).map_err(|refusal| TestCaseError::fail(refusal.to_string()))

@@ -13,6 +13,7 @@ mod images;
 mod kv;
 mod prefixes;
 mod progress;
+mod sharing;
 mod slots;
 mod speculation;
 mod stages;
@@ -104,6 +105,8 @@ pub struct Scheduler {
     pub(crate) sequences: BTreeMap<SequenceId, Sequence>,
     /// Waiting sequences by class, with their queue keys.
     pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
+    /// Sequences that have lost their place in a full queue, until the engine takes them.
+    displaced: Vec<SequenceId>,
     pub(crate) admissions: u64,
     /// Turnover of each class's queue.
     pub(crate) turnover: PerClass<Turnover>,
@@ -149,6 +152,7 @@ impl Scheduler {
             contexts: BTreeMap::new(),
             sequences: BTreeMap::new(),
             waiting: Default::default(),
+            displaced: Vec::new(),
             admissions: 0,
             turnover: Default::default(),
             turns: Turns::default(),
@@ -239,7 +243,7 @@ impl Scheduler {
         if tokens >= context {
             return Err(Refusal::ContextExceeded { tokens, context });
         }
-        let longest_wait = self.check_queue(&new, now)?;
+        let longest_wait = self.make_room(&new, now)?;
         // Batch with a cached prompt gets a head start in the queue.
         let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
         let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
@@ -259,8 +263,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Checks that the queue has room for a new sequence. Returns the longest time that it may wait there.
-    fn check_queue(&self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
+    /// Makes room for a new sequence in its queue. Returns the longest time that it may wait there.
+    fn make_room(&mut self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
         // Less urgent sequences do not count: they may stand still for long.
         let claim = SlotClaim::of(new.class, new.is_unmarked, &new.caching);
         let ahead = self.waiting.up_to(new.class).iter().flatten();
@@ -275,12 +279,24 @@ impl Scheduler {
         // Sequences that find a free slot do not wait.
         let slots = slots::slots_left(self, claim) as usize;
         if waiting >= queue.capacity + slots {
-            return Err(Refusal::QueueFull {
+            let displaced = sharing::displaced_by(self, new).ok_or_else(|| Refusal::QueueFull {
                 capacity: queue.capacity,
                 retry_after_s: self.turnover[new.class].seconds_for(1, now),
-            });
+            })?;
+            self.waiting[new.class].retain(|(_, id)| *id != displaced);
+            self.displaced.push(displaced);
         }
         Ok(queue.wait)
+    }
+
+    /// Ends the sequences whose places in a full queue went to other callers, and returns them.
+    pub fn take_displaced(&mut self) -> Vec<SequenceId> {
+        let mut displaced = std::mem::take(&mut self.displaced);
+        displaced.retain(|id| self.sequences.contains_key(id));
+        for id in &displaced {
+            self.end(*id);
+        }
+        displaced
     }
 
     /// Seconds until a new sequence of a class gets a slot, estimated from recent turnover.

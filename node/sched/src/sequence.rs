@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{Class, ModelName, QueueClaim};
 
 use crate::caching::Caching;
 use crate::image_span::split_by;
@@ -29,6 +29,7 @@ pub struct NewSequence {
     /// Whether it was started on another node that was lost, so that its client has part of the answer. It goes first
     /// in its class, and may wait for as long as a request may take.
     pub begun: bool,
+    pub claim: QueueClaim,
     pub caching: Caching,
 }
 
@@ -48,6 +49,10 @@ const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
 pub(crate) const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
+    pub(crate) fn is_editors(&self) -> bool {
+        is_editors(self.class, self.is_unmarked, &self.caching)
+    }
+
     /// Queue key of a sequence that arrives `now`: the lowest one of a class goes first. `wait` is the longest queue
     /// wait of the class; `cached` tokens of its prompt are in the prefix cache.
     pub(crate) fn queue_key(&self, now: Duration, wait: Duration, cached: u32) -> Duration {
@@ -59,6 +64,10 @@ impl NewSequence {
             _ => now.max(MIN_ARRIVAL_QUEUE_KEY),
         }
     }
+}
+
+fn is_editors(class: Class, is_unmarked: bool, caching: &Caching) -> bool {
+    class == Class::Interactive && !is_unmarked && !caching.is_one_off()
 }
 
 /// Where a sequence is.
@@ -89,6 +98,7 @@ pub(crate) struct Sequence {
     pub(crate) model: ModelName,
     pub(crate) class: Class,
     pub(crate) is_unmarked: bool,
+    pub(crate) claim: QueueClaim,
     /// Known tokens: the prompt, and what was emitted so far.
     pub(crate) tokens: Vec<u32>,
     /// Number of tokens that it arrived with.
@@ -104,6 +114,8 @@ pub(crate) struct Sequence {
     pub(crate) is_restoring: bool,
     /// Whether it waits for memory.
     pub(crate) is_blocked: bool,
+    /// Whether another caller has taken the memory that it waited for. A second time could starve it.
+    pub(crate) has_yielded_memory: bool,
     /// The sequence that waited for memory when this one was admitted.
     pub(crate) overtook: Option<SequenceId>,
     /// Tokens it may still add.
@@ -147,6 +159,7 @@ impl Sequence {
             model: new.model,
             class: new.class,
             is_unmarked: new.is_unmarked,
+            claim: new.claim,
             tokens: new.tokens,
             prompt_len: tokens,
             caching: new.caching,
@@ -155,6 +168,7 @@ impl Sequence {
             is_ahead: false,
             is_restoring: false,
             is_blocked: false,
+            has_yielded_memory: false,
             overtook: None,
             left: new.max_new.min(context - tokens),
             phase: Phase::Waiting,
@@ -244,7 +258,7 @@ impl Sequence {
     }
 
     pub(crate) fn is_editors(&self) -> bool {
-        self.class == Class::Interactive && !self.is_unmarked && !self.caching.is_one_off()
+        is_editors(self.class, self.is_unmarked, &self.caching)
     }
 
     pub(crate) fn is_running(&self) -> bool {

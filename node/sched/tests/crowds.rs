@@ -25,6 +25,7 @@ fn unmarked(id: SequenceId, prompt: usize) -> NewSequence {
         tokens: vec![id as u32; prompt],
         max_new: 1000,
         begun: false,
+        claim: Default::default(),
         caching: Caching::default(),
     }
 }
@@ -140,4 +141,12 @@ fn a_crowd_leaves_memory_for_an_editor_but_an_agent_and_its_side_request_do_not(
     assert_eq!(admitted(&mut crowded, [NewSequence { tokens: vec![1; 2500], ..editors(EDITOR) }]), [EDITOR]);
 
     assert_eq!(admitted(&mut scheduler(knobs), [unmarked(0, 11_000), unmarked(1, 3000)]), [0, 1]);
+}
+
+#[test]
+fn two_agents_are_no_crowd_and_leave_their_spare_memory_to_a_chat() {
+    let mut scheduler = scheduler(EngineKnobs { kv_budget_bytes: 4 * 4096, ..EngineKnobs::default() });
+    assert_eq!(admitted(&mut scheduler, [unmarked(0, 5000), unmarked(1, 5000)]), [0, 1]);
+
+    assert_eq!(admitted(&mut scheduler, [unmarked(2, 10)]), [2]);
 }

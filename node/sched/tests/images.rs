@@ -85,6 +85,7 @@ impl World {
             tokens: vec![id as u32; len as usize],
             max_new: request.max_new,
             begun: false,
+            claim: Default::default(),
             caching: Caching { images: spans.clone(), ..Caching::default() },
         };
         // Its queue may be full.

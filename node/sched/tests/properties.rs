@@ -72,6 +72,7 @@ fn request(id: SequenceId, class: Class, prompt: u32, max_new: u32) -> NewSequen
         max_new,
         is_unmarked: false,
         begun: false,
+        claim: Default::default(),
         caching: Caching::default(),
     }
 }

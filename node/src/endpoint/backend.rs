@@ -169,6 +169,10 @@ impl Backend for NodeBackend {
         self.ingress.generate(request, text).await
     }
 
+    async fn start_guessed_batch(&self, part: Request) -> Result<(GenerationStream, Class), Failure> {
+        self.ingress.start_guessed_batch(part).await
+    }
+
     /// Background work leaves a node that sheds it, but the keystrokes that need this cache stay.
     async fn fill_cache(&self, request: Request) -> Result<GenerationStream, Failure> {
         if request.pools.is_any() && self.loaded(request.hints.origin).contains(&request.model) {

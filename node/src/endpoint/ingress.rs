@@ -6,6 +6,7 @@
 
 mod alone;
 mod fetches;
+mod guessed_class;
 mod kv_sources;
 mod models;
 mod readiness;

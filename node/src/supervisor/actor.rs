@@ -231,7 +231,7 @@ impl Actor {
             self.reconcile();
         }
 
-        if let Some(refusal) = self.refusal(&request) {
+        if let Some(refusal) = self.refusal(&request).or_else(|| self.sequences.make_room(&request)) {
             let _ = events.try_send(GenerationEvent::Failed(refusal));
             return;
         }
@@ -254,7 +254,6 @@ impl Actor {
             .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
             .or_else(|| self.refusal_of_length(request))
             .or_else(|| self.settings.refusal(request, &self.shared.machine))
-            .or_else(|| self.sequences.refusal(request))
     }
 
     fn refusal_of_length(&self, request: &Request) -> Option<Failure> {

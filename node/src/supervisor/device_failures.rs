@@ -66,13 +66,24 @@ impl DeviceFailures {
     }
 
     /// Whether the length of a running sequence explains a kill by the system. The next engine then takes less memory.
-    pub(super) fn blame_length(&mut self, running: &[RunningSequence<'_>]) -> bool {
-        let is_explained =
-            running.iter().any(|one| self.backoff.is_unproven(&one.request.model, one.request.length()));
-        if is_explained {
-            self.backoff.note_lack_of_memory(longest(running), now());
+    /// After a request's second kill, its length is refused.
+    pub(super) fn blame_length(&mut self, running: &[RunningSequence<'_>]) -> KillBlame {
+        let is_unproven =
+            |one: &&RunningSequence<'_>| self.backoff.is_unproven(&one.request.model, one.request.length());
+        let suspects: Vec<_> = running.iter().filter(is_unproven).collect();
+        let Some(cause) = suspects.iter().max_by_key(|one| one.request.length()) else {
+            return KillBlame::Unexplained;
+        };
+
+        let is_repeat = self.short_of_memory.contains(&cause.request.id);
+        self.short_of_memory = suspects.iter().map(|one| one.request.id).collect();
+        self.backoff.note_lack_of_memory(longest(running), now());
+        if !is_repeat {
+            return KillBlame::FirstKill;
         }
-        is_explained
+
+        self.backoff.refuse_length(&cause.request.model, cause.request.length(), now());
+        KillBlame::SecondKill(cause.request.id)
     }
 
     /// Counts the failure that was reported, if there is one. `running` are the engine's sequences.
@@ -121,6 +132,24 @@ fn longest(running: &[RunningSequence<'_>]) -> u32 {
 /// Includes sleep: the cause of a limit has passed when a laptop wakes the next morning.
 fn now() -> Duration {
     pomona_clocks::read().boot
+}
+
+/// What the length of a request has to do with a kill by the system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KillBlame {
+    Unexplained,
+    FirstKill,
+    /// This request has lacked memory before, and so had a smaller budget this time.
+    SecondKill(RequestId),
+}
+
+impl KillBlame {
+    /// The failure that sends the request at fault on to another node.
+    pub(super) fn failure_of(self, request: &Request, limits: &GpuLimits) -> Option<Failure> {
+        let refusal = limits.refusal_at(&request.model, request.length())?;
+        (self == Self::SecondKill(request.id))
+            .then_some(Failure::GpuLimited(GpuRefusal { has_ended_engine: true, ..refusal }))
+    }
 }
 
 /// A sequence that the engine had when it ended.
@@ -351,11 +380,40 @@ mod tests {
         let Node { mut failures, long, short, .. } = Node::new();
         let running = |request| [RunningSequence { sequence: LONG, request, has_answered: false }];
 
-        assert!(!failures.blame_length(&running(&short)) && failures.gpu_limits().is_empty());
-        assert!(failures.blame_length(&running(&long)) && failures.gpu_limits().memory.is_some());
+        assert_eq!(failures.blame_length(&running(&short)), KillBlame::Unexplained);
+        assert!(failures.gpu_limits().is_empty());
+        assert_eq!(failures.blame_length(&running(&long)), KillBlame::FirstKill);
+        assert!(failures.gpu_limits().memory.is_some());
 
         failures.on_answer(&long.model, long.length());
-        assert!(!failures.blame_length(&running(&long)));
+        assert_eq!(failures.blame_length(&running(&long)), KillBlame::Unexplained);
+    }
+
+    #[test]
+    fn only_a_requests_second_kill_refuses_its_length_and_sends_it_on() {
+        let Node { mut failures, long, short, .. } = Node::new();
+        let other = Request { id: RequestId::from_bits(9), ..long.clone() };
+        let agent = Request { id: RequestId::from_bits(8), prompt: vec![0; 20_000].into(), ..long.clone() };
+        let mut kill = |long| {
+            let running = [long, &agent, &short].map(|request| RunningSequence {
+                sequence: 1,
+                request,
+                has_answered: false,
+            });
+            (failures.blame_length(&running), failures.gpu_limits())
+        };
+
+        for first in [&other, &long] {
+            let (blame, limits) = kill(first);
+            assert_eq!((blame.failure_of(first, &limits), limits.bounded(&long.model, None)), (None, None));
+        }
+
+        let (blame, limits) = kill(&long);
+        assert!(matches!(
+            blame.failure_of(&long, &limits),
+            Some(Failure::GpuLimited(GpuRefusal { limit: 80_000, has_ended_engine: true, .. }))
+        ));
+        assert_eq!((blame.failure_of(&agent, &limits), limits.refusal(&agent, None)), (None, None));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use pomona_common::Energy;
 use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::{Bytes, Percent};
 use pomona_node_decide::energy::EnergyMeter;
+use pomona_node_decide::power_saving::PowerSaving;
 use pomona_node_decide::tuning::PowerState;
 use pomona_node_decide::{Scarcity, Warmth};
 
@@ -36,6 +37,7 @@ struct Read {
     warmth: Warmth,
     /// `None` before the first reading.
     power_state: Option<PowerState>,
+    power_saving: PowerSaving,
     /// Source of the latest power that was measured.
     power_source: String,
     family: ProcessTree,
@@ -80,6 +82,7 @@ impl MachineNow {
             memory_available: machine.memory_available.value().map(Bytes::get),
             warmth: Warmth::of(machine),
             power_state: Some(PowerState::of(machine)),
+            power_saving: PowerSaving::of(machine),
             power_source,
             family,
         };
@@ -105,6 +108,10 @@ impl MachineNow {
 
     pub(super) fn power_state(&self) -> Option<PowerState> {
         self.read().power_state
+    }
+
+    pub(super) fn power_saving(&self) -> PowerSaving {
+        self.read().power_saving
     }
 
     /// The processes that work in the engine's place.

@@ -3,6 +3,7 @@
 
 mod active;
 mod answer_stats;
+mod crowd;
 mod parked;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use super::view::EngineView;
 use crate::kv::sockets::{KvSockets, PendingServe};
 use active::{Active, Delivery};
 use answer_stats::AnswerStats;
+use crowd::Crowd;
 
 pub(super) struct Sequences {
     node: NodeId,
@@ -37,6 +39,7 @@ pub(super) struct Sequences {
     watchers: JoinSet<u64>,
     kv_sockets: KvSockets,
     stats: AnswerStats,
+    crowd: Crowd,
     /// Percent of the time for agents, while they are paced.
     agent_pace: Option<u32>,
 }
@@ -57,6 +60,7 @@ impl Sequences {
             watchers: JoinSet::new(),
             kv_sockets,
             stats: AnswerStats::default(),
+            crowd: Crowd::default(),
             agent_pace: None,
         }
     }
@@ -314,6 +318,10 @@ impl Sequences {
         let Some(active) = self.active.get_mut(&sequence) else {
             return;
         };
+        if matches!(event, GenerationEvent::Failed(Failure::Overloaded { .. })) {
+            self.crowd.note_refusal(&active.request);
+        }
+
         match active.deliver(event) {
             Delivery::Continues => {}
             Delivery::Ended => {
@@ -325,6 +333,17 @@ impl Sequences {
                 self.cancel(sequence, engine);
             }
         }
+    }
+
+    /// Ends the sequences for which there is a failure.
+    pub(super) fn fail_where(&mut self, failure_of: impl Fn(&Request) -> Option<Failure>) {
+        self.active.retain(|_, active| {
+            let Some(failure) = failure_of(&active.request) else {
+                return true;
+            };
+            active.notify(GenerationEvent::Failed(failure));
+            false
+        });
     }
 
     /// Parks sequences for the next engine, and fails those that cannot start again.
@@ -356,6 +375,7 @@ impl Sequences {
         view.agent_pace = self.agent_pace;
         view.prefills = self.active.values().filter_map(Active::running_prefill).collect();
         view.parked = self.parked_counts();
+        view.busiest_callers = self.crowd.busiest(self.active.values().map(|active| &active.request));
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so
@@ -410,13 +430,25 @@ mod tests {
         for _ in 0..limits::KV_PENDING_TRANSFERS / 2 {
             assert!(sequences.may_fetch_kv(Class::Batch));
             let batch = Request { class: Class::Batch, ..request() };
-            assert_eq!(sequences.refusal(&batch), None);
+            assert_eq!(sequences.make_room(&batch), None);
             let active = add(&mut sequences, batch);
             active.mark_submitted();
             active.kv_fetch = Some(CancellationToken::new().drop_guard());
         }
         assert!(!sequences.may_fetch_kv(Class::Batch));
         assert!(sequences.may_fetch_kv(Class::Interactive));
+    }
+
+    #[tokio::test]
+    async fn one_callers_requests_for_a_loading_model_lock_no_other_caller_out() {
+        let mut sequences = sequences();
+        for _ in 0..limits::QUEUE.capacity {
+            add(&mut sequences, request());
+        }
+
+        assert!(sequences.make_room(&request()).is_some());
+        assert_eq!(sequences.make_room(&Request { cache_salt: 7, ..request() }), None);
+        assert_eq!(sequences.len(), limits::QUEUE.capacity - 1);
     }
 
     #[tokio::test]

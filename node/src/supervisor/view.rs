@@ -13,7 +13,7 @@ use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{Class, ModelDigests, ModelName, ModelRecord};
+use pomona_common::{CallerId, Class, ModelDigests, ModelName, ModelRecord};
 
 /// The tested version and its outcome, by model.
 pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
@@ -35,6 +35,8 @@ pub(crate) struct EngineView {
     pub(crate) agent_pace: Option<u32>,
     /// Numbers of the requests that no engine has yet.
     pub(super) parked: BTreeMap<(ModelName, Class), u32>,
+    /// See [`NodeFacts::busiest_callers`].
+    pub(super) busiest_callers: Vec<(CallerId, u32)>,
     pub(super) uses: BTreeMap<ModelName, ModelUse>,
     pub(super) failed_loads: BTreeSet<ModelName>,
     /// Models of the target.
@@ -95,6 +97,7 @@ impl EngineView {
             failed_loads: self.failed_loads.clone(),
             gpu_limits: self.gpu_limits.clone(),
             best_prefill_ms: self.best_prefill_ms.clone(),
+            busiest_callers: self.busiest_callers.clone(),
             ..NodeFacts::default()
         }
     }

@@ -502,7 +502,7 @@ impl Engine {
     }
 
     fn expire(&mut self, now: Duration, out: &mut Vec<EngineEvent>) {
-        for id in self.scheduler.expire(now) {
+        for id in [self.scheduler.take_displaced(), self.scheduler.expire(now)].concat() {
             if let Some(sequence) = self.forget(id) {
                 let failure =
                     Failure::Overloaded { detail: "no slot became free in time".into(), retry_after_s: 10 };

@@ -1,7 +1,8 @@
 //! Stands between a node and its engine, and ends as an engine does whose GPU has run out of memory.
 //!
 //! `POMONA_TEST_GPU_ENGINE` is the engine's command, with a line for each word. While the file that
-//! `POMONA_TEST_GPU_FAULT` names has a number, a request with so many tokens or more meets Metal's error.
+//! `POMONA_TEST_GPU_FAULT` names has a number, a request with so many tokens or more meets Metal's error. After
+//! the word `kill`, the engine gets `SIGKILL` instead, as from a system that lacks memory.
 
 use std::io::{self, BufReader};
 use std::os::unix::process::CommandExt;
@@ -35,11 +36,15 @@ fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let mut failed = None;
     while let Some(command) = pomona_wire::read_from::<EngineCommand>(&mut io::stdin())? {
         if let EngineCommand::Start { sequence, request } = &command
-            && let Some(keys) = std::fs::read_to_string(&fault).ok().and_then(|text| text.parse().ok())
+            && let Ok(text) = std::fs::read_to_string(&fault)
+            && let Ok(keys) = text.trim_start_matches("kill ").parse()
             && request.length() >= keys
         {
             failed = Some(Launch { sequence: *sequence, queries: QUERIES, keys });
             engine.kill()?;
+            if text.starts_with("kill") {
+                Command::new("sh").args(["-c", "kill -KILL $PPID"]).status()?;
+            }
             break;
         }
         pomona_wire::write_to(&mut commands, &command)?;

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
 use crate::backend::naming::find_model;
-use crate::backend::{Backend, origin_of};
+use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal, json_response};
 use crate::pipeline::posted::{Posted, post_route};
 use crate::protocols::handlers::complete;
@@ -163,7 +163,7 @@ async fn show<B: Backend>(posted: Posted<B>, body: RequestBody) -> Response<Body
         let (name, _) = body.parse(models::parse_show).await?;
         let record = authorize(&*backend, &caller, &name)?;
         // It may wait for a tokenizer.
-        let _permit = backend.ingress_stats().permit(Class::Background)?;
+        let _permit = backend.ingress_stats().permit(Class::Background, caller_id(&*backend, &caller))?;
         Ok::<_, Refusal>(models::show(&*backend, &record, origin_of(&*backend, &caller)).await)
     };
     respond(shown.await)

@@ -15,7 +15,7 @@ use tracing::field::display;
 use crate::access::Caller;
 use crate::access::pools::{named_nodes, narrowed};
 use crate::backend::naming::find_model;
-use crate::backend::{Backend, origin_of};
+use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
 use crate::pipeline::fill;
@@ -25,7 +25,7 @@ use crate::pipeline::start::Start;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
 use crate::request::images;
-use crate::telemetry::ingress_stats::{IngressStats, RequestPermit};
+use crate::telemetry::caller_semaphore::CallerPermit;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::Tally;
 
@@ -68,7 +68,7 @@ pub(crate) async fn begin<B: Backend>(
         }
     };
     let ingress_stats = backend.ingress_stats();
-    let permit = admit(ingress_stats, class, class_reason).inspect_err(note_refusal)?;
+    let permit = admit(&**backend, caller, class, class_reason).inspect_err(note_refusal)?;
     let lane = (class, body_bytes + request.stored_bytes);
     let (streams, plans, asked, unseen_images, resolved) = loop {
         let resolved = resolve(&**backend, request, &model, lane, caller).await;
@@ -125,8 +125,14 @@ pub(crate) async fn begin<B: Backend>(
 }
 
 /// Gives a request its place among the concurrent ones, and counts it.
-fn admit(stats: &Arc<IngressStats>, class: Class, reason: ClassReason) -> Result<RequestPermit, Refusal> {
-    let permit = stats.answer_permit(class, reason)?;
+fn admit(
+    backend: &impl Backend,
+    caller: &Caller,
+    class: Class,
+    reason: ClassReason,
+) -> Result<CallerPermit, Refusal> {
+    let stats = backend.ingress_stats();
+    let permit = stats.answer_permit(class, reason, caller_id(backend, caller))?;
     stats.count(class, reason);
     tracing::debug!(reason = reason.as_str(), "request admitted");
     Ok(permit)

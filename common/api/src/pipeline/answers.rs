@@ -8,6 +8,7 @@ pub(crate) mod deadline;
 mod event;
 mod finish;
 pub(crate) mod reader;
+mod readmission;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 use crate::backend::GenerationStream;
 use crate::backend::context_limit::in_tokens;
 use crate::pipeline::answer_plan::Starting;
-use crate::pipeline::answers::choice::{Choice, Cut};
+use crate::pipeline::answers::choice::{Choice, Cut, PendingGeneration};
 use crate::pipeline::answers::deadline::Deadline;
 pub(crate) use crate::pipeline::answers::event::{AnswerUpdate, Ending, Event, Scored};
 use crate::pipeline::answers::reader::Delta;
@@ -56,6 +57,8 @@ pub(crate) struct Answers {
     ready: VecDeque<AnswerUpdate>,
     deadline: Deadline,
     has_slot: bool,
+    /// Whether any generation has sent a token, or has ended.
+    has_output: bool,
     has_text: bool,
     is_done: bool,
 }
@@ -75,6 +78,7 @@ impl Answers {
             choices,
             ready: VecDeque::new(),
             has_slot: false,
+            has_output: false,
             has_text: false,
             is_done: false,
         };
@@ -154,13 +158,7 @@ impl Answers {
                 // Received events go before late ones.
                 biased;
                 event = self.events.next(), if !is_resuming && has_streams => match event {
-                    Some((index, event)) => {
-                        if let Some(event) = &event {
-                            self.deadline.observe(index, event);
-                            self.running.tally.observe(event);
-                        }
-                        self.on_event(index, event);
-                    }
+                    Some((index, event)) => self.on_received(index, event),
                     None if self.starting.is_empty() => self.fail(Failure::NodeLost),
                     None => {}
                 },
@@ -175,10 +173,21 @@ impl Answers {
                     }
                 }
                 () = tokio::time::sleep_until(self.deadline.at()) => {
-                    self.fail(self.deadline.failure(self.running.tally.model()));
+                    self.fail(self.failure_at_deadline());
                 }
             }
         }
+    }
+
+    fn on_received(&mut self, index: usize, event: Option<GenerationEvent>) {
+        if let Some(event) = &event {
+            if self.readmit_after(index, event) {
+                return;
+            }
+            self.deadline.observe(index, event);
+            self.running.tally.observe(event);
+        }
+        self.on_event(index, event);
     }
 
     fn on_event(&mut self, index: usize, event: Option<GenerationEvent>) {
@@ -320,20 +329,20 @@ impl Answers {
         let choice = &mut self.choices[index];
         choice.cancel.abort();
         choice.end_first_part(of_first);
+        choice.pending = Some(PendingGeneration { rest: Some(rest), refusal: None });
         self.deadline = deadline(&self.running, self.choices.len());
-        let plan = self.running.plans[index].again(rest);
-        self.resuming = Some((index, (self.running.start)(plan)));
+        self.resuming = Some((index, (self.running.start)(self.later_plan(index))));
     }
 
     /// Starts the next answer that waits for its turn, if any.
     fn start_next(&mut self) {
         let index = self.started;
-        let Some(plan) = self.running.plans.get(index) else {
+        if index == self.choices.len() {
             return;
-        };
+        }
 
         self.started += 1;
-        let starting = (self.running.start)(plan.clone());
+        let starting = (self.running.start)(self.later_plan(index));
         self.starting.push(starting.map(move |stream| (index, stream)).boxed());
     }
 
@@ -346,7 +355,12 @@ impl Answers {
                 self.running.tally.note_late_prompt(charged);
                 self.attach(index, stream);
             }
-            Err(failure) => self.on_event(index, Some(GenerationEvent::Failed(failure))),
+            Err(failure) => {
+                let event = GenerationEvent::Failed(failure);
+                if !self.readmit_after(index, &event) {
+                    self.on_event(index, Some(event));
+                }
+            }
         }
     }
 

@@ -15,7 +15,8 @@ use crate::pipeline::answer_plan::{AnswerPlan, Starter};
 use crate::pipeline::resolve::ResolvedPrompt;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Prompt};
-use crate::telemetry::ingress_stats::{IngressStats, RequestPermit};
+use crate::telemetry::caller_semaphore::CallerPermit;
+use crate::telemetry::ingress_stats::IngressStats;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::stall::Stall;
 use crate::telemetry::usage::{Cost, Tally};
@@ -48,7 +49,7 @@ pub(crate) struct Running {
     pub(crate) waits: Duration,
     pub(crate) timeouts: ProgressTimeouts,
     /// Its place among the concurrent requests.
-    pub(crate) _permit: RequestPermit,
+    pub(crate) _permit: CallerPermit,
     /// Memory of a large request.
     pub(crate) lease: Lease,
     pub(crate) reports: Box<dyn Fn() -> Vec<Reported> + Send + Sync>,

@@ -10,8 +10,8 @@ use tracing::Instrument;
 
 use crate::access::Caller;
 use crate::access::response_store::CallerStore;
-use crate::backend::Backend;
 use crate::backend::naming::find_model;
+use crate::backend::{Backend, caller_id};
 use crate::http::error::{self, Dialect, ErrorReply, Refusal};
 use crate::pipeline::admission::begin;
 use crate::pipeline::labels::Labels;
@@ -133,7 +133,7 @@ pub(crate) async fn count_tokens<B: Backend>(
         let (model, _) = find_model(&**backend, &request.model)?;
         caller.may_ask(&model.name)?;
         let _ticket = backend.access().begin(caller, &model.name)?;
-        let _permit = backend.ingress_stats().permit(Class::Background)?;
+        let _permit = backend.ingress_stats().permit(Class::Background, caller_id(&**backend, caller))?;
         let (request, resolved) = resolve(&**backend, request, &model, lane, caller).await?;
         let tokens: u32 = resolved.prompts.iter().map(|prompt| prompt.tokens).sum();
         let unseen = request.image_notes - resolved.images();

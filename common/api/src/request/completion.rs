@@ -107,6 +107,8 @@ pub(crate) struct CompletionRequest {
     pub(crate) max_tokens: Option<u32>,
     /// Whether `max_tokens` is the route's default, which a key's limits may lower.
     pub(crate) has_default_length: bool,
+    /// Whether the client has asked for no limit on the length, as with -1.
+    pub(crate) has_unlimited_length: bool,
     /// Whether the answer goes on after the model's own end (vLLM's name).
     pub(crate) ignore_eos: bool,
     pub(crate) stops: Vec<String>,
@@ -145,6 +147,7 @@ impl CompletionRequest {
             seeded: false,
             max_tokens: None,
             has_default_length: false,
+            has_unlimited_length: false,
             ignore_eos: false,
             stops: Vec::new(),
             line_limits: LineLimits::default(),
@@ -300,6 +303,11 @@ pub(crate) fn max_tokens(fields: &Map<String, Value>, names: &[&str]) -> Result<
         }
     }
     Ok(None)
+}
+
+/// Whether a field asks for no limit on an answer's length.
+pub(crate) fn is_unlimited(fields: &Map<String, Value>, name: &str) -> bool {
+    matches!(integer(fields, name, -1, -1), Ok(Some(_)))
 }
 
 /// Texts that end an answer; empty ones end none.

@@ -13,7 +13,8 @@ use crate::request::completion::Feature::{
     ThinkingBudget,
 };
 use crate::request::completion::{
-    CompletionRequest, FinalMessage, Protocol, max_tokens, said, sampling, stops, template_variables,
+    CompletionRequest, FinalMessage, Protocol, is_unlimited, max_tokens, said, sampling, stops,
+    template_variables,
 };
 use crate::request::fields::{asks, boolean, integer, text};
 use crate::request::output::{Output as Format, of_format, output};
@@ -86,14 +87,34 @@ pub(crate) fn apply(
             }
 
             let is_checked = checked.contains(&name) && (name.contains('.') || asks(fields, name));
-            match (set(*feature, name, value, request), is_checked) {
-                (Ok(()), false) if !is_open(*feature, protocol, request) => request.optional.push(*feature),
-                (Err(failure), true) => return Err(failure),
-                _ => {}
+            let outcome = set(*feature, name, value, request);
+            if is_checked {
+                outcome?;
+            } else if outcome.is_ok() && !is_open(*feature, protocol, request) {
+                // Earlier releases ignored this name, so the feature must never get a request refused.
+                request.optional.push(*feature);
             }
         }
     }
+
+    continue_prefix(has_prefix_mark(fields, "messages"), fields, request);
     Ok(())
+}
+
+pub(crate) fn last_message<'a>(fields: &'a Map<String, Value>, list: &str) -> Option<&'a Value> {
+    fields.get(list)?.as_array()?.last()
+}
+
+/// Whether the last message has Mistral's and DeepSeek's `prefix`, or Qwen's and Kimi's `partial`.
+pub(crate) fn has_prefix_mark(fields: &Map<String, Value>, list: &str) -> bool {
+    last_message(fields, list).is_some_and(|last| last["prefix"] == true || last["partial"] == true)
+}
+
+/// Continues a marked final message, unless a switch has decided. An answer in a format cannot continue other text.
+pub(crate) fn continue_prefix(is_marked: bool, fields: &Map<String, Value>, request: &mut CompletionRequest) {
+    if is_marked && request.output.is_none() && value_of(fields, "continue_final_message").is_none() {
+        request.final_message = FinalMessage::Continued;
+    }
 }
 
 fn value_of<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
@@ -113,7 +134,9 @@ fn value_of<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value>
 fn is_open(feature: Feature, protocol: Protocol, request: &CompletionRequest) -> bool {
     let has_choices = matches!(protocol, Protocol::Chat | Protocol::Text);
     match feature {
-        MaxTokens => request.max_tokens.is_none() || request.has_default_length,
+        MaxTokens => {
+            (request.max_tokens.is_none() || request.has_default_length) && !request.has_unlimited_length
+        }
         Stops => request.stops.is_empty(),
         Seed => !request.seeded,
         Sampling(name) => !request.said.contains_key(name),
@@ -141,8 +164,11 @@ fn set(feature: Feature, name: &str, value: &Value, request: &mut CompletionRequ
 
     match feature {
         MaxTokens => {
-            if let Some(tokens) = max_tokens(field, &[name])? {
-                (request.max_tokens, request.has_default_length) = (Some(tokens), false);
+            request.has_unlimited_length = is_unlimited(field, name);
+            let tokens = max_tokens(field, &[name])?;
+            if tokens.is_some() || request.has_unlimited_length {
+                request.max_tokens = tokens;
+                request.has_default_length = false;
             }
         }
         Stops => request.stops = stops(field, name)?,

@@ -74,7 +74,7 @@ fn wishes(fields: &Map<String, Value>) -> Result<Vec<Wish>, Failure> {
     let (thinking, reasoning) = (field("thinking"), field("reasoning"));
     let of_thinking = match thinking["type"].as_str() {
         Some("enabled") => Some(Wish::On),
-        Some("disabled") => Some(Wish::Off),
+        Some("disabled" | "between_tools") => Some(Wish::Off),
         // With `adaptive`, the model chooses how much to think.
         _ => thinking.as_bool().map(switch),
     };

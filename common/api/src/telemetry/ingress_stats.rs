@@ -1,54 +1,48 @@
 //! Statistics of this endpoint: requests by class and outcome, time to the first byte of streamed answers, and sources of tokens.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::request_outcome::{RequestOutcome, RequestOutcomes};
 use pomona_common::{
-    Accounting, Class, ClassReason, Failure, Histogram, LengthRefusal, LengthRefusals, ModelName, PerClass,
-    Reuse, limits,
+    Accounting, CallerId, Class, ClassReason, Failure, Histogram, LengthRefusal, LengthRefusals, ModelName,
+    PerClass, Reuse, limits,
 };
 use serde::Serialize;
+
+use crate::telemetry::caller_semaphore::{CallerPermit, CallerSemaphore};
 
 /// Among so many requests, one ends within seconds.
 const FULL_RETRY_S: u32 = 5;
 /// An indexer that meets one long input usually meets thousands.
 const REFUSAL_LOG_INTERVAL_S: u64 = 60;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct IngressStats {
     counted: Mutex<Counted>,
     /// Requests under way by class, but for those of editors.
-    under_way: PerClass<Arc<AtomicUsize>>,
-    editors_under_way: Arc<AtomicUsize>,
+    under_way: PerClass<CallerSemaphore>,
+    editors_under_way: CallerSemaphore,
 }
 
-/// A place among the requests that an endpoint answers at once.
-#[derive(Debug)]
-pub(crate) struct RequestPermit(Arc<AtomicUsize>);
-
-impl RequestPermit {
-    fn take(under_way: &Arc<AtomicUsize>, class: Class) -> Result<Self, Failure> {
-        let before = under_way.fetch_add(1, Ordering::Relaxed);
-        let permit = Self(under_way.clone());
-        if before < limits::REQUESTS_OF_CLASS {
-            return Ok(permit);
+impl Default for IngressStats {
+    fn default() -> Self {
+        let limit = || CallerSemaphore::new(limits::REQUESTS_OF_CLASS);
+        Self {
+            counted: Mutex::default(),
+            under_way: PerClass::from_fn(|_| limit()),
+            editors_under_way: limit(),
         }
-        Err(Failure::Overloaded {
-            detail: format!("this endpoint has {before} {class} requests in flight"),
-            retry_after_s: FULL_RETRY_S,
-        })
     }
 }
 
-impl Drop for RequestPermit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+fn take_permit(under_way: &CallerSemaphore, class: Class, caller: CallerId) -> Result<CallerPermit, Failure> {
+    under_way.try_acquire(caller).ok_or_else(|| Failure::Overloaded {
+        detail: format!("this endpoint has {} {class} requests in flight", under_way.taken()),
+        retry_after_s: FULL_RETRY_S,
+    })
 }
 
 #[derive(Debug, Default)]
@@ -108,16 +102,28 @@ impl Budget {
 
 impl IngressStats {
     /// Admits one more request of a class, independent of others.
-    pub(crate) fn permit(&self, class: Class) -> Result<RequestPermit, Failure> {
-        RequestPermit::take(&self.under_way[class], class)
+    pub(crate) fn permit(&self, class: Class, caller: CallerId) -> Result<CallerPermit, Failure> {
+        take_permit(&self.under_way[class], class, caller)
     }
 
     /// The same for a request with answers, among which editors have a limit of their own.
-    pub(crate) fn answer_permit(&self, class: Class, reason: ClassReason) -> Result<RequestPermit, Failure> {
-        match class.is_editors(reason) {
-            true => RequestPermit::take(&self.editors_under_way, class),
-            false => self.permit(class),
+    pub(crate) fn answer_permit(
+        &self,
+        class: Class,
+        reason: ClassReason,
+        caller: CallerId,
+    ) -> Result<CallerPermit, Failure> {
+        if class.is_editors(reason) {
+            take_permit(&self.editors_under_way, class, caller)
+        } else {
+            self.permit(class, caller)
         }
+    }
+
+    /// The busiest caller of each limit that has refused a request lately, and its number of requests.
+    pub fn busiest_callers(&self) -> impl Iterator<Item = (CallerId, usize)> {
+        let limits = self.under_way.iter().chain([&self.editors_under_way]);
+        limits.filter_map(CallerSemaphore::busiest_while_refusing)
     }
 
     pub(crate) fn count(&self, class: Class, reason: ClassReason) {

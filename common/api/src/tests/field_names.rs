@@ -144,3 +144,17 @@ async fn log_probabilities_spell_the_content() {
         }
     }
 }
+
+#[test]
+fn a_length_of_minus_one_counts_as_said() {
+    for (protocol, fields, expected) in [
+        (Protocol::OllamaChat, json!({ "options": { "num_predict": -1, "max_tokens": 1 } }), None),
+        (Protocol::OllamaChat, json!({ "options": { "num_predict": -2 }, "max_tokens": 1 }), None),
+        (Protocol::Chat, json!({ "max_tokens": -1, "num_predict": 1 }), None),
+        (Protocol::Responses, json!({ "max_output_tokens": -1, "max_tokens": 1 }), None),
+        (Protocol::Chat, json!({ "max_tokens": 1, "num_predict": -1 }), Some(1)),
+        (Protocol::OllamaChat, json!({ "options": { "max_tokens": 1 } }), Some(1)),
+    ] {
+        assert_eq!(parsed(protocol, &fields).unwrap().max_tokens, expected, "{fields}");
+    }
+}

@@ -6,6 +6,7 @@ use super::reciter::{FINISHED, Reciter, text_of};
 use crate::request::completion::Protocol;
 
 const OPEN_PROTOCOLS: [Protocol; 3] = [Protocol::Chat, Protocol::Responses, Protocol::OllamaChat];
+const CHATS: [Protocol; 2] = [Protocol::Chat, Protocol::OllamaChat];
 const BEGUN: &str = "Pears, ";
 
 fn ending_with(text: &str, mut fields: Value) -> Value {
@@ -27,12 +28,40 @@ async fn prompts(protocol: Protocol, fields: &Value) -> Vec<String> {
 
 #[tokio::test]
 async fn a_finished_answer_gets_a_new_turn_and_a_begun_one_is_continued() {
-    for (protocol, stream) in OPEN_PROTOCOLS.into_iter().flat_map(|one| [(one, false), (one, true)]) {
+    for (protocol, stream) in CHATS.into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let [finished, begun] = [FINISHED, BEGUN].map(|text| ending_with(text, json!({ "stream": stream })));
         assert_eq!(prompts(protocol, &finished).await, [FINISHED, &format!("{FINISHED}(assistant)")]);
         assert_eq!(prompts(protocol, &begun).await, [BEGUN]);
     }
     assert_eq!(prompts(Protocol::Messages, &ending_with(FINISHED, json!({}))).await, [FINISHED]);
+}
+
+/// A conversation whose final message has a further field.
+fn with_mark(text: &str, name: &str, value: &Value) -> Value {
+    let mut fields = ending_with(text, json!({}));
+    fields["messages"][1][name] = value.clone();
+    fields["input"][1][name] = value.clone();
+    fields
+}
+
+#[tokio::test]
+async fn responses_begin_a_new_turn_unless_the_answer_is_unfinished() {
+    let new_turn = format!("{BEGUN}(assistant)");
+    for (status, expected) in
+        [(json!(null), new_turn.as_str()), (json!("completed"), &new_turn), (json!("incomplete"), BEGUN)]
+    {
+        assert_eq!(prompts(Protocol::Responses, &with_mark(BEGUN, "status", &status)).await, [expected]);
+    }
+}
+
+#[tokio::test]
+async fn a_message_with_prefix_or_partial_is_only_continued() {
+    for name in ["prefix", "partial"] {
+        for protocol in OPEN_PROTOCOLS {
+            assert_eq!(prompts(protocol, &with_mark(FINISHED, name, &json!(true))).await, [FINISHED]);
+        }
+        assert_eq!(prompts(Protocol::Chat, &with_mark(FINISHED, name, &json!(false))).await.len(), 2);
+    }
 }
 
 #[tokio::test]

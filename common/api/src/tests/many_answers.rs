@@ -19,15 +19,28 @@ use crate::request::completion::{Endpoint, Protocol};
 #[derive(Default)]
 struct Counts {
     started: usize,
+    refused: usize,
+    later_answers: usize,
     running: usize,
     most_running: usize,
 }
 
+/// A time of overload.
+#[derive(Clone, Copy)]
+struct Overload {
+    /// Number of answers before it.
+    after: usize,
+    refusals: usize,
+    /// Whether an answer is queued for 30 s before its refusal.
+    is_queued: bool,
+}
+
+const NO_OVERLOAD: Overload = Overload { after: 0, refusals: 0, is_queued: false };
+
 /// Repeats each prompt, after a second for each of its tokens.
 struct Repeating {
     counts: Arc<Mutex<Counts>>,
-    /// Number of answers after which it is overloaded.
-    capacity: usize,
+    overload: Overload,
     base: Base,
 }
 
@@ -42,10 +55,19 @@ impl Fake for Repeating {
 
     fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
         let mut counts = self.counts.lock().unwrap();
-        if counts.started == self.capacity {
-            return Err(Failure::Overloaded { detail: "full".into(), retry_after_s: 1 });
+        if counts.started == self.overload.after && counts.refused < self.overload.refusals {
+            counts.refused += 1;
+            let refusal = Failure::Overloaded { detail: "full".into(), retry_after_s: 1 };
+            if !self.overload.is_queued {
+                return Err(refusal);
+            }
+            return Ok(self.base.spawn(1, move |sender| async move {
+                tokio::time::sleep(limits::QUEUE.wait).await;
+                let _ = sender.send(GenerationEvent::Failed(refusal)).await;
+            }));
         }
         counts.started += 1;
+        counts.later_answers += usize::from(request.hints.is_later_answer);
         counts.running += 1;
         counts.most_running = counts.most_running.max(counts.running);
 
@@ -62,8 +84,8 @@ impl Fake for Repeating {
     }
 }
 
-async fn ask(capacity: usize, mut body: Value) -> (u16, String, Counts) {
-    let backend = Arc::new(Repeating { counts: Arc::default(), capacity, base: Base::new() });
+async fn ask(overload: Overload, mut body: Value) -> (u16, String, Counts) {
+    let backend = Arc::new(Repeating { counts: Arc::default(), overload, base: Base::new() });
     body["model"] = "m".into();
 
     let (caller, headers) = (Caller::default(), HeaderMap::new());
@@ -85,7 +107,7 @@ fn prompts(count: usize) -> Vec<String> {
 async fn up_to_128_answers_are_served_in_order_and_four_at_a_time() {
     for (count, n) in [(20, 1), (1, 128), (64, 2)] {
         let prompts = prompts(count);
-        let (status, body, counts) = ask(usize::MAX, json!({ "prompt": prompts, "n": n })).await;
+        let (status, body, counts) = ask(NO_OVERLOAD, json!({ "prompt": prompts, "n": n })).await;
         assert_eq!((status, counts.most_running), (200, limits::CHOICES_IN_FLIGHT), "{body}");
 
         let body: Value = serde_json::from_str(&body).unwrap();
@@ -102,7 +124,7 @@ async fn up_to_128_answers_are_served_in_order_and_four_at_a_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_ends_each_of_many_answers() {
-    let (status, body, _) = ask(usize::MAX, json!({ "prompt": prompts(20), "stream": true })).await;
+    let (status, body, _) = ask(NO_OVERLOAD, json!({ "prompt": prompts(20), "stream": true })).await;
     assert_eq!((status, body.matches(r#""finish_reason":"stop""#).count()), (200, 20), "{body}");
     assert!(body.ends_with("data: [DONE]\n\n"));
 }
@@ -110,13 +132,56 @@ async fn a_stream_ends_each_of_many_answers() {
 #[tokio::test(start_paused = true)]
 async fn more_than_128_answers_are_refused_before_any_starts() {
     for body in [json!({ "prompt": prompts(129) }), json!({ "prompt": prompts(2), "n": 65 })] {
-        let (status, _, counts) = ask(usize::MAX, body).await;
+        let (status, _, counts) = ask(NO_OVERLOAD, body).await;
         assert_eq!((status, counts.started), (400, 0));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_answer_that_is_refused_ends_the_request_with_its_status() {
-    let (status, body, _) = ask(6, json!({ "prompt": prompts(20) })).await;
-    assert_eq!(status, 429, "{body}");
+async fn a_later_answer_that_is_refused_starts_again() {
+    for is_queued in [false, true] {
+        let overload = Overload { after: 6, refusals: 9, is_queued };
+        let (status, body, counts) = ask(overload, json!({ "prompt": prompts(20) })).await;
+
+        assert_eq!((status, counts.started, counts.later_answers), (200, 20, 16), "{body}");
+        let body: Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(body["usage"]["prompt_tokens"], prompts(20).concat().len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_do_not_renew_the_deadline_for_progress() {
+    for is_queued in [false, true] {
+        let began = tokio::time::Instant::now();
+        let overload = Overload { after: 6, refusals: usize::MAX, is_queued };
+        let (status, body, _) = ask(overload, json!({ "prompt": prompts(20) })).await;
+
+        assert_eq!(status, 429, "{body}");
+        assert!((100..130).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_answers_of_a_request_are_refused_without_a_further_wait() {
+    for (after, is_queued, seconds) in [(0, false, 0), (2, false, 0), (0, true, 30)] {
+        let began = tokio::time::Instant::now();
+        let overload = Overload { after, refusals: usize::MAX, is_queued };
+        let (status, body, _) = ask(overload, json!({ "prompt": prompts(8) })).await;
+
+        assert_eq!((status, began.elapsed().as_secs()), (429, seconds), "{body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_answers_of_a_stream_open_in_the_order_of_their_indexes() {
+    let (_, body, _) = ask(NO_OVERLOAD, json!({ "prompt": prompts(20), "stream": true })).await;
+
+    let chunks =
+        body.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+    let mut opened = 0;
+    for index in chunks.filter_map(|chunk| chunk["choices"][0]["index"].as_u64()) {
+        assert!(index <= opened, "{index} opens before {opened}");
+        opened = opened.max(index + 1);
+    }
+    assert_eq!(opened, 20);
 }

@@ -90,6 +90,7 @@ async fn every_switch_of_reasoning_acts_in_every_protocol() {
         json!({ "reasoning": { "enabled": false } }),
         json!({ "output_config": { "effort": "disabled" } }),
         json!({ "thinking": { "type": "disabled" } }),
+        json!({ "thinking": { "type": "between_tools" } }),
         json!({ "thinking": false }),
         json!({ "think": false }),
         json!({ "think": "off" }),

@@ -3,7 +3,7 @@
 use pomona_common::{EncoderSpec, Failure, ModelTask, RequestId};
 use serde_json::Value;
 
-use super::form::VectorForm;
+use super::form::{VectorForm, normalize};
 use super::options::Options;
 use super::ranking::Ranking;
 use super::summary::{Summary, unwritable};
@@ -112,14 +112,6 @@ fn shorten(vector: &mut Vec<f32>, dimensions: Option<usize>, is_normalized: bool
     }
 }
 
-fn normalize(vector: &mut [f32]) {
-    let squares: f64 = vector.iter().map(|value| f64::from(*value).powi(2)).sum();
-    let length = squares.sqrt() as f32;
-    if length > 0.0 {
-        vector.iter_mut().for_each(|value| *value /= length);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Instant;
@@ -141,7 +133,7 @@ mod tests {
         let data = json!([{ "index": 1, "embedding": [0, 0] }, { "index": 0, "embedding": [3, 4] }]);
         let body = json!({ "data": data, "usage": { "prompt_tokens": 7 } });
         let answer = written(translated(), body.clone()).unwrap();
-        assert_eq!(answer["embeddings"], json!([[3.0, 4.0], [0.0, 0.0]]));
+        assert_eq!(answer["embeddings"], json!([[0.6, 0.8], [0.0, 0.0]]));
         assert!(answer["model"] == "m" && answer["prompt_eval_count"] == 7);
         let single = written(Writer::Vectors(VectorForm::OllamaSingle), body).unwrap();
         assert_eq!(single["embedding"], json!([3.0, 4.0]));

@@ -10,6 +10,8 @@ use serde_json::json;
 
 use super::summary::{Summary, unwritable};
 
+const UNIT_TOLERANCE: f32 = 1e-6;
+
 #[derive(Debug, Clone)]
 pub(crate) enum VectorForm {
     OpenAi {
@@ -56,7 +58,13 @@ impl VectorForm {
                 Self::OpenAi { is_base64 } => {
                     serde_json::to_writer(&mut json, &embedding(index, row, *is_base64))
                 }
-                Self::Ollama { .. } | Self::OllamaSingle => serde_json::to_writer(&mut json, row),
+                // Ollama gives every model's vectors the length 1, but not in its older form.
+                Self::Ollama { .. } => {
+                    let mut unit = row.clone();
+                    normalize(&mut unit);
+                    serde_json::to_writer(&mut json, &unit)
+                }
+                Self::OllamaSingle => serde_json::to_writer(&mut json, row),
             };
             written.map_err(unwritable)?;
         }
@@ -87,6 +95,15 @@ impl VectorForm {
         fields["pomona"] = summary.extension();
         // The fields continue the object that `opening` began.
         format!("{end_of_list},{}", &fields.to_string()[1..])
+    }
+}
+
+pub(super) fn normalize(vector: &mut [f32]) {
+    let squares: f64 = vector.iter().map(|value| f64::from(*value).powi(2)).sum();
+    let length = squares.sqrt() as f32;
+    // A second division would only change the last bits.
+    if length > 0.0 && (length - 1.0).abs() > UNIT_TOLERANCE {
+        vector.iter_mut().for_each(|value| *value /= length);
     }
 }
 

@@ -18,12 +18,12 @@ use super::options::Options;
 use super::parts::{self, Part};
 use super::request::{self, EmbedRequest, EncodeRequest};
 use super::sections::{Remainder, section_inputs};
-use super::spread::Spread;
+use super::spread::{PartTemplate, Spread};
 use super::summary::Summary;
 use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
 use crate::backend::naming::find_model;
-use crate::backend::{Backend, origin_of};
+use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal};
 use crate::pipeline::admission::{begin, class_of, is_promised};
 use crate::pipeline::answers::Answers;
@@ -264,7 +264,7 @@ async fn encode<B: Backend>(
         refusal
     };
     let stats = backend.ingress_stats();
-    let permit = stats.permit(class).map_err(refuse)?;
+    let permit = stats.permit(class, caller_id(&**backend, call.caller)).map_err(refuse)?;
     stats.count(class, class_reason);
     let options = request.options.clone()?;
     let text = backend.text(model).await.map_err(refuse)?;
@@ -281,7 +281,8 @@ async fn encode<B: Backend>(
     let template = template(&**backend, id, call.caller, &admitted);
     let parts = sections.pop_front().unwrap_or_default();
     let spread = Spread::new(&**backend, template.clone(), &parts, spec.width);
-    let first = spread.start(0).await.map_err(refuse)?;
+    let (first, class) = spread.start(0).await.map_err(refuse)?;
+    labels.class = Some((class, class_reason));
     labels.set_source(&first.source);
     let info = RequestInfo {
         request: id,
@@ -351,9 +352,9 @@ async fn tokenize<B: Backend>(
     tokenized
 }
 
-/// The fields that all parts of a request share.
-fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &Admitted) -> Request {
-    Request {
+fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &Admitted) -> PartTemplate {
+    let is_guessed = admitted.class == (Class::Batch, ClassReason::Default);
+    let request = Request {
         id,
         digests: admitted.model.digests.clone(),
         class: admitted.class.0,
@@ -366,5 +367,6 @@ fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &
             ..Hints::default()
         },
         ..Request::new(admitted.model.name.clone())
-    }
+    };
+    PartTemplate { request, may_be_background: is_guessed && caller.may_be(Class::Background).is_ok() }
 }

@@ -7,20 +7,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use axum::body::Body;
-use pomona_common::{EncoderSpec, Failure, Request, limits};
+use pomona_common::{EncoderSpec, Failure, limits};
 use tracing::{Instrument, Span};
 
 use super::answer::finish;
 use super::form::VectorForm;
 use super::options::Options;
 use super::parts::Part;
-use super::spread::Spread;
+use super::spread::{PartTemplate, Spread};
 use super::summary::Summary;
 use crate::backend::Backend;
 use crate::request::body::Lease;
 use crate::request::fields::out_of_range;
 use crate::request::lanes::LANES;
-use crate::telemetry::ingress_stats::RequestPermit;
+use crate::telemetry::caller_semaphore::CallerPermit;
 use crate::telemetry::usage::Tally;
 
 /// Inputs of each section; all of them if the response fits in memory. Sections are equal, so none is a lone part.
@@ -40,12 +40,12 @@ pub(super) fn section_inputs(inputs: usize, width: u32, is_batch_line: bool) -> 
 /// The sections after the first, and what they need to run.
 pub(super) struct Remainder<B> {
     pub(super) backend: Arc<B>,
-    pub(super) template: Request,
+    pub(super) template: PartTemplate,
     pub(super) spec: EncoderSpec,
     pub(super) options: Options,
     pub(super) sections: VecDeque<Vec<Part>>,
     pub(super) tally: Tally,
-    pub(super) _permit: RequestPermit,
+    pub(super) _permit: CallerPermit,
 }
 
 impl<B: Backend> Remainder<B> {
@@ -71,7 +71,7 @@ impl<B: Backend> Remainder<B> {
 
     async fn run(&self, parts: &[Part]) -> Result<Vec<Vec<f32>>, Failure> {
         let spread = Spread::new(&*self.backend, self.template.clone(), parts, self.spec.width);
-        let first = spread.start(0).await?;
+        let (first, _) = spread.start(0).await?;
         let mut rows = spread.run(first, &self.tally).await?;
         finish(&mut rows, &self.spec, self.options);
         Ok(rows)
@@ -120,7 +120,7 @@ impl<B: Backend> StreamedResponse<B> {
         let summary = self.remainder.sections.is_empty().then(|| self.summary.clone());
         let bytes = rows.len() * self.remainder.spec.width as usize * size_of::<f32>();
         let write = move || form.write(first, &rows, summary.as_ref());
-        let piece = LANES.run((self.remainder.template.class, bytes), write).await??;
+        let piece = LANES.run((self.remainder.template.request.class, bytes), write).await??;
         Ok(Some(piece))
     }
 }

@@ -6,13 +6,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use pomona_common::protocol::stall::StallDetector;
-use pomona_common::{Accounting, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits};
+use pomona_common::{Accounting, Class, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::parts::Part;
 use super::window::Window;
-use crate::backend::{Backend, GenerationStream};
+use crate::backend::{Backend, GenerationStream, NO_CLOUD_FOR_VECTORS};
 use crate::pipeline::answers::REFUSAL_DELAY;
 use crate::pipeline::answers::deadline::Deadline;
 use crate::telemetry::usage::Tally;
@@ -20,9 +20,17 @@ use crate::telemetry::usage::Tally;
 /// Longest pause before a refused part is sent again, whatever the refusal suggests.
 const MAX_RETRY_PAUSE_S: u32 = 5;
 
+/// What all parts of a request share.
+#[derive(Clone)]
+pub(super) struct PartTemplate {
+    pub(super) request: Request,
+    /// Whether the batch class is only a guess, and the key allows background work.
+    pub(super) may_be_background: bool,
+}
+
 pub(super) struct Spread<'a, B> {
     backend: &'a B,
-    template: Request,
+    template: PartTemplate,
     parts: &'a [Part],
     width: u32,
     /// When the request began, or its latest part finished.
@@ -40,10 +48,10 @@ struct FinishedPart {
 }
 
 impl<'a, B: Backend> Spread<'a, B> {
-    pub(super) fn new(backend: &'a B, template: Request, parts: &'a [Part], width: u32) -> Self {
+    pub(super) fn new(backend: &'a B, template: PartTemplate, parts: &'a [Part], width: u32) -> Self {
         Self {
             backend,
-            window: Mutex::new(Window::new(template.class)),
+            window: Mutex::new(Window::new(template.request.class)),
             accepted: Notify::new(),
             template,
             parts,
@@ -52,26 +60,36 @@ impl<'a, B: Backend> Spread<'a, B> {
         }
     }
 
-    /// Returns when a target has accepted the part.
-    pub(super) async fn start(&self, number: usize) -> Result<GenerationStream, Failure> {
+    /// Returns when a target has accepted the part, with the class in which it runs.
+    pub(super) async fn start(&self, number: usize) -> Result<(GenerationStream, Class), Failure> {
         let part = &self.parts[number];
         loop {
-            let request = Request {
+            let mut request = Request {
                 choice: number as u32,
                 prompt: part.prompt.clone(),
                 task: Task::Encode(part.encoding.clone()),
-                ..self.template.clone()
+                ..self.template.request.clone()
             };
-            let for_clouds = Err("the vectors and scores of another model are not comparable");
-            match Box::pin(self.backend.generate(request, for_clouds)).await {
-                Ok(stream) => {
+            request.hints.is_later_answer = number > 0;
+
+            match self.send(request).await {
+                Ok((stream, class)) => {
                     self.window.lock().note_accepted(stream.source.node());
                     self.accepted.notify_one();
-                    return Ok(stream);
+                    return Ok((stream, class));
                 }
                 Err(failure) => self.wait_to_retry(failure).await?,
             }
         }
+    }
+
+    async fn send(&self, request: Request) -> Result<(GenerationStream, Class), Failure> {
+        if self.template.may_be_background {
+            return Box::pin(self.backend.start_guessed_batch(request)).await;
+        }
+
+        let class = request.class;
+        Ok((Box::pin(self.backend.generate(request, Err(NO_CLOUD_FOR_VECTORS))).await?, class))
     }
 
     /// One row for each input, in the request's order. `first` is the started part 0. An error cancels all parts.
@@ -113,7 +131,7 @@ impl<'a, B: Backend> Spread<'a, B> {
         loop {
             let stream = match started.take() {
                 Some(stream) => stream,
-                None => self.start(number).await?,
+                None => self.start(number).await?.0,
             };
             match self.receive(number, stream).await {
                 Ok(finished) => {
@@ -127,14 +145,14 @@ impl<'a, B: Backend> Spread<'a, B> {
     }
 
     async fn receive(&self, number: usize, mut stream: GenerationStream) -> Result<FinishedPart, Failure> {
-        let (part, class) = (&self.parts[number], self.template.class);
+        let (part, class) = (&self.parts[number], self.template.request.class);
         let detector = StallDetector::new(self.backend.timeouts(), class, part.tokens());
         let queue_wait = self.backend.slo(class).queue_bound().wait + REFUSAL_DELAY;
         let mut deadline = Deadline::new(std::iter::once(detector), queue_wait);
         let (mut vectors, mut energy): (Option<Vectors>, _) = (None, None);
         loop {
             let event = timeout_at(deadline.at(), stream.events.recv()).await;
-            let event = event.map_err(|_| deadline.failure(&self.template.model))?;
+            let event = event.map_err(|_| deadline.failure(&self.template.request.model))?;
             let event = event.ok_or(Failure::NodeLost)?;
             deadline.observe(0, &event);
             match event {

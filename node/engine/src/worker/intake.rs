@@ -120,6 +120,7 @@ fn new_sequence(id: SequenceId, request: &Request, makes_vectors: bool) -> Resul
         tokens,
         max_new,
         begun: !request.resume.is_empty(),
+        claim: request.queue_claim(),
         caching: Caching::of(request),
     })
 }

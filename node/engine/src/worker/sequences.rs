@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
+use pomona_common::policy::callers::DISPLACED;
 use pomona_common::{Class, Failure, ModelName};
 use pomona_sched::{Refusal, Scheduler, SequenceId};
 
@@ -78,7 +79,7 @@ impl Sequences {
         self.fail(id, Failure::Internal { detail }, events)
     }
 
-    /// Fails the sequences that no longer fit the budget, or have waited too long.
+    /// Fails the sequences that no longer fit the budget, or have lost their place in the queue.
     pub(crate) fn expire(
         &mut self,
         now: Duration,
@@ -88,13 +89,13 @@ impl Sequences {
         for (id, refusal) in scheduler.evict_oversized() {
             self.fail(id, refused(refusal), events)?;
         }
-        for id in scheduler.expire(now) {
+
+        let displaced = scheduler.take_displaced().into_iter().map(|id| (id, DISPLACED));
+        let expired = scheduler.expire(now).into_iter().map(|id| (id, "no slot became free in time"));
+        for (id, detail) in displaced.chain(expired) {
             let class = self.get(id).map_or(Class::Batch, |sequence| sequence.request.class);
-            let failure = Failure::Overloaded {
-                detail: "no slot became free in time".into(),
-                retry_after_s: scheduler.slot_comes_in(class, now),
-            };
-            self.fail(id, failure, events)?;
+            let retry_after_s = scheduler.slot_comes_in(class, now);
+            self.fail(id, Failure::Overloaded { detail: detail.into(), retry_after_s }, events)?;
         }
         Ok(())
     }

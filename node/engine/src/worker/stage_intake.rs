@@ -46,6 +46,7 @@ pub(crate) fn accept(
         tokens,
         max_new: 1,
         begun: false,
+        claim: request.queue_claim(),
         caching: Caching { images: Vec::new(), ..Caching::of(&request) },
     };
     scheduler.submit_stage(new, work.kv.cost(), now).map_err(refused)?;

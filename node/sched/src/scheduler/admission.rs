@@ -1,5 +1,5 @@
-//! Admits sequences to slots: by urgency of the class, then by queue key, as far as slots and the KV budget allow. An
-//! idle class with a batch window first collects requests; while it runs, new ones join at once.
+//! Admits sequences to slots: by urgency of the class, then by caller and queue key, as far as slots and the KV budget
+//! allow. An idle class with a batch window first collects requests; while it runs, new ones join at once.
 //!
 //! A sequence that waits for memory is overtaken only by those that fit beside it, so it gets its row at the latest when
 //! the sequences that ran before it have ended. Batch rows beyond the base slots enter only while nothing more urgent
@@ -13,6 +13,7 @@ use crate::caching::FollowUp;
 use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowOwner, RowSize};
 use crate::scheduler::Scheduler;
 use crate::scheduler::prefixes::{shared_with_waiting, waits_for_prefix};
+use crate::scheduler::sharing;
 use crate::scheduler::slots::{self, SlotClaim};
 use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
@@ -20,7 +21,7 @@ use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
 /// Checkpoints that a chat's turn usually takes: at its system prompt, its question and its last message.
 const CHECKPOINTS_OF_TURN: u64 = 3;
-/// Running unmarked sequences from which memory is kept for an editor. An agent and its side request get all of it.
+/// Short unmarked sequences from which memory is kept for an editor. An agent and its side request get all of it.
 const MIN_CROWD: usize = 2;
 /// Tokens of that memory: an inline completion with its context.
 const EDITOR_ROW_TOKENS: u32 = 4096;
@@ -43,13 +44,16 @@ enum Shortage {
     Memory,
 }
 
+/// A sequence that gets a row once the `victims` are preempted.
+struct Entry {
+    id: SequenceId,
+    size: RowSize,
+    victims: Vec<SequenceId>,
+}
+
 /// What admission does with a waiting sequence.
 enum Verdict {
-    /// It gets a row once these sequences are preempted.
-    Enters {
-        size: RowSize,
-        victims: Vec<SequenceId>,
-    },
+    Enters(Entry),
     WaitsForMemory {
         size: RowSize,
         awaits_saves: bool,
@@ -74,19 +78,30 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
         }
         let before = admitted.len();
         // Admissions and preemptions change the queue, so this walks a copy.
-        let queue = slots::queue(scheduler, class);
+        let mut queue = slots::queue(scheduler, class);
         let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
         let mut closed = Vec::new();
-        for id in queue {
+        let mut next = 0;
+        while let Some(&id) = queue.get(next) {
+            next += 1;
             if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
                 continue;
             }
             match judge(scheduler, id, blocked, scheduler.reserve()) {
-                Verdict::Enters { size, victims } => {
-                    for victim in victims {
+                Verdict::Enters(first) => {
+                    let entry = fairest(scheduler, first, &queue[next..], blocked, scheduler.reserve());
+                    if entry.id != id {
+                        note_yield(scheduler, id);
+                        // The sequence that gave way is judged again.
+                        queue.retain(|other| *other != entry.id);
+                        next -= 1;
+                    }
+
+                    let size = entry.size;
+                    for victim in entry.victims {
                         preempt(scheduler, victim);
                     }
-                    admitted.extend(enter(scheduler, id, size, blocked, now));
+                    admitted.extend(enter(scheduler, entry.id, size, blocked, now));
                     if size.reserve > 0 {
                         // The engine takes the reserve before others can.
                         return admitted;
@@ -111,6 +126,27 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
     admitted
 }
 
+/// Gives the slot of the `first` sequence to one `behind` it, if that can enter too and its caller has fewer.
+fn fairest(
+    scheduler: &Scheduler,
+    first: Entry,
+    behind: &[SequenceId],
+    blocked: Option<SequenceId>,
+    reserve: u64,
+) -> Entry {
+    let entry_of = |id| match judge(scheduler, id, blocked, reserve) {
+        Verdict::Enters(entry) => Some(entry),
+        _ => None,
+    };
+    sharing::rivals(scheduler, first.id, behind).into_iter().find_map(entry_of).unwrap_or(first)
+}
+
+fn note_yield(scheduler: &mut Scheduler, id: SequenceId) {
+    if let Some(sequence) = scheduler.sequences.get_mut(&id) {
+        sequence.has_yielded_memory = sequence.is_blocked;
+    }
+}
+
 /// Counts the sequences that were admitted together to an idle class, and how long its window has held the first.
 fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now: Duration) {
     let arrivals = batch.iter().map(|admission| scheduler.sequences[&admission.id].arrived);
@@ -132,12 +168,15 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
             continue;
         }
         let mut closed = Vec::new();
-        for id in slots::queue(scheduler, class) {
+        let queue = slots::queue(scheduler, class);
+        for (at, &id) in queue.iter().enumerate() {
             if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
                 continue;
             }
             match judge(scheduler, id, blocked, reserve) {
-                Verdict::Enters { .. } => return Some(id),
+                Verdict::Enters(first) => {
+                    return Some(fairest(scheduler, first, &queue[at + 1..], blocked, reserve).id);
+                }
                 Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
                 Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
                 Verdict::NoSlotFor(claim) => closed.push(claim),
@@ -178,7 +217,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
         return Verdict::WaitsForMemory { size, awaits_saves: true };
     }
     match find_room(scheduler, sequence, size, reserve) {
-        Ok(victims) => Verdict::Enters { size, victims },
+        Ok(victims) => Verdict::Enters(Entry { id, size, victims }),
         Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
         Err(Shortage::Slot) if claim == SlotClaim::Unmarked => Verdict::NoSlotFor(claim),
         Err(Shortage::Slot) => Verdict::NoSlot,
@@ -309,11 +348,13 @@ fn find_room(
 /// The row that a crowd of short unmarked requests leaves to an editor, which cannot preempt them. Long rows always
 /// leave a share of the budget.
 fn row_kept_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: RowSize) -> Option<RowSize> {
-    let is_unmarked = |one: &Sequence| SlotClaim::of_sequence(one) == SlotClaim::Unmarked;
-    let is_crowd = scheduler.running().filter(|(_, one)| is_unmarked(one)).count() >= MIN_CROWD;
-    let is_kept = is_crowd && is_unmarked(sequence) && !size.is_own;
+    if size.is_own || SlotClaim::of_sequence(sequence) != SlotClaim::Unmarked {
+        return None;
+    }
 
-    is_kept.then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
+    let unmarked = running_sizes(scheduler, |_, other| SlotClaim::of_sequence(other) == SlotClaim::Unmarked);
+    let short_rows = unmarked.filter(|size| !size.is_own).count();
+    (short_rows >= MIN_CROWD).then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
 }
 
 /// Takes candidates for preemption from beyond the base slots, until a sequence's row evicts no protected one.
@@ -427,6 +468,7 @@ fn enter(
     sequence.admitted = scheduler.admissions;
     sequence.row = Some(row);
     sequence.is_blocked = false;
+    sequence.has_yielded_memory = false;
     sequence.ready_images = 0;
     sequence.promised_reserve = std::mem::take(&mut sequence.reserve);
     sequence.overtook = blocked.or(sequence.overtook);

@@ -60,6 +60,7 @@ mod tests {
                 tokens,
                 max_new: 2000,
                 begun: false,
+                claim: Default::default(),
                 caching: Caching::default(),
             };
             scheduler.submit(new, Duration::ZERO).unwrap();

@@ -197,7 +197,17 @@ mod tests {
 
     fn submit(scheduler: &mut Scheduler, id: u64, (class, is_unmarked): (Class, bool), now: Duration) {
         let (model, tokens, caching) = ("m".parse().unwrap(), vec![0; 10_000], Caching::default());
-        let new = NewSequence { id, model, class, is_unmarked, tokens, max_new: 1, begun: false, caching };
+        let new = NewSequence {
+            id,
+            model,
+            class,
+            is_unmarked,
+            tokens,
+            max_new: 1,
+            begun: false,
+            claim: Default::default(),
+            caching,
+        };
         scheduler.submit(new, now).unwrap();
     }
 

@@ -87,6 +87,7 @@ mod tests {
                 tokens,
                 max_new: 9,
                 begun: false,
+                claim: Default::default(),
                 caching,
             };
             self.scheduler.submit(new, self.now).unwrap();

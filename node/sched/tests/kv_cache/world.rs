@@ -63,6 +63,7 @@ impl World {
             max_new,
             is_unmarked: self.is_unmarked,
             begun: false,
+            claim: Default::default(),
             caching: Caching { boundaries: boundaries.to_vec(), ..Caching::default() },
         };
         self.scheduler.submit(new, self.now)?;

@@ -13,6 +13,7 @@ use std::path::Path;
 use futures_util::future::LocalBoxFuture;
 use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::ClassReport;
+use pomona_common::policy::callers::DISPLACED;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 use crate::engines::adopted::Adopted;
 use crate::engines::read_frame;
 use load::Others;
-use queue::{Job, Queue};
+use queue::{Job, Queue, TakenSlot};
 use server::{Ended, Server};
 
 /// Capacity of the queues of commands and events.
@@ -244,36 +245,32 @@ impl Adapter {
     }
 
     async fn take(&mut self, sequence: u64, request: Request, text: TextRequest) -> Result<(), WireError> {
-        let server = self.servers.get(&request.model);
+        if self.servers.get(&request.model).is_none_or(|server| !server.is_up) {
+            let failure = Failure::not_loaded(&request.model, "its server does not answer");
+            return self.send_event(sequence, GenerationEvent::Failed(failure)).await;
+        }
+
         let slo = *self.slos.class(request.class);
-        let failure = if server.is_none_or(|server| !server.is_up) {
-            Failure::not_loaded(&request.model, "its server does not answer")
-        } else if self.queue.ahead_of(&request) >= slo.queue {
-            Failure::Overloaded {
-                detail: "the queue for the server is full".into(),
-                retry_after_s: self.comes_in(&request, 1),
-            }
-        } else {
-            let job = Job {
-                wait: slo.queue_bound().wait,
-                request,
-                text,
-                since: Instant::now(),
-                first: None,
-                texts: 0,
+        if self.queue.ahead_of(&request) >= slo.queue {
+            let retry_after_s = self.comes_in(&request, 1);
+            let refusal = |detail: &str| {
+                GenerationEvent::Failed(Failure::Overloaded { detail: detail.into(), retry_after_s })
             };
-            self.queue.push(sequence, job);
-            return self.send_event(sequence, GenerationEvent::Granted).await;
-        };
-        self.send_event(sequence, GenerationEvent::Failed(failure)).await
+            let Some(displaced) = self.queue.displace_for(&request) else {
+                return self.send_event(sequence, refusal("the queue for the server is full")).await;
+            };
+            self.send_event(displaced, refusal(DISPLACED)).await?;
+        }
+
+        let wait = slo.queue_bound().wait;
+        self.queue.push(sequence, Job { wait, request, text, since: Instant::now(), first: None, texts: 0 });
+        self.send_event(sequence, GenerationEvent::Granted).await
     }
 
     /// Starts what has a slot, the most urgent class first.
     fn start_queued(&mut self) {
         loop {
-            let running = self.running.values().map(|one| (&one.job.request.model, one.job.request.class));
-            let running: Vec<(ModelName, Class)> =
-                running.map(|(model, class)| (model.clone(), class)).collect();
+            let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job.request)).collect();
             let servers = &self.servers;
             let slots = |model: &ModelName| servers.get(model).map(Server::slots).unwrap_or_default();
             let knobs = self.knobs.entered(self.pace, self.is_short);

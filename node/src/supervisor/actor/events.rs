@@ -10,7 +10,7 @@ use pomona_node_decide::reload::Remedy;
 
 use super::Actor;
 use crate::engines::tuning::{blame_last_step, has_running_trial};
-use crate::supervisor::device_failures::DeviceLoss;
+use crate::supervisor::device_failures::{DeviceLoss, KillBlame};
 use crate::supervisor::engine::Exit;
 use crate::supervisor::kills::Suspect;
 use crate::supervisor::models::SecondOutcome;
@@ -108,16 +108,15 @@ impl Actor {
             Suspect::Model(self.models.suspect(self.status.report(), true))
         };
         let was_answering = self.sequences.are_any_answering();
+        let mut kill_blame = KillBlame::Unexplained;
         if let Suspect::Model(model) = suspect {
             self.engine.count_crash(&exit, loss.as_ref(), was_answering);
 
-            let is_due_to_request = match &loss {
-                Some(loss) => loss.is_due_to_request(was_answering),
-                None => {
-                    exit.memory_signal().is_some()
-                        && self.device_failures.blame_length(&self.sequences.running())
-                }
-            };
+            if loss.is_none() && exit.memory_signal().is_some() {
+                kill_blame = self.device_failures.blame_length(&self.sequences.running());
+            }
+            let is_due_to_request = kill_blame != KillBlame::Unexplained
+                || loss.as_ref().is_some_and(|loss| loss.is_due_to_request(was_answering));
             // The kills gate would take the model off this machine, although it serves everybody's shorter prompts.
             let model = model.filter(|_| !is_due_to_request);
             suspect = Suspect::Model(model);
@@ -139,6 +138,7 @@ impl Actor {
         let limits = self.device_failures.gpu_limits();
         self.status.on_engine_exit();
         self.models.on_engine_exit();
+        self.sequences.fail_where(|request| kill_blame.failure_of(request, &limits));
         self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
         self.publish();
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pomona_common::policy::callers::{DISPLACED, displaced_entry};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, Failure, ModelName, Request, limits};
 
@@ -10,13 +11,24 @@ use crate::supervisor::models::Models;
 use crate::supervisor::process::EngineProcess;
 
 impl Sequences {
-    /// Why a request cannot wait here, if so. Less urgent requests do not count.
-    pub(in crate::supervisor) fn refusal(&self, new: &Request) -> Option<Failure> {
-        let ahead = self.parked(|request| request.urgency() <= new.urgency()).len();
-        (ahead >= limits::QUEUE.capacity).then(|| Failure::Overloaded {
-            detail: "this node's queue is full of requests that wait for their models".into(),
-            retry_after_s: 5,
-        })
+    /// Makes room for a request among the parked ones, or returns its refusal. Less urgent requests do not count.
+    pub(in crate::supervisor) fn make_room(&mut self, new: &Request) -> Option<Failure> {
+        if self.parked(|request| request.urgency() <= new.urgency()).len() < limits::QUEUE.capacity {
+            return None;
+        }
+        self.crowd.note_refusal(new);
+
+        let refusal = |detail: &str| Failure::Overloaded { detail: detail.into(), retry_after_s: 5 };
+        let peers = self.parked(|request| request.urgency() == new.urgency()).into_iter();
+        let waiting: Vec<_> =
+            peers.map(|sequence| (sequence, self.active[&sequence].request.queue_claim())).collect();
+        let displaced = displaced_entry(&waiting, new.queue_claim());
+        let Some(displaced) = displaced.and_then(|sequence| self.active.remove(&sequence)) else {
+            return Some(refusal("this node's queue is full of requests that wait for their models"));
+        };
+
+        displaced.notify(GenerationEvent::Failed(refusal(DISPLACED)));
+        None
     }
 
     /// Submits the sequences that wait for a model.

@@ -43,6 +43,7 @@ impl Engine {
             tokens: request.prompt.iter().copied().chain(answer).collect(),
             max_new: request.max_tokens.saturating_sub(emitted),
             begun: !request.resume.is_empty(),
+            claim: request.queue_claim(),
             caching: Caching::of(&request),
         };
         let submitted = match request.task.stage().and(self.models.get(&request.model)) {

@@ -103,6 +103,7 @@ impl Laptop {
             tokens: vec![self.sequences as u32; prompt],
             max_new,
             begun: false,
+            claim: Default::default(),
             caching: Caching::default(),
         };
         self.scheduler.submit(new, self.now).unwrap();

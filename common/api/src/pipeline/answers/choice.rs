@@ -35,6 +35,15 @@ pub(crate) enum AtEndToken {
     LacksRoom,
 }
 
+/// An answer's current generation, until that has any output.
+#[derive(Debug, Default)]
+pub(crate) struct PendingGeneration {
+    /// `None` for the generation of the answer's own plan.
+    pub(crate) rest: Option<Request>,
+    /// The latest one for lack of slots.
+    pub(crate) refusal: Option<Failure>,
+}
+
 /// The log-probabilities that wait to be sent.
 #[derive(Debug)]
 enum Logprobs {
@@ -61,6 +70,7 @@ pub(crate) struct Choice {
     owes_answer: bool,
     /// Cost of the generation before the continuation.
     first_part: Option<Cost>,
+    pub(crate) pending: Option<PendingGeneration>,
     /// Ends it, but for its last event.
     pub(crate) stop_handle: StopHandle,
     /// Aborting drops its events, which cancels its sequence wherever that is.
@@ -100,6 +110,7 @@ impl Choice {
             continuation: work.map(|work| Continuation::new(request.thinking_budget, work.clone())),
             owes_answer: false,
             first_part: None,
+            pending: Some(PendingGeneration::default()),
             stop_handle: StopHandle::default(),
             cancel: AbortHandle::new_pair().0,
             cut: None,

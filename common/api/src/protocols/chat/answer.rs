@@ -1,7 +1,5 @@
 //! Answers as OpenAI's chats and plain completions have them.
 
-use std::collections::BTreeSet;
-
 use pomona_common::Class;
 use pomona_text::{Call, ModelText};
 use serde_json::{Value, json};
@@ -20,8 +18,8 @@ use crate::telemetry::usage::total;
 pub(crate) struct ChatFormat {
     is_chat: bool,
     raw_calls: RawCalls,
-    /// The answers whose role was sent.
-    begun: BTreeSet<usize>,
+    /// Number of answers that have had a chunk.
+    opened: usize,
 }
 
 impl Format for ChatFormat {
@@ -63,7 +61,7 @@ impl Format for ChatFormat {
         match event {
             Event::More { choice, deltas, logprobs } => {
                 let mut logprobs = self.logprobs(running, &logprobs);
-                let mut out = self.role(running, choice);
+                let mut out = self.open(running, choice);
                 for delta in deltas {
                     let delta = self.raw_calls.convert(&running.request.tools, choice, delta);
                     if let Some(delta) = delta_json(running, choice, delta) {
@@ -77,7 +75,7 @@ impl Format for ChatFormat {
             }
             Event::End(choice, ending) => {
                 let reason = Some(finish_reason(&ending));
-                self.role(running, choice) + &self.data(running, choice, &json!({}), Value::Null, reason)
+                self.open(running, choice) + &self.data(running, choice, &json!({}), Value::Null, reason)
             }
             Event::Complete if running.request.include_usage => {
                 let mut last = self.chunk(running, &[]);
@@ -103,17 +101,18 @@ impl Format for ChatFormat {
 
 impl ChatFormat {
     pub(crate) fn new(is_chat: bool) -> Self {
-        Self { is_chat, raw_calls: RawCalls::default(), begun: BTreeSet::new() }
+        Self { is_chat, raw_calls: RawCalls::default(), opened: 0 }
     }
 
-    /// The first chunk of a chat's answer, unless that was sent. It waits for the first token, because clients time it.
-    fn role(&mut self, running: &Running, choice: usize) -> String {
-        match self.is_chat && self.begun.insert(choice) {
-            true => {
-                self.data(running, choice, &json!({ "role": "assistant", "content": "" }), Value::Null, None)
-            }
-            false => String::new(),
-        }
+    /// The first chunks of the answers up to this one, unless they were sent. They wait for a token, because clients time
+    /// them. OpenAI's SDK keeps answers in a list, so each has to open before the next.
+    fn open(&mut self, running: &Running, choice: usize) -> String {
+        // A plain completion has no role, so its own text opens it.
+        let unopened = self.opened..choice + usize::from(self.is_chat);
+        self.opened = self.opened.max(choice + 1);
+
+        let opening = json!({ "role": "assistant", "content": "" });
+        unopened.map(|index| self.data(running, index, &opening, Value::Null, None)).collect()
     }
 
     fn data(

@@ -36,6 +36,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(CompletionRequest, InfillFormat), Fa
     let mut request = CompletionRequest {
         max_tokens: length.map_or(Some(limits::SHORT_MAX_TOKENS), |length| u32::try_from(length).ok()),
         has_default_length: length.is_none(),
+        has_unlimited_length: length == Some(-1),
         ignore_eos: boolean(&fields, "ignore_eos")?.unwrap_or(false),
         line_limits: LineLimits {
             indent: integer(&fields, "n_indent", 0, MAX_INTEGER)?.unwrap_or(0) as usize,

@@ -115,6 +115,7 @@ fn apply_options(request: &mut CompletionRequest, fields: &Fields) -> Result<(),
     if let Some(tokens) = integer(options, "num_predict", -2, 1 << 24)? {
         request.max_tokens = u32::try_from(tokens).ok().filter(|tokens| *tokens > 0);
         request.has_default_length = false;
+        request.has_unlimited_length = tokens < 0;
     }
     llama_sampling::apply(request, options)
 }

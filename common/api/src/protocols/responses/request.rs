@@ -10,7 +10,8 @@ use super::history::{InputItem, Recorder, resolve};
 use super::tools::{ClientTool, full_name, tools};
 use crate::access::response_store::CallerStore;
 use crate::request::completion::{
-    CompletionRequest, Prompt, Protocol, max_tokens, said, sampling, template_variables,
+    CompletionRequest, FinalMessage, Prompt, Protocol, is_unlimited, max_tokens, said, sampling,
+    template_variables,
 };
 use crate::request::conversation::{Builder, Content, arguments, joined};
 use crate::request::fields::{
@@ -47,6 +48,8 @@ pub(crate) fn parse(
     refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let (tools, client_tools) = tools(&fields)?;
+    let final_message = final_message(&fields);
+    let has_prefix_mark = field_names::has_prefix_mark(&fields, "input");
     let (items, stored_bytes) = resolve(&mut fields, store)?;
     let format = fields.get("text").map_or(&Value::Null, |text| &text["format"]);
     let mut request = CompletionRequest {
@@ -57,16 +60,30 @@ pub(crate) fn parse(
         variables: template_variables(&fields)?,
         sampling: sampling(&fields)?,
         max_tokens: max_tokens(&fields, &["max_output_tokens"])?,
+        has_unlimited_length: is_unlimited(&fields, "max_output_tokens"),
+        final_message,
         stream: boolean(&fields, "stream")?.unwrap_or(false),
         service_tier: text(&fields, "service_tier")?,
         ..CompletionRequest::new(model, vec![Prompt::Chat(conversation(&fields, &items)?)])
     };
+    if request.final_answer() == Some("") {
+        request.final_message = FinalMessage::Unknown;
+    }
     crate::request::reasoning::read(&fields, &mut request)?;
     field_names::apply(&fields, Protocol::Responses, &CHECKED, &mut request)?;
+    field_names::continue_prefix(has_prefix_mark, &fields, &mut request);
     let recorder = Recorder::start(&fields, store, items)?;
     let format = ResponsesFormat::new(fields, client_tools, recorder);
     request.format_size = format.size();
     Ok((request, format))
+}
+
+/// OpenAI's Responses have no prefill, so only an answer that is marked as unfinished may be continued.
+fn final_message(fields: &Map<String, Value>) -> FinalMessage {
+    match field_names::last_message(fields, "input").and_then(|item| item["status"].as_str()) {
+        Some("incomplete" | "in_progress") => FinalMessage::Unknown,
+        _ => FinalMessage::Finished,
+    }
 }
 
 /// Takes the conversation from `instructions` and `input`, for a route that stores no responses.

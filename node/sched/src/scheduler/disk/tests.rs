@@ -31,6 +31,7 @@ pub(super) fn turn(id: SequenceId, len: u32, max_new: u32) -> NewSequence {
         tokens: (1..=len).collect(),
         max_new,
         begun: false,
+        claim: Default::default(),
         caching: Caching { boundaries: vec![SYSTEM_END, len - 4], ..Caching::default() },
     }
 }

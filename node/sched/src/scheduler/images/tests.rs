@@ -42,6 +42,7 @@ fn prompt(id: SequenceId, class: Class, len: u32, images: &[ImageSpan]) -> NewSe
         tokens: (1..=len).collect(),
         max_new: 1,
         begun: false,
+        claim: Default::default(),
         caching: Caching { images: images.to_vec(), ..Caching::default() },
     }
 }

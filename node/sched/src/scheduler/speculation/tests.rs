@@ -30,6 +30,7 @@ fn sequence(id: SequenceId, tokens: Vec<u32>, max_new: u32) -> NewSequence {
         tokens,
         max_new,
         begun: false,
+        claim: Default::default(),
         caching: Caching::default(),
     }
 }

@@ -36,6 +36,7 @@ fn sequence(id: SequenceId, class: Class, tokens: u32, max_new: u32) -> NewSeque
         tokens: (1..=tokens).collect(),
         max_new,
         begun: false,
+        claim: Default::default(),
         caching: Caching::default(),
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::{Class, EngineKnobs, ModelName, Request, TextRequest};
+use pomona_common::policy::callers::displaced_entry;
+use pomona_common::{CallerId, Class, EngineKnobs, ModelName, Request, TextRequest};
 use tokio::time::Instant;
 
 /// With fewer slots, keeping one free would cost agents too much of a server.
@@ -27,6 +28,19 @@ pub(super) struct Slots {
     pub(super) all: u32,
     /// Slots that its direct clients need.
     pub(super) others: u32,
+}
+
+/// A request that a server is answering.
+pub(super) struct TakenSlot {
+    model: ModelName,
+    class: Class,
+    caller: CallerId,
+}
+
+impl TakenSlot {
+    pub(super) fn of(request: &Request) -> Self {
+        Self { model: request.model.clone(), class: request.class, caller: request.caller() }
+    }
 }
 
 /// Keyed by sequence number: the lowest has waited longest.
@@ -53,6 +67,15 @@ impl Queue {
         self.count(|one| one.model == request.model && one.urgency() <= request.urgency())
     }
 
+    /// Removes the request that a full queue refuses instead of a new one.
+    pub(super) fn displace_for(&mut self, new: &Request) -> Option<u64> {
+        let is_peer = |job: &Job| job.request.model == new.model && job.request.urgency() == new.urgency();
+        let peers = self.0.iter().filter(|(_, job)| is_peer(job));
+        let waiting: Vec<_> = peers.map(|(sequence, job)| (*sequence, job.request.queue_claim())).collect();
+
+        displaced_entry(&waiting, new.queue_claim()).inspect(|sequence| self.remove(*sequence))
+    }
+
     pub(super) fn count(&self, is_it: impl Fn(&Request) -> bool) -> u32 {
         self.0.values().filter(|job| is_it(&job.request)).count() as u32
     }
@@ -63,18 +86,17 @@ impl Queue {
     pub(super) fn next(
         &mut self,
         knobs: &EngineKnobs,
-        running: &[(ModelName, Class)],
+        running: &[TakenSlot],
         slots: impl Fn(&ModelName) -> Slots,
     ) -> Option<(u64, Job)> {
-        let count = |is_it: &dyn Fn(&(ModelName, Class)) -> bool| {
-            running.iter().filter(|one| is_it(one)).count() as u32
-        };
+        let count =
+            |is_it: &dyn Fn(&TakenSlot) -> bool| running.iter().filter(|one| is_it(one)).count() as u32;
         if running.len() as u32 >= knobs.total_slots {
             return None;
         }
         for class in Class::ALL {
             let of_class = knobs.class(class);
-            let taken = count(&|one| one.1 == class);
+            let taken = count(&|one| one.class == class);
             if of_class.is_paused() || taken >= of_class.max_slots {
                 continue;
             }
@@ -87,11 +109,13 @@ impl Queue {
                 };
                 let needs_editors_slot =
                     class == Class::Interactive && taken + knobs.editor_slots() >= of_class.max_slots;
-                count(&|one| one.0 == request.model) + kept < all
+                count(&|one| one.model == request.model) + kept < all
                     && (request.is_editors() || !needs_editors_slot)
             };
             let ready = self.0.iter().filter(|(_, job)| job.request.class == class && has_slot(&job.request));
-            let next = ready.min_by_key(|(_, job)| job.request.urgency());
+            let of_caller =
+                |request: &Request| count(&|one| one.class == class && one.caller == request.caller());
+            let next = ready.min_by_key(|(_, job)| (job.request.urgency(), of_caller(&job.request)));
             if let Some(sequence) = next.map(|(sequence, _)| *sequence) {
                 return self.0.remove(&sequence).map(|job| (sequence, job));
             }
@@ -131,7 +155,7 @@ mod tests {
             queue.push(sequence, unmarked);
         }
         while let Some((_, job)) = queue.next(&knobs, &running, slots) {
-            running.push((job.request.model, job.request.class));
+            running.push(TakenSlot::of(&job.request));
         }
         assert_eq!(running.len(), 3);
 
@@ -142,6 +166,25 @@ mod tests {
 
         queue.push(11, job("a", Class::Interactive).unwrap());
         assert_eq!(queue.next(&knobs, &[], slots).unwrap().0, 11);
+    }
+
+    #[test]
+    fn callers_share_a_servers_slots_and_its_queue() {
+        let of_key = |cache_salt| {
+            let mut job = job("a", Class::Interactive).unwrap();
+            job.request.cache_salt = cache_salt;
+            job
+        };
+        let mut queue = Queue::default();
+        (0..5).for_each(|sequence| queue.push(sequence, of_key(1)));
+
+        assert_eq!(queue.displace_for(&of_key(1).request), None);
+        assert_eq!(queue.displace_for(&of_key(2).request), Some(4));
+        queue.push(5, of_key(2));
+
+        let running = [TakenSlot::of(&of_key(1).request)];
+        let next = queue.next(&EngineKnobs::default(), &running, |_| Slots { all: 2, others: 0 });
+        assert_eq!(next.unwrap().0, 5);
     }
 
     proptest! {
@@ -173,10 +216,10 @@ mod tests {
                 let is_urgent = |class: &Class| *class < next.1 && !knobs.class(*class).is_paused();
                 let ahead: u32 = Class::ALL.into_iter().filter(is_urgent).map(waits).sum();
                 prop_assert_eq!(ahead, 0);
-                running.push(next);
+                running.push(TakenSlot::of(&job.request));
                 for name in names {
-                    let its = running.iter().filter(|(model, _)| model.as_str() == name);
-                    let batch = its.clone().filter(|(_, class)| *class == Class::Batch).count() as u32;
+                    let its = running.iter().filter(|slot| slot.model.as_str() == name);
+                    let batch = its.clone().filter(|slot| slot.class == Class::Batch).count() as u32;
                     let name: ModelName = name.parse().map_err(|_| TestCaseError::fail("a name"))?;
                     let Slots { all, others } = of(&name);
                     prop_assert!(its.count() as u32 <= all);
@@ -185,11 +228,11 @@ mod tests {
                 }
             }
             if shed_level == ShedLevel::Pause {
-                prop_assert!(running.iter().all(|(_, class)| *class != Class::Batch));
+                prop_assert!(running.iter().all(|slot| slot.class != Class::Batch));
             }
             let idle = |name: &str| {
                 let (all, _) = slots[usize::from(name == "org/b")];
-                all > 0 && running.iter().all(|(model, _)| model.as_str() != name)
+                all > 0 && running.iter().all(|slot| slot.model.as_str() != name)
             };
             let waits = queue.count(|one| one.class == Class::Interactive && idle(one.model.as_str()));
             prop_assert_eq!(waits, 0);
