@@ -1,5 +1,6 @@
 //! Other names of models: what is agreed on holds at every endpoint, and in what clients list.
 
+use pomona_tests::batches::{CHAT, Client, create_key};
 use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, images, post_to};
 use serde_json::Value;
 
@@ -55,6 +56,32 @@ fn a_machine_without_a_grant_takes_no_name_of_the_team() {
     eventually("an operator's pull takes the name", SOON, || {
         answerer(team.coordinator, "claude-remote") == "claude-remote"
     });
+
+    assert_alias_of_a_models_name_warns(&team);
+    assert_key_for_an_alias_gets_only_its_model(&team);
+}
+
+fn assert_alias_of_a_models_name_warns(team: &Machine) {
+    // The command leaves its warning out if the coordinator is slow to list the models.
+    eventually("the command warns", SOON, || {
+        let (ok, out, errors) = team.pomona(&["model", "alias", "free", "org/ours"]);
+        assert!(ok, "{errors}");
+        errors.contains("no effect while a model is called free") && !out.contains("now go to")
+    });
+
+    eventually("the model keeps its name", SOON, || answerer(team.coordinator, "free") == "free");
+}
+
+fn assert_key_for_an_alias_gets_only_its_model(team: &Machine) {
+    let key = &create_key(team, "editor", &["--model", "coder"]);
+    let ask = |name: &str| {
+        let mut request = greedy("Hi", 2);
+        request["model"] = name.into();
+        Client { port: team.coordinator, key }.call("POST", CHAT, &request)
+    };
+
+    eventually("the key is limited", SOON, || ask("claude-remote").0 == 403);
+    eventually("the key may use its alias", SOON, || ask("coder").1["model"] == "org/ours");
 }
 
 #[test]

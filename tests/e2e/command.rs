@@ -190,13 +190,14 @@ fn output_fits_80_columns_and_pipes() {
     assert!(piped.status.success() && piped.stderr.is_empty(), "{piped:?}");
     let revoke = format!("node revoke {NAME}");
     assert!(on_terminal(&coordinator, &revoke, "n\n").contains("nothing was changed"));
-    assert!(on_terminal(&coordinator, &revoke, "y\n").contains("is revoked"));
+    assert!(on_terminal(&coordinator, &revoke, "y\n").contains("is removed, and its identity is revoked"));
 }
 
 /// Runs a command on a terminal of 80 columns, and returns what that shows.
 pub(crate) fn on_terminal(machine: &Machine, arguments: &str, typed: &str) -> String {
     let settings = machine.command(&[]);
-    let mut terminal = Command::new("python3")
+    let mut terminal = machine
+        .program("python3")
         .arg(pomona_tests::root().join("tests/e2e/on_terminal.py"))
         .args(["sh", "-c"])
         .arg(format!("stty cols 80 rows 24; \"$0\" {arguments}"))

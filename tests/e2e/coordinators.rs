@@ -80,7 +80,9 @@ fn cluster_survives_losing_its_founding_coordinator() {
     });
 
     // For good: it is removed, and does not come back.
-    assert!(second.pomona(&["coordinator", "remove", "1"]).0);
+    let (ok, _, errors) = second.pomona(&["coordinator", "remove", "1"]);
+    assert!(ok && errors.contains("lack the usage records that only coordinator 1 had"), "{errors}");
+    assert!(!errors.contains("Copying its usage records"), "the removal has waited: {errors}");
     eventually("the dead one votes no more", SOON, || voters(&third) == [2, 3]);
     first.start_coordinator();
     // The founder was down when it was removed, and learns that from the others.
@@ -143,7 +145,7 @@ fn cluster_migrates_off_its_founding_machine() {
         listed[1]["behind"] == 0 && listed[1]["votes"] == false
     });
     let moved = first.pomona(&["coordinator", "move"]);
-    assert!(moved.0, "{}", moved.2);
+    assert!(moved.0 && !moved.2.contains("reports lack"), "{}", moved.2);
     first.stop();
     eventually("the second one leads", SOON, || leads(&second));
     assert_eq!(voters(&second), [2]);

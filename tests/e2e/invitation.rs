@@ -26,7 +26,7 @@ pub(crate) fn invite(machine: &Machine, model: &str, home: &Path) -> String {
     let address = value("POMONA_URL=https://");
     let (host, _) = address.rsplit_once(':').unwrap();
     let (is_saved, printed) = shell(home, &block.replace(host, "localhost"));
-    assert!(is_saved && printed.contains(&format!("The model is {model}.")), "{printed}");
+    assert!(is_saved && printed.contains("The model is default."), "{printed}");
     get(machine, "/v1/ready", &value("POMONA_API_KEY="));
     shown
 }
@@ -74,7 +74,8 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     secure(&mut desk);
     desk.start_up("echo:1");
     let shown = invite(&desk, MODEL, home.path());
-    for note in ["pomona listen --http --tls", "usable context of 8192 tokens"] {
+    let alias_note = format!("ask for `default`, which is {MODEL} now");
+    for note in ["pomona listen --http --tls", "usable context of 8192 tokens", alias_note.as_str()] {
         assert!(shown.contains(note), "{shown}");
     }
     let run = |line: &str| shell(home.path(), line);

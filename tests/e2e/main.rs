@@ -55,6 +55,7 @@ mod metal_paths;
 mod model_search;
 mod model_settings;
 mod monitoring;
+mod month;
 mod name_case;
 mod node_add;
 mod offload;

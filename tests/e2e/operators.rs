@@ -114,7 +114,8 @@ fn a_laptop_operates_the_cluster_until_its_grant_is_revoked() {
     };
     assert_eq!([author("key.create"), author("node.comfort")], ["ann@anns-mac", "node:mini"]);
 
-    laptop.json(&["operator", "revoke", "ann"]);
+    let (ok, _, checklist) = laptop.pomona(&["operator", "revoke", "ann"]);
+    assert!(ok && checklist.contains("`pomona key revoke ci`"), "{checklist}");
     assert_fails(&laptop, &["key", "list"], "pomona operator add NAME --node anns-mac");
     assert_forbidden(&laptop, &[Access::Local, Access::Operator, Access::OwnNode]);
     assert_gates_watch_shows_a_kill(&laptop);

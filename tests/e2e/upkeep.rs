@@ -185,7 +185,10 @@ fn a_killed_update_is_finished_and_a_node_uninstalls_without_its_cluster() {
     assert_eq!(listed(&cluster, &id)["availability"], "Open");
 
     cluster.stop();
+    fs::create_dir_all(node.path("agents")).unwrap();
+    fs::write(node.path("agents/settings.json"), "{}").unwrap();
     let (ok, printed) = home.uninstall(&node);
+    assert!(!node.path("agents").exists(), "the agents' merged settings stay: {printed}");
     assert!(ok && printed.contains(&format!("pomona node remove {id}")), "{printed}");
     assert!(!home.path(".local/libexec/pomona").exists());
 }
