@@ -1,5 +1,7 @@
 //! Embeddings and reranking by the cluster's own engines, on a tiny BERT.
 
+use std::time::Duration;
+
 use pomona_common::{ModelTask, limits};
 use pomona_tests::batches::create_key;
 use pomona_tests::{Machine, SOON, agent, encoder_folder, eventually, get_from, post_to, send};
@@ -204,22 +206,25 @@ fn an_unplugged_laptop_embeds_an_unmarked_list_unless_it_is_hot() {
 
     let own = laptop.node;
 
-    // The class that a list has run in; `None` after a refusal.
+    // The class that a list has run in. A refused list is tried again for two minutes, so the client leaves before.
     let class = |port: u16, path: &str, key: &str| {
         let request = agent().post(format!("http://127.0.0.1:{port}{path}"));
+        let request = request.config().timeout_global(Some(Duration::from_secs(3))).build();
         let body = json!({ "model": "embedding", "input": texts(9) });
-        let response = request.header("authorization", format!("Bearer {key}")).send_json(body).unwrap();
+        let response = request.header("authorization", format!("Bearer {key}")).send_json(body).ok()?;
         (response.status() == 200).then(|| response.headers()["x-pomona-class"].to_str().unwrap().to_owned())
     };
-    let unmarked = || class(own, "/v1/embeddings", "none");
     eventually("a search is answered", SOON, || {
         post_to(laptop.node, "/v1/embeddings", &json!({ "model": "embedding", "input": "a" })).0 == 200
     });
-    eventually("heat refuses the list", SOON, || unmarked().is_none());
+    eventually("heat refuses the list", SOON, || class(own, "/v1/embeddings", "none").is_none());
 
     laptop.script_sensors(&readings("nominal"));
-    eventually("the list runs as background work", SOON, || unmarked().as_deref() == Some("background"));
-    assert_eq!(class(laptop.node, "/api/embed", "none").as_deref(), Some("background"));
+    for path in ["/v1/embeddings", "/api/embed"] {
+        eventually("the list runs as background work", SOON, || {
+            class(own, path, "none").as_deref() == Some("background")
+        });
+    }
     assert_eq!(class(laptop.node, "/batch/v1/embeddings", "none"), None);
     assert_eq!(class(laptop.node, "/v1/embeddings", &batch_key), None);
     assert_eq!(class(laptop.coordinator, "/v1/embeddings", "none"), None);
