@@ -76,6 +76,8 @@ pub(crate) struct SessionContext {
     pub(crate) saved: SavedInstructions,
     pub(crate) keys: Keys,
     pub(crate) dialler: Dialler,
+    /// Has the disk cache erased.
+    pub(crate) revocation: tokio_util::sync::CancellationToken,
 }
 
 /// The stream of a session that carries instructions and reports.
@@ -110,6 +112,7 @@ impl SessionContext {
         if matches!(outcome, Err(LinkError::Revoked)) {
             coordinators.revoked();
             self.lease.on_revoked();
+            self.revocation.cancel();
             // No coordinator can delete them any more.
             if let Err(error) = self.requests.blobs.clear().await {
                 tracing::warn!(%error, "failed to delete the cluster's batch data");

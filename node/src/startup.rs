@@ -127,6 +127,8 @@ pub(crate) struct Services {
     ingress_stats: Arc<IngressStats>,
     /// Ends the tasks that write to the state folder, before the end of a lease deletes it.
     stop_writers: CancellationToken,
+    /// Has the disk cache erased.
+    revocation: CancellationToken,
 }
 
 impl Services {
@@ -150,6 +152,7 @@ impl Services {
         let lease = Lease::open(&state.folder, state.vault.clone());
 
         let stop_writers = stop.child_token();
+        let revocation = disk_cache.revocation();
         tasks.spawn(disk_cache.run(store.clone(), stop_writers.clone()));
         let share = ShareGate::new(id, config.share);
         let start_sharing = |credentials: &Arc<Credentials>| {
@@ -192,6 +195,7 @@ impl Services {
             ingress,
             ingress_stats,
             stop_writers,
+            revocation,
         })
     }
 
@@ -299,6 +303,7 @@ impl Services {
             saved,
             keys: self.keys,
             dialler: Dialler::default(),
+            revocation: self.revocation,
         };
         tasks.spawn(keep_sessions(self.coordinators, context, stop.clone()));
         Ok(discovery)

@@ -60,7 +60,7 @@ pub(crate) struct Job {
     pub(crate) machine: usize,
     pub(crate) key: Option<usize>,
     pub(crate) is_cancelled: bool,
-    /// False once a machine was out of reach, since a job then goes on with one copy.
+    /// False once a machine was out of reach, or without a second one that is no laptop: the job then has one copy.
     has_two_copies: bool,
 }
 
@@ -248,7 +248,8 @@ impl Expected {
             machine: step.at,
             key: step.choose(&keys).filter(|_| step.kind == Kind::SubmitWithKey),
             is_cancelled: false,
-            has_two_copies: self.away.is_none(),
+            has_two_copies: self.away.is_none()
+                && self.present(|part| matches!(part, Part::Coordinator | Part::Rack)).len() > 1,
         };
         self.jobs.insert(self.job_count, job);
         self.job_count += 1;

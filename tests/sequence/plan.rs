@@ -198,7 +198,7 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
     }
 }
 
-/// An upload needs a second machine, unless that is a sleeping laptop.
+/// Uploads are planned only with a second machine, which may be a sleeping laptop.
 fn accepts_uploads(expected: &Expected) -> bool {
     let away = expected.away.map(|machine| expected.machines[&machine]);
     expected.team().len() > 1 || matches!(away, Some(Part::Laptop | Part::Operator))

@@ -156,6 +156,8 @@ fn settings(target: &Target) -> Value {
             "CLAUDE_CODE_DISABLE_ADVISOR_TOOL": "1",
             // A later Claude Code would send the project's memories to Anthropic.
             "CLAUDE_CODE_DISABLE_AUTO_MEMORY": "1",
+            // The user's own settings may log prompts to a collector.
+            "CLAUDE_CODE_ENABLE_TELEMETRY": "0",
         },
         "effortLevel": REASONING_EFFORT,
         "permissions": {

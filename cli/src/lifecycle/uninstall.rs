@@ -76,7 +76,7 @@ fn question(config: &Config) -> &'static str {
     }
 }
 
-/// The disk cache and batch data hold prompts.
+/// The disk cache and batch data hold prompts, and the agents' merged settings may hold the user's tokens.
 fn delete_private_data(config: &Config) -> anyhow::Result<()> {
     let state = &config.state;
     let failed = || format!("cannot delete the disk cache and batch data in {}", state.display());
@@ -84,6 +84,7 @@ fn delete_private_data(config: &Config) -> anyhow::Result<()> {
         pomona_node::disk_cache::clear(config).with_context(failed)?;
     }
     or_absent(std::fs::remove_dir_all(config.state_folder().blobs())).with_context(failed)?;
+    or_absent(std::fs::remove_dir_all(config.state_folder().agents())).with_context(failed)?;
     saved_state::discard(state).with_context(failed)
 }
 

@@ -85,7 +85,7 @@ pub fn delete_removed_models(config: &Config) -> io::Result<()> {
     retain_models(&folder, &store::scan(&state.models()))
 }
 
-/// Deletes the secret and all blocks of a stopped node.
+/// Deletes the secret and all blocks of a node that is stopped, or whose cache is off.
 pub(crate) fn erase(node_folder: &Path) -> io::Result<()> {
     // First, so that blocks that cannot be deleted are unreadable.
     files::remove(&node_folder.join(SECRET))?;

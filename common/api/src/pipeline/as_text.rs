@@ -42,6 +42,10 @@ pub(crate) fn as_text(
     if !request.context.is_empty() {
         return Err("`context` has token ids, which only Pomona's engine reads");
     }
+    let mut images = request.messages().iter().flat_map(|message| &message.images);
+    if is_adopted && !images.all(|image| is_data_or_web_address(&image.url)) {
+        return Err("an image has to be a `data:`, `http:` or `https:` URL");
+    }
     means_the_same(request, is_fill)?;
     // Continue sends 12 with each inline completion, and local servers take them.
     let stops = passed_stops(request);
@@ -78,6 +82,11 @@ pub(crate) fn as_text(
         body: Some(body(context, request, prompt).to_string().into()),
         needs_body: needs_body(request, prompt),
     })
+}
+
+/// Some servers open any other text as a file on their Mac.
+fn is_data_or_web_address(url: &str) -> bool {
+    ["data:", "http://", "https://"].iter().any(|scheme| url.starts_with(scheme))
 }
 
 /// The stop strings for the other server. This endpoint applies all of them to its text.
@@ -357,5 +366,16 @@ mod tests {
             assert!(asked(more)?.is_err_and(|said| said.contains(why)), "{more}");
         }
         Ok(())
+    }
+
+    #[test]
+    fn an_adopted_server_gets_no_path_as_an_image() {
+        for url in ["data:image/png;base64,AA", "http://example.com/a.png", "https://example.com/a.png"] {
+            assert!(is_data_or_web_address(url), "{url}");
+        }
+        for url in ["Desktop/scan.png", "/etc/a.png", "file:///a.png", "~/a.png", " data:a", "http:a.png", ""]
+        {
+            assert!(!is_data_or_web_address(url), "{url}");
+        }
     }
 }

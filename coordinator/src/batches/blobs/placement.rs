@@ -30,6 +30,8 @@ pub(super) struct Member {
     /// The holder that stands for its machine.
     machine: Holder,
     rank: Rank,
+    /// False for a laptop's node: its owner could read other people's files. Its older copies stay readable.
+    takes_copies: bool,
 }
 
 /// All possible holders, the most suitable first. Rented machines never are.
@@ -43,6 +45,7 @@ pub(super) fn members(state: &ClusterState) -> Vec<Member> {
             name: record.name.clone(),
             machine: holder,
             rank: if record.laptop { Rank::Laptop } else { Rank::Coordinator },
+            takes_copies: true,
         });
     }
     members.extend(state.nodes.iter().filter_map(|(id, record)| node_member(state, *id, record)));
@@ -67,13 +70,14 @@ fn node_member(state: &ClusterState, id: NodeId, record: &NodeRecord) -> Option<
         name: record.name.clone(),
         machine: beside.map_or(Holder::Node(id), Holder::Coordinator),
         rank,
+        takes_copies: record.role != MachineRole::Laptop,
     })
 }
 
 /// The members that may get a second copy of what the coordinator `own` has, in the order to ask them.
 pub(super) fn targets(members: &[Member], own: Holder) -> Vec<&Member> {
     let is_other_machine = |member: &&Member| member.holder != own && member.holder == member.machine;
-    members.iter().filter(is_other_machine).collect()
+    members.iter().filter(|member| member.takes_copies).filter(is_other_machine).collect()
 }
 
 /// What the leader knows of the copies.
@@ -222,21 +226,21 @@ mod tests {
     #[test]
     fn a_blob_goes_to_another_own_machine_that_stays_awake() {
         use MachineRole::{Laptop, Rack, Rented};
-        assert_eq!(order(&cluster(&[(1, Rented)]), OWN), []);
+        assert_eq!(order(&cluster(&[(1, Rented), (2, Laptop)]), OWN), []);
         let mut state = cluster(&[(1, Rack), (2, Laptop), (3, Rented), (4, Rack), (5, Rack), (6, Rack)]);
         let draining = Availability::Draining { until_s: 1 };
         state.placement.availability.insert(NodeId::from_bits(1), draining);
         state.nodes.get_mut(&NodeId::from_bits(6)).unwrap().approved = false;
         add_coordinator(&mut state, 2, Some(5));
         let second = Holder::Coordinator(2);
-        assert_eq!(order(&state, OWN), [second, node(4), node(2), node(1)]);
+        assert_eq!(order(&state, OWN), [second, node(4), node(1)]);
         state.coordinators.remove(&1);
-        assert_eq!(order(&state, second), [node(4), node(100), node(2), node(1)]);
+        assert_eq!(order(&state, second), [node(4), node(100), node(1)]);
     }
 
     #[test]
     fn a_blob_is_repaired_after_a_removal_or_a_long_absence() {
-        let state = cluster(&[(1, MachineRole::Rack), (2, MachineRole::Laptop)]);
+        let state = cluster(&[(1, MachineRole::Rack), (2, MachineRole::Rack)]);
         let (short, long) = (Duration::from_secs(5), limits::BLOB_HOLDER_ABSENCE);
         let send = |holders: &[Holder]| Some(RepairStep::Send(holders.to_vec()));
         for (holding, absent, expected) in [
@@ -260,6 +264,17 @@ mod tests {
             let step = repair(STORED.blob, OWN, &members(&state), &survey).map(|repair| repair.step);
             assert_eq!(step, expected, "{holding:?} {absent:?}");
         }
+    }
+
+    #[test]
+    fn an_older_copy_on_a_laptop_is_still_fetched_and_counted() {
+        let members = members(&cluster(&[(1, MachineRole::Laptop)]));
+        let mut survey = Survey::default();
+        survey.listings.insert(OWN, BTreeMap::new());
+        survey.listings.insert(node(1), [(STORED.blob, STORED)].into());
+
+        assert_eq!(repair(STORED.blob, OWN, &members, &survey).unwrap().step, RepairStep::Fetch);
+        assert_eq!(survey.machines_with(STORED.blob, &members), 1);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use pomona_store::blocks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{BLOCKS, host, open_secret, retain_models};
+use super::{BLOCKS, erase, host, open_secret, retain_models};
 use crate::cluster::keys::Keys;
 use crate::store::Store;
 
@@ -30,6 +30,7 @@ pub(crate) struct Keeper {
     host: CacheHost,
     keys: Keys,
     settings: watch::Sender<Option<DiskCacheSettings>>,
+    revoked: CancellationToken,
 }
 
 impl Keeper {
@@ -40,6 +41,7 @@ impl Keeper {
             host: host(config, is_in_cluster, None),
             keys,
             settings: watch::Sender::new(None),
+            revoked: CancellationToken::new(),
         }
     }
 
@@ -48,13 +50,36 @@ impl Keeper {
         self.settings.subscribe()
     }
 
+    /// The token to cancel when the cluster has removed this node for good.
+    pub(crate) fn revocation(&self) -> CancellationToken {
+        self.revoked.clone()
+    }
+
     pub(crate) async fn run(self, store: Store, stopped: CancellationToken) {
         let (scopes, to_keep) = watch::channel(self.scopes(settled_s()));
         // Separate loops, so that a long deletion does not delay the engine's settings.
         tokio::select! {
             () = self.follow_keys(&scopes) => {}
             () = self.keep_sweeping(to_keep, &store) => {}
+            () = self.revoked.cancelled() => drop(stopped.run_until_cancelled(self.keep_erased()).await),
             () = stopped.cancelled() => {}
+        }
+    }
+
+    /// Turns the cache off, and erases it with its secret: it holds colleagues' conversations.
+    async fn keep_erased(&self) {
+        self.settings
+            .send_modify(|settings| settings.iter_mut().for_each(|settings| settings.scopes.clear()));
+
+        // The engine may still finish a write, so the first repeat comes soon.
+        let mut pause = EXPIRY_POLL_INTERVAL;
+        loop {
+            let folder = self.node_folder.clone();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || erase(&folder)).await {
+                tracing::error!(%error, lasting = true, "failed to erase the disk cache: run `pomona leave`");
+            }
+            tokio::time::sleep(pause).await;
+            pause = SWEEP_INTERVAL.min(2 * pause);
         }
     }
 
