@@ -172,8 +172,9 @@ impl<'a> Site<'a> {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
             None if self.node.is_too_old_for(model) => Err(Rejected::NoEncoders),
-            // A deleted model returns only by policy.
+            // A deleted model returns only by policy, and only if another node still has it.
             None if self.node.removed.contains(&model.name)
+                && self.offered.contains_key(model.digests.weights.as_str())
                 && !self.state.placement.policy(&model.name).copies_to(self.id) =>
             {
                 Err(Rejected::NotCopied)
