@@ -132,6 +132,18 @@ pub(super) fn verify(file: &Path, state: &StateFolder) -> anyhow::Result<()> {
     verified
 }
 
+/// The check unpacks the backup into the state folder, so a full disk there says nothing about the backup.
+fn explain_failed_check(error: anyhow::Error, root: &Path) -> anyhow::Error {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    if causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)) {
+        let disk = root.display();
+        return error.context(format!(
+            "the disk of {disk} has no room to check a backup, so none was written: free some space"
+        ));
+    }
+    error.context("the new backup failed its check, and was deleted")
+}
+
 fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Manifest> {
     let state = StateFolder::new(root);
     let cluster = fs::read_to_string(state.authority_cluster_id())?;
@@ -150,7 +162,7 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
     let _ = fs::remove_file(&partial);
 
     let written = pack(root, database_folder, &manifest, &partial)
-        .and_then(|()| verify(&partial, &state).context("the new backup failed its check, and was deleted"))
+        .and_then(|()| verify(&partial, &state).map_err(|error| explain_failed_check(error, root)))
         .and_then(|()| Ok(durable::publish(&partial, file)?));
     if written.is_err() {
         let _ = fs::remove_file(&partial);
@@ -262,4 +274,19 @@ pub(super) fn unpack(archive: &mut ZipArchive<File>, to: &Path) -> anyhow::Resul
 fn is_restored(name: &Path) -> bool {
     let is_plain = name.components().all(|part| matches!(part, Component::Normal(_)));
     is_plain && contents().any(|known| name.starts_with(known))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_named_and_the_backup_is_not_blamed() {
+        let explained = |kind: io::ErrorKind| {
+            explain_failed_check(io::Error::from(kind).into(), Path::new("/state")).to_string()
+        };
+
+        assert!(explained(io::ErrorKind::StorageFull).starts_with("the disk of /state has no room"));
+        assert!(explained(io::ErrorKind::InvalidData).contains("failed its check"));
+    }
 }
