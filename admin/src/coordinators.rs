@@ -13,8 +13,22 @@ pub const LIST: Endpoint<(), Vec<CoordinatorStatus>> =
 /// Removes a coordinator from the cluster.
 pub const REMOVE: Endpoint<(), Retirement, 1> =
     Endpoint::delete("/admin/v1/coordinators/{number}", Access::Operator);
+/// Copies a coordinator's usage records to another one for a moment, before its removal.
+pub const COPY_USAGE: Endpoint<(), UsageCopy, 1> =
+    Endpoint::post("/admin/v1/coordinators/{number}/usage", Access::Operator);
 
-pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route];
+pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route, COPY_USAGE.route];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UsageCopy {
+    /// Those of this call.
+    pub records: u64,
+    /// Whether a further call would copy more.
+    pub has_more: bool,
+    /// Why the rest cannot be copied.
+    pub problem: Option<String>,
+}
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Retirement {

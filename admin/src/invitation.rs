@@ -15,6 +15,10 @@ pub(crate) const ROUTES: &[Route] = &[INVITATION.route];
 /// Stands for the secret, which the cluster does not keep.
 const PLACEHOLDER: &str = "YOUR_KEY";
 const FOLDER: &str = "~/pomona-team";
+/// Stands for the URL that the script chooses. It makes every word that has it a quoted one.
+const CHOSEN_URL: &str = "<URL>";
+/// Seconds for which the script waits for one endpoint.
+const PROBE_TIMEOUT_S: u32 = 4;
 /// For curl, Node and Python. All but Node's replace the usual roots.
 const ROOT_VARIABLES: [&str; 4] =
     ["CURL_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"];
@@ -33,8 +37,8 @@ impl Invitation {
     }
 }
 
-/// The lines for an endpoint, with its root certificate as PEM and the agents' model.
-pub fn block(origin: &str, root: Option<&str>, target: Option<&Target>) -> String {
+/// The lines for one endpoint or more, with their root certificate as PEM and the agents' model.
+pub fn block(origins: &[&str], root: Option<&str>, target: Option<&Target>) -> String {
     // One command, so that its options and folder do not stay in the user's shell.
     let mut lines =
         vec!["sh <<'INVITATION'".to_owned(), format!("set -e; umask 077; mkdir -p {FOLDER}; cd {FOLDER}")];
@@ -43,28 +47,35 @@ pub fn block(origin: &str, root: Option<&str>, target: Option<&Target>) -> Strin
     }
     lines.push("cat > run <<'END'".to_owned());
     // A line break in a name could end the file early.
-    let script = script(origin, root.is_some(), target).into_iter();
+    let script = script(origins, root.is_some(), target).into_iter();
     lines.extend(script.map(|line| line.replace(char::is_control, "")));
     lines.extend(["END", "chmod 700 run; ./run", "INVITATION"].map(str::to_owned));
     lines.join("\n")
 }
 
-fn script(origin: &str, has_root: bool, target: Option<&Target>) -> Vec<String> {
+fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<String> {
     let mut lines = vec![
         "#!/bin/sh".to_owned(),
         "set -a".to_owned(),
         format!("{API_KEY_VARIABLE}={PLACEHOLDER}"),
-        format!("{URL_VARIABLE}={}", shell_word(origin)),
+        format!("{URL_VARIABLE}={}", shell_word(origins[0])),
     ];
     lines.extend(has_root.then(|| format!("{ROOT_VARIABLE}={FOLDER}/root.crt")));
-    let host = shell_word(host_of(origin));
-    lines.push(format!("no_proxy={host},${{no_proxy:-$NO_PROXY}}; NO_PROXY=$no_proxy"));
-    lines.push("case $1 in".to_owned());
-    lines.push(format!("'') echo {} ;;", shell_word(&usage(origin, target))));
-    lines.push("pomona | */pomona) exec \"$@\" ;;".to_owned());
-    if let Some(target) = target {
-        lines.extend(Tool::ALL.into_iter().flat_map(|tool| agent_case(tool, target, has_root)));
+    let hosts: Vec<String> = origins.iter().map(|origin| shell_word(host_of(origin))).collect();
+    lines.push(format!("no_proxy={},${{no_proxy:-$NO_PROXY}}; NO_PROXY=$no_proxy", hosts.join(",")));
+    if origins.len() > 1 {
+        lines.extend(probe_lines(origins, has_root));
     }
+
+    lines.push("case $1 in".to_owned());
+    let mut cases = vec![format!("'') echo {} ;;", shell_word(&usage(CHOSEN_URL, target)))];
+    cases.push("pomona | */pomona) exec \"$@\" ;;".to_owned());
+    if let Some(target) = target {
+        let target = Target { origin: CHOSEN_URL.to_owned(), model: target.model.clone(), ..*target };
+        cases.extend(Tool::ALL.into_iter().flat_map(|tool| agent_case(tool, &target, has_root)));
+    }
+    lines.extend(cases.iter().map(|line| line.replace(CHOSEN_URL, &format!("'\"${URL_VARIABLE}\"'"))));
+
     lines.extend([
         "*)".to_owned(),
         format!("  OPENAI_BASE_URL=${URL_VARIABLE}/v1 OPENAI_API_BASE=${URL_VARIABLE}/v1"),
@@ -75,6 +86,22 @@ fn script(origin: &str, has_root: bool, target: Option<&Target>) -> Vec<String> 
     lines.extend(has_root.then(|| format!("  {}", trust.join(" "))));
     lines.extend(["  exec \"$@\" ;;", "esac"].map(str::to_owned));
     lines
+}
+
+/// Takes the first endpoint that answers, or else keeps the first. The probe has no key, so a coordinator that serves
+/// answers 401, and a removed one 503. curl's `-q` skips the user's own options.
+fn probe_lines(origins: &[&str], has_root: bool) -> Vec<String> {
+    let words: Vec<String> = origins.iter().map(|origin| shell_word(origin)).collect();
+    let trust = if has_root { format!(" --cacert \"${ROOT_VARIABLE}\"") } else { String::new() };
+    let probe = format!(
+        "curl -q -gs -m {PROBE_TIMEOUT_S}{trust} -o /dev/null -w '%{{http_code}}' \"$pomona_url/v1/models\""
+    );
+
+    vec![
+        format!("for pomona_url in {}; do", words.join(" ")),
+        format!("  [ \"$({probe} 2>/dev/null)\" = 401 ] && {URL_VARIABLE}=$pomona_url && break"),
+        "done; unset pomona_url".to_owned(),
+    ]
 }
 
 /// The settings of `pomona launch`. An agent's own variable for the root leaves the usual roots to its commands.

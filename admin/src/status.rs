@@ -66,6 +66,9 @@ pub struct Status {
     /// The folder of the answering coordinator's ledger, while that is full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_ledger: Option<String>,
+    /// The same folder, from 80 % of the ledger's limit until it is full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filling_ledger: Option<String>,
     /// For operators, while requests are refused for lack of slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_caller: Option<BusiestCaller>,
@@ -92,12 +95,18 @@ pub enum WrongClock {
     Differs { node: NodeId, name: String, by_s: i64 },
 }
 
-/// The `/v1` of the coordinator that answers.
+/// The coordinators' `/v1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TeamEndpoint {
-    /// Base URL for other machines; `None` while it listens on loopback only.
+    /// The first of `urls`; `None` while all coordinators listen on loopback only.
     pub url: Option<String>,
+    /// Base URLs of the connected coordinators that other machines reach, the answering one's first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub urls: Vec<String>,
+    /// Whether a new coordinator opens its endpoint too, unless it is a laptop.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_passed_on: bool,
 }
 
 /// Raft state of the coordinator that answers.
@@ -258,6 +267,7 @@ impl Status {
             wrong_clocks,
             removed_but_running: BTreeMap::new(),
             full_ledger: None,
+            filling_ledger: None,
             busiest_caller: None,
         }
     }

@@ -11,8 +11,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use pomona_common::ModelTask;
-use pomona_common::request::context_fit::agent_output_tokens;
+use pomona_common::request::context_fit::{
+    AGENT_FIRST_PROMPT_TOKENS, AGENT_WORKING_CONTEXT, agent_output_tokens,
+};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -92,7 +93,7 @@ impl Tool {
     /// Size of its instructions and tools in an almost empty project.
     pub fn first_prompt_tokens(self) -> u32 {
         match self {
-            Self::Claude => 13_000,
+            Self::Claude => AGENT_FIRST_PROMPT_TOKENS,
             Self::Codex => 9_000,
             Self::OpenCode => 8_500,
         }
@@ -101,8 +102,7 @@ impl Tool {
     /// Context in which it can read some files before it shortens the conversation.
     pub fn working_context(self) -> u32 {
         match self {
-            // Claude Code keeps 13,000 tokens free beside those of the answer.
-            Self::Claude => 48_000,
+            Self::Claude => AGENT_WORKING_CONTEXT,
             Self::Codex | Self::OpenCode => 32_000,
         }
     }
@@ -229,14 +229,6 @@ impl Invocation {
     /// The arguments, each after a space.
     pub(crate) fn shell_arguments(&self) -> String {
         String::from_iter(self.arguments.iter().map(|argument| format!(" {}", shell_word(argument))))
-    }
-}
-
-/// An adopted server does not say what its models are for, so their names decide.
-pub fn is_chat_model(name: &str, task: Option<ModelTask>) -> bool {
-    match task {
-        Some(task) => task.is_chat(),
-        None => !["embed", "rerank"].iter().any(|word| name.to_lowercase().contains(*word)),
     }
 }
 

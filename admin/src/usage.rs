@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_ledger::{Summary, Totals, UsageSeries};
+use pomona_ledger::{FoundRequests, RequestQuery, Summary, Totals, UsageSeries};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -20,8 +20,11 @@ pub const MONTH: Endpoint<(), Summary, 1> =
 /// Sums of the whole cluster in steps, from the ledger as it is. They name no key, model or node.
 pub const SERIES: Endpoint<(), UsageSeries, 2> =
     Endpoint::get("/admin/v1/usage/series/{since_s}/{step_s}", Access::Member).timeout(SUMMARY_TIMEOUT);
+/// Fetches new records from all machines, and finds single requests by time, key or id.
+pub const REQUESTS: Endpoint<RequestQuery, FoundRequests> =
+    Endpoint::post("/admin/v1/requests/search", Access::Operator).timeout(SUMMARY_TIMEOUT);
 
-pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route, SERIES.route];
+pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route, SERIES.route, REQUESTS.route];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CurrentUsage {

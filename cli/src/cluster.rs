@@ -3,6 +3,7 @@
 mod connect;
 pub(crate) mod coordinators;
 pub(crate) mod cut_off;
+pub(crate) mod departure;
 pub(crate) mod dial;
 mod forget_removals;
 mod handover;
@@ -13,3 +14,4 @@ mod leases;
 pub(crate) mod membership;
 mod node_add;
 pub(crate) mod node_commands;
+mod usage_copy;

@@ -3,6 +3,7 @@
 pub(crate) mod advice;
 pub(crate) mod aliases;
 mod built_in;
+mod client_names;
 pub(crate) mod first_model;
 pub(crate) mod fit;
 pub(crate) mod fleet;

@@ -121,6 +121,14 @@ impl EncoderSpec {
     }
 }
 
+/// An adopted server does not say what its models are for, so their names decide.
+pub fn is_chat_model(name: &str, task: Option<ModelTask>) -> bool {
+    match task {
+        Some(task) => task.is_chat(),
+        None => !["embed", "rerank"].iter().any(|word| name.to_lowercase().contains(*word)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,7 +34,7 @@ pub mod vision;
 pub use batch::{BatchDialect, BatchEndpoint, BatchOwner};
 pub use blob::{BlobDigest, BlobRef, Holder, InvalidDigest};
 pub use catalogue::{ModelDigests, ModelRecord};
-pub use encoder_spec::{EncoderSpec, ModelTask};
+pub use encoder_spec::{EncoderSpec, ModelTask, is_chat_model};
 pub use failure::Failure;
 pub use histogram::Histogram;
 pub use host_port::{HostPort, InvalidHostPort};

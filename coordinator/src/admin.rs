@@ -37,6 +37,7 @@ mod tls;
 mod truncation;
 mod updates;
 mod usage;
+mod usage_copy;
 mod versioned;
 
 use std::fmt::Display;
@@ -78,7 +79,7 @@ pub(crate) struct Admin {
     /// Log of requests sent to clouds.
     pub(crate) spills: Chain,
     pub(crate) listening: crate::ports::listening::Listening,
-    pub(crate) tls: pomona_cluster_config::TlsConfig,
+    pub(crate) team_listener: crate::ports::team_endpoint::TeamListener,
 }
 
 fn routes() -> Routes {

@@ -58,6 +58,7 @@ use membership::{certificate, epoch, former_node};
 use nodes::sessions::Sessions;
 use ports::listening::{HttpPort, Listeners, Listening};
 use ports::reception::Reception;
+use ports::team_endpoint::{self, TeamListener};
 use ports::{dial_back, wake};
 use transfers::weights::WeightsRelay;
 
@@ -256,6 +257,14 @@ impl Coordinator {
         if !peers.own_removal().is_known() {
             tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
         }
+        let inherit = team_endpoint::inherit(
+            authority_folder(config),
+            announcement.laptop,
+            replica.clone(),
+            peers.clone(),
+        );
+        tasks.spawn(until_stop(stop, inherit));
+        tasks.spawn(until_stop(stop, peers.clone().poll_offers()));
         tasks.spawn(members::announce(replica.clone(), announcement, peers.clone(), stop.clone()));
         tasks.spawn(until_stop(stop, peers.own_removal().clone().run(replica.clone())));
         tasks.spawn(until_stop(stop, peers.clone().poll_removals()));
@@ -311,10 +320,8 @@ impl Coordinator {
             },
         };
         tasks.spawn(until_stop(stop, reception.run()));
-        let literal_swap = config.literal_swap;
-        let choices = GateOptions { literal_swap };
+        let choices = GateOptions { literal_swap: config.literal_swap };
         tasks.spawn(leader::run(replica.clone(), sessions, choices, stop.clone()));
-        let admin_routes = backend.admin.clone().into_router();
         let listeners = Listeners {
             config: config.clone(),
             cluster: authority.cluster(),
@@ -322,13 +329,15 @@ impl Coordinator {
             peers: peers.clone(),
             endpoint: self.endpoint.clone(),
             quic,
-            router: pomona_api::router(backend.clone(), &config.state, admin_routes),
+            router: pomona_api::router(backend.clone(), &config.state, backend.admin.clone().into_router()),
             access: pomona_api::Backend::access(&*backend).clone(),
             tls: port.tls,
         };
         let listening = listeners.start(port.listener, tasks, stop.clone());
         self.listening = Some(listening.clone());
         tasks.spawn(until_stop(stop, awake::run(replica.clone(), listening.clone(), config.node_http)));
+        let team_listener = TeamListener::new(config, listening.clone());
+        tasks.spawn(until_stop(stop, team_listener.clone().publish(peers.clone())));
         let admin = admin::Admin {
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),
             shed_history: start_shed_history(&backend.replica, tasks, stop),
@@ -342,7 +351,7 @@ impl Coordinator {
             state_folder: config.state.clone(),
             peers,
             listening,
-            tls: config.tls.clone(),
+            team_listener,
         };
         admin::serve(&self.socket, admin, tasks, stop.clone()).map_err(state_error(&self.socket))
     }

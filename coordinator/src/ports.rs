@@ -4,4 +4,5 @@
 pub(crate) mod dial_back;
 pub(crate) mod listening;
 pub(crate) mod reception;
+pub(crate) mod team_endpoint;
 pub(crate) mod wake;

@@ -63,12 +63,18 @@ fn remedy_at(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>, 
     }
 }
 
-/// The ledger of the coordinator that answered, while it takes no more usage.
+/// The ledger of the coordinator that answered, while it takes no more usage, or soon will not.
 pub fn full_ledger(status: &Status) -> Option<Item> {
-    let folder = status.full_ledger.as_ref()?;
+    let folder = status.full_ledger.as_ref().or(status.filling_ledger.as_ref())?;
+    let state = if status.full_ledger.is_some() {
+        "is full, so reports lack new usage"
+    } else {
+        "is over 80 % full, and a full one takes no usage"
+    };
+
     Some(Item::new(
         Warn,
-        format!("the ledger of coordinator {} is full, so reports lack new usage", status.raft.number),
+        format!("the ledger of coordinator {} {state}", status.raft.number),
         format!("move the folders of old months out of {folder}, and likewise on the other coordinators"),
     ))
 }

@@ -25,13 +25,18 @@ fn shell(home: &TempDir, lines: &str) -> String {
 
 /// A home with stand-ins for the agents, after the paste. Returns the variables that its shell then has.
 fn pasted(origin: &str, root: Option<&str>) -> (TempDir, String) {
+    pasted_for_all(&[origin], root)
+}
+
+fn pasted_for_all(origins: &[&str], root: Option<&str>) -> (TempDir, String) {
     let home = tempfile::tempdir().unwrap();
     let stand_in = r#"printf '%s\n' '#!/bin/sh' 'printf "<%s>\n" "$@"; env' > bin/$name"#;
+    let curl = r#"printf '%s\n' '#!/bin/sh' 'echo "$@" >> probes; for url; do :; done; grep -s "^$url " answers | cut -d" " -f2' > bin/curl"#;
     shell(
         &home,
-        &format!("mkdir bin; for name in claude codex opencode; do {stand_in}; done; chmod +x bin/*"),
+        &format!("mkdir bin; for name in claude codex opencode; do {stand_in}; done; {curl}; chmod +x bin/*"),
     );
-    let invitation = Invitation { block: block(origin, root, Some(&target(origin))), notes: Vec::new() };
+    let invitation = Invitation { block: block(origins, root, Some(&target(origins[0]))), notes: Vec::new() };
     let printed = shell(&home, &format!("{}\nenv", invitation.with_secret("sk-secret")));
     (home, printed)
 }
@@ -128,4 +133,26 @@ fn claude_keeps_its_context_beside_the_users_settings_and_says_what_it_loses() {
         let signs = ["\nCLAUDE_CODE_MAX_CONTEXT_TOKENS=64000\n", "warning: your --settings"];
         assert_eq!(signs.map(|sign| got.contains(sign)), [has_own; 2], "{arguments}: {got}");
     }
+}
+
+#[test]
+fn the_script_takes_the_first_endpoint_that_serves_and_probes_without_the_key() {
+    let origins = ["https://a:1", "https://b:1", "https://c:1"];
+    let (home, _) = pasted_for_all(&origins, Some(PEM));
+
+    for (statuses, chosen) in
+        [(["401", "401", "401"], 0), (["000", "503", "401"], 2), (["000", "000", "000"], 0)]
+    {
+        let answers =
+            origins.iter().zip(statuses).map(|(origin, status)| format!("{origin}/v1/models {status}\n"));
+        fs::write(home.path().join("answers"), answers.collect::<Vec<_>>().concat()).unwrap();
+
+        for program in ["claude", "codex", "opencode", "env"] {
+            let got = shell(&home, &format!("~/pomona-team/run {program}"));
+            let named: Vec<_> = origins.iter().filter(|origin| got.contains(*origin)).collect();
+            assert_eq!(named, [&origins[chosen]], "{program}: {got}");
+            assert!(!got.contains(CHOSEN_URL) && got.contains("no_proxy=a,b,c,"), "{got}");
+        }
+    }
+    assert!(!fs::read_to_string(home.path().join("probes")).unwrap().contains("sk-secret"));
 }

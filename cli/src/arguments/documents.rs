@@ -40,6 +40,18 @@ pub(crate) struct Report {
     /// Share of a month in which another mini could be kept busy.
     #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=100))]
     pub(crate) busy_percent: u32,
+    /// Show one request, by the id in its response or in `x-pomona-request-id`.
+    #[arg(long, value_name = "ID")]
+    pub(crate) request: Option<String>,
+    /// List the requests from this local time on, such as `15:00`, `yesterday 15:00` or `2026-12-30 15:00`.
+    #[arg(long, value_name = "TIME", conflicts_with = "month")]
+    pub(crate) since: Option<String>,
+    /// List the requests before this local time.
+    #[arg(long, value_name = "TIME", conflicts_with = "month")]
+    pub(crate) until: Option<String>,
+    /// List the requests of this API key, or those that this machine sent without one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) key: Option<String>,
     /// Show everything, as without a terminal.
     #[arg(long)]
     pub(crate) all: bool,

@@ -18,7 +18,7 @@ const FIRST_DAY: [(&str, &str); 14] = [
     ("up", "Start Pomona on this machine"),
     ("down", "Stop Pomona on this machine"),
     ("status", "Show the machines, the models and the URLs for clients"),
-    ("page", "Open the dashboard in a browser"),
+    ("page", "Open the dashboard; `pomona report` has usage and past requests"),
     ("pull", "Download a model"),
     ("run", "Chat with a model, and download it first if needed"),
     ("launch", "Start Claude Code, Codex or OpenCode with a model"),

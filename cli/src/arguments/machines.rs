@@ -71,7 +71,7 @@ pub(crate) enum NodeCommand {
         /// `laptop` or `rack`; a rented machine joins as one.
         role: MachineRole,
     },
-    /// Revoke a node for good: its sessions end at once, and its id and key are never accepted
+    /// Remove a node for good: its sessions end at once, and its id and key are never accepted
     /// again.
     #[command(visible_alias = "remove")]
     Revoke {

@@ -18,7 +18,7 @@ use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::arguments::CoordinatorCommand;
 use crate::client::admin::{self, user};
-use crate::cluster::{handover, job_losses, membership};
+use crate::cluster::{handover, job_losses, membership, usage_copy};
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
@@ -112,7 +112,11 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
 }
 
 fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
+    let missing_usage = usage_copy::wait(config, number)?;
     let Retirement { removal, handover } = admin::call(config, &REMOVE, [&number], &())?;
+    if let Some(warning) = missing_usage.filter(|_| removal.changed) {
+        tables::inform(&warning);
+    }
     job_losses::report(&removal);
     if is_move || handover.is_some() {
         for line in handover::lines(&running_config(config, Part::Coordinator), handover.as_ref()) {

@@ -5,11 +5,13 @@ use std::io::IsTerminal;
 use anyhow::{anyhow, bail};
 use pomona_admin::membership::{self as api, CreatedToken, NodeChange, Token, TokenRequest};
 use pomona_admin::shell_word;
+use pomona_admin::status::TeamEndpoint;
 use pomona_cluster_config::Config;
 use pomona_common::{HostPort, MachineRole};
 
 use crate::arguments::{CreateToken, TokenCommand};
-use crate::client::admin::{call, reply};
+use crate::client::admin::{self, call, reply};
+use crate::cluster::departure::Departure;
 use crate::cluster::lan::is_private;
 use crate::cluster::{dial, job_losses, last_copies, leases};
 use crate::configure::listen;
@@ -57,7 +59,26 @@ pub(crate) fn coordinator_token(config: &Config, minutes: u64, name: &str, json:
         name: name.to_owned(),
         ..TokenRequest::default()
     };
-    create(config, &request, false, None, json)
+    create(config, &request, false, None, json)?;
+
+    if let Some(team) = admin::status(config).ok().and_then(|status| status.team).filter(|_| !json) {
+        tables::say(&endpoint_note(&team));
+    }
+    Ok(())
+}
+
+/// Says whether a new coordinator serves the team.
+fn endpoint_note(team: &TeamEndpoint) -> String {
+    let flag = if team.url.as_ref().is_some_and(|url| url.starts_with("http:")) { "" } else { " --tls" };
+    let command = format!("`pomona listen --http{flag}`");
+    if team.is_passed_on {
+        format!(
+            "The new coordinator opens the team's endpoint too, with TLS and the same API keys. On a laptop it stays\n\
+             closed, until you run {command} there."
+        )
+    } else {
+        format!("The new coordinator's endpoint stays closed: {command} there opens it to the team.")
+    }
 }
 
 /// Creates the token first: a refused one must not open a port.
@@ -194,6 +215,7 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
 
     let has_coordinator =
         call(config, &api::SHOW_NODE, [&node], &()).is_ok_and(|shown| shown.coordinator.is_some());
+    let departure = Departure::of_node(config, node);
     job_losses::report(&call(config, &api::REVOKE_NODE, [&node], &())?);
 
     let way_back = match has_coordinator {
@@ -203,7 +225,8 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
         }
         false => "With a new token (`pomona token create`) the machine joins as a new node.",
     };
-    tables::say(&format!("{node} is revoked. {way_back}"));
+    tables::say(&format!("{node} is removed, and its identity is revoked. {way_back}"));
+    departure.report();
     Ok(())
 }
 
@@ -216,8 +239,12 @@ pub(crate) fn rename(config: &Config, node: &str, name: &str) -> anyhow::Result<
 
 pub(crate) fn set_role(config: &Config, node: &str, role: MachineRole) -> anyhow::Result<()> {
     let change = NodeChange { name: None, role: Some(role) };
+    // A rented machine cannot operate the cluster.
+    let departure = (role == MachineRole::Rented).then(|| Departure::of_node(config, node));
     call(config, &api::CHANGE_NODE, [&node], &change)?;
+
     tables::say(&format!("{node} is a {role} machine now."));
+    departure.unwrap_or_default().report();
     Ok(())
 }
 

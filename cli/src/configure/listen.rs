@@ -15,7 +15,7 @@ use crate::host::settings::running_config;
 use crate::terminal::tables;
 
 const NO_COORDINATOR: &str = "this machine has no coordinator, and nodes need no open port: run `pomona listen` on the coordinator's machine";
-const NODE_TLS: &str = "this machine has no coordinator: for TLS at its node's endpoint, run `pomona config set tls.issuer cluster`, and restart";
+const NODE_TLS: &str = "this machine has no coordinator: to open the team's endpoint, run this on the coordinators' machines, which `pomona coordinator list` names. For TLS at this node's own endpoint, run `pomona config set tls.issuer cluster`, and restart";
 const NO_ADDRESS: &str = "This machine has no IPv4 address for others to use: connect it to a network";
 const NODE_RESTART: &str = "The node's endpoint serves plain HTTP from its next start.";
 

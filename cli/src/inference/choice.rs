@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use pomona_admin::status::Status;
-use pomona_admin::tools::{Tool, is_chat_model};
+use pomona_admin::tools::Tool;
 use pomona_cluster_config::Config;
 use pomona_common::ModelRecord;
+use pomona_common::is_chat_model;
+use pomona_common::policy::alias::DEFAULT_ALIAS;
 
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
@@ -31,6 +33,8 @@ pub(super) struct Facts {
     pub(super) loaded: Vec<String>,
     /// This machine; `None` if its memory is unknown.
     pub(super) hardware: Option<Hardware>,
+    /// Whether this machine's node reaches no coordinator.
+    is_away: bool,
     /// Why this machine's node cannot get the cluster's status.
     cluster_error: Option<anyhow::Error>,
 }
@@ -99,6 +103,7 @@ pub(super) fn gather_facts(config: &Config, endpoint: &Endpoint) -> anyhow::Resu
         stored: pomona_node::store::scan(&Machine::of(config).models_folder()),
         catalogue: status.models.into_iter().map(|model| model.record).collect(),
         loaded,
+        is_away: cluster_error.is_some(),
         cluster_error,
     };
     facts.check_cluster()?;
@@ -135,13 +140,18 @@ pub(super) fn choose(
     best.context("no chat model is available: download one with `pomona pull OWNER/MODEL`")
 }
 
-/// The chat models, best first. An alias has no record, so it comes after its model.
+/// The chat models, best first: that of the alias `default` if it can answer. Any other alias has no record, so it comes after its model.
 fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEntry> {
     models.retain(|model| is_chat_model(&model.id, model.task));
+    let alias = models.iter().find(|model| model.id == DEFAULT_ALIAS);
+    let teams = alias.map(|alias| alias.alias_of.clone().unwrap_or_else(|| alias.id.clone()));
+
     models.sort_by_key(|model| {
         let runs_here = facts.runs_here(&model.id);
+        let is_teams = teams.as_ref() == Some(&model.id) && (runs_here || !facts.is_away);
         Reverse((
             !model.declined,
+            is_teams,
             runs_here || facts.is_loaded(&model.id),
             model.context_window > tool.first_prompt_tokens(),
             model.context_window >= tool.working_context(),
@@ -183,6 +193,7 @@ mod tests {
             catalogue: vec![record("on-rack", 40), record("unplaced", 200)],
             loaded: vec!["small".into(), "on-rack".into()],
             hardware: Some(mac("Apple M4", 32, 9)),
+            is_away: false,
             cluster_error: None,
         };
         let listed = models.iter().map(|(id, context)| entry(id, *context, Some(ModelTask::Chat)));
@@ -209,6 +220,21 @@ mod tests {
         assert_eq!(best(&[("large", 16_384), ("on-rack", 65_536)]), "on-rack");
         assert_eq!(best(&[("large", 8192), ("small", 16_384)]), "small");
         assert_eq!(best(&[("huge", 65_536), ("unplaced", 65_536), ("on-rack", 65_536)]), "on-rack");
+    }
+
+    #[test]
+    fn the_teams_default_is_first_unless_the_laptop_is_away_without_it() {
+        for (teams, is_away, expected) in
+            [("on-rack", false, "on-rack"), ("on-rack", true, "large"), ("small", true, "small")]
+        {
+            let facts =
+                Facts { stored: vec![record("small", 2), record("large", 18)], is_away, ..Facts::default() };
+            let mut listed: Vec<_> =
+                ["large", "small", "on-rack", DEFAULT_ALIAS].map(|id| entry(id, 65_536, None)).into();
+            listed[3].alias_of = Some(teams.to_owned());
+
+            assert_eq!(ranked(listed, &facts, Tool::Claude)[0].id, expected);
+        }
     }
 
     #[test]

@@ -55,9 +55,12 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
         return "The team: unreachable from this machine".to_owned();
     };
     let place = if has_coordinator { "" } else { " on the coordinator's machine" };
-    match status.team.as_ref().map(|team| &team.url) {
-        Some(Some(url)) => format!("The team: {url} (needs an API key)"),
-        Some(None) => {
+    match status.team.as_ref().map(|team| (&team.url, team.urls.len())) {
+        Some((Some(url), ..=1)) => format!("The team: {url} (needs an API key)"),
+        Some((Some(url), count)) => {
+            format!("The team: {url} (needs an API key; open at {count} coordinators)")
+        }
+        Some((None, _)) => {
             format!(
                 "The team: closed; `pomona key create NAME`, then `pomona listen --http --tls`{place} opens it"
             )
@@ -76,7 +79,7 @@ mod tests {
     #[test]
     fn the_team_gets_a_url_only_when_other_machines_reach_it() {
         let with = |url: Option<&str>| Status {
-            team: Some(TeamEndpoint { url: url.map(str::to_owned) }),
+            team: Some(TeamEndpoint { url: url.map(str::to_owned), ..TeamEndpoint::default() }),
             ..Status::default()
         };
         assert_eq!(

@@ -12,6 +12,7 @@ use pomona_node::reach::{ClusterMembership, belonging};
 
 use crate::arguments::Leave;
 use crate::client::admin::{call, own_status};
+use crate::cluster::departure::Departure;
 use crate::cluster::job_losses;
 use crate::cluster::last_copies::{IfBlocked, holdings, wait_until_empty};
 use crate::cluster::node_commands::drain;
@@ -48,7 +49,9 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     }
     if is_graceful {
         empty(config, &node, options)?;
+        let departure = Departure::of_node(config, &node);
         revoke(config, &own)?;
+        departure.report();
     }
     process::stop(config, Part::Node)?;
     // First, so that a failure here leaves a command that can be repeated.
@@ -110,7 +113,8 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
             bail!("nothing was removed, and this machine stays drained: `pomona node uncordon` ends that");
         }
     }
-    Ok(revoke(config, &own).is_ok())
+    let departure = Departure::of_node(config, &node);
+    Ok(revoke(config, &own).map(|_| departure.report()).is_ok())
 }
 
 /// Names the node's last copies. False if the node is revoked already, so that only this machine's part is left.

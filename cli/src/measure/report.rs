@@ -1,6 +1,7 @@
 //! `pomona report`: a month's usage with the user's prices.
 
 mod brief;
+mod requests;
 
 use std::fs::File;
 use std::io::Read;
@@ -24,6 +25,10 @@ use crate::terminal::tables;
 const MAX_PRICE_LIST_BYTES: u64 = 1 << 20;
 
 pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Result<()> {
+    if requests::are_asked_for(report) {
+        return requests::run(config, report, json);
+    }
+
     let prices = match &report.prices {
         Some(path) => read_prices(path).with_context(|| format!("cannot use {}", path.display()))?,
         None => PriceList::default(),

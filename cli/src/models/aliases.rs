@@ -6,6 +6,7 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
 use crate::client::{admin, agreed};
+use crate::models::client_names::Names;
 use crate::terminal::tables;
 
 pub(crate) fn run(
@@ -24,12 +25,20 @@ pub(crate) fn run(
             "say which model answers: `pomona model alias '{alias}' MODEL`, or remove the alias with --remove"
         );
     }
-    let done = match model {
+
+    let model = model.map(str::parse::<ModelName>).transpose()?;
+    let before = Names::fetch(config).unwrap_or_default();
+    let done = match &model {
+        Some(model) if before.has_model(alias) => format!("The alias {alias} is set to {model}"),
         Some(model) => format!("Requests for {alias} now go to {model}"),
         None => format!("Removed the alias {alias}"),
     };
-    let set = [(alias.to_owned(), model.map(str::parse::<ModelName>).transpose()?)];
-    agreed::change(config, &api::CHANGE, agreed::setting(set), &done)
+    agreed::change(config, &api::CHANGE, agreed::setting([(alias.to_owned(), model.clone())]), &done)?;
+
+    if let Some(warning) = before.warning_of_change(alias, model.as_ref()) {
+        tables::inform(&format!("warning: {warning}"));
+    }
+    Ok(())
 }
 
 fn show(ModelAliases { aliases, .. }: &ModelAliases) {

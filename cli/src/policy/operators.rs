@@ -6,9 +6,16 @@ use pomona_cluster_config::Config;
 
 use crate::arguments::OperatorCommand;
 use crate::client::admin;
+use crate::cluster::departure::Departure;
 use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> anyhow::Result<()> {
+    let departure = match command {
+        OperatorCommand::Revoke { name, node: None } => Departure::of_operator(config, name),
+        OperatorCommand::Revoke { node: Some(node), .. } => Departure::of_node(config, node),
+        _ => Departure::default(),
+    };
+
     let (response, message) = match command {
         OperatorCommand::Add { name, node } => {
             let reply = admin::reply(config, &GRANT, [name, node], &())?;
@@ -20,10 +27,7 @@ pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> any
         }
         OperatorCommand::Revoke { name, node: None } => {
             let reply = admin::reply(config, &REVOKE, [name], &())?;
-            let message = format!(
-                "{name} is no longer an operator. API keys, tokens and grants that {name} made stay valid: see `pomona audit`."
-            );
-            (reply.json, message)
+            (reply.json, format!("{name} is no longer an operator."))
         }
         OperatorCommand::Revoke { name, node: Some(node) } => {
             let reply = admin::reply(config, &REVOKE_ON_NODE, [name, node], &())?;
@@ -46,6 +50,7 @@ pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> any
         true => tables::print_json(&response),
         false => tables::say(&message),
     }
+    departure.report();
     Ok(())
 }
 

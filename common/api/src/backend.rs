@@ -2,6 +2,7 @@
 //! share, and the look-ups of a model's name, context and vision.
 
 pub(crate) mod context_limit;
+pub(crate) mod default_model;
 pub(crate) mod model_cache;
 pub(crate) mod naming;
 pub(crate) mod stop_handle;

@@ -68,8 +68,10 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     Ok(if cfg!(target_os = "linux") && !path.exists() { "/proc/self/exe".into() } else { path })
 }
 
+pub use access::key_models::KeyModels;
 pub use access::operators::invite_operator;
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
+pub use backend::default_model::{default_model, usual_model};
 pub use backend::model_cache::{ModelCache, SamplingCache, VisionCache};
 pub use backend::naming::{find_model, resolve_model, taken_name};
 pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};

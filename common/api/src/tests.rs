@@ -4,6 +4,7 @@ mod batch_lines;
 mod batch_routes;
 mod callers;
 mod cursor;
+mod default_alias;
 mod encoders;
 mod fake;
 mod field_names;

@@ -10,6 +10,9 @@ use crate::authority::Authority;
 use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, write_addresses, write_private};
 
+/// Marks the folder of a coordinator that has only joined.
+const NEW: &str = "new";
+
 const REMOVED_MARKER: &str = "removed";
 const REMOVAL_NOTICE: &str = "removed-by";
 const ORIGINAL_ADDRESS: &str = "original";
@@ -33,6 +36,7 @@ impl CoordinatorCredentials {
         let addresses: Vec<SocketAddr> = self.coordinators.iter().map(|(_, address)| *address).collect();
         write_coordinators(folder, &addresses)?;
         write_number(folder, self.number)?;
+        write_private(&folder.join(NEW), "")?;
         // The key makes the machine a coordinator: with it, the number must be there.
         Authority::keep(folder, self.cluster, &self.authority_pem, &self.key_pem)
     }
@@ -79,6 +83,18 @@ pub fn read_number(folder: &Path) -> Result<Option<u64>, LinkError> {
 /// The folder cannot be written.
 pub fn write_number(folder: &Path, number: u64) -> Result<(), LinkError> {
     write_private(&folder.join("number"), &number.to_string())
+}
+
+/// Whether the coordinator with the authority in `folder` has joined, and has yet to finish its first start.
+pub fn is_new(folder: &Path) -> bool {
+    folder.join(NEW).exists()
+}
+
+/// # Errors
+/// The folder cannot be written.
+pub fn mark_started(folder: &Path) -> Result<(), LinkError> {
+    let path = folder.join(NEW);
+    fs::remove_file(&path).map_err(file_error(&path))
 }
 
 /// Records that the cluster goes on without the coordinator with the authority in `folder`.

@@ -12,6 +12,9 @@ use crate::limits;
 /// Aliases of a cluster.
 const MAX_ALIASES: usize = 64;
 
+/// The name that invitations ask for. If it leads to no model that a key may use, the endpoint chooses one.
+pub const DEFAULT_ALIAS: &str = "default";
+
 /// A name, or many: `*` stands for any text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -108,6 +111,11 @@ impl Aliases {
     /// Aliases that are names, as lists of models show them.
     pub fn names(&self) -> impl Iterator<Item = (&AliasPattern, &ModelName)> {
         self.models.iter().filter(|(pattern, _)| pattern.is_name())
+    }
+
+    /// The model of the alias that is this very name, and no pattern.
+    pub fn named(&self, name: &str) -> Option<&ModelName> {
+        self.names().find(|(alias, _)| alias.matches(name)).map(|(_, model)| model)
     }
 
     /// Every contradiction, in the user's terms.

@@ -8,6 +8,11 @@ const TIGHT_ANSWER_TOKENS: u32 = 4096;
 /// What Claude Code and OpenCode ask for by default.
 const MAX_AGENT_OUTPUT_TOKENS: u32 = 32_000;
 
+/// Claude Code's instructions and tools in an almost empty project. No other agent's are longer.
+pub const AGENT_FIRST_PROMPT_TOKENS: u32 = 13_000;
+/// Context in which Claude Code can read some files. It keeps 13,000 tokens free beside those of the answer.
+pub const AGENT_WORKING_CONTEXT: u32 = 48_000;
+
 /// The tokens of a context that a coding agent is told to keep free for an answer.
 pub fn agent_output_tokens(context: u32) -> u32 {
     (context / 8).clamp(1, MAX_AGENT_OUTPUT_TOKENS)

@@ -8,6 +8,7 @@ mod context;
 mod latest;
 mod month;
 mod records;
+mod requests;
 mod senders;
 mod series;
 mod store;
@@ -18,6 +19,7 @@ mod totals;
 
 pub use month::Month;
 pub use records::{Fact, Record, TicketSetup};
+pub use requests::{FoundRequests, PastRequest, RequestQuery};
 pub use series::{Bucket, SeriesIndex, Steps, UsageSeries};
 pub use store::{Book, Cursors, Ledger, Origin, Source};
 pub use summary::{Machine, NO_KEY, Summary, SummaryBuilder, UNKNOWN};

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use pomona_common::policy::spending::IngressId;
@@ -24,6 +24,8 @@ use crate::summary::{Summary, SummaryBuilder};
 
 /// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
 const MAX_BYTES: u64 = 8 << 30;
+/// From this size on, operators are warned.
+const WARNING_BYTES: u64 = MAX_BYTES / 5 * 4;
 const DAY_S: u64 = 24 * 3600;
 const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 /// Each open book has a hash of every line in memory.
@@ -81,7 +83,7 @@ pub struct Ledger {
     open: Arc<Mutex<Vec<OpenBook>>>,
     latest: Arc<Mutex<Latest>>,
     /// As of the last [`Ledger::check_room`].
-    is_full: Arc<AtomicBool>,
+    measured_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -133,7 +135,7 @@ impl Ledger {
             folder,
             open: Arc::default(),
             latest: Arc::default(),
-            is_full: Arc::default(),
+            measured_bytes: Arc::default(),
         }
     }
 
@@ -164,14 +166,21 @@ impl Ledger {
 
     /// Measures the ledger, and returns whether it takes more usage.
     pub fn check_room(&self) -> io::Result<bool> {
-        let is_full = self.bytes()? >= MAX_BYTES;
-        self.is_full.store(is_full, Ordering::Relaxed);
-        Ok(!is_full)
+        let bytes = self.bytes()?;
+        self.measured_bytes.store(bytes, Ordering::Relaxed);
+        Ok(bytes < MAX_BYTES)
     }
 
     /// The ledger's folder, if it was full when it was last measured. Reads no file.
     pub fn full_folder(&self) -> Option<&Path> {
-        self.is_full.load(Ordering::Relaxed).then_some(&self.folder)
+        (self.measured_bytes.load(Ordering::Relaxed) >= MAX_BYTES).then_some(&self.folder)
+    }
+
+    /// The same for a ledger that has reached 80 % of its limit, and is not full yet.
+    pub fn filling_folder(&self) -> Option<&Path> {
+        (WARNING_BYTES..MAX_BYTES)
+            .contains(&self.measured_bytes.load(Ordering::Relaxed))
+            .then_some(&self.folder)
     }
 
     pub fn add_facts(&self, facts: &[Fact]) -> io::Result<()> {
@@ -407,7 +416,7 @@ impl Ledger {
         })
     }
 
-    fn books(&self) -> io::Result<BTreeSet<Book>> {
+    pub(crate) fn books(&self) -> io::Result<BTreeSet<Book>> {
         fs::create_dir_all(&self.folder)?;
         let months =
             fs::read_dir(&self.folder)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());

@@ -42,6 +42,10 @@ impl AsyncLedger {
         self.ledger.full_folder().map(|folder| folder.display().to_string())
     }
 
+    pub(crate) fn filling_folder(&self) -> Option<String> {
+        self.ledger.filling_folder().map(|folder| folder.display().to_string())
+    }
+
     pub(crate) fn latest(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {
         self.ledger.latest(name_of)
     }

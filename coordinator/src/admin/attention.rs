@@ -14,7 +14,7 @@ pub(super) fn routes() -> Routes {
 
 async fn attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attention, AdminError> {
     let (_, has_tls) = admin.listening.http();
-    let tls = has_tls.then(|| admin.tls.clone());
+    let tls = has_tls.then(|| admin.team_listener.tls.clone());
     let state = admin.state_folder.clone();
     let files = move || (tls.as_ref().and_then(certificate_expires_s), NetworkCheck::read_own(&state));
     let (certificate_expires_s, network) = tokio::task::spawn_blocking(files).await.unwrap_or_default();

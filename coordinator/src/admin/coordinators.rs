@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pomona_admin::access::Caller;
 use pomona_admin::batches::{BatchData, Removal};
-use pomona_admin::coordinators::{self as api, CoordinatorStatus, Retirement};
+use pomona_admin::coordinators::{self as api, CoordinatorStatus, Retirement, UsageCopy};
 use pomona_admin::{Changed, ErrorCode};
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchOwner, StateFolder};
@@ -15,7 +15,7 @@ use pomona_raft::{Replica, STORED, Transport};
 use tokio::time::{Instant, sleep};
 
 use super::handover::hand_over;
-use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, write};
+use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, usage_copy, write};
 use crate::coordinators::peers::Peers;
 
 /// The leader waits up to 2 s for a learner to hear of its removal, and then commits twice.
@@ -23,17 +23,25 @@ const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().add(&api::LIST, list).add(&api::REMOVE, remove)
+    Routes::new().add(&api::LIST, list).add(&api::REMOVE, remove).add(&api::COPY_USAGE, copy_usage)
 }
 
 fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<CoordinatorStatus>, AdminError>> {
     ready(Ok(listed(&admin.backend.replica, &admin.peers)))
 }
 
+fn parse_number(text: &str) -> Result<u64, AdminError> {
+    text.parse().map_err(|_| {
+        bad_request(format!("`{text}` is not a coordinator's number; see `pomona coordinator list`"))
+    })
+}
+
+async fn copy_usage(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<UsageCopy, AdminError> {
+    Ok(usage_copy::step(&admin, parse_number(&number)?).await)
+}
+
 async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Retirement, AdminError> {
-    let invalid =
-        |_| bad_request(format!("`{number}` is not a coordinator's number; see `pomona coordinator list`"));
-    let number: u64 = number.parse().map_err(invalid)?;
+    let number = parse_number(&number)?;
     if let Some(why) = admin.blobs.refuses_removal(number).await {
         return Err(conflict(why));
     }

@@ -1,45 +1,23 @@
-//! Gathers what an invitation says: this coordinator's URL, its root certificate, and a model for agents.
+//! Gathers what an invitation says: the team's endpoints, their root certificate, and a model for agents.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use pomona_admin::invitation::{self as api, Invitation};
-use pomona_admin::tools::{Target, Tool, is_chat_model};
-use pomona_api::Backend;
-use pomona_cluster_config::{HttpEndpoint, TlsConfig, TlsSource};
+use pomona_admin::tools::{Target, Tool};
+use pomona_api::{Backend, KeyModels, usual_model};
+use pomona_common::policy::alias::DEFAULT_ALIAS;
 use pomona_common::policy::key::KeyTerms;
-use pomona_link::https::{Certificates, local_name, own_addresses};
+use pomona_common::{AliasPattern, ModelRecord};
+use pomona_decide::ClusterState;
 
-use super::{Admin, AdminCaller, AdminError, Routes, keys, unavailable};
-use crate::coordinators::address::reachable;
+use super::versioned::commit;
+use super::{AdminCaller, AdminError, Routes, keys, unavailable};
+use crate::coordinators::endpoint_offer::{EndpointOffer, PeerOffer, Trust, for_invitation};
 
-const CLOSED: &str =
-    "It works once `pomona listen --http --tls` on the coordinator's machine has opened the endpoint.";
-const PLAIN: &str =
-    "Traffic is not encrypted. After `pomona listen --http --tls`, rotate the key for a new invitation.";
-const OWN_CERTIFICATE: &str = "It has no root certificate: your colleague's machine has to trust yours.";
-const NO_ADDRESS: &str = "The coordinator's machine has no address that others reach: connect it to a network, and rotate the key.";
-const PUBLIC_ADDRESS: &str = "The cluster's certificate does not cover this public address: set `tls.certificate` and `tls.key`, restart, and rotate the key.";
 const NO_MODEL: &str =
     "It sets up no coding agent, because this key has no chat model. Once it has one, rotate the key.";
-
-/// What the endpoint presents once it is open.
-#[derive(Debug, PartialEq, Eq)]
-enum Certificate {
-    None,
-    Cluster,
-    /// The operator's own, for these names.
-    Own(Vec<String>),
-}
-
-struct Facts {
-    is_open: bool,
-    address: SocketAddr,
-    /// Whether the cluster's certificate covers the address.
-    is_private: bool,
-    /// A Mac's name below `.local`, which outlasts its address.
-    bonjour: Option<String>,
-    certificate: Certificate,
-}
+/// A frozen coordinator is listed as it was last known.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::INVITATION, invitation)
@@ -47,118 +25,85 @@ pub(super) fn routes() -> Routes {
 
 async fn invitation(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Invitation, AdminError> {
     let (state, id) = keys::find(&admin, &key).await?;
-    let (served, tls) = (admin.listening.http(), admin.tls.clone());
-    let facts = tokio::task::spawn_blocking(move || Facts::gather(served, &tls));
-    let facts = facts.await.map_err(unavailable)?;
-    let root = match facts.certificate {
-        Certificate::Cluster => {
-            Some(admin.authority.https_root(&admin.authority_folder).map_err(unavailable)?)
-        }
-        Certificate::None | Certificate::Own(_) => None,
+    let offers = offers(&admin).await?;
+    let listed = for_invitation(&offers);
+    let origins: Vec<&str> = listed.iter().map(|offer| offer.origin.as_str()).collect();
+    let root = match listed[0].trust {
+        Trust::ClusterRoot => Some(admin.authority.https_root(&admin.authority_folder).map_err(unavailable)?),
+        Trust::PlainHttp | Trust::OwnCertificate => None,
     };
-    let (origin, mut notes) = facts.origin();
-    notes.extend(root.as_ref().and_then(|_| Tool::OpenCode.address_warning(&origin)).map(str::to_owned));
-    let target = target(&admin, &state.keys.keys[&id].terms, &origin).await;
-    notes.extend(match &target {
-        Some(target) => Tool::Claude.context_warning(&target.model, target.context),
-        None => Some(NO_MODEL.to_owned()),
-    });
-    Ok(Invitation { block: api::block(&origin, root.as_deref(), target.as_ref()), notes })
+
+    let mut notes = listed[0].notes.clone();
+    let address_warning = origins.iter().find_map(|origin| Tool::OpenCode.address_warning(origin));
+    notes.extend(address_warning.filter(|_| root.is_some()).map(str::to_owned));
+    let target = target(&admin, &state, &state.keys.keys[&id].terms, origins[0], &mut notes).await;
+
+    Ok(Invitation { block: api::block(&origins, root.as_deref(), target.as_ref()), notes })
 }
 
-/// The key's best model for Claude Code, whose prompts are the longest.
-async fn target(admin: &Admin, terms: &KeyTerms, origin: &str) -> Option<Target> {
+/// This coordinator's endpoint, then those of the connected ones, then the rest.
+async fn offers(admin: &AdminCaller) -> Result<Vec<EndpointOffer>, AdminError> {
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, admin.peers.refresh_offers()).await;
+    let mut others: Vec<_> = admin.peers.offers(&admin.backend.replica).into_iter().collect();
+    others.sort_by_key(|(number, _)| admin.peers.session(*number).is_none());
+
+    let own = admin.team_listener.offer().await.map_err(unavailable)?;
+    Ok([own].into_iter().chain(others.into_iter().map(|(_, offer)| offer)).collect())
+}
+
+/// The agents' model. Adds what the operator should know about it to `notes`.
+async fn target(
+    admin: &AdminCaller,
+    state: &ClusterState,
+    terms: &KeyTerms,
+    origin: &str,
+    notes: &mut Vec<String>,
+) -> Option<Target> {
     let backend = &*admin.backend;
-    let (mut models, loaded) = (backend.models(), backend.loaded(None));
-    models.retain(|model| {
-        terms.allow_model(&model.name)
-            && is_chat_model(model.name.as_str(), model.known_task())
-            && !backend.is_declined(&model.name, None)
-    });
-    let sized =
-        models.iter().map(|model| (model, backend.usable_context(model, None).unwrap_or(model.context)));
-    let (model, context) = sized.max_by_key(|(model, context)| {
-        (
-            *context > Tool::Claude.first_prompt_tokens(),
-            loaded.contains(&model.name),
-            *context >= Tool::Claude.working_context(),
-            model.weight_bytes,
-        )
-    })?;
-    let has_vision = pomona_api::sees(backend, model).await;
-    Some(Target { origin: origin.to_owned(), model: model.name.to_string(), context, has_vision })
+    let allowed = KeyModels::of(backend, terms);
+    let Some(usual) = usual_model(backend, &allowed) else {
+        notes.push(NO_MODEL.to_owned());
+        return None;
+    };
+
+    let has_alias = ensure_default_alias(admin, state).await;
+    let model = if has_alias { pomona_api::default_model(backend, &allowed).unwrap_or(usual) } else { usual };
+    if has_alias {
+        notes.push(format!(
+            "Its agents ask for `{DEFAULT_ALIAS}`, which is {} now: `pomona model alias {DEFAULT_ALIAS} MODEL` moves the team.",
+            model.name
+        ));
+    }
+
+    let context = backend.usable_context(&model, None).unwrap_or(model.context);
+    notes.extend(Tool::Claude.context_warning(model.name.as_str(), context));
+    Some(Target {
+        origin: origin.to_owned(),
+        model: if has_alias { DEFAULT_ALIAS.to_owned() } else { model.name.to_string() },
+        context,
+        has_vision: pomona_api::sees(backend, &model).await,
+    })
 }
 
-impl Facts {
-    /// An endpoint opens only after its first key exists, so a closed one counts as `listen --http --tls` will leave it.
-    fn gather((listens, has_tls): (SocketAddr, bool), tls: &TlsConfig) -> Self {
-        let is_open = !listens.ip().is_loopback();
-        let listens = if is_open { listens } else { (Ipv4Addr::UNSPECIFIED, listens.port()).into() };
-        let address = reachable(listens, None);
-        let certificate = match tls.source_of(HttpEndpoint::Coordinator) {
-            _ if is_open && !has_tls => Certificate::None,
-            // The endpoint falls back in the same way.
-            Some(TlsSource::Files { certificate, key }) => Certificates::read(certificate, key)
-                .map_or(Certificate::Cluster, |own| Certificate::Own(own.hosts())),
-            Some(TlsSource::Cluster) | None => Certificate::Cluster,
-        };
-        // The name stands for every interface, and certificates have it only in ASCII.
-        let bonjour =
-            pomona_probe::bonjour_name().filter(|name| listens.ip().is_unspecified() && name.is_ascii());
-        let is_private = own_addresses().contains(&address.ip());
-        Self { is_open, address, is_private, bonjour: bonjour.and_then(local_name), certificate }
+/// Sets the alias at the first invitation. Returns whether every coordinator will answer for it.
+async fn ensure_default_alias(admin: &AdminCaller, state: &ClusterState) -> bool {
+    let mut aliases = state.aliases.in_force();
+    let is_set = aliases.named(DEFAULT_ALIAS).is_some();
+    let mut others = state.coordinators.keys().filter(|number| **number != admin.peers.number());
+    // The alias shows that all were new enough, if one has been off since this coordinator's start.
+    let are_all_new =
+        others.all(|number| admin.peers.offer_of(*number).map_or(is_set, |offer| offer != PeerOffer::Older));
+    if !are_all_new || admin.backend.model(DEFAULT_ALIAS).is_some() {
+        return false;
+    }
+    if is_set {
+        return true;
     }
 
-    /// The URL without `/v1`, and what the operator should know about it.
-    fn origin(&self) -> (String, Vec<String>) {
-        let (scheme, name, note) = match &self.certificate {
-            Certificate::None => ("http", self.bonjour.as_ref(), Some(PLAIN)),
-            Certificate::Cluster => {
-                let is_covered = self.is_private || self.bonjour.is_some();
-                ("https", self.bonjour.as_ref(), (!is_covered).then_some(PUBLIC_ADDRESS))
-            }
-            Certificate::Own(names) => {
-                let name = names.iter().find(|name| !name.starts_with('*') && *name != "localhost");
-                ("https", name, Some(OWN_CERTIFICATE))
-            }
-        };
-        let origin = match name {
-            Some(name) => format!("{scheme}://{name}:{}", self.address.port()),
-            None => format!("{scheme}://{}", self.address),
-        };
-        let is_offline = name.is_none() && self.address.ip().is_loopback();
-        let notes = [(!self.is_open).then_some(CLOSED), is_offline.then_some(NO_ADDRESS), note];
-        (origin, notes.into_iter().flatten().map(str::to_owned).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_url_is_one_that_the_certificate_covers() {
-        let own =
-            || Certificate::Own(["*.example.com", "localhost", "ai.example.com"].map(String::from).into());
-        let mac = Some("desk.local");
-        for (address, bonjour, certificate, origin, notes) in [
-            ("10.0.0.2:7711", mac, Certificate::Cluster, "https://desk.local:7711", &[][..]),
-            ("10.0.0.2:7711", None, Certificate::Cluster, "https://10.0.0.2:7711", &[]),
-            ("[fd00::2]:7711", None, Certificate::None, "http://[fd00::2]:7711", &[PLAIN]),
-            ("10.0.0.2:443", mac, own(), "https://ai.example.com:443", &[OWN_CERTIFICATE]),
-            ("203.0.113.5:7711", None, Certificate::Cluster, "https://203.0.113.5:7711", &[PUBLIC_ADDRESS]),
-            ("127.0.0.1:7711", None, Certificate::Cluster, "https://127.0.0.1:7711", &[NO_ADDRESS]),
-        ] {
-            let facts = Facts {
-                is_open: true,
-                address: address.parse().unwrap(),
-                is_private: !address.starts_with("203."),
-                bonjour: bonjour.map(str::to_owned),
-                certificate,
-            };
-            assert_eq!(facts.origin().0, origin);
-            assert_eq!(facts.origin().1, notes);
-            assert_eq!(Facts { is_open: false, ..facts }.origin().1[0], CLOSED);
-        }
-    }
+    // A key for one small model must not decide for the team.
+    let Some(ModelRecord { name, .. }) = usual_model(&*admin.backend, &KeyModels::default()) else {
+        return false;
+    };
+    aliases.models.extend(DEFAULT_ALIAS.parse::<AliasPattern>().map(|alias| (alias, name)));
+    aliases.problems().is_empty() && commit(admin, state, aliases, String::new()).await.is_ok()
 }

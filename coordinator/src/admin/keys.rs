@@ -9,6 +9,7 @@ use pomona_admin::keys::{
 };
 use pomona_admin::{Changed, ErrorCode, misspelling_of, unknown_name};
 use pomona_clocks::{settled_s, wall_s};
+use pomona_common::Aliases;
 use pomona_common::policy::key::{KeyRecord, KeyTerms};
 use pomona_common::policy::spending::{Account, Windows};
 use pomona_common::{BatchOwner, KeyId, ModelName, Pools, limits};
@@ -64,6 +65,7 @@ fn apply_checked(
     change: TermsChange,
     terms: &mut KeyTerms,
     catalogue: &[&str],
+    aliases: &Aliases,
 ) -> Result<Vec<ModelName>, String> {
     let named = |terms: &KeyTerms| -> BTreeSet<ModelName> {
         terms.models.iter().chain(terms.of_models.keys()).cloned().collect()
@@ -72,6 +74,8 @@ fn apply_checked(
     apply(change, terms)?;
     let mut missing = Vec::from_iter(named(terms));
     missing.retain(|model| !before.contains(model) && !catalogue.contains(&model.as_str()));
+    // A limit counts under the model's own name, so an alias serves only to allow a model.
+    missing.retain(|model| aliases.named(model.as_str()).is_none() || terms.of_models.contains_key(model));
     let misspelt = missing.iter().find_map(|model| Some((model, misspelling_of(model.as_str(), catalogue)?)));
     match misspelt {
         Some((model, near)) if !allows_missing => Err(format!(
@@ -89,7 +93,9 @@ fn model_names(state: &ClusterState) -> Vec<&str> {
 async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<CreatedKey, AdminError> {
     let state = current(&admin).await?;
     let mut terms = KeyTerms::default();
-    let missing_models = apply_checked(new.terms, &mut terms, &model_names(&state)).map_err(bad_request)?;
+    let missing_models =
+        apply_checked(new.terms, &mut terms, &model_names(&state), &state.aliases.in_force())
+            .map_err(bad_request)?;
     let id = KeyId::from_bits(random().map_err(unavailable)?);
     let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
@@ -162,7 +168,8 @@ async fn change(
 ) -> Result<ChangedKey, AdminError> {
     let (state, id) = find(&admin, &key).await?;
     let mut terms = Box::new(state.keys.keys[&id].terms.clone());
-    let missing_models = apply_checked(change, &mut terms, &model_names(&state)).map_err(bad_request)?;
+    let missing_models = apply_checked(change, &mut terms, &model_names(&state), &state.aliases.in_force())
+        .map_err(bad_request)?;
     let Changed { changed } = write(&admin, Command::ChangeKey { id, terms }).await?;
     Ok(ChangedKey { changed, missing_models })
 }
@@ -266,7 +273,8 @@ mod tests {
     fn misspelt_model_is_rejected_and_unknown_one_is_reported() {
         let catalogue = ["tiny", "org/qwen3-8b"];
         let run = |terms: &mut KeyTerms, change: &str| {
-            let missing = apply_checked(serde_json::from_str(change).unwrap(), terms, &catalogue);
+            let missing =
+                apply_checked(serde_json::from_str(change).unwrap(), terms, &catalogue, &Aliases::default());
             missing.map(|models| Vec::from_iter(models.iter().map(ToString::to_string)))
         };
         for (change, near) in [

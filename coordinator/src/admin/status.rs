@@ -4,7 +4,6 @@ mod busiest_caller;
 mod clocks;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Status, TeamEndpoint};
@@ -76,18 +75,28 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         unavailable,
         last_copies: last_copies::at_risk(admin),
         restricted: false,
-        team: Some(team_endpoint(admin.listening.http())),
+        team: Some(team_endpoint(admin)),
         length_refusals: backend.length_refusals(),
         full_ledger: admin.peers.ledger().full_folder(),
+        filling_ledger: admin.peers.ledger().filling_folder(),
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
     }
 }
 
-fn team_endpoint((listens, has_tls): (SocketAddr, bool)) -> TeamEndpoint {
+fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
+    let (listens, has_tls) = admin.listening.http();
     let scheme = if has_tls { "https" } else { "http" };
-    let is_open = !listens.ip().is_loopback();
-    TeamEndpoint { url: is_open.then(|| format!("{scheme}://{}/v1", reachable(listens, None))) }
+    let own = (!listens.ip().is_loopback()).then(|| format!("{scheme}://{}/v1", reachable(listens, None)));
+    let passes_own_on =
+        admin.peers.served().own_offer.lock().as_ref().is_some_and(|offer| offer.is_passed_on);
+
+    let mut others = admin.peers.offers(&admin.backend.replica);
+    others.retain(|number, offer| offer.is_open && admin.peers.session(*number).is_some());
+    let is_passed_on = passes_own_on || others.values().any(|offer| offer.is_passed_on);
+
+    let urls: Vec<String> = own.into_iter().chain(others.into_values().map(|offer| offer.url)).collect();
+    TeamEndpoint { url: urls.first().cloned(), urls, is_passed_on }
 }
 
 /// Gives each empty node the planner's reason for not placing the most recently used model there.

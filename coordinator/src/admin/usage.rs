@@ -7,8 +7,9 @@ use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::IngressId;
 use pomona_decide::ClusterState;
-use pomona_ledger::{Month, SeriesIndex, Steps, Summary, Totals, UsageSeries};
+use pomona_ledger::{FoundRequests, Month, RequestQuery, SeriesIndex, Steps, Summary, Totals, UsageSeries};
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, unavailable};
 use crate::endpoint::gather::facts;
@@ -16,11 +17,27 @@ use crate::endpoint::gather::facts;
 /// The page's summary lasts this many times as long as it took, which bounds its share of a core.
 const CACHE_FACTOR: u32 = 200;
 
+/// Wait for a new summary where an earlier one can be shown. The page waits 15 s.
+const FRESH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// This month's totals.
-#[derive(Default)]
-struct Cache {
+#[derive(Clone, Default)]
+struct MonthTotals {
     keys: Vec<Totals>,
     senders: Vec<Totals>,
+}
+
+/// The summary for the page. Clones share it.
+#[derive(Clone, Default)]
+struct PageSummary {
+    totals: Arc<parking_lot::Mutex<Option<MonthTotals>>>,
+    /// Locked while a summary runs.
+    cache: Arc<Mutex<Cache>>,
+}
+
+/// The lifetime of the latest summary.
+#[derive(Default)]
+struct Cache {
     expires: Option<Instant>,
     last_duration: Duration,
 }
@@ -38,10 +55,11 @@ impl Cache {
 }
 
 pub(super) fn routes() -> Routes {
-    let cache = Arc::<Mutex<Cache>>::default();
+    let summary = PageSummary::default();
     let index = Arc::<Mutex<SeriesIndex>>::default();
     Routes::new()
-        .add(&api::CURRENT, move |admin, [], ()| present(admin, cache.clone()))
+        .add(&api::CURRENT, move |admin, [], ()| present(admin, summary.clone()))
+        .add(&api::REQUESTS, requests)
         .add(&api::MONTH, month)
         .add(&api::SERIES, move |admin, parameters, ()| series(admin, parameters, index.clone()))
 }
@@ -54,21 +72,58 @@ async fn month(admin: AdminCaller, [month]: [String; 1], (): ()) -> Result<Summa
     Ok(summary)
 }
 
-async fn present(admin: AdminCaller, cache: Arc<Mutex<Cache>>) -> Result<CurrentUsage, AdminError> {
-    let mut cache = cache.lock().await;
-    let began = Instant::now();
-    if cache.is_expired(began) {
-        let summary = summarise(&admin, Month::of(wall_s())).await?;
-        (cache.keys, cache.senders) = (summary.keys, summary.senders);
-        cache.renew(began, began.elapsed());
-    }
+async fn requests(
+    admin: AdminCaller,
+    []: [String; 0],
+    query: RequestQuery,
+) -> Result<FoundRequests, AdminError> {
+    let unread = admin.gatherer.gather().await;
+    let facts = facts(&admin.backend.replica.known());
+    let found = admin.peers.ledger().call(move |ledger| ledger.find_requests(&query, facts));
+
+    let mut found = found.await.map_err(unavailable)?;
+    found.incomplete.extend(unread.iter().map(|(source, why)| format!("{} {why}", source.name)));
+    Ok(found)
+}
+
+async fn present(admin: AdminCaller, summary: PageSummary) -> Result<CurrentUsage, AdminError> {
+    summary.refresh(&admin).await?;
+    let totals = summary.totals.lock().clone().unwrap_or_default();
 
     let state = admin.backend.replica.known();
     Ok(CurrentUsage {
-        month: cache.keys.clone(),
-        senders: cache.senders.clone(),
+        month: totals.keys,
+        senders: totals.senders,
         latest: admin.peers.ledger().latest(|sender| sender_name(&state, sender)),
     })
+}
+
+impl PageSummary {
+    /// A summary outlasts a caller that stops waiting, so that the page's next poll finds it.
+    async fn refresh(&self, admin: &Admin) -> Result<(), AdminError> {
+        let has_totals = || self.totals.lock().is_some();
+        let patience = || if has_totals() { FRESH_TIMEOUT } else { Duration::MAX };
+        let Ok(mut cache) = timeout(patience(), self.cache.clone().lock_owned()).await else {
+            return Ok(());
+        };
+        let began = Instant::now();
+        if !cache.is_expired(began) {
+            return Ok(());
+        }
+
+        let (admin, totals) = (admin.clone(), self.totals.clone());
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "one at a time, and it ends with its reading of the ledger"
+        )]
+        let running = tokio::spawn(async move {
+            let Summary { keys, senders, .. } = summarise(&admin, Month::of(wall_s())).await?;
+            *totals.lock() = Some(MonthTotals { keys, senders });
+            cache.renew(began, began.elapsed());
+            Ok(())
+        });
+        timeout(patience(), running).await.map_or(Ok(()), |outcome| outcome.map_err(unavailable)?)
+    }
 }
 
 /// Both endpoints of one machine go by the name of its node.

@@ -23,6 +23,7 @@ use crate::activity::flows::Flows;
 use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
 use crate::coordinators::duplicate;
+use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer, PeerOffer};
 use crate::coordinators::raft_link;
 use crate::coordinators::raft_link::Served;
 use crate::coordinators::removal::OwnRemoval;
@@ -32,6 +33,7 @@ use crate::coordinators::removed_peers::RemovedPeers;
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the others are asked whether they are retired.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const OFFER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STAYS_OUT: &str = "another process has this number";
 
 /// See the module's documentation. Clones share the sessions.
@@ -60,6 +62,8 @@ struct PeerTable {
     removed: RemovedPeers,
     /// The latest answers of the connected coordinators.
     removals: BTreeMap<u64, RemovalState>,
+    /// Last known endpoint of each coordinator, kept while it is disconnected.
+    offers: BTreeMap<u64, PeerOffer>,
 }
 
 impl Peers {
@@ -88,6 +92,7 @@ impl Peers {
                 job_waits: JobWaits::default(),
                 flows: Flows::default(),
                 own_removal,
+                own_offer: OwnOffer::default(),
                 admin,
             },
             began: Instant::now(),
@@ -137,6 +142,37 @@ impl Peers {
 
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
+    }
+
+    /// Asks the connected coordinators for their endpoints.
+    pub(crate) async fn refresh_offers(&self) {
+        let ask = async |peer| {
+            let offer = raft_link::ask_offer(&self.session(peer)?).await?;
+            self.table().offers.insert(peer, offer)
+        };
+        join_all(self.peers().into_iter().map(ask)).await;
+    }
+
+    pub(crate) async fn poll_offers(self) {
+        loop {
+            self.refresh_offers().await;
+            tokio::time::sleep(OFFER_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(crate) fn offer_of(&self, peer: u64) -> Option<PeerOffer> {
+        self.table().offers.get(&peer).cloned()
+    }
+
+    /// The endpoints of the other members that serve, by their numbers.
+    pub(crate) fn offers(&self, replica: &Replica) -> BTreeMap<u64, EndpointOffer> {
+        let serves =
+            |peer: &u64| self.removal_of(*peer).is_none_or(|removal| removal == RemovalState::Member);
+        let known = |peer| match self.offer_of(peer)? {
+            PeerOffer::Known(offer) => Some((peer, offer)),
+            PeerOffer::Older => None,
+        };
+        replica.known().coordinators.keys().copied().filter(serves).filter_map(known).collect()
     }
 
     pub(crate) fn served(&self) -> &Served {

@@ -3,6 +3,7 @@
 //! A call is its kind as one byte and its body; the answer is what comes back on the stream. Requests for
 //! blobs begin with a byte of their own, and go on as between a coordinator and a node.
 
+use std::io;
 use std::time::Duration;
 
 use pomona_admin::Client;
@@ -10,16 +11,20 @@ use pomona_admin::membership::{LISTEN, ListenRequest, Listener};
 use pomona_admin::status::STATUS;
 use pomona_common::limits;
 use pomona_common::protocol::stream_request::StreamRequest;
+use pomona_journal::Page;
+use pomona_ledger::{Book, Origin};
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_raft::{Replica, RpcKind};
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
 use crate::activity::flows::Flows;
 use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
+use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer, PeerOffer};
 use crate::coordinators::removal::OwnRemoval;
 
 /// Time limit for a call, snapshots included.
@@ -28,7 +33,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
 /// A kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
-pub(crate) const LEDGER_CODE: u8 = 64;
+const LEDGER_CODE: u8 = 64;
 /// Adds the usage records of a batch job to the ledger.
 pub(crate) const RECORDS_CODE: u8 = 80;
 /// Reads the reasons for which batch jobs wait.
@@ -45,6 +50,19 @@ const REMOVAL_CODE: u8 = 86;
 const QUORUM_CODE: u8 = 87;
 /// The stored version of the first coordinators that answer the two calls above.
 const QUORUM_SINCE: u16 = 22;
+/// Gives a coordinator's [`EndpointOffer`]. Those up to 0.7.0 reset its stream.
+const OFFER_CODE: u8 = 88;
+/// Has a coordinator read the caller's ledger for a moment, and gives a [`LedgerRead`] or why not. Since 0.8.0 too.
+const READ_CALLER_CODE: u8 = 89;
+/// Time for which one such call reads further pages.
+const LEDGER_READ_TIME: Duration = Duration::from_secs(1);
+
+/// The outcome of reading another coordinator's ledger for a while.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct LedgerRead {
+    pub(crate) records: u64,
+    pub(crate) has_more: bool,
+}
 
 /// What a coordinator offers its peers beside Raft.
 #[derive(Clone)]
@@ -54,6 +72,7 @@ pub(crate) struct Served {
     pub(crate) job_waits: JobWaits,
     pub(crate) flows: Flows,
     pub(crate) own_removal: OwnRemoval,
+    pub(crate) own_offer: OwnOffer,
     /// A client of its own admin socket.
     pub(crate) admin: Client,
 }
@@ -79,6 +98,60 @@ pub(crate) async fn ask_removal(session: &Session) -> Option<RemovalState> {
     })
 }
 
+/// `None` if the coordinator does not answer, or is still starting.
+pub(crate) async fn ask_offer(session: &Session) -> Option<PeerOffer> {
+    match call(session, OFFER_CODE, &[]).await {
+        Ok(answer) => serde_json::from_slice::<Option<EndpointOffer>>(&answer).ok()?.map(PeerOffer::Known),
+        Err(LinkError::Deadline(_)) => None,
+        Err(_) => session.is_open().then_some(PeerOffer::Older),
+    }
+}
+
+/// Adds the next page of another coordinator's ledger to this one's.
+pub(crate) async fn read_ledger_page(session: &Session, ledger: &AsyncLedger) -> io::Result<LedgerRead> {
+    let number = session.peer().role.coordinator().ok_or_else(|| io::Error::other("is no coordinator"))?;
+    let origin = Origin::Coordinator(number);
+    let cursors = ledger.call(move |ledger| Ok(ledger.cursors(origin))).await?;
+
+    let answer = call(session, LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
+    let answer =
+        answer.map_err(|_| io::Error::other("does not answer, or runs an older version of Pomona"))?;
+    let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
+
+    let of_usage = pages.iter().filter(|(book, _)| matches!(book, Book::Usage(_)));
+    let records = of_usage.map(|(_, page)| page.lines.len() as u64).sum();
+    let has_more = pages.iter().any(|(_, page)| page.is_full());
+    let is_behind = pages.iter().any(|(_, page)| page.is_behind);
+    ledger.call(move |ledger| ledger.add_pages(origin, pages)).await?;
+    if is_behind && !has_more {
+        return Err(io::Error::other("cannot write its ledger (check its disk)"));
+    }
+    Ok(LedgerRead { records, has_more })
+}
+
+/// Reads another coordinator's ledger to its end, or for a moment.
+pub(crate) async fn read_ledger_pages(session: &Session, ledger: &AsyncLedger) -> Result<LedgerRead, String> {
+    let deadline = tokio::time::Instant::now() + LEDGER_READ_TIME;
+    let mut records = 0;
+    loop {
+        let read = read_ledger_page(session, ledger).await.map_err(|error| error.to_string())?;
+        records += read.records;
+        if !read.has_more || tokio::time::Instant::now() >= deadline {
+            return Ok(LedgerRead { records, ..read });
+        }
+    }
+}
+
+/// Has the coordinator at the other end do [`read_ledger_pages`] on this one's ledger.
+pub(crate) async fn have_ledger_read(session: &Session) -> Result<LedgerRead, String> {
+    match call(session, READ_CALLER_CODE, &[]).await {
+        Ok(answer) => serde_json::from_slice(&answer).unwrap_or_else(|error| Err(error.to_string())),
+        // The first write to a large month reads all of it.
+        Err(LinkError::Deadline(_)) => Ok(LedgerRead { records: 0, has_more: true }),
+        Err(_) => Err("does not answer, or runs an older version of Pomona".to_owned()),
+    }
+}
+
 /// Whether the coordinator at the other end has a working quorum. One of 0.6.0 or older says so only if it leads.
 pub(crate) async fn has_quorum(session: &Session) -> bool {
     if session.version() >= QUORUM_SINCE {
@@ -96,9 +169,9 @@ pub(crate) async fn serve(session: &Session, replica: &Replica, served: &Served)
         tokio::select! {
             stream = session.accept() => match stream {
                 Ok((send, receive)) => {
-                    let (replica, served) = (replica.clone(), served.clone());
+                    let (session, replica, served) = (session.clone(), replica.clone(), served.clone());
                     calls.spawn(async move {
-                        let answered = answer(send, receive, replica, served);
+                        let answered = answer(send, receive, session, replica, served);
                         if let Err(error) = answered.await {
                             tracing::debug!(%error, "raft call failed");
                         }
@@ -114,6 +187,7 @@ pub(crate) async fn serve(session: &Session, replica: &Replica, served: &Served)
 async fn answer(
     mut send: FrameSender,
     mut receive: FrameReceiver,
+    session: Session,
     replica: Replica,
     served: Served,
 ) -> Result<(), LinkError> {
@@ -140,6 +214,11 @@ async fn answer(
             serde_json::to_vec(&(removal != RemovalState::Member, removal.told_by()))
                 .map_err(|error| error.to_string())
         }
+        OFFER_CODE => serde_json::to_vec(&*served.own_offer.lock()).map_err(|error| error.to_string()),
+        READ_CALLER_CODE => {
+            let read = Box::pin(read_ledger_pages(&session, &served.ledger)).await;
+            serde_json::to_vec(&read).map_err(|error| error.to_string())
+        }
         QUORUM_CODE => Ok(vec![u8::from(Box::pin(replica.read()).await.is_ok())]),
         OPEN_ENDPOINT_CODE => {
             let has_tls = serde_json::from_slice(&body).map_err(|_| bad())?;
@@ -154,7 +233,7 @@ async fn answer(
 }
 
 /// As `pomona listen --http` here. It never turns TLS off.
-async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
+pub(crate) async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
     let request = ListenRequest { listener: Listener::Http, network: true, tls: has_tls.then_some(true) };
     let opened = admin.call_path(&LISTEN, LISTEN.route.path, &request).await;
     opened.map_err(|error| error.to_string())?;
@@ -163,13 +242,13 @@ async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> 
     team.and_then(|team| team.url).ok_or_else(|| "its endpoint was closed again".to_owned())
 }
 
-async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn read_ledger(ledger: AsyncLedger, cursors: &[u8]) -> io::Result<Vec<u8>> {
     let cursors = serde_json::from_slice(cursors)?;
     let pages = ledger.call(move |ledger| Ok(serde_json::to_vec(&ledger.read_after(&cursors)?)?));
     tokio::time::timeout(CALL_TIMEOUT, pages).await?
 }
 
-async fn add_records(ledger: AsyncLedger, records: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn add_records(ledger: AsyncLedger, records: &[u8]) -> io::Result<Vec<u8>> {
     let records = serde_json::from_slice(records)?;
     // Their sender comes with the next reading of the leader's ledger.
     let added = ledger.call(move |ledger| ledger.add_records(records, None).map(|()| Vec::new()));

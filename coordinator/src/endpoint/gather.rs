@@ -12,7 +12,7 @@ use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::ClusterState;
 use pomona_journal::{PAGE_BYTES, Page};
-use pomona_ledger::{Book, Fact, Ledger, Origin, Source, TicketSetup};
+use pomona_ledger::{Fact, Ledger, Origin, Source, TicketSetup};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -204,19 +204,7 @@ impl Gatherer {
 
     async fn read_peer(&self, number: u64) -> io::Result<bool> {
         let session = self.peers.session(number).ok_or_else(|| io::Error::other(NOT_CONNECTED))?;
-        let origin = Origin::Coordinator(number);
-        let cursors = self.ledger.call(move |ledger| Ok(ledger.cursors(origin))).await?;
-        let answer = raft_link::call(&session, raft_link::LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
-        let answer =
-            answer.map_err(|_| io::Error::other("does not answer, or runs an older version of Pomona"))?;
-        let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
-        let is_full = pages.iter().any(|(_, page)| page.is_full());
-        let is_behind = pages.iter().any(|(_, page)| page.is_behind);
-        self.ledger.call(move |ledger| ledger.add_pages(origin, pages)).await?;
-        if is_behind && !is_full {
-            return Err(io::Error::other("cannot write its ledger (check its disk)"));
-        }
-        Ok(is_full)
+        Ok(raft_link::read_ledger_page(&session, &self.ledger).await?.has_more)
     }
 }
 

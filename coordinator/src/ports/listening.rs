@@ -172,6 +172,10 @@ impl Listening {
         *self.http.borrow()
     }
 
+    pub(crate) fn watch_http(&self) -> watch::Receiver<(SocketAddr, bool)> {
+        self.http.clone()
+    }
+
     /// Moves a listener, and returns the address that it is bound to.
     pub(crate) async fn change(&self, request: ListenRequest) -> Result<SocketAddr, AdminError> {
         let (reply, replied) = oneshot::channel();

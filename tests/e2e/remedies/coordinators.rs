@@ -116,7 +116,13 @@ fn a_full_ledger_is_named_until_its_old_months_are_moved() {
     assert!(!office.pomona(&["status"]).1.contains("ledger"));
 
     std::fs::create_dir_all(&month).unwrap();
-    std::fs::File::create(month.join("00000001.jsonl")).unwrap().set_len(8 << 30).unwrap();
+    let records = std::fs::File::create(month.join("00000001.jsonl")).unwrap();
+    records.set_len(7 << 30).unwrap();
+    let (_, out, errors) = office.pomona(&["report"]);
+    assert!(!(out + &errors).contains("the ledger is full"));
+    STATUS.shows(&office, "is over 80 % full");
+
+    records.set_len(8 << 30).unwrap();
     let (_, out, errors) = office.pomona(&["report"]);
     assert!((out + &errors).contains("the ledger is full"));
     Doctor.shows(&office, "is full, so reports lack new usage");

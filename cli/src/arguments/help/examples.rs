@@ -31,7 +31,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Add a rented Mac for 30 days", "pomona node add admin@HOST --role rented --lease-hours 720"),
     ("Update a member from the folder dist", "pomona node add admin@mini.local --package dist"),
     ("Let a laptop join, and open the coordinator's port", "pomona token create --role laptop --listen"),
-    ("Create a key for the team", "pomona key create team"),
+    ("Create a key for a colleague", "pomona key create anna"),
     ("Create a key for 30 days of batch work", "pomona key create nightly --class batch --days 30"),
     ("Print the certificate that clients must trust", "pomona tls root"),
     ("Measure the largest chat model on this machine", "pomona bench"),

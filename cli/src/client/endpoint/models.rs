@@ -12,6 +12,8 @@ use super::{Endpoint, QUERY_TIMEOUT};
 #[derive(Debug, Deserialize)]
 pub(crate) struct ModelEntry {
     pub(crate) id: String,
+    /// The model that this name leads to, if it is an alias; absent at older endpoints.
+    pub(crate) alias_of: Option<String>,
     /// The usable context; the trained one while no node has loaded the model.
     pub(crate) context_window: u32,
     /// Absent at older endpoints.

@@ -16,6 +16,7 @@ use crate::arguments::RemoveArguments;
 use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::wait::try_wait_until;
+use crate::models::client_names::warn_of_removal;
 use crate::terminal::{format, prompt, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
@@ -80,6 +81,9 @@ fn remove_in_cluster(
         });
         tables::say(&remaining(&removal.remaining, !removal.removed.is_empty()));
     }
+    if !removal.remaining.in_catalogue && !removal.removed.is_empty() {
+        warn_of_removal(config, name);
+    }
     let failures = removal.failed.iter().map(|one| format!("{}: {}", one.node, one.reason));
     let failures = Vec::from_iter(failures).join("; ");
     ensure!(failures.is_empty(), "{name} is not removed from {failures}. Repeat the command");
@@ -108,6 +112,9 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
                 copies.in_catalogue = admin::call(config, &api::REMOVE, [name], &()).is_err();
             }
             tables::say(&remaining(&copies, true));
+            if !copies.in_catalogue {
+                warn_of_removal(config, name);
+            }
         }
         Err(error) => {
             let is_older = admin::code(&error) == Some(ErrorCode::UnknownRoute);
@@ -170,6 +177,7 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     }
     admin::call(config, &api::REMOVE, [name], &())?;
     tables::say(&format!("{name} is removed from the catalogue. No weights were deleted."));
+    warn_of_removal(config, name);
     Ok(())
 }
 

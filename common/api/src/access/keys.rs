@@ -17,6 +17,7 @@ use pomona_keys::{Denied, KeyRing, KeySecret, Meter, PREFIX};
 pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
 pub(crate) use self::reservation::KeyReservation;
+use crate::access::key_models::KeyModels;
 use crate::access::operators::Operators;
 use crate::access::proxy_marks::is_proxied;
 use crate::access::response_store::{CallerStore, ResponseStore};
@@ -62,6 +63,8 @@ pub enum Tenancy {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Caller {
     key: Option<(KeyId, Arc<KeyRecord>)>,
+    /// Set once the aliases that the key names are resolved.
+    pub(crate) models: Option<KeyModels>,
     /// Set if the request is a line of a batch job.
     line: Option<LineSink>,
     /// Whether the client is on this machine, and no proxy or tunnel here has marked the request as another's.
@@ -297,10 +300,11 @@ impl Caller {
 
     /// Checks that a model may be asked for.
     pub(crate) fn may_ask(&self, model: &ModelName) -> Result<(), Denied> {
-        match self.terms() {
-            Some(terms) if !terms.allow_model(model) => Err(Denied::Model(model.clone())),
-            _ => Ok(()),
-        }
+        let is_allowed = match &self.models {
+            Some(models) => models.allow(model),
+            None => self.terms().is_none_or(|terms| terms.allow_model(model)),
+        };
+        is_allowed.then_some(()).ok_or_else(|| Denied::Model(model.clone()))
     }
 
     /// Checks that requests may have this class.

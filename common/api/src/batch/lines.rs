@@ -13,7 +13,7 @@ use pomona_common::{BatchEndpoint, Class, Failure, KeyId, ModelName, ModelTask, 
 use crate::access::response_store::CallerStore;
 use crate::access::{Caller, LineOptions, LineSink, PendingCharge};
 use crate::backend::Backend;
-use crate::backend::naming::find_model;
+use crate::backend::default_model::{find_model_for, with_aliased_models};
 use crate::http::error::{ErrorReply, Refusal, RetryCause, Retryable};
 use crate::pipeline::model_task::require_task;
 use crate::pipeline::random::random;
@@ -70,10 +70,10 @@ pub fn check_line<B: Backend>(
     body: &[u8],
 ) -> Result<ModelName, ErrorReply> {
     let check = || -> Result<ModelName, Refusal> {
-        let caller = backend.access().owner(key)?;
+        let caller = with_aliased_models(backend, backend.access().owner(key)?);
         caller.may_be(Class::Batch)?;
         let (name, task) = requested_model(protocol(endpoint), body)?;
-        let (model, _) = find_model(backend, &name)?;
+        let (model, _) = find_model_for(backend, &caller, &name)?;
         caller.may_ask(&model.name)?;
         if !model.digests.is_adopted() {
             require_task(&model, task)?;
@@ -114,7 +114,7 @@ pub async fn run_line_with<B: Backend>(
         return LineOutcome::KeyInvalid;
     };
     let sink = LineSink::new(options);
-    let caller = owner.for_line(sink.clone());
+    let caller = with_aliased_models(&**backend, owner).for_line(sink.clone());
     let (head, body) = Box::pin(respond(backend, &caller, protocol(endpoint), body)).await.into_parts();
     // The body is in memory, so reading it cannot fail.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Extension, Path, State};
 use axum::http::{HeaderMap, Response, StatusCode, Uri};
+use pomona_common::policy::alias::DEFAULT_ALIAS;
 use pomona_common::{ModelRecord, NodeId, codex};
 use serde_json::{Value, json};
 
 use crate::access::Caller;
 use crate::backend::context_limit::usable_context;
-use crate::backend::naming::{find_model, listed};
+use crate::backend::default_model::find_model_for;
+use crate::backend::naming::listed;
 use crate::backend::vision_lookup::{each_sees, sees};
 use crate::backend::{Backend, origin_of};
 use crate::http::error::{Dialect, ErrorReply, json_response};
@@ -30,6 +32,13 @@ pub(super) async fn list<B: Backend>(
 ) -> Response<Body> {
     let mut models = listed(backend.models(), &backend.aliases());
     models.retain(|(_, model)| caller.may_ask(&model.name).is_ok());
+    // An invited agent looks its model up here, also where the alias leads to none that its key may use.
+    if backend.aliases().named(DEFAULT_ALIAS).is_some() && models.iter().all(|(id, _)| id != DEFAULT_ALIAS) {
+        let chosen = find_model_for(&*backend, &caller, DEFAULT_ALIAS).ok();
+        let allowed = chosen.filter(|(model, _)| caller.may_ask(&model.name).is_ok());
+        models.extend(allowed.map(|(model, _)| (DEFAULT_ALIAS.to_owned(), model)));
+    }
+
     let visions = each_sees(&*backend, &models).await;
     let origin = origin_of(&*backend, &caller);
     let models = Vec::from_iter(models.iter().zip(visions));
@@ -59,7 +68,7 @@ pub(super) async fn one<B: Backend>(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    let record = match find_model(&*backend, &id) {
+    let record = match find_model_for(&*backend, &caller, &id) {
         Ok((record, _)) => record,
         Err(failure) => return ErrorReply::from(&failure).respond(Dialect::OpenAi),
     };
@@ -100,6 +109,9 @@ pub(crate) fn model_json<B: Backend>(
         "task": record.known_task(),
         "vision": vision,
     });
+    if id != record.name.as_str() {
+        listed["alias_of"] = record.name.as_str().into();
+    }
     if backend.is_declined(&record.name, origin) {
         listed["declined"] = true.into();
     }

@@ -14,7 +14,7 @@ use pomona_common::{Class, Failure, ModelRecord};
 use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
-use crate::backend::naming::find_model;
+use crate::backend::default_model::find_model_for;
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal, json_response};
 use crate::pipeline::posted::{Posted, post_route};
@@ -201,7 +201,7 @@ fn not_managed(remedy: &str) -> Response<Body> {
 }
 
 fn authorize<B: Backend>(backend: &B, caller: &Caller, name: &str) -> Result<ModelRecord, Refusal> {
-    let (record, _) = find_model(backend, name)?;
+    let (record, _) = find_model_for(backend, caller, name)?;
     caller.may_ask(&record.name)?;
     Ok(record)
 }

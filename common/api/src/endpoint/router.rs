@@ -15,6 +15,7 @@ use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
 use crate::access::proxy_marks::is_direct;
+use crate::backend::default_model::with_aliased_models;
 use crate::backend::{Backend, origin_of};
 use crate::batch;
 use crate::batch::routes::base_url;
@@ -154,7 +155,8 @@ async fn identify<B: Backend>(
         Ok(caller)
     });
     match caller {
-        Ok(mut caller) => {
+        Ok(caller) => {
+            let mut caller = with_aliased_models(&*backend, caller);
             caller.is_direct = is_direct(&request);
             request.extensions_mut().insert(caller);
             request.extensions_mut().insert(operator);

@@ -14,7 +14,7 @@ use tracing::field::display;
 
 use crate::access::Caller;
 use crate::access::pools::{named_nodes, narrowed};
-use crate::backend::naming::find_model;
+use crate::backend::default_model::find_model_for;
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
@@ -37,7 +37,7 @@ fn authorize<B: Backend>(
     headers: &HeaderMap,
     classified: &mut Option<(Class, ClassReason)>,
 ) -> Result<(ModelRecord, (Class, ClassReason)), Refusal> {
-    let (model, alias) = find_model(backend, &request.model)?;
+    let (model, alias) = find_model_for(backend, caller, &request.model)?;
     caller.may_ask(&model.name)?;
     let hinted = class_of((caller, endpoint.class, alias), headers, request)?;
     let (class, reason) = fill::class(request, caller, hinted);

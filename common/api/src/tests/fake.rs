@@ -24,7 +24,7 @@ use crate::{
 
 pub(super) type Events = Receiver<GenerationEvent>;
 
-/// A backend that has a model of every name.
+/// A backend that has a model of every name, unless it says otherwise.
 pub(super) trait Fake: Send + Sync + 'static {
     const LISTED: &'static [&'static str] = &["m"];
     const USABLE_CONTEXT: Option<u32> = None;
@@ -33,6 +33,14 @@ pub(super) trait Fake: Send + Sync + 'static {
 
     fn weights_digest(_model: &str) -> String {
         String::new()
+    }
+
+    fn has_model(_name: &str) -> bool {
+        true
+    }
+
+    fn aliases_in_force(&self) -> Aliases {
+        Aliases::default()
     }
 
     fn cuts_long_inputs(&self) -> bool {
@@ -113,7 +121,7 @@ impl<T: Fake> Backend for T {
 
     fn model(&self, name: &str) -> Option<ModelRecord> {
         Some(ModelRecord {
-            name: name.parse().ok()?,
+            name: name.parse().ok().filter(|_| T::has_model(name))?,
             digests: ModelDigests { weights: T::weights_digest(name), ..ModelDigests::default() },
             weight_bytes: 1,
             dequantized_bytes: 1,
@@ -128,7 +136,7 @@ impl<T: Fake> Backend for T {
     }
 
     fn aliases(&self) -> Aliases {
-        Aliases::default()
+        self.aliases_in_force()
     }
 
     fn truncates(&self, _: &ModelName) -> bool {
