@@ -43,6 +43,11 @@ impl SamplingDefaults {
         self.0.get(field).copied()
     }
 
+    /// The fields that have a value.
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,6 +1,8 @@
 //! Rolling updates of coordinators. Commands and states carry the version that their content needs, and a command is
 //! written only once every coordinator can read it.
 
+use pomona_common::SamplingOverrides;
+
 use crate::batch_command::BatchCommand;
 use crate::command::Command;
 use crate::records::batches::BatchBook;
@@ -10,6 +12,9 @@ use crate::state::ClusterState;
 
 /// Stored version of 0.1.0, which every coordinator reads.
 const FIRST_RELEASED: u8 = 12;
+/// Stored version that brought sampling overrides.
+const SAMPLING_SINCE: u8 = 15;
+const EFFORTS_SINCE: u8 = 21;
 
 impl Command {
     /// Version that is needed to read it.
@@ -63,8 +68,7 @@ impl Command {
             | Command::Unload { .. } => FIRST_RELEASED,
             Command::SetAliases(_) => 13,
             Command::SetRole { .. } => 14,
-            Command::SetSampling(made) if !made.set.efforts.is_empty() => 21,
-            Command::SetSampling(_) => 15,
+            Command::SetSampling(made) => sampling_since(&made.set),
             Command::GrantOperator { .. }
             | Command::RevokeOperator { .. }
             | Command::OpenOperatorToken { .. }
@@ -97,10 +101,13 @@ impl Command {
 impl ClusterState {
     /// Version that is needed to read it.
     pub fn since(&self) -> u8 {
+        let of_sampling = self.sampling.0.iter().map(|made| sampling_since(&made.set));
+        of_sampling.fold(self.since_without_sampling(), u8::max)
+    }
+
+    fn since_without_sampling(&self) -> u8 {
         if !self.skipped_coordinators.is_empty() {
             22
-        } else if self.sampling.0.iter().any(|made| !made.set.efforts.is_empty()) {
-            21
         } else if !self.stops.is_empty() {
             20
         } else if !self.versions.is_empty()
@@ -115,13 +122,27 @@ impl ClusterState {
             17
         } else if self.operators != Operators::default() {
             16
-        } else if self.sampling != Sets::default() {
-            15
         } else if self.aliases != Sets::default() {
             13
         } else {
             FIRST_RELEASED
         }
+    }
+}
+
+/// Sampling fields are stored by name, and a coordinator cannot decode a set with a name that it does not know.
+fn sampling_since(set: &SamplingOverrides) -> u8 {
+    let least = if set.efforts.is_empty() { SAMPLING_SINCE } else { EFFORTS_SINCE };
+    let fields = set.models.values().flat_map(|values| values.fields());
+    fields.map(sampling_field_since).fold(least, u8::max)
+}
+
+/// A field without a version here gets one that no coordinator reads.
+fn sampling_field_since(field: &str) -> u8 {
+    match field {
+        "temperature" | "top_p" | "top_k" | "min_p" => SAMPLING_SINCE,
+        "repetition_penalty" | "presence_penalty" | "frequency_penalty" => SAMPLING_SINCE,
+        _ => u8::MAX,
     }
 }
 
@@ -154,7 +175,7 @@ pub fn too_new(
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{Aliases, Effort, NodeId, SamplingOverrides};
+    use pomona_common::{Aliases, Effort, NodeId, SamplingDefaults};
 
     use super::*;
     use crate::sets::Revision;
@@ -178,6 +199,31 @@ mod tests {
             Command::SetSampling(Revision { set: SamplingOverrides::default(), by: "admin".into(), at_s: 1 });
         assert!(too_new(&sampling, &state, [(2, Some(14))]).is_some());
         assert_eq!(too_new(&sampling, &state, [(2, Some(15))]), None);
+    }
+
+    #[test]
+    fn a_new_sampling_field_has_a_stored_version_of_its_own() {
+        // Never add to this list: the coordinators of versions 15 to 22 know only these names.
+        let released = "temperature top_p top_k min_p repetition_penalty presence_penalty frequency_penalty";
+
+        for field in SamplingDefaults::FIELDS {
+            let mut values = SamplingDefaults::default();
+            values.set(field, SamplingDefaults::built_in().get(field).unwrap()).unwrap();
+            let set =
+                SamplingOverrides { models: [("m".parse().unwrap(), values)].into(), ..Default::default() };
+            let revision = Revision { set, by: "admin".into(), at_s: 1 };
+            let mut state = ClusterState::default();
+            state.sampling.0.push_back(revision.clone());
+
+            let is_released = released.split(' ').any(|name| name == field);
+            let expected = if is_released { 15..=15 } else { 23..=pomona_wire::stored::VERSION };
+            for since in [Command::SetSampling(revision).since(), state.since()] {
+                assert!(
+                    expected.contains(&since),
+                    "give `{field}` a new stored version in `sampling_field_since`"
+                );
+            }
+        }
     }
 
     #[test]
