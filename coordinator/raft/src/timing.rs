@@ -10,6 +10,10 @@
 //!
 //! So `heartbeat_interval` is set as a deadline, and openraft's own timers are slow. [`run`] adds frequent heartbeats,
 //! and starts the first election as soon as the lease allows it. openraft repeats an election that failed.
+//!
+//! Neither affects safety. These heartbeats name no log position, so they truncate and commit nothing, and no commit or
+//! read counts their replies. The elections are ordinary ones. `docs/development/consensus.md` has the argument, and
+//! what to check when openraft is upgraded.
 
 use std::pin::pin;
 use std::sync::Arc;
