@@ -29,6 +29,7 @@ mod state_machine;
 mod stopped;
 mod storage;
 mod tables;
+mod term_floor;
 mod timing;
 mod writing;
 

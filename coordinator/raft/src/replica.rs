@@ -20,6 +20,7 @@ use crate::published::Published;
 use crate::state_machine::{self, StateMachine};
 use crate::storage::{LOG_FILE, STATE_FILE, Storage};
 use crate::tables::{DbResult, decode, encode};
+use crate::term_floor::TermFloor;
 use crate::{TypeConfig, timing};
 
 #[derive(Debug, Clone)]
@@ -98,6 +99,7 @@ pub struct Replica {
     /// Distinguishes this process from another one with the same number.
     instance: u128,
     pub(crate) is_catching_up: watch::Sender<bool>,
+    pub(crate) term_floor: TermFloor,
     /// Whether Raft's core waits for a write that does not end.
     pub(crate) is_hung: Arc<AtomicBool>,
     /// Why other coordinators have stopped writing, as of the last check.
@@ -151,6 +153,7 @@ impl Replica {
             published,
             instance: random_id()?,
             is_catching_up: watch::Sender::new(is_catching_up),
+            term_floor: TermFloor::default(),
             is_hung: Arc::default(),
             stopped_peers: watch::Sender::default(),
             timers: Arc::default(),
@@ -287,13 +290,9 @@ impl Replica {
     /// The call does not decode.
     pub async fn serve(&self, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, RaftError> {
         let answer = match kind {
-            RpcKind::Append => {
-                encode(&self.raft().append_entries(decode(body).map_err(RaftError::Message)?).await)
-            }
+            RpcKind::Append => self.serve_append(decode(body).map_err(RaftError::Message)?).await,
             RpcKind::Vote => self.serve_vote(decode(body).map_err(RaftError::Message)?).await,
-            RpcKind::Snapshot => {
-                encode(&self.raft().install_snapshot(decode(body).map_err(RaftError::Message)?).await)
-            }
+            RpcKind::Snapshot => self.serve_snapshot(decode(body).map_err(RaftError::Message)?).await,
             RpcKind::Write => self.serve_write(body).await,
             RpcKind::ReadIndex => self.serve_read_index().await,
             RpcKind::Instance => encode(&self.instance),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest, VoteResponse};
 use openraft::{EmptyNode, Entry, LogId, Snapshot, SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -81,14 +81,6 @@ impl Replica {
 
     async fn has_caught_up(&self, waited: Duration) -> bool {
         let id = self.config.id;
-        // The leader's state includes everything that was ever acknowledged.
-        let reply = match self.leader().filter(|leader| *leader != id) {
-            Some(leader) => self.call_leader(leader, RpcKind::ReadIndex, &[]).await,
-            None => self.call_any_peer(RpcKind::ReadIndex, &[]).await,
-        };
-        if let LeaderReply::Done(index) = reply {
-            return self.wait_applied(index).await.is_ok();
-        }
         let others = self.log_statuses().await;
         let Ok(own) = self.log_status() else {
             return false;
@@ -96,6 +88,15 @@ impl Replica {
         let best = others.iter().max_by_key(|(_, other)| other.last);
         // The newest log has the latest membership.
         let newest = best.map_or(&own, |(_, best)| if best.last >= own.last { best } else { &own });
+
+        if !self.term_floor.is_known() {
+            self.term_floor.learn(&self.caller, id, &self.awaited(&newest.voters)).await;
+        }
+        // The leader's state includes everything that was ever acknowledged.
+        if let Some(index) = self.leaders_read_index().await {
+            return self.wait_applied(index).await.is_ok();
+        }
+
         let is_there = |number: &u64| *number == id || others.contains_key(number);
         let is_newest = own.last >= newest.last;
         if is_newest && waited >= LEARNER_TIMEOUT && !self.is_restored() {
@@ -114,6 +115,19 @@ impl Replica {
         // If others vote, they elect a leader, which is queried above.
         let waits_for_this = log_status.voters.len() == 1 && log_status.voters.contains(&id);
         waits_for_this && self.take_over(*best).await.is_ok()
+    }
+
+    /// `None` also while this coordinator would refuse the leader's entries.
+    async fn leaders_read_index(&self) -> Option<u64> {
+        if !self.term_floor.is_known() {
+            return None;
+        }
+
+        let reply = match self.leader().filter(|leader| *leader != self.config.id) {
+            Some(leader) => self.call_leader(leader, RpcKind::ReadIndex, &[]).await,
+            None => self.call_any_peer(RpcKind::ReadIndex, &[]).await,
+        };
+        if let LeaderReply::Done(index) = reply { Some(index) } else { None }
     }
 
     /// Installs the whole state of one of this coordinator's followers.
@@ -152,6 +166,30 @@ impl Replica {
         log_statuses
     }
 
+    pub(crate) async fn serve_append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<Vec<u8>> {
+        self.check_leader(&request.vote)?;
+        encode(&self.raft().append_entries(request).await)
+    }
+
+    pub(crate) async fn serve_snapshot(
+        &self,
+        request: InstallSnapshotRequest<TypeConfig>,
+    ) -> io::Result<Vec<u8>> {
+        self.check_leader(&request.vote)?;
+        encode(&self.raft().install_snapshot(request).await)
+    }
+
+    /// A leader treats the refusal as a lost message, and tries again.
+    fn check_leader(&self, vote: &Vote<u64>) -> io::Result<()> {
+        let is_admitted = self.term_floor.admits(vote, self.is_catching_up());
+        is_admitted
+            .then_some(())
+            .ok_or_else(|| io::Error::other("a later leader may have had this coordinator's vote"))
+    }
+
     /// Answers a vote request. Until it has caught up, a restored coordinator votes only if it reaches all other voters
     /// and none has a newer log than the candidate.
     pub(crate) async fn serve_vote(&self, request: VoteRequest<u64>) -> io::Result<Vec<u8>> {
@@ -175,7 +213,7 @@ impl Replica {
     }
 
     /// A backup may be from between a coordinator's removal and its end as a member.
-    fn awaited(&self, members: &BTreeSet<u64>) -> Vec<u64> {
+    fn awaited(&self, members: &BTreeSet<u64>) -> BTreeSet<u64> {
         let state = self.known();
         members.iter().copied().filter(|member| !state.has_removed_coordinator(*member)).collect()
     }

@@ -1,7 +1,7 @@
 //! Coordinators restored from copies of their folders at any moment: nothing that a majority acknowledged is lost, and
 //! all end with one state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,12 +19,20 @@ use tokio::time::{Instant, sleep};
 struct Lines {
     from: u64,
     up: Arc<Mutex<BTreeMap<u64, Replica>>>,
+    isolated: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+impl Lines {
+    fn reaches(&self, peer: u64) -> bool {
+        let isolated = self.isolated.lock().unwrap();
+        peer != self.from && !isolated.contains(&peer) && !isolated.contains(&self.from)
+    }
 }
 
 impl Transport for Lines {
     fn peers(&self) -> Vec<u64> {
         let up = self.up.lock().unwrap();
-        up.keys().copied().filter(|number| *number != self.from).collect()
+        up.keys().copied().filter(|number| self.reaches(*number)).collect()
     }
 
     fn version(&self, _: u64) -> Option<u16> {
@@ -33,7 +41,7 @@ impl Transport for Lines {
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let replica = self.up.lock().unwrap().get(&peer).cloned();
-        let replica = replica.ok_or(CallError::NotConnected)?;
+        let replica = replica.filter(|_| self.reaches(peer)).ok_or(CallError::NotConnected)?;
         let answer = replica.serve(kind, &body).await;
         answer.map_err(|error| CallError::Unanswered(std::io::Error::other(error)))
     }
@@ -51,13 +59,20 @@ enum Restore {
 struct Cluster {
     folders: BTreeMap<u64, TempDir>,
     up: Arc<Mutex<BTreeMap<u64, Replica>>>,
+    /// Replicas that run, and reach no other.
+    isolated: Arc<Mutex<BTreeSet<u64>>>,
     /// Nodes with an acknowledged admission.
     admitted: Vec<NodeId>,
 }
 
 impl Cluster {
     async fn new(size: u64) -> Self {
-        let mut cluster = Self { folders: BTreeMap::new(), up: Arc::default(), admitted: Vec::new() };
+        let mut cluster = Self {
+            folders: BTreeMap::new(),
+            up: Arc::default(),
+            isolated: Arc::default(),
+            admitted: Vec::new(),
+        };
         for number in 1..=size {
             cluster.folders.insert(number, tempfile::tempdir().unwrap());
             cluster.start(number).await;
@@ -84,7 +99,7 @@ impl Cluster {
 
     async fn start(&mut self, number: u64) {
         let config = ReplicaConfig { id: number, folder: self.folders[&number].path().to_owned() };
-        let lines = Lines { from: number, up: self.up.clone() };
+        let lines = Lines { from: number, up: self.up.clone(), isolated: self.isolated.clone() };
         let replica = Replica::start(config, lines).await.unwrap();
         self.up.lock().unwrap().insert(number, replica);
     }
@@ -225,6 +240,36 @@ async fn restore_once(size: u64, number: u64, how: Restore, state: &mut u64) {
     for number in 1..=size {
         cluster.stop(number).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_voter_gives_a_deposed_leader_no_quorum() {
+    let mut cluster = Cluster::new(3).await;
+    cluster.admit(1).await;
+    cluster.agrees().await;
+    let copy = tempfile::tempdir().unwrap();
+    cluster.replica(3).copy_to(copy.path()).unwrap();
+
+    // 2 and 3 replace leader 1, and commit an entry that it lacks.
+    *cluster.isolated.lock().unwrap() = [1].into();
+    let node = NodeId::from_bits(99);
+    let command = Command::AdmitNode { id: node, name: "later".into(), now_s: 1 };
+    let began = Instant::now();
+    while cluster.replica(2).write(command.clone()).await.is_err() {
+        assert!(began.elapsed() < PATIENCE, "no new leader");
+    }
+    cluster.admitted.push(node);
+
+    cluster.stop(3).await;
+    *cluster.isolated.lock().unwrap() = [2].into();
+    cluster.restore(3, copy.path(), Restore::NewFolder).await;
+    let beside_the_deposed =
+        tokio::time::timeout(Duration::from_secs(3), cluster.replica(3).catch_up()).await;
+    assert!(beside_the_deposed.is_err(), "it followed the old term");
+
+    cluster.isolated.lock().unwrap().clear();
+    cluster.catch_up(3).await;
+    cluster.agrees().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
