@@ -123,7 +123,7 @@ pub struct Readings {
     pub memory_available: Option<Bytes>,
     pub swap: Option<Bytes>,
     pub blocked: Option<String>,
-    /// Of the disk with its models.
+    /// Free space on the disk that holds the node's models.
     pub disk_free: Option<Bytes>,
     /// Number of loaded models.
     pub models: usize,

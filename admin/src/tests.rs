@@ -14,7 +14,7 @@ struct Exchange {
     method: String,
     path: String,
     request: Value,
-    /// Of a stream, one event.
+    /// The response, or one event if the route streams.
     response: Value,
 }
 

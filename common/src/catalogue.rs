@@ -12,11 +12,11 @@ pub(crate) const DIGEST_CHARS: usize = 64;
 /// SHA-256 digests, in hex, of what gives token ids their meaning and an answer its content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModelDigests {
-    /// Of all weight files and `config.json`. That of an encoder begins with its task, as in `rerank:`.
+    /// Digest of all weight files and `config.json`. An encoder's digest begins with its task, as in `rerank:`.
     pub weights: String,
     /// Digest of the file `tokenizer.json`.
     pub tokenizer: String,
-    /// Of the chat template.
+    /// Digest of the chat template.
     pub template: String,
 }
 

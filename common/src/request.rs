@@ -107,7 +107,7 @@ pub enum Task {
     Forward(Arc<TextRequest>),
     /// Fills a target's cache before an answer moves there. Its one token is discarded.
     WarmUp {
-        /// Of the answer, which has to fit the target's context.
+        /// Token limit of the answer, which has to fit the target's context.
         max_tokens: u32,
     },
     /// Checks that a node's own engine computes. It is not counted, and leaves nothing in the cache.

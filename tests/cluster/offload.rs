@@ -15,7 +15,7 @@ use crate::former::{SOON, holders, pin_pair, status};
 use crate::{Scale, keep, quantile};
 
 const STREAMS: usize = 6;
-/// Of which so many run on the laptop; the others wait there.
+/// Streams that run on the laptop at once; the others wait there.
 const SLOTS: u64 = 4;
 /// Long enough to run until the last level.
 const TOKENS: u64 = 500;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy};
 
 const STREAMS: usize = 700;
-/// Of one class at once, see `pomona_common::limits`.
+/// Requests of one class that an endpoint accepts at once.
 const TAKEN: usize = pomona_common::limits::REQUESTS_OF_CLASS;
 
 fn stream(port: u16, base: &str, nth: usize) -> TcpStream {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::families;
 
-/// Of each family, a call of `erase`.
+/// A call of `erase` in each family's format.
 const CALLS: [(&str, &str); 6] = [
     ("qwen3", r#"<tool_call>{"name": "erase", "arguments": {}}</tool_call>"#),
     ("qwen3.5", "</think><tool_call>\n<function=erase>\n</function>\n</tool_call>"),

@@ -12,7 +12,7 @@ pub(crate) fn sections() -> Vec<Section> {
 
 #[derive(Default)]
 pub(crate) struct Reader {
-    /// Of all commands so far.
+    /// Outputs of all commands so far.
     pub(crate) outputs: Vec<String>,
     mismatches: Vec<String>,
 }

@@ -246,7 +246,7 @@ impl JobFiles {
 /// Waits for a job and writes its results.
 struct Delivery<'a> {
     out: Option<&'a Path>,
-    /// Of the output, unless `out` names it.
+    /// Folder for the output, unless `out` names a path.
     folder: &'a Path,
     prices: PriceList,
     json: bool,

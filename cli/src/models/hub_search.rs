@@ -15,7 +15,7 @@ use crate::arguments::Purpose;
 use crate::terminal::format;
 
 const MAX_HITS: usize = 12;
-/// Of those, the most that the preferred format takes, so that a maker's own files are found too.
+/// The preferred format's share of `MAX_HITS`. The rest leaves room for a maker's own files.
 const MAX_PREFERRED_HITS: usize = 9;
 const MAX_PARALLEL_REQUESTS: usize = 6;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ pub struct Index {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// Of the body in the input.
+    /// Byte offset of the body in the input.
     pub offset: u64,
     /// Bytes of the body.
     pub length: u32,

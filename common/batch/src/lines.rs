@@ -12,7 +12,7 @@ pub(crate) const READ_BYTES: usize = 64 * 1024;
 pub(crate) struct Line<'a> {
     /// Counted from 1, as an editor shows it.
     pub(crate) number: u32,
-    /// Of `bytes` in the file.
+    /// Position of `bytes` in the file.
     pub(crate) offset: u64,
     pub(crate) bytes: &'a [u8],
     /// `bytes` is only its beginning.

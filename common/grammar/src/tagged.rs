@@ -41,7 +41,7 @@ impl ArgumentTags {
     }
 }
 
-/// Of each tool: the text before its arguments, and their schema. A call ends with `end`.
+/// Builds the grammar of a call that ends with `end`. Each tool is the text before its arguments, and their schema.
 pub fn tagged_call(tools: &[(String, &Value)], tags: ArgumentTags, end: &str) -> String {
     let rules = tools.iter().enumerate().map(|(i, (before, schema))| {
         let (mut body, mut rules) = (quoted(before), String::new());

@@ -6,7 +6,7 @@ use std::path::Path;
 use pomona_common::vision::{Detail, ImageSize, VisionFamily, VisionSpec};
 use pomona_image::{ImageError, Pixels, inspect, prepare, validate};
 
-/// Of the images with a colour in each quarter.
+/// Size of the images with a colour in each quarter.
 const SIZE: ImageSize = ImageSize { width: 48, height: 32 };
 const COLOURS: [[u8; 3]; 4] = [[255, 0, 0], [0, 255, 0], [0, 0, 255], [0, 0, 0]];
 /// Keeps small images at their size.

@@ -32,7 +32,7 @@ pub struct Meter {
     running: BTreeMap<Account, Running>,
     /// Usage that the cluster has not counted yet.
     own: BTreeMap<Account, Windows>,
-    /// Of that, what is in no batch, by account and minute.
+    /// The part of `own` that is in no batch, by account and minute.
     fresh: BTreeMap<(Account, u64), Amount>,
     /// The batch on its way.
     sent: Option<Batch>,

@@ -49,7 +49,7 @@ pub struct FailoverStream<P> {
     failed: Vec<P>,
     /// Failovers that count against the limit.
     failovers: u32,
-    /// Of those, the ones after an engine's failure, which a new token does not take back.
+    /// The part of `failovers` that followed an engine's failure. A new token does not reset these.
     engine_failures: u32,
     /// Whether the last target left because the request exceeds its context.
     was_too_small: bool,

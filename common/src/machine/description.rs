@@ -13,7 +13,7 @@ pub struct MachineDescription {
     pub chip: String,
     pub memory_bytes: Option<u64>,
     pub os: String,
-    /// Of Pomona.
+    /// Pomona's version.
     pub version: String,
     /// Empty while no engine runs.
     pub build: EngineBuild,

@@ -41,7 +41,7 @@ pub struct FirstToken {
 pub struct Speeds {
     /// Interactive answers since the node's process started that had a promised speed and enough tokens to measure it.
     pub answers: u64,
-    /// Of those, the ones that were slower.
+    /// The part of `answers` that was slower than promised.
     pub slow: u64,
     /// Speed of the engine's latest steps, in percent of the usual; none while too few can be compared.
     pub steps_percent: Option<u32>,

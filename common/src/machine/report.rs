@@ -173,7 +173,7 @@ pub struct ClassReport {
     pub waiting: u32,
     /// Sequences in a slot.
     pub running: u32,
-    /// Of those, paused in favour of a more urgent class.
+    /// Running sequences that are paused in favour of a more urgent class.
     pub paused: u32,
     /// Number of finished sequences.
     pub finished: u64,

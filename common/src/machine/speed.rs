@@ -13,11 +13,11 @@ pub type ModelSpeeds = BTreeMap<ModelName, ModelSpeed>;
 /// Speeds of one model on one machine that runs nothing else.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelSpeed {
-    /// Of a prompt token without context; `None` until measured.
+    /// Time for a prompt token without context; `None` until measured.
     pub prefill_ns_per_token: Option<u64>,
     /// Context length at which a prompt token takes twice that time.
     pub context_unit: u32,
-    /// Of a token of an answer; `None` until measured.
+    /// `None` until measured.
     pub decode_ns_per_token: Option<u64>,
     /// `None` if the model cannot be prefilled in stages.
     pub staging: Option<Staging>,
@@ -28,7 +28,7 @@ pub struct ModelSpeed {
 pub struct Staging {
     /// Layers that a prefill computes.
     pub layers: u32,
-    /// Of all layers together.
+    /// Sum over all layers.
     pub kv_bytes_per_token: u64,
     /// Sent from one stage to the next.
     pub activation_bytes_per_token: u64,

@@ -28,7 +28,7 @@ pub struct CoordinatorFacts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemovedCoordinators {
-    /// Of the state that lists them. A restore begins a new epoch, and may take removals back.
+    /// Epoch of the state that lists the removals. A restore begins a new epoch, and may take removals back.
     pub epoch: u64,
     pub numbers: BTreeSet<u64>,
     /// The first and last of each run of numbers that was given up as a whole.

@@ -26,7 +26,7 @@ pub struct Chunk {
 /// Natural log-probabilities of a token and its likeliest alternatives, before temperature and filters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TokenLogprob {
-    /// Of the chosen token.
+    /// Log-probability of the chosen token.
     pub logprob: f32,
     /// The likeliest tokens, likeliest first.
     pub top: Vec<(u32, f32)>,
@@ -55,7 +55,7 @@ pub struct Accounting {
     /// Engine time of all steps it took part in, each divided by the tokens that shared it.
     pub step_share_ms: f64,
     pub prompt_tokens: u32,
-    /// Of those, found in a shared prefix instead of computed.
+    /// Prompt tokens found in a shared prefix instead of computed.
     pub cached_tokens: u32,
     pub completion_tokens: u32,
     /// Version of the knobs that served it.

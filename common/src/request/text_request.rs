@@ -137,12 +137,12 @@ fn most_body_tokens(body: &str) -> usize {
 pub struct Usage {
     pub prompt: u64,
     pub answer: u64,
-    /// Of the prompt, those that it had in a cache; 0 where it does not say.
+    /// Prompt tokens that the server had in a cache; 0 if it does not say.
     pub cached: u64,
 }
 
 impl Usage {
-    /// Of prompt and answer.
+    /// Adds the prompt's and the answer's tokens.
     pub fn sum(&self) -> u64 {
         self.prompt.saturating_add(self.answer)
     }

@@ -181,7 +181,7 @@ impl CallFormat {
         self.forms(&self.named(start, tools))
     }
 
-    /// Of each tool: the text before its arguments, and their schema.
+    /// Returns the text before each tool's arguments, and their schema.
     fn named<'a>(self, start: &str, tools: &'a [Value]) -> Vec<(String, &'a Value)> {
         let tools = tools.iter().map(|tool| {
             let function = &tool["function"];

@@ -57,7 +57,7 @@ pub struct NewSegment {
     /// Trailing segments whose lines the new one contains too.
     pub absorbed: u32,
     pub segment: Segment,
-    /// Of the new lines only, as is `spent`.
+    /// Totals of the new lines only. The same holds for `spent`.
     pub totals: JobTotals,
     pub spent: Vec<Spent>,
     pub now_s: u64,
@@ -89,6 +89,6 @@ pub struct LostSegments {
     /// The job's count of sealed segments as the runner knows it.
     pub sealed: u64,
     pub lost: Vec<BlobRef>,
-    /// Of the segments that remain.
+    /// Totals of the segments that remain.
     pub totals: JobTotals,
 }

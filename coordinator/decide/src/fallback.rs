@@ -32,7 +32,7 @@ impl<'a> RequestScope<'a> {
         }
     }
 
-    /// Of batch work that has not failed anywhere.
+    /// Returns the scope of batch work that has not failed anywhere.
     pub fn of_batch(model: &'a ModelName, pools: &'a Pools, origin: Option<NodeId>) -> Self {
         Self { class: Class::Batch, model, pools, origin, excluded: &[], only_nodes: &[] }
     }

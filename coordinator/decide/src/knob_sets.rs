@@ -16,7 +16,7 @@ const MAX_NAMED_NODES: usize = 3;
 pub struct ConfiguredKnobs {
     pub name: String,
     pub set: KnobSet,
-    /// Of the node, which tells its built-in defaults.
+    /// The node's protocol version, which determines its built-in defaults.
     pub protocol: u16,
 }
 
@@ -57,7 +57,6 @@ pub struct KnobValues {
 }
 
 impl KnobValues {
-    /// Of every knob.
     pub fn all(groups: &[KnobGroup]) -> Vec<Self> {
         let defaults = KnobSet::default().values().into_iter();
         let mut knobs =

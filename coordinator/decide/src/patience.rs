@@ -17,7 +17,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(3);
 /// All waiting together, between two plans: nodes that come and go must not stop planning.
 const MAX_PLANNING_DELAY: Duration = Duration::from_secs(3);
 
-/// Of one time of leading.
+/// Tracks the waits for missing nodes during one period as leader.
 #[derive(Debug, Default)]
 pub struct PlanningDelay {
     began: Option<Duration>,

@@ -59,10 +59,10 @@ pub struct PastRequest {
     /// The first answer's wait for a slot.
     pub queue_ms: Option<f64>,
     pub took_ms: Option<f64>,
-    /// Of the first answer.
+    /// The first answer's prompt tokens.
     pub prompt_tokens: u32,
     pub cached_tokens: u32,
-    /// Of all answers.
+    /// Sum over all answers.
     pub completion_tokens: u64,
     pub joules: Option<f64>,
     /// As the endpoint wrote it.

@@ -38,7 +38,7 @@ pub struct Bucket {
     /// Part of `prompt_tokens` that a cache had.
     pub cached_tokens: u64,
     pub completion_tokens: u64,
-    /// Of interactive requests, as in reports.
+    /// Covers only interactive requests, as in reports.
     pub ttft_p50_ms: Option<f64>,
     pub ttft_p95_ms: Option<f64>,
     /// `None` if no energy was measured.

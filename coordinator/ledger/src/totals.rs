@@ -39,7 +39,7 @@ pub struct Totals {
     pub tokens: Tokens,
     pub tokens_by_model: BTreeMap<ModelName, Tokens>,
     pub batch_tokens: Tokens,
-    /// Of interactive requests, except in the totals of another class.
+    /// Covers interactive requests, except in the totals of another class.
     pub ttft_p50_ms: Option<f64>,
     pub ttft_p95_ms: Option<f64>,
     /// The median speed of the same requests' answers after their first token. Coordinators before 0.7.0 send none.
@@ -49,7 +49,7 @@ pub struct Totals {
     pub joules: Option<f64>,
     /// The part of `joules` on machines that are not rented.
     pub own_joules: Option<f64>,
-    /// Of the answers that `joules` covers.
+    /// Tokens of the answers that `joules` covers.
     pub metered_tokens: Tokens,
     pub engine_ms: Option<f64>,
     /// `None` if a cloud answered that has no configured price.

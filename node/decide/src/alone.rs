@@ -17,7 +17,7 @@ pub struct Memory {
     pub kv_budget: Option<u64>,
     /// What a load can take now; `None` if unknown, or if the system makes room by compressing other programs.
     pub available: Option<u64>,
-    /// Of the stored models, when loaded.
+    /// Memory that each stored model takes when loaded.
     pub weights: BTreeMap<ModelName, u64>,
     pub loaded: BTreeSet<ModelName>,
 }

@@ -40,7 +40,7 @@ pub fn is_editor(request: &Request) -> bool {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
     is_loaded: bool,
-    /// Of all its requests, in the engine or waiting for it.
+    /// The most urgent class among the model's requests, in the engine or waiting for it.
     most_urgent: Option<Class>,
     /// Whether the engine has interactive or background requests for it.
     is_answering: bool,

@@ -55,7 +55,7 @@ pub enum Verdict {
     Wedged(String),
 }
 
-/// Of one run of the engine.
+/// Watches one run of the engine.
 #[derive(Debug, Default)]
 pub struct Watchdog {
     compiles_kernels: bool,

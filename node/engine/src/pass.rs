@@ -179,7 +179,7 @@ impl Pass {
         [group.start as u32].into_iter().chain(further.iter().map(|span| span.start)).collect()
     }
 
-    /// Of all tokens that are fed, in their texts.
+    /// Returns the position of each fed token in its text.
     pub(crate) fn positions(&self) -> Vec<u32> {
         self.spans.iter().flat_map(Span::positions).collect()
     }

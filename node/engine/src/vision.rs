@@ -56,7 +56,7 @@ pub struct Tower {
 pub struct Features {
     /// `[tokens, hidden]`. They replace the embeddings of the image's tokens, after those are scaled.
     pub rows: Array,
-    /// Of the same shape; one is added after each of the decoder's first layers.
+    /// Arrays shaped like `rows`; one is added after each of the decoder's first layers.
     pub deepstack: Vec<Array>,
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct Engine {
     commands: SyncSender<EngineCommand>,
     events: Receiver<EngineEvent>,
     worker: Option<JoinHandle<()>>,
-    /// Of the sequences that were submitted, until they are taken.
+    /// Answers of the submitted sequences, until they are taken.
     answers: BTreeMap<u64, Answer>,
 }
 

@@ -26,7 +26,7 @@ use crate::precision::{F32_TOLERANCE, backend_in, dtypes, largest_difference};
 
 /// Holds the longest case.
 const CAPACITY: u32 = 768;
-/// Of transformers' own error in bf16. MLX's products in 4 bits on a CPU reach 1.6 times that.
+/// Tolerance as a multiple of transformers' own error in bf16. MLX's products in 4 bits on a CPU need 1.6.
 const BF16_ERROR_FACTOR: f32 = 3.0;
 /// Room of a ring beside its window. It takes any chunk below and any image of Gemma, and the case `turns` wraps it.
 const SMALL_RING_STEP: u32 = 72;
@@ -85,7 +85,7 @@ struct Case {
     tokens: Vec<u32>,
     prompt_len: u32,
     layout: ImageLayout,
-    /// Of each image in the prompt.
+    /// Features of each image in the prompt.
     features: Vec<Features>,
     /// Transformers' logits after this many tokens.
     logits: BTreeMap<u32, Vec<f32>>,

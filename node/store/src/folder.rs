@@ -23,7 +23,7 @@ pub(crate) const JSON_LIMIT: u64 = 16 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub struct ModelFolder {
     pub path: PathBuf,
-    /// Of a bidirectional encoder, only the sizes, windows, rotary bases and quantisation.
+    /// A bidirectional encoder sets only the sizes, windows, rotary bases and quantisation.
     pub config: DecoderConfig,
     /// `None` for a chat model.
     pub encoder: Option<EncoderConfig>,

@@ -20,7 +20,7 @@ impl Provenance {
         Self { sources: vec![repository.to_owned()], name: name.to_owned() }
     }
 
-    /// Of a folder or a GGUF file on this machine.
+    /// Reads the provenance of a folder or a GGUF file on this machine.
     pub fn of_path(path: &Path, name: &str) -> Self {
         let mut sources = Vec::from_iter(last_name(path));
         if let Ok(resolved) = fs::canonicalize(path) {

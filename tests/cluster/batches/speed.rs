@@ -14,7 +14,7 @@ use crate::offload::{ask_for, ask_until};
 use crate::quantile;
 
 pub(super) const TOKENS: u32 = 6;
-/// Of each round: enough that a job's upload and last commit weigh little, as they do in a night's work.
+/// Lines per round: enough that a job's upload and last commit weigh little, as they do in a night's work.
 const LINES: usize = 320;
 const IDLE: Duration = Duration::from_secs(8);
 

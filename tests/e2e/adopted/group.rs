@@ -22,7 +22,7 @@ struct Group {
     folder: TempDir,
     /// The model's folder, which is also its name at the server.
     model: String,
-    /// Of rank 0, the only one that speaks HTTP.
+    /// Port of rank 0, the only rank that speaks HTTP.
     port: u16,
 }
 

@@ -22,7 +22,7 @@ const LOOKS_S: f64 = 10.0;
 const FAIR_THERMAL_SHARE: f64 = 0.85;
 /// What is left of a chip's speed for the engine while a build takes cores and bandwidth. Estimate.
 const BESIDE_BUILD: f64 = 0.8;
-/// Of the memory, what the system and open programs take. Estimate.
+/// Memory that the system and open programs take. Estimate.
 const SYSTEM_GIB: f64 = 4.0;
 /// Swap writes of a machine that reports them, in bytes per second.
 const SWAP_WRITE_RATE: f64 = 1e6;

@@ -29,7 +29,7 @@ pub struct Shape {
     pub layers: u32,
     /// Context at which a prompt token takes twice as long, by the engine's formula for a GPU.
     pub context_unit: u32,
-    /// Of one token between two layers.
+    /// Size of one token's activations between two layers.
     pub activation_bytes: u64,
     /// See [`Work::read_overhead`](crate::mac::Work::read_overhead).
     pub read_overhead: f64,

@@ -66,7 +66,7 @@ impl<R: Read + Seek> Source<R> {
 
 pub(super) struct Lines<'a> {
     input: Box<dyn BufRead + 'a>,
-    /// Of the line that was read last, from 1.
+    /// Number of the last line read, counted from 1.
     pub(super) number: u64,
     /// The LF, CRLF or CR after that line.
     pub(super) end: &'static str,

@@ -39,7 +39,7 @@ fn read(path: &Path, room: usize) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Of a file that has passed the inspection. Adopted servers and clouds go by this label.
+/// Labels a file that has passed the inspection. Adopted servers and clouds go by this label.
 fn media_type(bytes: &[u8]) -> &'static str {
     match bytes {
         [0xff, 0xd8, ..] => "image/jpeg",

@@ -15,7 +15,7 @@ use crate::cluster::lan::{found_on_lan, is_private};
 use crate::terminal::tables;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Of a node and of a coordinator.
+/// Default HTTP ports of a node and of a coordinator.
 const USUAL_HTTP_PORTS: [u16; 2] = [7710, 7711];
 
 /// The addresses that a join tries.

@@ -75,7 +75,7 @@ struct Target<'a> {
     /// Whether the answer is a new turn after an assistant's final message.
     begins_turn: bool,
     shows_schemas: bool,
-    /// Of the caller.
+    /// The caller's salt for cache keys.
     cache_salt: u64,
 }
 

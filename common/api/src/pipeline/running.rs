@@ -39,9 +39,9 @@ pub(crate) struct Running {
     pub(crate) model: ModelRecord,
     /// None of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
-    /// Of the first answers.
+    /// Streams of the answers that start first.
     pub(crate) streams: Vec<GenerationStream>,
-    /// Of all answers.
+    /// A plan for every answer, including those that start later.
     pub(crate) plans: Vec<AnswerPlan>,
     pub(crate) start: Starter,
     pub(crate) tally: Tally,

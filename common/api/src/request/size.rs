@@ -18,7 +18,7 @@ pub(crate) struct Size {
     pub(crate) bytes: usize,
     /// JSON values.
     pub(crate) values: usize,
-    /// Of those, objects and arrays.
+    /// Objects and arrays among `values`.
     pub(crate) containers: usize,
 }
 

@@ -56,7 +56,7 @@ struct Counted {
     missed: BTreeMap<(Class, Budget), (u64, u64)>,
     tokens: TokenCounts,
     shared_prefills: SharedPrefills,
-    /// Of all endpoints of the cluster.
+    /// Refusals by all endpoints of the cluster.
     length_refusals: LengthRefusals,
     /// Time of each model's latest refusal in the log.
     logged_refusals_s: BTreeMap<ModelName, u64>,

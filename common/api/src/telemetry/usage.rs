@@ -78,7 +78,7 @@ struct Record {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missed: Vec<Budget>,
     answers: Vec<AnswerRecord>,
-    /// Of each finished answer. Only in memory, for the page.
+    /// Disk cache hits and drafts of each finished answer. Only in memory, for the page.
     #[serde(skip)]
     reuse: Vec<Reuse>,
 }

@@ -35,7 +35,7 @@ pub struct NodeSnapshot {
     pub just_ended: u32,
     /// Usable context of the request's model in tokens, if reported.
     pub context: Option<u32>,
-    /// Of the request's model, if reported.
+    /// Speed of the request's model, if reported.
     pub speed: Option<ModelSpeed>,
     /// Protocol version of the node or of its engine, whichever is lower.
     pub protocol: u16,

@@ -69,7 +69,7 @@ pub(super) struct Observation<'a> {
     pub(super) name: &'a str,
     pub(super) choices: GateOptions,
     pub(super) node: &'a NodeSignals,
-    /// Of all connected nodes.
+    /// Signals of all connected nodes.
     pub(super) signals: &'a BTreeMap<NodeId, NodeSignals>,
     pub(super) now: Duration,
     pub(super) now_s: u64,

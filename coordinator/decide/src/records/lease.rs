@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long before its end a lease is drained, unless it says otherwise, in seconds.
 pub const DRAIN_S: u64 = 600;
-/// Of that, the part after which what is left is taken away: destroying takes time as well.
+/// Eviction takes the last `1 / EVICT_SHARE` of the drain, because destroying a machine takes time as well.
 const EVICT_SHARE: u64 = 5;
 
 /// The time for which a machine is rented.

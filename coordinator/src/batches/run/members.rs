@@ -57,7 +57,7 @@ pub(super) struct Room {
     possible: u32,
     /// The holder with that one.
     largest: Option<Holder>,
-    /// Of all members; 0 if unknown.
+    /// Every member's context; 0 if unknown.
     contexts: BTreeMap<NodeId, u32>,
     /// The largest one that each present member may have that has not loaded the model.
     unloaded: Vec<(NodeId, u32)>,

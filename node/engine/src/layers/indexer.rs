@@ -45,7 +45,7 @@ pub(crate) struct Indexer {
 pub(crate) struct Selection<'a> {
     config: IndexerConfig,
     group: &'a Group,
-    /// Of each query.
+    /// Position of each query.
     positions: Vec<i32>,
     /// `[queries, blocks]`. A query with fewer complete blocks also gets some that are not.
     chosen: Array,

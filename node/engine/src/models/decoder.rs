@@ -49,7 +49,7 @@ pub struct Decoder {
     pub(crate) last_gates: Option<Box<StreamGates>>,
     /// `None` when the embedding serves as head.
     pub(crate) head: Option<Linear>,
-    /// Of a reranker: its product with a last hidden state is the logit of `yes` less that of `no`.
+    /// A reranker's vector whose product with a last hidden state is the logit of `yes` less that of `no`.
     pub(crate) yes_no_direction: Option<Vec<f32>>,
     /// Rope of most layers, and that of sliding-window layers where they have their own.
     pub(crate) ropes: Vec<Rope>,
@@ -70,7 +70,7 @@ pub(crate) struct Layer {
     pub(crate) per_layer_input: Option<PerLayerInput>,
     /// Factor of all that it gives.
     pub(crate) scalar: Option<Array>,
-    /// Of the mixer and of the MLP, with several residual streams.
+    /// Gates of the mixer and of the MLP, in a model with several residual streams.
     pub(crate) gates: Option<Box<[StreamGates; 2]>>,
     pub(crate) ngrams: Option<Box<Ngrams>>,
 }

@@ -62,7 +62,8 @@ pub(crate) struct Source {
 /// The arguments of one call.
 #[derive(Debug)]
 pub(crate) struct Launch<'a> {
-    /// Of any types. One of fewer than 8 numbers is in Metal's `constant` space, and a scalar is a reference.
+    /// Arrays of any types. An array of fewer than 8 numbers is in Metal's `constant` space, and a scalar is a
+    /// reference.
     pub(crate) inputs: &'a [&'a Array],
     pub(crate) outputs: &'a [(&'a [i32], Dtype)],
     /// The type `T` of the source.

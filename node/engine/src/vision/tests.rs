@@ -17,7 +17,7 @@ use crate::runtime::emulation::Emulation;
 
 /// A layer norm over a patch of one colour magnifies rounding errors to 6e-4.
 const F32_TOLERANCE: f32 = 1e-3;
-/// Of a row's length, as in the self-test.
+/// Largest error of a row as a share of its length, as in the self-test.
 const BF16_TOLERANCE: f32 = 16.0 / 256.0;
 
 type Tensors = BTreeMap<String, Array>;

@@ -64,7 +64,7 @@ impl StageWork {
         self.computed
     }
 
-    /// Of one token.
+    /// Size of one token's activations.
     pub(crate) fn activation_bytes(&self) -> usize {
         self.activation_bytes
     }

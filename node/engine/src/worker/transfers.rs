@@ -55,7 +55,7 @@ pub(crate) struct KvTransfers {
     pub(crate) copies: Copies,
     /// The streams of the stages that run here.
     pub(crate) stages: Stages,
-    /// Of saves and serves together.
+    /// The pace that saves and serves share.
     pub(crate) pace: ExportPace,
 }
 

@@ -32,7 +32,7 @@ pub(super) struct Loads {
     failed: BTreeMap<ModelName, String>,
     /// When loads failed. It outlasts `failed`, which every new target clears.
     failed_at: BTreeMap<ModelName, Instant>,
-    /// Of models whose weights were spoiled, with times since `started`.
+    /// Reloads of models whose weights were spoiled, with times since `started`.
     reloads: BTreeMap<ModelName, Reloads>,
     /// Those of them that are not back yet, or are given up.
     reloading: BTreeSet<ModelName>,

@@ -14,7 +14,7 @@ pub(super) struct AnswerStats {
     ended: u64,
     /// The latest of them, the newest last.
     first_tokens: VecDeque<FirstToken>,
-    /// Of those answers, by their numbers.
+    /// Best prefill times of the answers in `first_tokens`, by answer number.
     best_prefill_ms: BTreeMap<u64, u32>,
     /// Answers whose speed could be compared with their service level.
     measured: u64,

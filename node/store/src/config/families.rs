@@ -35,7 +35,7 @@ use super::fields::Fields;
 use crate::SUPPORTED_MODELS_HINT;
 use crate::names::TensorNames;
 
-/// Of families with the same name, the newest comes first.
+/// The supported families. Among those with the same name, the newest comes first.
 pub(super) const FAMILIES: &[Family] = &[
     bailing_hybrid::FAMILY,
     flint::FAMILY,

@@ -69,7 +69,7 @@ pub struct EncoderNames {
 pub struct NormNames {
     pub input: Option<&'static str>,
     pub output: Option<&'static str>,
-    /// Of the output plus the residual.
+    /// Norm of the output plus the residual.
     pub sum: Option<&'static str>,
 }
 

@@ -27,7 +27,7 @@ pub struct Patching {
     pub merge: u32,
     /// Side in pixels of the squares that the tower takes, if it takes no other size.
     pub tile: Option<u32>,
-    /// Of each channel, for values from 0 to 1.
+    /// Mean of each channel, for values from 0 to 1.
     pub mean: [f32; 3],
     pub deviation: [f32; 3],
 }

@@ -107,9 +107,9 @@ pub struct Figures {
     /// Offered load in percent of capacity.
     pub load: u32,
     pub seed: u64,
-    /// Of one person in the day.
+    /// Mean per person over the day.
     pub missed_minutes: f64,
-    /// Of all people with this chip together.
+    /// Missed minutes, summed over all people with each chip.
     pub missed_by_chip: BTreeMap<String, f64>,
     pub asked_minutes: f64,
     /// Percentiles of the time to the first token, in milliseconds.
@@ -130,7 +130,7 @@ pub struct Figures {
     pub refused: usize,
     pub unfinished: usize,
     pub machines: Vec<Share>,
-    /// Of a day with coding agents.
+    /// Figures of the coding agents' turns, on a day that has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turns: Option<Turns>,
     /// Steps of the ladder.

@@ -24,9 +24,9 @@ pub struct Day {
 }
 
 impl Day {
-    /// Of the person at this node: here from the first half hour on, lunch with the lid closed for most, three
-    /// calls of 15 to 45 minutes, one of them unplugged with a share of the people, and a build every quarter of an
-    /// hour or so, of half a minute to three.
+    /// Draws the day of the person at this node: here from the first half hour on, lunch with the lid closed for
+    /// most, three calls of 15 to 45 minutes, one of them unplugged with a share of the people, and a build every
+    /// quarter of an hour or so, of half a minute to three.
     pub fn draw(node: usize, length: u64, random: &mut Random) -> Self {
         let mut minutes = |low: u64, high: u64| random.between(low * MINUTE, high * MINUTE);
         let arrives = minutes(1, 30);

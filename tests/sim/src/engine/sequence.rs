@@ -9,7 +9,7 @@ use super::{EngineEvent, Requester};
 pub(super) struct Sequence {
     pub(super) asked: (Requester, u64),
     pub(super) request: Request,
-    /// Of its prompt, see [`tokens`](crate::tokens).
+    /// Seed derived from the prompt, see [`tokens`](crate::tokens).
     pub(super) seed: u32,
     /// Tokens of the whole answer that are made.
     pub(super) emitted: u32,

@@ -47,7 +47,7 @@ pub(crate) struct PendingGeneration {
 /// The log-probabilities that wait to be sent.
 #[derive(Debug)]
 enum Logprobs {
-    /// Of all tokens, as plain completions have them.
+    /// Every token's log-probability, as in plain completions.
     All(Vec<Scored>),
     Content(ContentLogprobs),
 }
@@ -58,7 +58,7 @@ pub(crate) struct Choice {
     pub(crate) reader: Reader,
     pub(crate) check: Option<AnswerCheck>,
     pub(crate) tokens: u32,
-    /// Of those, the reasoning's.
+    /// The part of `tokens` that is reasoning.
     pub(crate) reasoning_tokens: u32,
     /// Their ids, where the answer returns them.
     pub(crate) token_ids: Option<Vec<u32>>,

@@ -28,7 +28,7 @@ pub(crate) struct ResponsesFormat {
     /// Items that are done.
     output: Vec<Value>,
     open: Option<Item>,
-    /// Of the open call of a custom tool.
+    /// Decodes the input of the open call of a custom tool.
     input: Option<InputDecoder>,
     end: Option<Ending>,
 }

@@ -27,7 +27,7 @@ struct Totals {
     key: Option<KeyId>,
     requests: u64,
     missed: u64,
-    /// Of the answers whose energy was reported.
+    /// Energy of the answers that reported any.
     joules: Option<f64>,
 }
 

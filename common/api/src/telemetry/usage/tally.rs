@@ -50,14 +50,14 @@ pub(crate) struct Tally {
 #[derive(Debug, Default)]
 struct Progress {
     finished: Vec<(Accounting, Option<Energy>)>,
-    /// Of each finished answer; encodings have none.
+    /// Disk cache hits and drafts of each finished answer; encodings have none.
     reuse: Vec<Reuse>,
     /// Times of the first and last token since arrival.
     first: Option<Duration>,
     last: Duration,
     /// The longest of its prefills before the first token, at its machine's best speed.
     best_prefill_ms: Option<u32>,
-    /// Of all answers, as they came.
+    /// Tokens of all answers, counted as they arrive.
     tokens: u64,
     failed: Option<Failure>,
     /// Unfinished parts of a list for an encoder.

@@ -42,7 +42,7 @@ pub(crate) struct ChannelDelta {
 /// What the tokens of some rows write and read, each `[rows, len, heads, dim]` in f32.
 pub(super) struct DeltaRule {
     pub(super) queries: Array,
-    /// Of length one.
+    /// Keys, normalised to length one.
     pub(super) keys: Array,
     pub(super) values: Array,
     /// Logarithms of the decay of the state's rows before each token.

@@ -63,7 +63,7 @@ pub(crate) struct Mlp {
 pub(crate) struct Norms {
     pub(crate) input: Option<Norm>,
     pub(crate) output: Option<Norm>,
-    /// Of the output plus the residual.
+    /// Norm of the output plus the residual.
     pub(crate) sum: Option<Norm>,
 }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 const MAX_DEPTH: usize = 32;
 /// Short rows of a wide table are padded, so a small text can make many elements.
 const MAX_ELEMENTS: usize = 50_000;
-/// Of all links together: references repeat their definition's address.
+/// Limit for all links together, because references repeat their definition's address.
 const MAX_ADDRESS_BYTES: usize = 256 << 10;
 const MAX_LANGUAGE_CHARS: usize = 32;
 const SCHEMES: [&str; 3] = ["https://", "http://", "mailto:"];
