@@ -4,7 +4,7 @@ mod reason;
 
 use std::fmt;
 
-use pomona_common::machine::report::NodeReport;
+use pomona_common::machine::report::{NodeReport, split_blocked};
 use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
@@ -151,7 +151,7 @@ pub fn node_state(facts: StateInputs<'_>) -> (NodeState, Reason) {
 
 /// How the engine keeps crashing, if a report says that it does.
 pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
-    let (_model, why) = report.blocked.as_ref()?.split_once(": ")?;
+    let (_model, why) = split_blocked(report.blocked.as_deref()?)?;
     why.starts_with(ENGINE_CRASHES).then_some(why)
 }
 
@@ -377,6 +377,12 @@ mod tests {
             facts.availability = availability;
             assert_eq!(node_state(facts), (NodeState::Crashing, reason.clone()));
         }
+    }
+
+    /// `pomona nodes` of any version looks for this sentence, so as not to print it twice.
+    #[test]
+    fn a_declining_node_keeps_its_released_reason() {
+        assert_eq!(DECLINES, "its owner declines other people's requests (`node.share`)");
     }
 
     #[test]

@@ -3,6 +3,8 @@
 
 use std::io::Write;
 
+use crate::ERROR_PREFIX;
+
 /// `EX_SOFTWARE` of sysexits.h.
 pub const EXIT_PANICKED: i32 = 70;
 
@@ -26,6 +28,6 @@ impl Drop for EndOnPanic {
     reason = "an orderly stop may wait for the dead task, and engines end with their pipes"
 )]
 pub fn end_process() -> ! {
-    let _ = writeln!(std::io::stderr(), "error: a task has panicked, so this process ends");
+    let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}a task has panicked, so this process ends");
     std::process::exit(EXIT_PANICKED)
 }

@@ -72,3 +72,6 @@ pub use unit::{Bytes, Millis, Percent, Tokens, Watts};
 
 /// The header with the model that answers a request whose own model the cluster does not know.
 pub const FALLBACK_MODEL_HEADER: &str = "x-pomona-fallback-model";
+
+/// Begins the line with which a command fails. Parent processes find the error by this text, also in other versions.
+pub const ERROR_PREFIX: &str = "error: ";

@@ -472,6 +472,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_unreachable_server_has_the_released_sentence() {
+        let released = "cannot reach hub (timeout): check the network, and pull again";
+        let error = PullError::Unreachable {
+            server: "hub".into(),
+            problem: "timeout".into(),
+            advice: "check the network",
+        };
+        assert_eq!(error.to_string(), released);
+        assert!(PullError::means_unreachable(released));
+    }
+
+    #[test]
     fn pull_cancelled_while_it_is_checked_leaves_nothing() {
         let models = tempfile::tempdir().unwrap();
         let puller = Puller { models: models.path().to_owned(), engine: None, served: Served::default() };

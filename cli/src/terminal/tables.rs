@@ -4,13 +4,14 @@ use std::io::{ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{Table, presets};
+use pomona_common::ERROR_PREFIX;
 use serde::Serialize;
 
 use super::narrow_table;
 
 /// Prints an error with its causes.
 pub(crate) fn complain(error: &anyhow::Error) {
-    inform(&format!("error: {error:#}"));
+    inform(&format!("{ERROR_PREFIX}{error:#}"));
 }
 
 /// Prints a line of progress, apart from the result.
@@ -48,7 +49,7 @@ pub(crate) fn put(text: &str) -> bool {
         return true;
     };
     if error.kind() != ErrorKind::BrokenPipe {
-        inform(&format!("error: the output cannot be written: {error}"));
+        inform(&format!("{ERROR_PREFIX}the output cannot be written: {error}"));
         IS_LOST.store(true, Ordering::Relaxed);
     }
     false
@@ -63,7 +64,7 @@ pub(crate) fn print_json(value: &impl Serialize) {
     match serde_json::to_string_pretty(value) {
         Ok(json) => say(&json),
         Err(error) => {
-            inform(&format!("error: the result cannot be written as JSON: {error}"));
+            inform(&format!("{ERROR_PREFIX}the result cannot be written as JSON: {error}"));
             IS_LOST.store(true, Ordering::Relaxed);
         }
     }

@@ -13,3 +13,16 @@ pub fn unplanned(model: &ModelName) -> Failure {
 pub fn is_unplanned(failure: &Failure) -> bool {
     matches!(failure, Failure::ModelNotLoaded { detail, .. } if detail == NO_MAJORITY)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unplanned_model_has_the_released_variant_and_sentence() {
+        let detail = "the coordinators have no majority to place it".to_owned();
+        let released = Failure::ModelNotLoaded { model: "m".to_owned(), detail };
+        assert_eq!(unplanned(&"m".parse().unwrap()), released);
+        assert!(is_unplanned(&released));
+    }
+}

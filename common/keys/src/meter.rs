@@ -164,17 +164,17 @@ impl Meter {
             };
             let held = self.running.get(account).map_or(0, |running| running.reserved);
             let held = held.saturating_sub(reserved.tokens);
-            let checks: [(Option<u64>, &str, Window, u64); 2] = [
-                (limits.tokens_per_minute, TOKENS_A_MINUTE, Windows::minute, MINUTES_S),
-                (limits.tokens_per_day, TOKENS_A_DAY, Windows::day, until_midnight_s(now_s)),
+            // A line of a job may exceed a minute's limit, and must not need a minute without other requests.
+            let is_job_line = reserved.deferred.is_some();
+            let checks: [(Option<u64>, &str, Window, u64, bool); 2] = [
+                (limits.tokens_per_minute, TOKENS_A_MINUTE, Windows::minute, MINUTES_S, is_job_line),
+                (limits.tokens_per_day, TOKENS_A_DAY, Windows::day, until_midnight_s(now_s), false),
             ];
-            for (limit, of, window, at_most) in checks {
+            for (limit, of, window, at_most, may_exceed) in checks {
                 let Some(limit) = limit else {
                     continue;
                 };
                 let bound = bound(limit, of, account);
-                // A line of a job may exceed a minute's limit, and must not need a minute without other requests.
-                let may_exceed = reserved.deferred.is_some() && of == TOKENS_A_MINUTE;
                 let tokens = if may_exceed { tokens.min(limit.div_ceil(2)) } else { tokens };
                 if tokens > limit {
                     let needed = tokens;

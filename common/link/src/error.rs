@@ -79,3 +79,17 @@ impl LinkError {
 pub(crate) fn certificate_error(error: rcgen::Error) -> LinkError {
     LinkError::Certificate(error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_join_has_the_released_sentence() {
+        let released = "the coordinator refuses: this node was revoked";
+        let revoked = LinkError::refusal("this node was revoked".to_owned());
+        assert!(matches!(revoked, LinkError::Revoked));
+        assert_eq!(revoked.to_string(), released);
+        assert!(LinkError::means_refused(released));
+    }
+}

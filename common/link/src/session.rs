@@ -456,3 +456,13 @@ pub(crate) fn closed(error: impl std::error::Error) -> LinkError {
     }
     LinkError::Closed(text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_peer_gets_the_released_close_reason() {
+        assert_eq!(SILENT_PEER, b"the peer stopped responding");
+    }
+}

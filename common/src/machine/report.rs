@@ -16,6 +16,8 @@ use crate::unit::{Bytes, Percent, Reading, Watts};
 pub const REPORT_VERSION: u16 = 2;
 /// Time for which a report and its sensors may still show a request that has ended.
 pub const REPORT_LAG: Duration = Duration::from_secs(2);
+/// Follows the model's name in [`NodeReport::blocked`]. Reports are positional, so the name cannot get a field.
+const BLOCKED_SEPARATOR: &str = ": ";
 
 /// The state of a node at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -43,6 +45,16 @@ pub struct NodeReport {
     pub blocked: Option<String>,
     /// Models of the target that could not be loaded.
     pub failed: Vec<ModelName>,
+}
+
+/// The text of [`NodeReport::blocked`], which `/v1/ready` lists too.
+pub fn blocked_text(model: &ModelName, why: &str) -> String {
+    format!("{model}{BLOCKED_SEPARATOR}{why}")
+}
+
+/// Splits a [`blocked_text`] of any version into the model's name and the reason.
+pub fn split_blocked(text: &str) -> Option<(&str, &str)> {
+    text.split_once(BLOCKED_SEPARATOR)
 }
 
 /// Bytes of a model that have reached a node's disk, or its engine.
@@ -208,5 +220,18 @@ impl Default for ClassReport {
             ttft_ms: Histogram::for_millis(),
             slot_tok_s: Histogram::for_counts(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocked_model_is_written_and_read_as_in_released_versions() {
+        let released = "org/m: config.json: no room";
+        assert_eq!(blocked_text(&"org/m".parse().unwrap(), "config.json: no room"), released);
+        assert_eq!(split_blocked(released), Some(("org/m", "config.json: no room")));
+        assert_eq!(split_blocked("no model is loaded yet"), None);
     }
 }

@@ -159,6 +159,17 @@ mod tests {
     }
 
     #[test]
+    fn refusals_keep_their_released_sentences() {
+        assert_eq!(REVOKED, "this node was revoked");
+        assert_eq!(UNAPPROVED, "this node awaits approval by an operator: `pomona node approve`");
+        assert_eq!(
+            EXPIRED,
+            "its certificate had expired, so an operator must approve it again: `pomona node approve`"
+        );
+        assert_eq!(DUPLICATE, "another process uses this node's identity");
+    }
+
+    #[test]
     fn words_are_proquints() {
         let mut print = KeyPrint([0; 32]);
         // The paper's example: 127.0.0.1 and 63.84.220.193.

@@ -240,3 +240,14 @@ pub(crate) async fn with_attempt_timeout<T>(attempt: impl Future<Output = Leader
     let reply = timeout(ATTEMPT_TIMEOUT, attempt).await;
     reply.unwrap_or_else(|_| LeaderReply::Failed("timed out waiting for a quorum".into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_that_other_coordinators_read_keep_their_released_words() {
+        assert_eq!(STOPPED_PREFIX, "stopped writing: ");
+        assert_eq!(TOO_LATE, "this command was on its way for too long; look whether it is needed");
+    }
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::gate_counters::{FirstToken, Speeds};
 use pomona_common::machine::gpu_limits::GpuLimits;
-use pomona_common::machine::report::EngineReport;
+use pomona_common::machine::report::{EngineReport, blocked_text};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::protocol::model_use::ModelUse;
@@ -123,6 +123,6 @@ impl EngineView {
     pub(crate) fn blocked(&self) -> Option<String> {
         let crashes = self.wanted.first().zip(self.crashes.as_ref());
         let (model, why) = crashes.or_else(|| self.failed.first_key_value())?;
-        Some(format!("{model}: {why}"))
+        Some(blocked_text(model, why))
     }
 }

@@ -28,6 +28,7 @@ pub use self::ngrams::NgramsConfig;
 pub use self::norms::NormsConfig;
 pub(crate) use self::parse::text_section;
 pub use self::streams::StreamsConfig;
+use crate::config_error::ConfigError;
 pub use crate::layer_kind::{
     ChannelDeltaConfig, DeltaConfig, LayerKind, LightningConfig, MambaConfig, SlidingWindow,
 };
@@ -163,6 +164,11 @@ impl DecoderConfig {
     /// # Errors
     /// What is missing, out of range or not supported, in one line.
     pub fn parse(json: &[u8]) -> Result<Self, String> {
+        Self::from_json(json).map_err(|error| error.to_string())
+    }
+
+    /// As [`Self::parse`], with the kind of the refusal.
+    pub(crate) fn from_json(json: &[u8]) -> Result<Self, ConfigError> {
         let config = parse::config(json)?;
         config.check_ranges()?;
         Ok(config)

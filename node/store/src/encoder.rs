@@ -19,6 +19,7 @@ use self::bidirectional::BidirectionalConfig;
 pub use self::dense::DenseLayer;
 use self::families::Family;
 use crate::config::{DecoderConfig, with_nearest_model};
+use crate::config_error::ConfigError;
 use crate::{SUPPORTED_MODELS_HINT, with_working_encoders};
 
 /// Key of the settings that an import folds into `config.json`, where digests and copies cover them.
@@ -87,16 +88,16 @@ impl EncoderConfig {
 /// Parses the `config.json` of any model. See [`BidirectionalConfig`] for what describes an encoder.
 pub(crate) fn parse(bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig>), String> {
     let json: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    parse_json(&json, bytes).map_err(|problem| refusal(&json, problem))
+    parse_json(&json, bytes).map_err(|problem| refusal(&json, &problem))
 }
 
-fn parse_json(json: &Value, bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig>), String> {
+fn parse_json(json: &Value, bytes: &[u8]) -> Result<(DecoderConfig, Option<EncoderConfig>), ConfigError> {
     let has_section = json.get(SECTION).is_some();
     // A Gemma that was stored as a chat model stays one.
     let family = Family::of(json).filter(|family| has_section || *family != Family::EmbeddingGemma);
     let (mut config, blocks) = match family {
         Some(family) => family.resolve(json).map(|(config, blocks)| (config, Some(blocks)))?,
-        None => (DecoderConfig::parse(bytes)?, None),
+        None => (DecoderConfig::from_json(bytes)?, None),
     };
     let section = match json.get(SECTION) {
         Some(section) => Section::deserialize(section).map_err(|error| format!("{SECTION}: {error}"))?,
@@ -105,9 +106,9 @@ fn parse_json(json: &Value, bytes: &[u8]) -> Result<(DecoderConfig, Option<Encod
     };
     if blocks.is_none() && json["model_type"] != "qwen3" {
         let model_type = json["model_type"].as_str().unwrap_or_default();
-        return Err(format!(
+        return Err(ConfigError::Unsupported(format!(
             "embedding models of model_type `{model_type}` are not supported: {SUPPORTED_MODELS_HINT}"
-        ));
+        )));
     }
     config.context = config.context.min(section.max_tokens.unwrap_or(u32::MAX));
     let encoder = encoder_of(json, section, &config, blocks)?;
@@ -123,7 +124,7 @@ fn encoder_of(
     section: Section,
     config: &DecoderConfig,
     blocks: Option<BidirectionalConfig>,
-) -> Result<EncoderConfig, String> {
+) -> Result<EncoderConfig, ConfigError> {
     let has_classifier = is_reranker(json)?;
     let pools_mean = json["model_type"] == "modernbert" && json["classifier_pooling"] == "mean";
     let pooling = match has_classifier {
@@ -174,7 +175,7 @@ fn encoder_of(
 }
 
 /// Names working models in the refusal of a configuration, if that is not a chat model's.
-pub(crate) fn refusal(json: &Value, problem: String) -> String {
+pub(crate) fn refusal(json: &Value, problem: &ConfigError) -> String {
     let architecture = json["architectures"][0].as_str().unwrap_or_default();
     let is_headless = architecture.ends_with("Model") && !architecture.ends_with("LMHeadModel");
     let heads = ["ForMaskedLM", "ForSequenceClassification"];
@@ -183,7 +184,7 @@ pub(crate) fn refusal(json: &Value, problem: String) -> String {
         || is_headless
         || heads.iter().any(|head| architecture.ends_with(head));
     match is_encoder {
-        true => with_working_encoders(&problem),
+        true => with_working_encoders(&problem.to_string()),
         false => with_nearest_model(json, problem),
     }
 }
@@ -194,7 +195,7 @@ pub(crate) fn is_encoder_family(family: &str) -> bool {
 }
 
 /// Judges a bidirectional encoder by `config.json` alone, before its other files are there; `None` for other families.
-pub(crate) fn bert_shape(bytes: &[u8]) -> Option<Result<DecoderConfig, String>> {
+pub(crate) fn bert_shape(bytes: &[u8]) -> Option<Result<DecoderConfig, ConfigError>> {
     let json: Value = serde_json::from_slice(bytes).ok()?;
     let family = Family::of(&json)?;
     let shape = is_reranker(&json).and_then(|_| family.resolve(&json));
@@ -202,7 +203,7 @@ pub(crate) fn bert_shape(bytes: &[u8]) -> Option<Result<DecoderConfig, String>> 
 }
 
 /// Whether it is a bidirectional encoder with a head for one score. Other heads are refused.
-fn is_reranker(json: &Value) -> Result<bool, String> {
+fn is_reranker(json: &Value) -> Result<bool, ConfigError> {
     let architecture = json["architectures"][0].as_str().unwrap_or_default();
     let head = architecture.split_once("For").map(|(_, head)| head);
     let family = Family::of(json);
@@ -212,22 +213,26 @@ fn is_reranker(json: &Value) -> Result<bool, String> {
             let labels = json["id2label"].as_object().map(|labels| labels.len() as u64);
             match labels.or(json["num_labels"].as_u64()).unwrap_or(2) {
                 1 => Ok(true),
-                labels => Err(format!("it classifies into {labels} labels, and a reranker has one")),
+                labels => Err(format!("it classifies into {labels} labels, and a reranker has one").into()),
             }
         }
-        Some(_) => Err(format!("architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}")),
+        Some(_) => Err(ConfigError::Unsupported(format!(
+            "architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}"
+        ))),
     }
 }
 
 /// Releases of sentence-transformers name the activation in three places, and default to the sigmoid.
-fn has_sigmoid(json: &Value, of_section: Option<&str>) -> Result<bool, String> {
+fn has_sigmoid(json: &Value, of_section: Option<&str>) -> Result<bool, ConfigError> {
     let named = of_section
         .or(json["sentence_transformers"]["activation_fn"].as_str())
         .or(json["sbert_ce_default_activation_function"].as_str());
     match named.map(class_name) {
         None | Some("Sigmoid") => Ok(true),
         Some("Identity") => Ok(false),
-        Some(other) => Err(format!("a reranker's activation `{other}` is not supported")),
+        Some(other) => {
+            Err(ConfigError::Unsupported(format!("a reranker's activation `{other}` is not supported")))
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 
 use self::mapping::{Converted, Mapping, Storage, Values};
 use crate::config::with_nearest_model;
+use crate::config_error::ConfigError;
 use crate::config_gguf::Metadata;
 use crate::gguf::Gguf;
 use crate::quants::GROUP;
@@ -117,7 +118,9 @@ fn converter(gguf: &Gguf) -> Result<Convert, String> {
         let experts = gguf.number(&format!("{architecture}.expert_count"));
         with_nearest_model(
             &json!({ "model_type": architecture, "num_experts": experts.map(|count| count as u64) }),
-            format!("the architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}"),
+            &ConfigError::Unsupported(format!(
+                "the architecture `{architecture}` is not supported: {SUPPORTED_MODELS_HINT}"
+            )),
         )
     })
 }

@@ -5,6 +5,7 @@
 
 pub mod blocks;
 pub mod config;
+mod config_error;
 mod config_gguf;
 pub mod digest;
 mod encoder;

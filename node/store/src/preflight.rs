@@ -1,6 +1,7 @@
 //! Judges a model before its weights are downloaded.
 
 use crate::config::{DecoderConfig, check_keys};
+use crate::config_error::ConfigError;
 use crate::gguf::Gguf;
 use crate::{StoreError, encoder, import, python_json};
 
@@ -22,16 +23,16 @@ pub struct Preflight {
 pub fn of_config(json: &[u8]) -> Result<Preflight, String> {
     let json = &python_json::to_standard(json.to_vec());
     judge(json).map_err(|problem| match serde_json::from_slice::<serde_json::Value>(json) {
-        Ok(config) => encoder::refusal(&config, problem),
-        Err(_) => problem,
+        Ok(config) => encoder::refusal(&config, &problem),
+        Err(_) => problem.to_string(),
     })
 }
 
-fn judge(json: &[u8]) -> Result<Preflight, String> {
+fn judge(json: &[u8]) -> Result<Preflight, ConfigError> {
     if let Some(shape) = encoder::bert_shape(json) {
         return Ok(Preflight { config: Some(shape?), kv_bytes_per_token: 0, stored_bytes: None });
     }
-    let config = DecoderConfig::parse(json)?;
+    let config = DecoderConfig::from_json(json)?;
     check_keys(json)?;
     Ok(Preflight {
         kv_bytes_per_token: 2 * config.kv_numbers_per_token(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::config_error::ConfigError;
 use crate::names::TensorNames;
 
 /// Quantisation of a model's layers.
@@ -45,7 +46,7 @@ impl Quantization {
         of_mlx: Option<&Value>,
         method: Option<&str>,
         names: TensorNames,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, ConfigError> {
         if let Some(value) = of_mlx {
             return Self::of_mlx(value, names).map(Some);
         }
@@ -58,7 +59,7 @@ impl Quantization {
         self.overrides.get(layer).copied().unwrap_or(Some(self.default))
     }
 
-    fn of_mlx(value: &Value, names: TensorNames) -> Result<Self, String> {
+    fn of_mlx(value: &Value, names: TensorNames) -> Result<Self, ConfigError> {
         let object = value.as_object().ok_or("quantization must be an object")?;
         let mut overrides = BTreeMap::new();
         for (layer, value) in object.iter().filter(|(_, value)| !value.is_number()) {
@@ -75,13 +76,15 @@ impl Quantization {
     }
 }
 
-fn packing(value: &Value) -> Result<Packing, String> {
+fn packing(value: &Value) -> Result<Packing, ConfigError> {
     let mode = match value.get("mode").and_then(Value::as_str).unwrap_or("affine") {
         "affine" => Mode::Affine,
         "mxfp4" => Mode::Mxfp4,
         "mxfp8" => Mode::Mxfp8,
         "nvfp4" => Mode::Nvfp4,
-        other => return Err(format!("quantization mode `{other}` is not supported")),
+        other => {
+            return Err(ConfigError::Unsupported(format!("quantization mode `{other}` is not supported")));
+        }
     };
     let number = |name: &str| {
         value.get(name).and_then(Value::as_u64).ok_or_else(|| format!("quantization.{name} is missing"))
@@ -90,7 +93,7 @@ fn packing(value: &Value) -> Result<Packing, String> {
 }
 
 impl Packing {
-    fn new(mode: Mode, group_size: u64, bits: u64) -> Result<Self, String> {
+    fn new(mode: Mode, group_size: u64, bits: u64) -> Result<Self, ConfigError> {
         let is_known = match mode {
             Mode::Affine => matches!(bits, 2 | 3 | 4 | 5 | 6 | 8),
             Mode::Mxfp4 => (group_size, bits) == (32, 4),
@@ -98,10 +101,12 @@ impl Packing {
             Mode::Nvfp4 => (group_size, bits) == (16, 4),
         };
         if !is_known {
-            return Err(format!("quantization to {bits} bits in groups of {group_size} is not supported"));
+            return Err(ConfigError::Unsupported(format!(
+                "quantization to {bits} bits in groups of {group_size} is not supported"
+            )));
         }
         if !(1..=4096).contains(&group_size) || !group_size.is_multiple_of(8) {
-            return Err(format!("quantization group_size {group_size} is not a multiple of 8"));
+            return Err(format!("quantization group_size {group_size} is not a multiple of 8").into());
         }
         Ok(Self { mode, group_size: group_size as u32, bits: bits as u32 })
     }
@@ -124,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn per_layer_overrides_apply_and_false_skips_quantisation() -> Result<(), String> {
+    fn per_layer_overrides_apply_and_false_skips_quantisation() -> Result<(), ConfigError> {
         let value = json!({
             "group_size": 32, "bits": 4, "mode": "mxfp4", "language_model.a": { "group_size": 64, "bits": 8 }, "b": false,
         });
@@ -162,7 +167,7 @@ mod tests {
             (json!({ "group_size": 64, "bits": 4, "mode": "abc" }), "abc"),
         ] {
             let parsed = Quantization::parse(Some(&of_mlx), None, TensorNames::default());
-            assert!(parsed.as_ref().is_err_and(|error| error.contains(word)), "{parsed:?}");
+            assert!(parsed.as_ref().is_err_and(|error| error.to_string().contains(word)), "{parsed:?}");
         }
     }
 }

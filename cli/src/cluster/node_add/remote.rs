@@ -92,6 +92,7 @@ impl Remote {
 
     pub(super) fn update(&self, package: &Package, sudo: Sudo) -> anyhow::Result<()> {
         let output = self.run("update", &[package.platform.archive()], input_for(sudo), UPDATE_TIMEOUT)?;
+        // The other machine may run any version, and marks its warnings only by this word.
         for warning in output.stderr.lines().filter(|line| line.starts_with("warning: ")) {
             tables::inform(&printable(warning));
         }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
+use pomona_common::ERROR_PREFIX;
 use pomona_report::document::steers_terminal;
 use tempfile::TempDir;
 
@@ -249,11 +250,12 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 fn reason(stderr: &str) -> Option<String> {
-    let error = stderr.lines().rev().find_map(|line| line.strip_prefix("error: "));
+    let error = stderr.lines().rev().find_map(|line| line.strip_prefix(ERROR_PREFIX));
     let line = error.or_else(|| stderr.lines().rfind(|line| !line.trim().is_empty()))?;
     Some(printable(line).trim_end_matches('.').to_owned())
 }
 
+/// Reads OpenSSH's messages, because ssh ends with the same status after every failure of its own.
 fn login_failure(destination: &str, stderr: &str) -> String {
     let has = |text: &str| stderr.contains(text);
     let reason = reason(stderr).unwrap_or_else(|| "the connection was lost".to_owned());

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pomona_common::ERROR_PREFIX;
 
 use crate::host::installation::Installation;
 use crate::host::platform::Platform;
@@ -107,7 +108,7 @@ pub(super) fn output(command: &mut Command, within: Duration) -> anyhow::Result<
     file.rewind()?;
     file.take(OUTPUT_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    ensure!(is_success, "{}", text.trim().trim_start_matches("error: "));
+    ensure!(is_success, "{}", text.trim().trim_start_matches(ERROR_PREFIX));
     Ok(text.trim().to_owned())
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, edit, variable_names};
+use pomona_common::machine::report::split_blocked;
 use pomona_common::{ModelRecord, ModelTask, StateFolder};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -207,10 +208,11 @@ impl Client {
             // The advice after the cause is for clients.
             bail!("{}", message.split("; ").next().unwrap_or(message));
         }
-        let (ready, of_model) = (self.get("ready"), format!("{model}: "));
-        let mut failing = ready["failing"].as_array().into_iter().flatten();
-        match failing.find_map(|why| why.as_str()?.strip_prefix(&of_model)) {
-            Some(why) => bail!("{why}"),
+
+        let ready = self.get("ready");
+        let failing = ready["failing"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        match failing.filter_map(split_blocked).find(|(name, _)| *name == model) {
+            Some((_, why)) => bail!("{why}"),
             None => Ok(false),
         }
     }

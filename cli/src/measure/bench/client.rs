@@ -82,6 +82,7 @@ impl Server {
             server.ask(&Prompt::new(0, 0), Task::Review(0), 1, (Instant::now(), LOAD_TIMEOUT))
         };
         let mut answer = ask(&server);
+        // Servers of other programs have no common code for an unknown field, but their messages name it.
         if answer.as_ref().is_err_and(|error| format!("{error:#}").contains("ignore_eos")) {
             server.takes_extensions = false;
             answer = ask(&server);

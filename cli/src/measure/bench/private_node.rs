@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::{Config, TlsConfig};
+use pomona_common::machine::report::split_blocked;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, StateFolder};
@@ -137,14 +138,16 @@ impl NodeLauncher {
 impl PrivateNode<'_> {
     fn wait_for_model(&self) -> anyhow::Result<()> {
         let (endpoint, model) = (Endpoint::without_key(&self.config), self.launcher.model.as_str());
-        let (began, of_model) = (Instant::now(), format!("{model}: "));
+        let began = Instant::now();
         loop {
             // A machine that reads many gigabytes may answer late.
             let readiness = endpoint.readiness().unwrap_or_default();
             if readiness.loaded.iter().any(|name| name == model) {
                 return Ok(());
             }
-            if let Some(why) = readiness.failing.iter().find_map(|why| why.strip_prefix(&of_model)) {
+
+            let mut blocked = readiness.failing.iter().filter_map(|text| split_blocked(text));
+            if let Some((_, why)) = blocked.find(|(name, _)| *name == model) {
                 bail!("{why}");
             }
             ensure!(

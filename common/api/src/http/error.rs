@@ -367,7 +367,8 @@ impl From<&Refusal> for ErrorReply {
     }
 }
 
-/// Whether the endpoint, a template or an adopted server refuses an image of the conversation.
+/// Whether the endpoint, a template or an adopted server refuses an image of the conversation. Their messages are read
+/// here, because templates and servers have no code for this, and peers could not decode a new [`InvalidCode`].
 fn refuses_an_image(failure: &Failure) -> bool {
     matches!(failure, Failure::Invalid { parameter, .. } if matches!(parameter.as_deref(), None | Some("messages")))
         && failure.to_string().contains("image")

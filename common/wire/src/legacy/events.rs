@@ -64,6 +64,7 @@ fn failure_for(failure: Failure, protocol: u16) -> Failure {
 mod tests {
     use pomona_common::failure::GpuRefusal;
     use pomona_common::protocol::prefill::PrefillProgress;
+    use pomona_common::protocol_versions::{OLDEST_PROTOCOL, PROTOCOL};
 
     use super::*;
 
@@ -121,6 +122,35 @@ mod tests {
         for protocol in [17, 21, 27] {
             assert_eq!(event_for(spoiled.clone(), protocol, 0), spoiled);
         }
+    }
+
+    /// Released versions recognise these failures by their words.
+    #[test]
+    fn every_peer_gets_the_released_variant_and_sentence_of_a_marked_failure() {
+        let model: pomona_common::ModelName = "m".parse().unwrap();
+        let not_loaded = |detail: &str| Failure::ModelNotLoaded { model: "m".into(), detail: detail.into() };
+        let spoiled = "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
+        let unnamed = "its nodes or the coordinator are too old for images: `pomona doctor` names the machines to update";
+        let named = "Pomona or its engine on mini is too old for images: run `pomona update` there";
+        let declined =
+            "the owner of mini declined other people's requests (`node.share`); pull it on another machine";
+
+        for (failure, released) in [
+            (Failure::spoiled_answer(), Failure::Internal { detail: spoiled.into() }),
+            (Failure::too_old_for_images(&model, &[]), not_loaded(unnamed)),
+            (Failure::too_old_for_images(&model, &["mini".to_owned()]), not_loaded(named)),
+            (Failure::declined(&model, "mini"), not_loaded(declined)),
+        ] {
+            for protocol in OLDEST_PROTOCOL..=PROTOCOL {
+                let sent = event_for(GenerationEvent::Failed(failure.clone()), protocol, 0);
+                assert_eq!(sent, GenerationEvent::Failed(released.clone()), "{protocol}");
+            }
+        }
+
+        assert!(Failure::Internal { detail: spoiled.into() }.is_spoiled_answer());
+        assert_eq!(not_loaded(unnamed).update_for_images(), Some(unnamed));
+        assert_eq!(not_loaded(named).update_for_images(), Some(named));
+        assert_eq!(not_loaded(declined).to_string(), format!("the model `m` is unavailable: {declined}"));
     }
 
     #[test]

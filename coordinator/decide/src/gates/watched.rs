@@ -261,12 +261,14 @@ impl GateTracker {
         if !self.may_blame_batch() {
             return None;
         }
+
+        let mark = NodeSignals::LATE_MARK;
         let latest = self.latest_tail();
         if latest > rule(Gate::Tail).limit {
-            return Some(format!("p95 TTFT of interactive requests is {latest:.1} times the median"));
+            return Some(format!("p95 TTFT {mark} is {latest:.1} times the median"));
         }
         (self.speed.is_slow() && self.looked >= self.slow_excused_until)
-            .then(|| "more than 5 % of interactive requests miss their tok/s budget".into())
+            .then(|| format!("more than 5 % {mark} miss their tok/s budget"))
     }
 
     /// The tail gate's measure. Until enough answers are known since batch was restricted, the previous value stands.

@@ -8,13 +8,11 @@ use std::collections::BTreeMap;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{NodeId, ShedLevel};
 
-use super::stress::{PreviousVerdict, stress};
+use super::stress::{PreviousVerdict, REASON_SEPARATOR, stress};
 use super::{Ladder, NodeSignals, limits};
 use crate::records::offload::ShedRecord;
 use crate::state::ClusterState;
 
-/// Part of each stored reason for late or slow answers, also from released leaders.
-const LATE_ANSWERS: &str = " of interactive requests ";
 const RECOVERING: &str = "the overload has ended, and batch work returns step by step";
 
 impl Ladder {
@@ -55,6 +53,6 @@ fn present_reason(
     }
 
     // Only the leader watches the times of answers, so its last finding stands until the next step.
-    let late = shed.reason.split(", ").find(|part| part.contains(LATE_ANSWERS));
+    let late = shed.reason.split(REASON_SEPARATOR).find(|part| part.contains(NodeSignals::LATE_MARK));
     Some(late.unwrap_or(RECOVERING).to_owned())
 }

@@ -68,6 +68,9 @@ pub struct NodeSignals {
 }
 
 impl NodeSignals {
+    /// Part of every text in [`Self::late`]. Stored reasons are recognised by these words, also those of older leaders.
+    pub(crate) const LATE_MARK: &str = "of interactive requests";
+
     /// What the last report says.
     pub fn of(report: &NodeReport, gate_counters: Option<Arc<GateCounters>>, report_age: ReportAge) -> Self {
         let machine = &report.machine;

@@ -23,6 +23,9 @@ const THROTTLED_CLEAR_PERCENT: u32 = 88;
 /// simulated day (`sim day`) Airs made 1 % of the tokens and had 75 % of the missed minutes.
 pub(super) const LITTLE_COMFORT: Watts = Watts(10.0);
 
+/// Separates the causes in a stored reason.
+pub(super) const REASON_SEPARATOR: &str = ", ";
+
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Stress {
     /// Highest level that it justifies.
@@ -117,7 +120,7 @@ pub(super) fn stress(signals: &NodeSignals, limits: Limits, before: PreviousVerd
     reasons.extend(limits.gates);
     let up_to = reasons.iter().map(|(shed_level, _)| *shed_level).max()?;
     let texts: Vec<String> = reasons.into_iter().map(|(_, text)| text).collect();
-    Some(Stress { up_to, lasts, frees_memory, sudden_to, reason: texts.join(", ") })
+    Some(Stress { up_to, lasts, frees_memory, sudden_to, reason: texts.join(REASON_SEPARATOR) })
 }
 
 /// Percentage of their usual speed to which steps have slowed down, on a machine with a power budget. A chip throttles

@@ -44,6 +44,15 @@ fn claim(world: &mut World, i: usize) -> u64 {
     latest_claim(&world.state, node(i), &name(0)).unwrap()
 }
 
+/// Coordinators of every version find a claim by the audit record's action and the start of its detail.
+#[test]
+fn a_claim_keeps_its_released_action_and_detail() {
+    let world = pair(&[0]);
+    let id = node(1);
+    assert_eq!(PRUNE_ACTION, "model.prune");
+    assert_eq!(claim_detail(&world.state, id), format!("{id} ({})", world.state.node_name(id)));
+}
+
 #[test]
 fn an_own_copy_respects_pools_disk_and_memory() {
     assert_eq!(admitted(|_| {}), Ok(()));

@@ -23,7 +23,7 @@ const CONV_PART: usize = 2;
 const TOKENS_PART: usize = 3;
 /// Most tokens whose rows are read ahead: a GPU's longest chunk.
 const MAX_TOKENS_AHEAD: usize = 2048;
-/// The start of the error for a failed read.
+/// Begins the error for a failed read. A pass fails with MLX's `Exception`, which carries only text.
 const UNREADABLE: &str = "its n-gram table cannot be read";
 
 #[derive(Debug)]

@@ -53,6 +53,7 @@ impl EngineFault {
         matches!(self, Self::Spawn(_) | Self::Library { .. } | Self::Failed(_))
     }
 
+    /// Reads the messages of the system's loader, which fails before the engine can report anything.
     fn of(status: ExitStatus, stderr: &str) -> Self {
         let cut = |text: &str| text.trim().chars().take(MAX_MESSAGE_CHARS).collect::<String>();
         let of_loader = |line: &str| {
@@ -77,6 +78,7 @@ impl EngineFault {
     }
 }
 
+/// The loader names the missing library only in its message.
 fn library_remedy(detail: &str) -> &'static str {
     match detail.contains("openblas") {
         true => "install OpenBLAS, on Debian with `sudo apt-get install libopenblas0`",

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{DecoderConfig, RopeScaling, rope};
+use crate::config_error::ConfigError;
 
 /// The default is attention without a gate of its own, and with the model's common heads and rope.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -51,7 +52,7 @@ impl RopeConfig {
         theta: f32,
         rotary_factor: f32,
         head_dim: u32,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         let number = |name: &str| Some(parameters?.get(name)?.as_f64()? as f32);
         let mut scaling = parameters.map_or(Ok(RopeScaling::None), rope::scaling)?;
         if let (RopeScaling::Yarn { magnitude, .. }, Some(factor)) =
@@ -71,10 +72,15 @@ impl RopeConfig {
     }
 
     /// As [`Self::parse`], for a family that rotates whole heads.
-    pub(super) fn of_whole_heads(parameters: Option<&Value>, config: &DecoderConfig) -> Result<Self, String> {
+    pub(super) fn of_whole_heads(
+        parameters: Option<&Value>,
+        config: &DecoderConfig,
+    ) -> Result<Self, ConfigError> {
         match config.rotary_dim == config.head_dim {
             true => Self::parse(parameters, config.rope_theta, 1.0, config.head_dim),
-            false => Err("partial_rotary_factor is not supported in this family".into()),
+            false => {
+                Err(ConfigError::Unsupported("partial_rotary_factor is not supported in this family".into()))
+            }
         }
     }
 }

@@ -33,6 +33,7 @@ use serde_json::Value;
 use super::DecoderConfig;
 use super::fields::Fields;
 use crate::SUPPORTED_MODELS_HINT;
+use crate::config_error::ConfigError;
 use crate::names::TensorNames;
 
 /// The supported families. Among those with the same name, the newest comes first.
@@ -77,7 +78,7 @@ pub(super) struct Family {
     pub(super) example: &'static str,
     /// Fills in defaults, and copies its own keys to the shared ones.
     pub(super) prepare: fn(&mut Value),
-    pub(super) resolve: fn(&Fields<'_>) -> Result<DecoderConfig, String>,
+    pub(super) resolve: fn(&Fields<'_>) -> Result<DecoderConfig, ConfigError>,
     /// The values of `hidden_act` that it runs with.
     pub(super) activations: &'static [&'static str],
     /// As [`TensorNames::aliases`].
@@ -106,14 +107,18 @@ impl Family {
     };
 
     /// The family of a `model_type`. A file without one is Llama's.
-    pub(super) fn named(model_type: &Value) -> Result<&'static Self, String> {
+    pub(super) fn named(model_type: &Value) -> Result<&'static Self, ConfigError> {
         let model_type = match model_type {
             Value::Null => "llama",
             Value::String(named) => named.as_str(),
-            _ => return Err("model_type is not a string".to_owned()),
+            _ => return Err("model_type is not a string".into()),
         };
         let found = FAMILIES.iter().find(|family| family.model_types.contains(&model_type));
-        found.ok_or_else(|| format!("model_type `{model_type}` is not supported: {SUPPORTED_MODELS_HINT}"))
+        found.ok_or_else(|| {
+            ConfigError::Unsupported(format!(
+                "model_type `{model_type}` is not supported: {SUPPORTED_MODELS_HINT}"
+            ))
+        })
     }
 
     pub(super) fn model_type(&self) -> &'static str {

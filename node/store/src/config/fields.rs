@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{AttentionConfig, BidirectionalLayers, DecoderConfig, NormsConfig, RopeScaling, images, rope};
+use crate::config_error::ConfigError;
 use crate::layers::{self, Activation, Raw};
 use crate::names::TensorNames;
 use crate::quantization::Quantization;
@@ -23,7 +24,7 @@ pub(super) struct Fields<'a> {
 
 impl Fields<'_> {
     /// Llama: full attention and a dense MLP in every layer.
-    pub(super) fn decoder(&self) -> Result<DecoderConfig, String> {
+    pub(super) fn decoder(&self) -> Result<DecoderConfig, ConfigError> {
         let raw = self.raw;
         let rope_scaling = self.rope().map_or(Ok(RopeScaling::None), rope::scaling)?;
         let foreign_quantization = raw.quantization_config.as_ref();
@@ -81,13 +82,13 @@ impl Fields<'_> {
     }
 
     /// As [`Self::decoder`], but `layer_types` may name only kinds of attention.
-    pub(super) fn decoder_of_attention(&self) -> Result<DecoderConfig, String> {
+    pub(super) fn decoder_of_attention(&self) -> Result<DecoderConfig, ConfigError> {
         layers::of_layers(self.raw, "sliding_attention", 1)?;
         self.decoder()
     }
 
     /// As [`Self::decoder`], with sliding windows by `layer_types` or `sliding_window_pattern`.
-    pub(super) fn decoder_with_windows(&self) -> Result<DecoderConfig, String> {
+    pub(super) fn decoder_with_windows(&self) -> Result<DecoderConfig, ConfigError> {
         let of_windows = self.rope_section().and_then(|all| all.get("sliding_attention"));
         let layer_kinds = layers::with_windows(self.raw, rope::theta(of_windows))?;
         let usual = self.decoder()?;
@@ -95,7 +96,7 @@ impl Fields<'_> {
     }
 
     /// As [`Self::decoder`], with sliding windows in the layers that `layer_types` names, if any.
-    pub(super) fn decoder_with_listed_windows(&self) -> Result<DecoderConfig, String> {
+    pub(super) fn decoder_with_listed_windows(&self) -> Result<DecoderConfig, ConfigError> {
         if layers::of_layers(self.raw, "sliding_attention", 1)?.contains(&true) {
             return self.decoder_with_windows();
         }

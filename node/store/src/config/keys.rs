@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::families::Family;
 use super::{DecoderConfig, RopeScaling, Routing, parse};
+use crate::config_error::ConfigError;
 
 /// Words in a key's name that speak of the computation.
 const COMPUTING_WORDS: &str = "act activation alibi altup attention attn bidirectional cap causal chunk clamp clip \
@@ -58,7 +59,7 @@ const ROPE_KEYS: &str = "beta_fast beta_slow factor high_freq_factor low_freq_fa
 ///
 /// # Errors
 /// The keys that would be ignored, by name.
-pub(crate) fn check(json: &[u8]) -> Result<(), String> {
+pub(crate) fn check(json: &[u8]) -> Result<(), ConfigError> {
     let parts = serde_json::from_slice(json).ok().map(parse::family_and_text);
     let (Some(Ok((family, Value::Object(text)))), Ok(config)) = (parts, DecoderConfig::parse(json)) else {
         return Ok(());
@@ -80,7 +81,10 @@ pub(crate) fn check(json: &[u8]) -> Result<(), String> {
         [key] => format!("{key} is"),
         keys => format!("{} are", keys.join(", ")),
     };
-    Err(format!("{keys} not supported for `{}`, and answers would be wrong otherwise", family.model_type()))
+    Err(ConfigError::Unsupported(format!(
+        "{keys} not supported for `{}`, and answers would be wrong otherwise",
+        family.model_type()
+    )))
 }
 
 /// The keys that speak of the computation, are not off, and are neither shared nor among `known`.

@@ -4,6 +4,7 @@ use serde::Deserialize;
 
 use super::fields::Fields;
 use super::{DecoderConfig, LayerKind, RopeScaling};
+use crate::config_error::ConfigError;
 use crate::latent::LatentConfig;
 use crate::layers::number;
 
@@ -21,7 +22,7 @@ struct Keys {
 }
 
 /// A decoder with latent attention in every layer. Its `head_dim` and key heads describe the rotary key.
-pub(super) fn decoder(fields: &Fields<'_>, has_gate: bool) -> Result<DecoderConfig, String> {
+pub(super) fn decoder(fields: &Fields<'_>, has_gate: bool) -> Result<DecoderConfig, ConfigError> {
     let keys: Keys = fields.own()?;
     let query_rank = keys.q_lora_rank.map(|rank| number("q_lora_rank", Some(rank), MAX_RANK));
     let latent = LatentConfig {
@@ -33,7 +34,7 @@ pub(super) fn decoder(fields: &Fields<'_>, has_gate: bool) -> Result<DecoderConf
         has_gate,
     };
     if !latent.rope_dim.is_multiple_of(2) {
-        return Err("qk_rope_head_dim is odd".to_owned());
+        return Err("qk_rope_head_dim is odd".into());
     }
     let usual = fields.decoder()?;
     Ok(DecoderConfig {

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use serde_json::Value;
 
 use super::families::{FAMILIES, Family};
+use crate::config_error::ConfigError;
 
 /// Keys that tell a kind of model, each with the family that stands for that kind. The first match counts.
 const KINDS: [(&[&str], &str); 3] = [
@@ -17,10 +18,10 @@ const EXPERT_KEYS: &[&str] = &["num_experts", "num_local_experts", "n_routed_exp
 const GENERAL: &str = "qwen3_5";
 
 /// Adds the nearest model that works to the refusal of a `config.json`. A damaged file needs no other model.
-pub(crate) fn with_nearest_model(config: &Value, problem: String) -> String {
-    match nearest(config).filter(|_| problem.contains("not supported")) {
+pub(crate) fn with_nearest_model(config: &Value, problem: &ConfigError) -> String {
+    match nearest(config).filter(|_| matches!(problem, ConfigError::Unsupported(_))) {
         Some(family) => format!("{problem}; the nearest model that works is {}", family.example),
-        None => problem,
+        None => problem.to_string(),
     }
 }
 
@@ -93,6 +94,19 @@ mod tests {
         assert!(unknown.starts_with("model_type `gemma2` is not supported"), "{unknown}");
         assert!(unknown.ends_with("works is mlx-community/gemma-4-e4b-it-4bit"), "{unknown}");
         assert_eq!(refusal(r#"{"model_type":"llama"}"#), "missing field `hidden_size`");
+    }
+
+    #[test]
+    fn the_kind_of_a_refusal_decides_on_a_suggestion_and_not_its_words() {
+        let config = json!({ "model_type": "gemma2" });
+        let reworded = ConfigError::Unsupported("no block computes this".to_owned());
+        assert_eq!(
+            with_nearest_model(&config, &reworded),
+            "no block computes this; the nearest model that works is mlx-community/gemma-4-e4b-it-4bit"
+        );
+
+        let damaged = ConfigError::Invalid("a value is not supported".to_owned());
+        assert_eq!(with_nearest_model(&config, &damaged), "a value is not supported");
     }
 
     #[test]

@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use super::DecoderConfig;
 use super::families::Family;
 use super::fields::{Fields, TEXT_END_TOKENS, set_defaults};
+use crate::config_error::ConfigError;
 use crate::layers::Raw;
 
 /// Parses `config.json`. The caller checks the ranges of the result.
-pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
+pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, ConfigError> {
     let json = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     // The type comes first: the fields of an unknown family are no help in the refusal.
     let (family, mut text) = family_and_text(json)?;
@@ -22,7 +23,7 @@ pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, String> {
             true => "mlp_hidden_act",
             false => "hidden_act",
         };
-        return Err(format!("{key} `{other}` is not supported"));
+        return Err(ConfigError::Unsupported(format!("{key} `{other}` is not supported")));
     }
     (family.resolve)(&Fields { json: &text, raw: &raw, tensor_names: family.tensor_names() })
 }
@@ -37,7 +38,7 @@ pub(crate) fn text_section(config: Value) -> Option<Value> {
 }
 
 /// The family of a `config.json`, and the part for text as the file has it.
-pub(super) fn family_and_text(config: Value) -> Result<(&'static Family, Value), String> {
+pub(super) fn family_and_text(config: Value) -> Result<(&'static Family, Value), ConfigError> {
     let outer = Family::named(&config["model_type"]).ok();
     let text = text_config(config);
     let family = match outer.filter(|outer| outer.wraps_another) {

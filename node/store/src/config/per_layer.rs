@@ -4,18 +4,26 @@ use serde_json::Value;
 
 use super::DecoderConfig;
 use crate::SUPPORTED_MODELS_HINT;
+use crate::config_error::ConfigError;
 
 /// Bound of a head's width and of their number, as for the older fields.
 const MAX_VALUE: u64 = 1024;
 
 /// Takes the global layers' heads from `section`, which lists by layer what differs from the common fields.
-pub(super) fn apply(config: &mut DecoderConfig, section: &Value, rotary_factor: f32) -> Result<(), String> {
+pub(super) fn apply(
+    config: &mut DecoderConfig,
+    section: &Value,
+    rotary_factor: f32,
+) -> Result<(), ConfigError> {
     let Some(layers) = section.as_object().filter(|layers| !layers.is_empty() && config.gemma4.is_some())
     else {
         return Ok(());
     };
-    let unsupported =
-        || format!("per_layer_config has heads that are not supported: {SUPPORTED_MODELS_HINT}");
+    let unsupported = || {
+        ConfigError::Unsupported(format!(
+            "per_layer_config has heads that are not supported: {SUPPORTED_MODELS_HINT}"
+        ))
+    };
     let common = (config.head_dim, config.num_key_value_heads);
     let mut global = None;
     for (layer, fields) in layers {

@@ -3,12 +3,13 @@
 use serde_json::Value;
 
 use super::RopeScaling;
+use crate::config_error::ConfigError;
 
 pub(super) fn theta(rope: Option<&Value>) -> Option<f32> {
     Some(rope?.get("rope_theta")?.as_f64()? as f32)
 }
 
-pub(super) fn scaling(value: &Value) -> Result<RopeScaling, String> {
+pub(super) fn scaling(value: &Value) -> Result<RopeScaling, ConfigError> {
     let kind =
         value.get("rope_type").or_else(|| value.get("type")).and_then(Value::as_str).unwrap_or("default");
     let number = |name: &str| {
@@ -50,6 +51,8 @@ pub(super) fn scaling(value: &Value) -> Result<RopeScaling, String> {
                 magnitude: magnitude(or("mscale", 1.0)?) / magnitude(of_all as f32),
             }
         }
-        other => return Err(format!("rope_scaling type `{other}` is not supported")),
+        other => {
+            return Err(ConfigError::Unsupported(format!("rope_scaling type `{other}` is not supported")));
+        }
     })
 }

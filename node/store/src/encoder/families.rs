@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::bidirectional::BidirectionalConfig;
 use crate::config::{DecoderConfig, unknown_keys};
+use crate::config_error::ConfigError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
@@ -36,7 +37,7 @@ impl Family {
     }
 
     /// Refuses keys that would change the vectors, and that no block reads. Only a pull asks.
-    pub(super) fn check_keys(self, json: &Value) -> Result<(), String> {
+    pub(super) fn check_keys(self, json: &Value) -> Result<(), ConfigError> {
         let own = match self {
             // BERT's files have collected keys for years. Its variants have tensors of their own, which are checked.
             Self::Bert => return Ok(()),
@@ -48,12 +49,14 @@ impl Family {
         let known = format!("{own} sbert_ce_default_activation_function");
         let unknown = json.as_object().map(|keys| unknown_keys(keys, &known));
         match unknown.unwrap_or_default().first() {
-            Some(key) => Err(format!("`{key}` is not supported, and results would be wrong otherwise")),
+            Some(key) => Err(ConfigError::Unsupported(format!(
+                "`{key}` is not supported, and results would be wrong otherwise"
+            ))),
             None => Ok(()),
         }
     }
 
-    pub(super) fn resolve(self, json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+    pub(super) fn resolve(self, json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
         match self {
             Self::Bert => bert::resolve(json),
             Self::Mpnet => mpnet::resolve(json),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::extract::{Extension, Path as UrlPath, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use pomona_common::ModelName;
+use pomona_common::{ERROR_PREFIX, ModelName};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -99,7 +99,7 @@ fn run(state: &Path, model: &ModelName, input: PipeReader, shown: &watch::Sender
         return Ok(());
     }
     let errors = String::from_utf8_lossy(&ended.stderr);
-    match errors.trim().strip_prefix("error: ") {
+    match errors.trim().strip_prefix(ERROR_PREFIX) {
         Some(why) => Err(io::Error::other(why)),
         None if shown.borrow().is_cancelled => Ok(()),
         None => Err(io::Error::other("the pull was interrupted: pull again to resume it")),

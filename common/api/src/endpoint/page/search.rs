@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::extract::{Extension, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use pomona_common::ERROR_PREFIX;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -58,7 +59,7 @@ pub(super) async fn search<B: Backend>(
         Ok(results) if output.status.success() => Ok(json_response(StatusCode::OK, &results)),
         _ => {
             let errors = String::from_utf8_lossy(&output.stderr);
-            let why = errors.lines().find_map(|line| line.strip_prefix("error: "));
+            let why = errors.lines().find_map(|line| line.strip_prefix(ERROR_PREFIX));
             refused(StatusCode::BAD_REQUEST, why.unwrap_or("the search was interrupted"))
         }
     }

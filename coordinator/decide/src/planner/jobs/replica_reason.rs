@@ -21,3 +21,17 @@ pub(super) fn read(reason: &str) -> Option<Vec<ModelName>> {
     let quoted = reason.strip_prefix(OPENING)?.split('`').skip(1).step_by(2);
     Some(quoted.filter_map(|name| name.parse().ok()).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_in_stored_plans_are_still_written_and_read() {
+        assert_eq!(write(&[]), "for a long batch job");
+
+        let replaced: Vec<ModelName> = vec!["a".parse().unwrap(), "b".parse().unwrap()];
+        assert_eq!(read("for a long batch job, in place of `a`, `b`"), Some(replaced));
+        assert_eq!(read("pinned"), None);
+    }
+}

@@ -9,6 +9,7 @@ use crate::config::fields::{Fields, copy_key, set_defaults};
 use crate::config::{
     ChannelDeltaConfig, DecoderConfig, ExpertsConfig, LayerKind, LightningConfig, RopeScaling, latent,
 };
+use crate::config_error::ConfigError;
 use crate::layers::{self, kernel, number};
 
 pub(super) const FAMILY: Family = Family {
@@ -110,21 +111,27 @@ fn prepare(json: &mut Value) {
     }
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let (keys, is_version_3): (Keys, _) = (fields.own()?, is_version_3(fields.json));
     let mut config = latent::decoder(fields, is_version_3)?;
     let heads = number("num_attention_heads", Some(config.num_attention_heads), 1024)?;
     let dim = number("head_dim", keys.linear_head_dim.or(Some(fields.head_dim())), 1024)?;
     if ![0, heads].contains(&keys.num_kv_heads_for_linear_attn.unwrap_or(0)) {
-        return Err("num_kv_heads_for_linear_attn other than 0 is not supported".to_owned());
+        return Err(ConfigError::Unsupported(
+            "num_kv_heads_for_linear_attn other than 0 is not supported".to_owned(),
+        ));
     }
     if let Some(has_silu) = keys.linear_silu.filter(|has_silu| *has_silu != is_version_3) {
-        return Err(format!("linear_silu: {has_silu} is not supported in this version of the family"));
+        return Err(ConfigError::Unsupported(format!(
+            "linear_silu: {has_silu} is not supported in this version of the family"
+        )));
     }
     let linear = match is_version_3 {
         true => LayerKind::ChannelDelta(channel_delta(&keys, heads, dim)?),
         false if config.rope_scaling != RopeScaling::None => {
-            return Err("rope_scaling is not supported with lightning attention".to_owned());
+            return Err(ConfigError::Unsupported(
+                "rope_scaling is not supported with lightning attention".to_owned(),
+            ));
         }
         false => LayerKind::Lightning(lightning(fields, &keys, heads, dim)?),
     };
@@ -138,7 +145,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
 }
 
 /// Layers after the last whole group have latent attention too.
-fn linear_layers(fields: &Fields<'_>, keys: &Keys) -> Result<Vec<bool>, String> {
+fn linear_layers(fields: &Fields<'_>, keys: &Keys) -> Result<Vec<bool>, ConfigError> {
     let group = number("layer_group_size", keys.layer_group_size, 1024)?;
     let mut selected = layers::of_layers(fields.raw, "linear_attention", group)?;
     if fields.raw.layer_types.is_none() {
@@ -146,7 +153,9 @@ fn linear_layers(fields: &Fields<'_>, keys: &Keys) -> Result<Vec<bool>, String> 
         selected[in_groups..].fill(false);
     }
     if !selected.is_empty() && !selected.contains(&false) {
-        return Err("layer_types without `full_attention` is not supported".to_owned());
+        return Err(ConfigError::Unsupported(
+            "layer_types without `full_attention` is not supported".to_owned(),
+        ));
     }
     Ok(selected)
 }
@@ -181,13 +190,15 @@ fn lightning(fields: &Fields<'_>, keys: &Keys, heads: u32, dim: u32) -> Result<L
     })
 }
 
-fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<ExpertsConfig, String> {
+fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<ExpertsConfig, ConfigError> {
     for (name, limits) in [
         ("expert_swiglu_limit_list", &keys.expert_swiglu_limit_list),
         ("share_expert_swiglu_limit_list", &keys.share_expert_swiglu_limit_list),
     ] {
         if limits.iter().flatten().flatten().any(|limit| *limit != 0.0) {
-            return Err(format!("{name} with limits other than 0 is not supported"));
+            return Err(ConfigError::Unsupported(format!(
+                "{name} with limits other than 0 is not supported"
+            )));
         }
     }
     let mut routed = fields.experts()?;

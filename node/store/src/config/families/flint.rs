@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::Family;
 use crate::config::fields::{Fields, set_defaults};
 use crate::config::{AttentionConfig, DecoderConfig, ExpertsConfig, RopeConfig, Routing};
+use crate::config_error::ConfigError;
 use crate::layers::{self, number};
 
 pub(super) const FAMILY: Family = Family {
@@ -81,7 +82,7 @@ fn exported_packings(json: &Value) -> Value {
     packings.into()
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let (own, raw) = (fields.own::<Own>()?, fields.raw);
     let is_sliding = layers::of_layers(raw, "sliding_attention", 1)?;
     let usual = match raw.use_sliding_window.unwrap_or(true) && raw.sliding_window.is_some() {

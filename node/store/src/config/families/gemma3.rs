@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::Family;
 use crate::config::fields::{Fields, set_defaults};
 use crate::config::{Activation, BidirectionalLayers, DecoderConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["gemma3_text"],
@@ -30,7 +31,7 @@ fn prepare(json: &mut Value) {
     set_defaults(json, defaults);
 }
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     Ok(DecoderConfig {
         bidirectional_images: BidirectionalLayers::All,
         tie_word_embeddings: None,

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Family, gemma3};
 use crate::config::fields::{Fields, attention_scale, set_defaults};
 use crate::config::{BidirectionalLayers, DecoderConfig, Gemma4, per_layer, rope};
+use crate::config_error::ConfigError;
 use crate::layers::{Raw, number};
 
 pub(super) const FAMILY: Family = Family {
@@ -42,7 +43,7 @@ fn prepare(json: &mut Value) {
     set_defaults(json, defaults);
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let raw = fields.raw;
     let usual = gemma3::resolve(fields)?;
     // The factor applies only to layers with global attention.

@@ -3,6 +3,7 @@
 use super::Family;
 use crate::config::fields::Fields;
 use crate::config::{DecoderConfig, ExpertsConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["glm4_moe"],
@@ -12,7 +13,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = fields.decoder_of_attention()?;
     Ok(DecoderConfig {
         qk_norm: fields.raw.use_qk_norm.unwrap_or(false),

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::{Family, glm4_moe};
 use crate::config::fields::{Fields, set_defaults};
 use crate::config::{DecoderConfig, ExpertsConfig, latent};
+use crate::config_error::ConfigError;
 use crate::layers::number;
 
 pub(super) const FAMILY: Family = Family {
@@ -45,7 +46,7 @@ fn prepare(json: &mut Value) {
     set_defaults(json, defaults);
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = latent::decoder(fields, false)?;
     let experts = fields.raw.n_routed_experts.map(|_| experts(fields));
     Ok(DecoderConfig {

@@ -3,6 +3,7 @@
 use super::Family;
 use crate::config::fields::Fields;
 use crate::config::{Activation, DecoderConfig, ExpertsConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["gpt_oss"],
@@ -13,7 +14,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = fields.decoder_with_windows()?;
     let experts = ExpertsConfig {
         have_biases: true,

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::Family;
 use crate::config::DecoderConfig;
 use crate::config::fields::{Fields, attention_scale, set_defaults};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["granite"],
@@ -19,7 +20,7 @@ fn prepare(json: &mut Value) {
     set_defaults(json, json!({ "rms_norm_eps": 1e-6 }));
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = fields.decoder_of_attention()?;
     let factor = |name: &str| match &fields.json[name] {
         Value::Null => Ok(1.0),

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::{Family, granite};
 use crate::config::fields::{Fields, copy_key};
 use crate::config::{AttentionConfig, DecoderConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["granitemoehybrid"],
@@ -60,15 +61,17 @@ fn prepare(json: &mut Value) {
     }
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let is_mamba = |kind: &String| matches!(kind.as_str(), "mamba" | "linear_attention");
     // Without the list, transformers makes every layer a Mamba layer.
     let types = fields.raw.layer_types.as_ref();
     if types.is_none_or(|types| types.iter().any(is_mamba)) {
-        return Err("Granite 4.0 with Mamba layers (the H models) is not supported".into());
+        return Err(ConfigError::Unsupported(
+            "Granite 4.0 with Mamba layers (the H models) is not supported".into(),
+        ));
     }
     if fields.raw.num_local_experts.is_some_and(|count| count > 0) {
-        return Err("Granite 4.0 with experts is not supported".into());
+        return Err(ConfigError::Unsupported("Granite 4.0 with experts is not supported".into()));
     }
     let mut config = (granite::FAMILY.resolve)(fields)?;
     if !has_rope(fields.json) {

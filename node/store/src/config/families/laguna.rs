@@ -9,6 +9,7 @@ use crate::config::fields::{Fields, set_defaults};
 use crate::config::{
     AttentionConfig, DecoderConfig, ExpertsConfig, LayerAttention, OutputGate, RopeConfig, Routing,
 };
+use crate::config_error::ConfigError;
 use crate::layers::number;
 
 pub(super) const FAMILY: Family = Family {
@@ -66,7 +67,7 @@ fn prepare(json: &mut Value) {
     );
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let own: Own = fields.own()?;
     let usual = fields.decoder_with_listed_windows()?;
     let layers = layers(fields, &own, &usual)?;
@@ -85,7 +86,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
     })
 }
 
-fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<LayerAttention>, String> {
+fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<LayerAttention>, ConfigError> {
     let raw = fields.raw;
     let rope = |parameters: Option<&Value>| {
         let (theta, factor) = (raw.rope_theta.unwrap_or(1e4), raw.partial_rotary_factor.unwrap_or(1.0));
@@ -100,10 +101,10 @@ fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<L
     if let Some(listed) = listed {
         check_length(name, listed, usual)?;
     }
-    let layer = |layer: usize| -> Result<LayerAttention, String> {
+    let layer = |layer: usize| -> Result<LayerAttention, ConfigError> {
         let heads = listed.map_or(usual.num_attention_heads, |listed| listed[layer]);
         if !number(name, Some(heads), 1024)?.is_multiple_of(usual.num_key_value_heads) {
-            return Err(format!("{name} has {heads}, which is not a multiple of num_key_value_heads"));
+            return Err(format!("{name} has {heads}, which is not a multiple of num_key_value_heads").into());
         }
         let rope = if usual.has_window(layer as u32) { windowed } else { full };
         Ok(LayerAttention { heads, rope: Some(rope) })
@@ -111,7 +112,7 @@ fn layers(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Vec<L
     (0..usual.layer_kinds.len()).map(layer).collect()
 }
 
-fn gate(gating: &Value, own: &Own) -> Result<Option<OutputGate>, String> {
+fn gate(gating: &Value, own: &Own) -> Result<Option<OutputGate>, ConfigError> {
     let named = |name: &str| match name {
         "per-head" | "per_head" => Some(OutputGate::SoftplusByHead),
         "per-element" | "per_element" => Some(OutputGate::Softplus),
@@ -121,21 +122,21 @@ fn gate(gating: &Value, own: &Own) -> Result<Option<OutputGate>, String> {
         Value::Bool(is_gated) => is_gated.then_some(OutputGate::SoftplusByHead),
         other => {
             let gate = other.as_str().and_then(named);
-            Some(gate.ok_or_else(|| format!("gating {other} is not supported"))?)
+            Some(gate.ok_or_else(|| ConfigError::Unsupported(format!("gating {other} is not supported")))?)
         }
     };
     match own.gating_types.iter().flatten().find(|name| named(name) != gate) {
-        Some(other) => Err(format!("gating_types has `{other}`, which differs from gating")),
+        Some(other) => Err(format!("gating_types has `{other}`, which differs from gating").into()),
         None => Ok(gate),
     }
 }
 
-fn experts(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<ExpertsConfig, String> {
+fn experts(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<ExpertsConfig, ConfigError> {
     let mut experts = fields.experts()?;
     if let Some(types) = &own.mlp_layer_types {
         check_length("mlp_layer_types", types, usual)?;
         if let Some(other) = types.iter().find(|name| !matches!(name.as_str(), "dense" | "sparse")) {
-            return Err(format!("mlp_layer_types has `{other}`: this family has `dense` and `sparse`"));
+            return Err(format!("mlp_layer_types has `{other}`: this family has `dense` and `sparse`").into());
         }
         let dense = (0..).zip(types).filter(|(_, name)| *name == "dense");
         (experts.dense_layers, experts.every) = (dense.map(|(layer, _)| layer).collect(), 1);
@@ -147,7 +148,11 @@ fn experts(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Expe
         routing: match own.moe_router_score_func.as_deref() {
             None | Some("sigmoid") => Routing::Sigmoid { groups: 1, active_groups: 1, scale },
             Some("sqrtsoftplus") => Routing::SqrtSoftplus { scale },
-            Some(other) => return Err(format!("moe_router_score_func `{other}` is not supported")),
+            Some(other) => {
+                return Err(ConfigError::Unsupported(format!(
+                    "moe_router_score_func `{other}` is not supported"
+                )));
+            }
         },
         router_softcap: own.moe_router_logit_softcapping.filter(|bound| *bound > 0.0 && bound.is_finite()),
         ..experts

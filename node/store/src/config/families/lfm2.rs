@@ -3,6 +3,7 @@
 use super::Family;
 use crate::config::DecoderConfig;
 use crate::config::fields::Fields;
+use crate::config_error::ConfigError;
 use crate::layers::{self, Raw};
 
 pub(super) const FAMILY: Family = Family {
@@ -14,7 +15,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = fields.decoder()?;
     Ok(DecoderConfig {
         // mlx-lm saves no head for this family, whatever the key says.

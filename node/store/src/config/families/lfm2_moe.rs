@@ -6,6 +6,7 @@ use super::{Family, lfm2};
 use crate::config::attention::positive;
 use crate::config::fields::{Fields, copy_key, set_defaults};
 use crate::config::{DecoderConfig, ExpertsConfig, Routing};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["lfm2_moe"],
@@ -24,7 +25,7 @@ fn prepare(json: &mut Value) {
     copy_key(json, "tie_embedding", "tie_word_embeddings");
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let scale = positive("routed_scaling_factor", fields.raw.routed_scaling_factor.unwrap_or(1.0))?;
     let experts = ExpertsConfig {
         routing: Routing::Sigmoid { groups: 1, active_groups: 1, scale },

@@ -3,6 +3,7 @@
 use super::Family;
 use crate::config::fields::Fields;
 use crate::config::{DecoderConfig, ExpertsConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["minimax", "minimax_m2"],
@@ -24,7 +25,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let raw = fields.raw;
     let usual = fields.decoder_of_attention()?;
     let routed = fields.experts_of_width("intermediate_size", raw.intermediate_size)?;

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::Family;
 use crate::config::DecoderConfig;
 use crate::config::fields::Fields;
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["ministral3"],
@@ -13,7 +14,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let mut layer_types = fields.raw.layer_types.iter().flatten();
     let usual = match layer_types.any(|kind| kind == "sliding_attention") {
         true => fields.decoder_with_windows()?,

@@ -7,6 +7,7 @@ use super::Family;
 use crate::config::attention::{check_length, positive};
 use crate::config::fields::{Fields, set_defaults};
 use crate::config::{AttentionConfig, DecoderConfig, NormsConfig, OutputGate, RopeConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["muse_glimmer", "muse_glimmer_text"],
@@ -52,7 +53,7 @@ fn prepare(json: &mut Value) {
     );
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let own: Own = fields.own()?;
     let usual = fields.decoder_with_windows()?;
     let rope = RopeConfig::of_whole_heads(fields.rope(), &usual)?;

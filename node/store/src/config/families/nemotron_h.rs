@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::Family;
 use crate::config::fields::{Fields, copy_key};
 use crate::config::{Activation, AttentionConfig, DecoderConfig, ExpertsConfig, LayerKind, MambaConfig};
+use crate::config_error::ConfigError;
 use crate::layers::{kernel, number};
 
 pub(super) const FAMILY: Family = Family {
@@ -105,10 +106,12 @@ fn prepare(json: &mut Value) {
     }
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let (keys, blocks): (Keys, _) = (fields.own()?, blocks(fields.json)?);
     if !blocks.contains(&Block::Attention) {
-        return Err("hybrid_override_pattern without a layer of attention is not supported".to_owned());
+        return Err(ConfigError::Unsupported(
+            "hybrid_override_pattern without a layer of attention is not supported".to_owned(),
+        ));
     }
     let mamba = mamba(&keys, &fields.json["time_step_limit"])?;
     let kind = |block: &Block| match block {
@@ -186,9 +189,9 @@ fn time_step_limits(limits: &Value) -> Option<[f32; 2]> {
     (least.is_finite() && least <= most && most > 0.0).then_some([least, most])
 }
 
-fn experts(fields: &Fields<'_>, keys: &Keys, blocks: &[Block]) -> Result<ExpertsConfig, String> {
+fn experts(fields: &Fields<'_>, keys: &Keys, blocks: &[Block]) -> Result<ExpertsConfig, ConfigError> {
     if keys.mlp_bias == Some(true) {
-        return Err("mlp_bias is not supported in a model with experts".to_owned());
+        return Err(ConfigError::Unsupported("mlp_bias is not supported in a model with experts".to_owned()));
     }
     let (raw, routed) = (fields.raw, fields.experts()?);
     let shared_width = keys.moe_shared_expert_intermediate_size.or(raw.intermediate_size);

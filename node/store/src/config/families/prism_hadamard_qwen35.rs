@@ -7,6 +7,7 @@ use serde::Deserialize;
 use super::{Family, qwen3_5};
 use crate::config::fields::Fields;
 use crate::config::{DecoderConfig, LayerKind};
+use crate::config_error::ConfigError;
 use crate::quantization::{Mode, Packing};
 
 pub(super) const FAMILY: Family = Family {
@@ -52,24 +53,26 @@ struct Module {
     dtype: String,
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let manifest: Manifest = fields.own()?;
     let schema = manifest.schema_version.unwrap_or(2);
     match (schema, manifest.tensor_namespace.as_deref()) {
         (1, Some("mlx-lm-text")) | (2, None | Some("mlx-vlm-qwen3_5")) => {}
         (_, namespace) => {
             let namespace = namespace.unwrap_or_default();
-            return Err(format!(
+            return Err(ConfigError::Unsupported(format!(
                 "schema_version {schema} with tensor_namespace `{namespace}` is not supported"
-            ));
+            )));
         }
     }
     if fields.raw.num_experts.is_some_and(|count| count > 0) {
-        return Err("num_experts is not supported with Hadamard rotations".to_owned());
+        return Err(ConfigError::Unsupported(
+            "num_experts is not supported with Hadamard rotations".to_owned(),
+        ));
     }
     let usual = qwen3_5::resolve(fields)?;
     if usual.quantization.as_ref().map(|all| all.default) != Some(PACKING) {
-        return Err("quantization must be affine, with 2 bits in groups of 128".to_owned());
+        return Err("quantization must be affine, with 2 bits in groups of 128".into());
     }
     Ok(DecoderConfig { hadamard_blocks: blocks(manifest.modules, &usual)?, ..usual })
 }

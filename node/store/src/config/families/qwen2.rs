@@ -3,6 +3,7 @@
 use super::Family;
 use crate::config::DecoderConfig;
 use crate::config::fields::Fields;
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["qwen2"],
@@ -13,7 +14,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     Ok(of_qwen(fields, fields.decoder_of_attention()?))
 }
 

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Family, qwen2};
 use crate::config::DecoderConfig;
 use crate::config::fields::{Fields, set_defaults};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["qwen3", "qwen3_vl", "qwen3_vl_text"],
@@ -20,6 +21,6 @@ fn prepare(json: &mut Value) {
     }
 }
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     Ok(DecoderConfig { qk_norm: true, ..qwen2::resolve(fields)? })
 }

@@ -3,6 +3,7 @@
 use super::{Family, qwen2};
 use crate::config::DecoderConfig;
 use crate::config::fields::Fields;
+use crate::config_error::ConfigError;
 use crate::layers;
 
 pub(super) const FAMILY: Family = Family {
@@ -15,7 +16,7 @@ pub(super) const FAMILY: Family = Family {
 
 pub(super) const FIXED: &[(&str, &str)] = &[("attn_output_gate", "true")];
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let usual = qwen2::of_qwen(fields, fields.decoder()?);
     Ok(DecoderConfig {
         layer_kinds: layers::with_delta(fields.raw)?,

@@ -3,6 +3,7 @@
 use super::{Family, qwen3_5};
 use crate::config::fields::Fields;
 use crate::config::{DecoderConfig, ExpertsConfig};
+use crate::config_error::ConfigError;
 use crate::layers::number;
 
 pub(super) const FAMILY: Family = Family {
@@ -13,7 +14,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+pub(super) fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let dense = qwen3_5::resolve(fields)?;
     let routed = fields.experts()?;
     let shared_width = fields.raw.shared_expert_intermediate_size;

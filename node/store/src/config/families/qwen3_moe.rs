@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Family, qwen3};
 use crate::config::fields::{Fields, set_defaults};
 use crate::config::{DecoderConfig, ExpertsConfig};
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["qwen3_moe", "qwen3_vl_moe", "qwen3_vl_moe_text"],
@@ -20,7 +21,7 @@ fn prepare(json: &mut Value) {
     }
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let dense = qwen3::resolve(fields)?;
     let experts =
         ExpertsConfig { is_normalised: fields.raw.norm_topk_prob.unwrap_or(false), ..fields.experts()? };

@@ -3,6 +3,7 @@
 use super::{Family, qwen3_5_moe};
 use crate::config::DecoderConfig;
 use crate::config::fields::Fields;
+use crate::config_error::ConfigError;
 
 pub(super) const FAMILY: Family = Family {
     model_types: &["qwen3_next"],
@@ -11,7 +12,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::USUAL
 };
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let mut config = qwen3_5_moe::resolve(fields)?;
     if let Some(experts) = &mut config.experts {
         experts.is_normalised = fields.raw.norm_topk_prob.unwrap_or(false);

@@ -10,6 +10,7 @@ use crate::config::{
     AttentionConfig, DecoderConfig, IndexerConfig, LayerAttention, LayerKind, NgramsConfig, RopeConfig,
     StreamsConfig,
 };
+use crate::config_error::ConfigError;
 use crate::layers::{kernel, number};
 
 pub(super) const FAMILY: Family = Family {
@@ -76,14 +77,16 @@ fn prepare(json: &mut Value) {
     }
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let own: Own = fields.own()?;
     let mut usual = qwen3_5_moe::resolve(fields)?;
 
     let has_sigmoid_gate = match own.output_gate_type.as_deref() {
         None | Some("silu" | "swish") => false,
         Some("sigmoid") => true,
-        Some(other) => return Err(format!("output_gate_type `{other}` is not supported")),
+        Some(other) => {
+            return Err(ConfigError::Unsupported(format!("output_gate_type `{other}` is not supported")));
+        }
     };
     for kind in &mut usual.layer_kinds {
         if let LayerKind::Delta(delta) = kind {

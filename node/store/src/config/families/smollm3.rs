@@ -5,6 +5,7 @@ use serde::Deserialize;
 use super::Family;
 use crate::config::fields::Fields;
 use crate::config::{AttentionConfig, DecoderConfig, RopeConfig};
+use crate::config_error::ConfigError;
 use crate::layers;
 
 const DEFAULT_INTERVAL: usize = 4;
@@ -25,11 +26,11 @@ struct Own {
     no_rope_layer_interval: Option<usize>,
 }
 
-fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, String> {
+fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let (own, raw) = (fields.own::<Own>()?, fields.raw);
     let has_windows = raw.use_sliding_window == Some(true) && raw.sliding_window.is_some();
     if has_windows || layers::of_layers(raw, "sliding_attention", 1)?.contains(&true) {
-        return Err("sliding windows are not supported in this family".into());
+        return Err(ConfigError::Unsupported("sliding windows are not supported in this family".into()));
     }
 
     let usual = fields.decoder_with_listed_windows()?;

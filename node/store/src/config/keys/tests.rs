@@ -85,7 +85,7 @@ fn every_rope_parameter_that_is_not_read_is_refused() {
 fn keys_around_the_section_for_text_count_too() {
     let text: Value = serde_json::from_slice(&config("qwen3_5", &Value::Null)).unwrap();
     let wrapped = json!({ "model_type": "other", "hadamard_block": 512, "text_config": text });
-    let why = check(wrapped.to_string().as_bytes()).unwrap_err();
+    let why = check(wrapped.to_string().as_bytes()).unwrap_err().to_string();
     assert!(why.starts_with("`hadamard_block` is not supported"), "{why}");
 }
 

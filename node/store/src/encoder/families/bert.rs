@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::fields;
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::{
     BidirectionalConfig, EncoderActivation, EncoderNames, NormKind, NormNames, PositionTable, UpNames,
 };
@@ -23,7 +24,7 @@ pub(super) const NAMES: EncoderNames = EncoderNames {
     mlp_norms: NormNames::of_sum("output.LayerNorm"),
 };
 
-pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     let first_position = match json["model_type"] == "bert" {
         true => 0,
         false => fields::count(json, "pad_token_id")?.unwrap_or(1).saturating_add(1),
@@ -38,7 +39,7 @@ pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfi
 pub(super) fn counting_from(
     json: &Value,
     first: u32,
-) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     let fixed = [("position_embedding_type", json!("absolute")), ("is_decoder", json!(false))];
     fields::check_fixed(json, &fixed)?;
     let rows = fields::count(json, "max_position_embeddings")?.unwrap_or(512);

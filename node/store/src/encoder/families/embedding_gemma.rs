@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::fields;
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::{
     BidirectionalConfig, EncoderActivation, EncoderNames, NormKind, NormNames, UpNames,
 };
@@ -48,7 +49,7 @@ const DECODER_KEYS: [&str; 13] = [
     "rope_scaling",
 ];
 
-pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     let fixed = [("attn_logit_softcapping", Value::Null), ("partial_rotary_factor", json!(1))];
     fields::check_fixed(json, &fixed)?;
     let ropes = &json["rope_parameters"];

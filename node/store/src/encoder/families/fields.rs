@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::EncoderActivation;
 
 const SHARED_KEYS: [&str; 7] = [
@@ -16,14 +17,14 @@ const SHARED_KEYS: [&str; 7] = [
 ];
 
 /// Parses the sizes and the quantisation, with `own` fields in the words of a decoder.
-pub(super) fn shape(json: &Value, mut own: Value) -> Result<DecoderConfig, String> {
+pub(super) fn shape(json: &Value, mut own: Value) -> Result<DecoderConfig, ConfigError> {
     for key in SHARED_KEYS {
         if let Some(value) = json.get(key) {
             own[key] = value.clone();
         }
     }
     let has_head_dim = !own["head_dim"].is_null();
-    let config = DecoderConfig::parse(own.to_string().as_bytes())?;
+    let config = DecoderConfig::from_json(own.to_string().as_bytes())?;
     if !has_head_dim && !config.hidden_size.is_multiple_of(config.num_attention_heads) {
         return Err("hidden_size is not a multiple of num_attention_heads".into());
     }
@@ -62,7 +63,7 @@ pub(super) fn activation(
     json: &Value,
     key: &str,
     default: EncoderActivation,
-) -> Result<EncoderActivation, String> {
+) -> Result<EncoderActivation, ConfigError> {
     let Some(value) = first(json, &[key]) else {
         return Ok(default);
     };
@@ -75,7 +76,7 @@ pub(super) fn activation(
 }
 
 /// Refuses a key that is set to anything but the one value that runs.
-pub(super) fn check_fixed(json: &Value, fixed: &[(&str, Value)]) -> Result<(), String> {
+pub(super) fn check_fixed(json: &Value, fixed: &[(&str, Value)]) -> Result<(), ConfigError> {
     for (key, wanted) in fixed {
         let value = &json[*key];
         let is_same_number = value.is_number() && value.as_f64() == wanted.as_f64();
@@ -87,7 +88,7 @@ pub(super) fn check_fixed(json: &Value, fixed: &[(&str, Value)]) -> Result<(), S
 }
 
 /// Refuses rotary parameters of a type that is not listed, or for a part of a head.
-pub(super) fn check_rope(rope: &Value, types: &[&str]) -> Result<(), String> {
+pub(super) fn check_rope(rope: &Value, types: &[&str]) -> Result<(), ConfigError> {
     let kind = first(rope, &["rope_type", "type"]);
     if let Some(kind) = kind.filter(|kind| !types.contains(&kind.as_str().unwrap_or_default())) {
         return Err(unsupported("rope_type", kind));
@@ -95,7 +96,7 @@ pub(super) fn check_rope(rope: &Value, types: &[&str]) -> Result<(), String> {
     check_fixed(rope, &[("partial_rotary_factor", json!(1))])
 }
 
-pub(super) fn unsupported(key: &str, value: &Value) -> String {
+pub(super) fn unsupported(key: &str, value: &Value) -> ConfigError {
     let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    format!("{key} `{shown}` is not supported")
+    ConfigError::Unsupported(format!("{key} `{shown}` is not supported"))
 }

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::fields;
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::{
     BidirectionalConfig, EncoderActivation, EncoderNames, NormKind, NormNames, UpNames,
 };
@@ -27,7 +28,7 @@ const NAMES: EncoderNames = EncoderNames {
     mlp_norms: NormNames::of_input("mlp_norm"),
 };
 
-pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     let fixed =
         [("is_causal", json!(false)), ("causal_mask", json!(false)), ("partial_rotary_factor", json!(1))];
     fields::check_fixed(json, &fixed)?;
@@ -73,10 +74,10 @@ pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfi
 }
 
 /// The rotary base of a type of layers, from `rope_parameters` or from the key of older files.
-fn theta(json: &Value, layer_type: &str, older_key: &str, default: f64) -> Result<f64, String> {
+fn theta(json: &Value, layer_type: &str, older_key: &str, default: f64) -> Result<f64, ConfigError> {
     let rope = &json["rope_parameters"][layer_type];
     fields::check_rope(rope, &["default"])?;
-    fields::positive(rope, &["rope_theta"], fields::positive(json, &[older_key], default)?)
+    Ok(fields::positive(rope, &["rope_theta"], fields::positive(json, &[older_key], default)?)?)
 }
 
 fn layer_types(json: &Value) -> Result<Value, String> {

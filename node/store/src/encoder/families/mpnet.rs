@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{bert, fields};
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::{BidirectionalConfig, EncoderNames, NormNames};
 
 /// Keys that are read, or that do not matter to an encoder.
@@ -19,7 +20,7 @@ const NAMES: EncoderNames = EncoderNames {
 /// Behind the padding id, which is 1 whatever the configuration says.
 const FIRST_POSITION: u32 = 2;
 
-pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     fields::check_fixed(json, &[("relative_attention_num_buckets", json!(32))])?;
     let (config, of_bert) = bert::counting_from(json, FIRST_POSITION)?;
     let blocks = BidirectionalConfig { names: &NAMES, type_vocab_size: 0, ..of_bert };

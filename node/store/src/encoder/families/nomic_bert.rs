@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::fields;
 use crate::config::DecoderConfig;
+use crate::config_error::ConfigError;
 use crate::encoder::bidirectional::{
     BidirectionalConfig, EncoderActivation, EncoderNames, NormKind, NormNames, UpNames,
 };
@@ -35,7 +36,7 @@ const SIZES: [[&str; 2]; 4] = [
 ];
 const TRAINED_POSITIONS: u32 = 2048;
 
-pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), String> {
+pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
     let fixed = [
         ("moe_every_n_layers", json!(0)),
         ("causal", json!(false)),
@@ -78,7 +79,7 @@ pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfi
     Ok((fields::shape(json, own)?, blocks))
 }
 
-fn activation(json: &Value) -> Result<EncoderActivation, String> {
+fn activation(json: &Value) -> Result<EncoderActivation, ConfigError> {
     let named = &json["activation_function"];
     let of_makers = match named.as_str() {
         None | Some("swiglu") => EncoderActivation::Silu,
